@@ -23,9 +23,14 @@ const PAGE_BYTES: usize = 256 * 1024;
 /// Queued bytes above which the next page is not read yet.
 const PAGES_AHEAD_BYTES: usize = 512 * 1024;
 
-/// A replay that has run this long and still moves is not ended by what came live meanwhile; it goes on from
-/// the log. A shorter one is bound by `max_backlog` as wire.md section 8 says.
+/// A replay that moves is not ended by what comes live meanwhile; it goes on from the log. But a `max_backlog` up to this asks for
+/// subscribers to be dropped early, and binds a replay until it has run for [`SETTLED_REPLAY`] (wire.md section 8).
+const STRICT_BACKLOG_FRAMES: u32 = 256;
 const SETTLED_REPLAY: Duration = Duration::from_secs(1);
+
+/// So long after a replay of several pages a subscriber counts as replaying. When the last page is read, megabytes may
+/// still be in its socket, and the feed's frames gather behind these.
+const DRAINING_REPLAY: Duration = Duration::from_secs(30);
 
 /// A replay has stopped moving when its socket is full and its peer took nothing for this long.
 const STALLED_REPLAY: Duration = Duration::from_secs(2);
@@ -41,6 +46,8 @@ pub struct Subscriber {
     counted: bool,
     /// Whether the hub counts it among those who are in no feed.
     away: bool,
+    /// When it was last in the middle of a replay of several pages.
+    replayed: Option<Instant>,
 }
 
 enum Phase {
@@ -119,6 +126,15 @@ impl Subscriber {
         }
     }
 
+    /// Whether it is behind because of a replay, which is no reason to drop it as long as it reads.
+    fn is_catching_up(&self) -> bool {
+        let is_strict = self.stream.settings.max_backlog_frames <= STRICT_BACKLOG_FRAMES;
+        match &self.phase {
+            Phase::Replay(replay) => !is_strict || replay.begun.elapsed() > SETTLED_REPLAY,
+            _ => !is_strict && self.replayed.is_some_and(|at| at.elapsed() < DRAINING_REPLAY),
+        }
+    }
+
     fn row_filter(&self) -> Option<RowFilter> {
         let predicate = Arc::clone(self.wanted.predicate.as_ref()?);
         Some(Arc::new(move |row: &[u8]| predicate.matches(row)))
@@ -142,8 +158,17 @@ impl SessionApp {
         let place = stream.index;
         if let Some(session) = engine.session(id) {
             let phase = Phase::Waiting;
-            let subscriber =
-                Subscriber { stream, filter, conflate, wanted, offset, phase, counted: false, away: false };
+            let subscriber = Subscriber {
+                stream,
+                filter,
+                conflate,
+                wanted,
+                offset,
+                phase,
+                counted: false,
+                away: false,
+                replayed: None,
+            };
             *session = Session::Subscriber(Box::new(subscriber));
         }
         if self.hubs[place as usize].interest == Interest::On {
@@ -320,6 +345,9 @@ impl SessionApp {
                 }
                 replay.next = good_to;
                 let over = replay.next >= replay.until;
+                if !over {
+                    session.replayed = Some(Instant::now());
+                }
                 engine.queue_page(id, frames);
                 if over {
                     self.caught_up(engine, id);
@@ -362,10 +390,7 @@ impl SessionApp {
         let stuck = engine.is_stuck(id, STALLED_REPLAY);
         let Some(Session::Subscriber(session)) = engine.session(id) else { return };
         let settings = &session.stream.settings;
-        let moving = match &session.phase {
-            Phase::Replay(replay) => replay.begun.elapsed() > SETTLED_REPLAY && !stuck,
-            _ => false,
-        };
+        let moving = session.is_catching_up() && !stuck;
         if session.stream.durable() && (settings.replay_when_slow || moving) {
             self.demote(engine, id, None);
         } else {

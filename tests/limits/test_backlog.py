@@ -147,6 +147,42 @@ class Backlog(Case):
                 await trickle(total, 0)
             self.assertEqual(offsets, list(range(1, total + 1)))
 
+    async def test_a_replay_of_a_busy_stream_is_not_dropped_in_its_first_moments(self):
+        """With the default backlog, which a stream of 100,000 rows a second fills in 80 ms."""
+        async with Broker(stream("r", A)) as broker:
+            before = await self.fill(broker, "r", 150)
+            publisher, _ = await broker.attach("r", "?publish")
+            burst = rows(0, 9_000).encode()
+            peer, _ = await broker.attach("r", "?offset=1", receive_buffer=TINY)
+            publisher.send(burst)
+            offsets, end = await drain(peer, before + 9_000)
+            self.assertIsNone(end)
+            self.assertEqual(offsets, list(range(1, before + 9_001)))
+
+    async def test_who_still_reads_its_replay_from_the_socket_is_not_dropped(self):
+        """The broker is through with the log long before its peer is."""
+        async with Broker(stream("r", A, max_backlog=300)) as broker:
+            before = await self.fill(broker, "r", 8)
+            peer, _ = await broker.attach("r", "?offset=1", receive_buffer=TINY)
+            seen: list[int] = []
+
+            async def trickle() -> None:
+                Stalled.wake(peer)
+                seen.extend(json.loads(payload)[0] for payload in await asyncio.wait_for(peer.take(), PATIENCE_S))
+                peer.transport.pause_reading()
+                await asyncio.sleep(0.02)
+
+            while (await broker.metrics())["streamcast_replay_rows_total"] < before:
+                await trickle()
+            live = asyncio.create_task(self.fill(broker, "r", 150))
+            while not live.done():
+                await trickle()
+            total = before + await live
+            Stalled.wake(peer)
+            offsets, end = await drain(peer, total)
+            self.assertIsNone(end)
+            self.assertEqual(seen + offsets, list(range(1, total + 1)))
+
     async def test_a_replay_that_stands_still_is_bound_by_the_backlog_however_old_it_is(self):
         async with Broker(stream("r", A, max_backlog=16, max_replay=None)) as broker:
             before = await self.fill(broker, "r", 150)
