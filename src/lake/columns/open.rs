@@ -10,6 +10,7 @@ use parquet::arrow::arrow_reader::{
     RowSelector,
 };
 use parquet::file::metadata::ParquetMetaData;
+use streamcast_shards::manner::give_way;
 
 use super::layout::{Layout, OFFSET_COLUMN, STAMP_COLUMN};
 use super::source::Source;
@@ -37,7 +38,7 @@ pub(super) struct Probe {
 }
 
 /// Rows that are decoded at a time when only the offsets are looked at.
-const PROBE_ROWS: usize = 16 << 10;
+const PROBE_ROWS: usize = 4 << 10;
 
 impl Opened {
     /// Reads the footer. May panic if the file is damaged.
@@ -131,6 +132,7 @@ impl Opened {
                 return Err(format!("its column {name:?} has nulls"));
             }
             values.values().iter().copied().for_each(&mut visit);
+            give_way();
         }
         Ok(())
     }

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use arrow::array::RecordBatch;
 use arrow::compute::concat_batches;
 use parquet::arrow::arrow_reader::ParquetRecordBatchReader;
+use streamcast_shards::manner::give_way;
 
 use super::layout::{Layout, OFFSET_COLUMN};
 use super::open::Opened;
@@ -83,6 +84,7 @@ impl Ordered {
             self.opened.fetch(*group)?;
             for rows in self.opened.group(*group, 0)? {
                 batches.push(self.opened.conform(&rows.map_err(|error| error.to_string())?)?);
+                give_way();
             }
         }
         let rows = concat_batches(self.opened.layout().arrow(), &batches).map_err(|error| error.to_string())?;

@@ -16,7 +16,7 @@ use crate::lake::DataFile;
 /// maps, with narrower integers, without columns that may be null.
 ///
 /// Rows of a file that is sorted by something else come in the order of offsets too. Then a row group is in memory,
-/// otherwise no more than a few pages and some hundred KiB of lines.
+/// otherwise no more than a few pages and some lines.
 #[derive(Debug)]
 pub struct FileRows {
     name: String,
@@ -61,9 +61,9 @@ struct Lines {
     next: usize,
 }
 
-/// Rows and bytes that are printed at a time.
-const LINES_ROWS: usize = 1024;
-const LINES_BYTES: usize = 256 << 10;
+/// Rows and bytes that are printed at a time: some tens of microseconds, in which whoever asks cannot give way.
+const LINES_ROWS: usize = 64;
+const LINES_BYTES: usize = 16 << 10;
 
 /// Describes a file for the catalog and the table, from its footer. Offsets and stamps are read if the footer does not
 /// say them.

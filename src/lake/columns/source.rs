@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use bytes::{Buf as _, Bytes};
 use parquet::errors::{ParquetError, Result};
 use parquet::file::reader::{ChunkReader, Length};
+use streamcast_shards::manner::give_way;
 
 use super::error::ColumnsError;
 
@@ -171,6 +172,8 @@ impl ChunkReader for Source {
     }
 
     fn get_bytes(&self, start: u64, length: usize) -> Result<Bytes> {
+        // A page is asked for. Those of all columns end with the same row, and would be decompressed in one go.
+        give_way();
         self.read(start, length)
     }
 }
