@@ -203,7 +203,7 @@ mod tests {
         // A pass that ends after one batch of sends.
         let shared = SharedCore::default();
         assert_eq!(append(&mut engine, feed, 1, 10), []);
-        shared.answered();
+        shared.answered(0);
         engine.flush(Instant::now() + Duration::from_secs(60), Some(&shared)).unwrap();
         assert_eq!(engine.counts.sends_total, 32);
         // A batch of many backlogs, and rows around it, before the shard comes to send.

@@ -9,15 +9,32 @@ use crate::shared::SharedCore;
 /// How long a piece of background work may become before others are let in between.
 const GIVES_WAY_AFTER: Duration = Duration::from_micros(50);
 
+/// The same while rows go out to many. Naps are long then, and much of a shorter piece goes into waking and filling the caches.
+const BESIDE_ROWS_GIVES_WAY_AFTER: Duration = Duration::from_micros(100);
+
+/// The same where no row has come for [`STILL_AFTER`]: naps are a third of the time otherwise, and nobody gains by them.
+const STILL_GIVES_WAY_AFTER: Duration = Duration::from_micros(250);
+const STILL_AFTER: Duration = Duration::from_secs(1);
+
 /// How long a thread that gives way is off the core, at least: nobody waits for its return.
 const NAP: Duration = Duration::from_micros(20);
 
 /// The longest that a brisk thread is off a core that others want: it still gets up to a third of it.
 const LONGEST_BRISK_NAP: Duration = Duration::from_micros(100);
 
-/// How long a thread is off its core while rows go out to many from there: it gets a twentieth of it then, however much is
-/// left. All of the many wait for what is done before their turn.
-const NAP_BESIDE_ROWS: Duration = Duration::from_millis(1);
+/// How many times as long as it has worked a thread is off its core while rows go out to many from there: it gets a twentieth
+/// of it then, however much is left. All of the many wait for what is done before their turn.
+const RESTS_BESIDE_ROWS: u32 = 19;
+
+/// What such a thread may work besides for each byte that is stored. That is some times what it takes to read one back, so that
+/// a replay gains on a stream which grows by more than a twentieth of a core can read.
+const EARNED_NS_PER_BYTE: u64 = 20;
+
+/// The most of that which is kept for later.
+const MOST_EARNED: Duration = Duration::from_millis(5);
+
+/// The longest piece of work that is made up for by a longer nap.
+const LONGEST_PIECE: Duration = Duration::from_micros(500);
 
 /// So long after some rows others are expected.
 const ROWS_GO_ON_FOR: Duration = Duration::from_millis(20);
@@ -48,6 +65,8 @@ thread_local! {
     static MANNER: Cell<Manner> = const { Cell::new(Manner::Brisk) };
     /// How long the thread naps the next time.
     static NEXT_NAP: Cell<Duration> = const { Cell::new(NAP) };
+    /// How long the thread had worked when it last gave way.
+    static WORKED: Cell<Duration> = const { Cell::new(Duration::ZERO) };
     /// How often the thread had been interrupted when it was last asked.
     static INTERRUPTIONS: Cell<libc::c_long> = const { Cell::new(0) };
 }
@@ -67,30 +86,68 @@ pub fn keep_core() {
 
 /// From now on the calling thread, if it gives way, leaves its core for longer while the shard of `core` sends rows to many.
 pub fn mind(core: Arc<SharedCore>) {
-    MINDED.set(Some(Minded { core, batches: 0, rows_at: None }));
+    MINDED.set(Some(Minded::new(core)));
 }
 
 /// A shard whose rows have precedence.
 struct Minded {
     core: Arc<SharedCore>,
-    /// What the shard had sent when it was last looked at, and when it had last sent anything.
-    batches: u64,
-    rows_at: Option<Instant>,
+    sent: Count,
+    stored: Count,
+    /// Work that needs no nap.
+    earned: Duration,
 }
 
-impl Minded {
-    fn sends_rows(&mut self, now: Instant) -> bool {
-        let batches = self.core.batches();
-        if batches != self.batches {
-            (self.batches, self.rows_at) = (batches, Some(now));
+/// What somebody else counts, as it was last seen, and when it was last seen to have grown.
+#[derive(Default)]
+struct Count {
+    seen: u64,
+    grown_at: Option<Instant>,
+}
+
+impl Count {
+    /// Returns by how much it has grown.
+    fn see(&mut self, count: u64, now: Instant) -> u64 {
+        let growth = count.wrapping_sub(std::mem::replace(&mut self.seen, count));
+        if growth > 0 {
+            self.grown_at = Some(now);
         }
-        self.rows_at.is_some_and(|at| now.saturating_duration_since(at) < ROWS_GO_ON_FOR)
+        growth
+    }
+
+    fn grew_within(&self, time: Duration, now: Instant) -> bool {
+        self.grown_at.is_some_and(|at| now.saturating_duration_since(at) < time)
     }
 }
 
-/// Whether the shard that the calling thread minds sends rows to many.
-fn is_beside_rows(now: Instant) -> bool {
-    MINDED.with_borrow_mut(|minded| minded.as_mut().is_some_and(|minded| minded.sends_rows(now)))
+impl Minded {
+    fn new(core: Arc<SharedCore>) -> Self {
+        Self { core, sent: Count::default(), stored: Count::default(), earned: Duration::ZERO }
+    }
+
+    /// Looks at what has happened; returns how long a piece of work may become now.
+    fn look(&mut self, now: Instant) -> Duration {
+        self.sent.see(self.core.batches(), now);
+        let earned_ns = self.stored.see(self.core.stored_bytes(), now).saturating_mul(EARNED_NS_PER_BYTE);
+        self.earned = (self.earned + Duration::from_nanos(earned_ns)).min(MOST_EARNED);
+        if self.sent.grew_within(ROWS_GO_ON_FOR, now) {
+            BESIDE_ROWS_GIVES_WAY_AFTER
+        } else if self.sent.grew_within(STILL_AFTER, now) || self.stored.grew_within(STILL_AFTER, now) {
+            GIVES_WAY_AFTER
+        } else {
+            STILL_GIVES_WAY_AFTER
+        }
+    }
+
+    /// The nap that the shard's rows are owed for a `piece` of work.
+    fn owed(&mut self, piece: Duration, now: Instant) -> Duration {
+        if !self.sent.grew_within(ROWS_GO_ON_FOR, now) {
+            return Duration::ZERO;
+        }
+        let free = piece.min(self.earned);
+        self.earned -= free;
+        (piece - free) * RESTS_BESIDE_ROWS
+    }
 }
 
 /// Does `work` in a manner.
@@ -120,15 +177,27 @@ pub fn give_way() {
         Manner::Brisk => (LONGEST_BRISK_NAP, next_brisk_nap),
         Manner::Patient => (LONGEST_PATIENT_NAP, next_patient_nap),
     };
-    if begun.saturating_duration_since(since) < GIVES_WAY_AFTER {
+    let after = MINDED.with_borrow_mut(|minded| minded.as_mut().map_or(GIVES_WAY_AFTER, |minded| minded.look(begun)));
+    if begun.saturating_duration_since(since) < after {
         return;
     }
-    let nap = if is_beside_rows(begun) { NAP_BESIDE_ROWS } else { NEXT_NAP.get().min(longest) };
+    // Not by the clock on the wall, which went on while others had the core.
+    let worked = processor_time();
+    let piece = worked.saturating_sub(WORKED.replace(worked)).min(LONGEST_PIECE);
+    let owed = MINDED.with_borrow_mut(|minded| minded.as_mut().map(|minded| minded.owed(piece, begun)));
+    let usual = NEXT_NAP.get().min(longest);
+    let nap = nap_after(piece, usual, MANNER.get()).max(owed.unwrap_or_default());
     std::thread::sleep(nap);
     let now = Instant::now();
     // Whoever gets the core back late shares it with somebody who wants it.
-    NEXT_NAP.set(next_nap(nap, now - begun > nap + LATE, longest));
+    NEXT_NAP.set(next_nap(usual, now - begun > nap + LATE, longest));
     SINCE.set(Some(now));
+}
+
+/// The nap after a `piece` of work where the `usual` one is due. Pieces end where the work allows, which on a slow processor is
+/// long after they should; a patient thread does not get more of the core by that.
+fn nap_after(piece: Duration, usual: Duration, manner: Manner) -> Duration {
+    if manner == Manner::Patient { usual.mul_f64(piece.div_duration_f64(GIVES_WAY_AFTER).max(1.0)) } else { usual }
 }
 
 /// The nap after one of `nap` from which the thread came back `late`, or not.
@@ -142,6 +211,14 @@ fn next_patient_nap(nap: Duration, late: bool, longest: Duration) -> Duration {
     let interruptions = interruptions();
     let interrupted = INTERRUPTIONS.replace(interruptions) != interruptions;
     if late || interrupted { (2 * nap).min(longest) } else { (nap - nap / 8).max(NAP) }
+}
+
+/// How long the calling thread has had a core.
+fn processor_time() -> Duration {
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: the call fills in the structure, or leaves it as it is.
+    unsafe { libc::clock_gettime(libc::CLOCK_THREAD_CPUTIME_ID, &raw mut time) };
+    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }
 
 /// How often the kernel has taken the core from the calling thread to give it to another.
@@ -217,15 +294,39 @@ mod tests {
     }
 
     #[test]
-    fn who_minds_a_shard_is_told_while_its_rows_go_out_to_many() {
+    fn who_minds_a_shard_gets_a_twentieth_while_its_rows_go_out_to_many() {
         let (core, begun) = (Arc::new(SharedCore::default()), Instant::now());
-        assert!(!is_beside_rows(begun), "there is no shard");
-        mind(Arc::clone(&core));
-        assert!(!is_beside_rows(begun), "nothing was sent so far");
+        let mut minded = Minded::new(Arc::clone(&core));
+        let mut after =
+            |piece_us, now| (minded.look(now), minded.owed(Duration::from_micros(piece_us), now).as_micros());
+        assert_eq!(after(100, begun), (STILL_GIVES_WAY_AFTER, 0), "nothing was sent so far");
         core.give_way();
-        assert!(is_beside_rows(begun));
-        assert!(is_beside_rows(begun + ROWS_GO_ON_FOR / 2), "more may come");
-        assert!(!is_beside_rows(begun + ROWS_GO_ON_FOR));
+        assert_eq!(after(100, begun), (BESIDE_ROWS_GIVES_WAY_AFTER, 1_900));
+        assert_eq!(after(300, begun + ROWS_GO_ON_FOR / 2), (BESIDE_ROWS_GIVES_WAY_AFTER, 5_700), "more may come");
+        assert_eq!(after(100, begun + ROWS_GO_ON_FOR), (GIVES_WAY_AFTER, 0));
+        assert_eq!(after(100, begun + STILL_AFTER), (STILL_GIVES_WAY_AFTER, 0));
+        core.answered(1);
+        assert_eq!(after(100, begun + STILL_AFTER), (GIVES_WAY_AFTER, 0), "rows for few");
+    }
+
+    #[test]
+    fn what_is_stored_earns_a_replay_time_which_cannot_be_hoarded() {
+        let (core, now) = (Arc::new(SharedCore::default()), Instant::now());
+        let mut minded = Minded::new(Arc::clone(&core));
+        core.give_way();
+        for (bytes, pieces) in [(100, 0), (100_000, 20), (u64::MAX / 2, 50)] {
+            core.answered(bytes);
+            minded.look(now);
+            let free = (0..1_000).take_while(|_| minded.owed(Duration::from_micros(100), now).is_zero());
+            assert_eq!(free.count(), pieces, "{bytes} bytes");
+        }
+    }
+
+    #[test]
+    fn a_patient_thread_makes_up_for_long_pieces() {
+        assert_eq!(nap_after(4 * GIVES_WAY_AFTER, NAP, Manner::Patient), 4 * NAP);
+        assert_eq!(nap_after(Duration::ZERO, NAP, Manner::Patient), NAP);
+        assert_eq!(nap_after(4 * GIVES_WAY_AFTER, NAP, Manner::Brisk), NAP);
     }
 
     #[test]

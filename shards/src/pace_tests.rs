@@ -222,7 +222,7 @@ fn news_from_the_neighbour_goes_out_with_the_rest_of_a_pass() {
         let mut peers = follow(&mut engine, feed, subscribers);
         let mut heard = || -> Vec<usize> { peers.iter_mut().map(|peer| peer.read(&mut [0; 8]).unwrap_or(0)).collect() };
         frames(&mut engine, feed, 1);
-        shared.answered();
+        shared.answered(0);
         engine.flush(Instant::now() + ms(60_000), Some(&shared)).unwrap();
         assert_eq!(engine.counts.sends_total, served);
         assert_eq!(engine.has_output(), (served as usize) < subscribers);
@@ -253,7 +253,7 @@ fn batches_are_small_while_the_neighbour_works_and_the_core_has_time() {
         let feed = engine.create_feed(LIMITS);
         let _peers = follow(&mut engine, feed, 40);
         frames(&mut engine, feed, 1);
-        shared.answered();
+        shared.answered(0);
         engine.flush(Instant::now() + ms(60_000), Some(&shared)).unwrap();
         assert_eq!(engine.counts.sends_total, sends, "working: {working}, saturated: {saturated}");
         let _ = shared.take_answer();

@@ -16,6 +16,7 @@ pub struct SharedCore {
     answered: AtomicBool,
     /// Only the shard counts.
     batches: AtomicU64,
+    stored_bytes: AtomicU64,
 }
 
 impl SharedCore {
@@ -33,9 +34,16 @@ impl SharedCore {
     }
 
     /// The other thread has sent the shard something that should not wait for the end of a pass: it can still go out with
-    /// the rest of it.
-    pub fn answered(&self) {
+    /// the rest of it. It has stored `bytes` of rows for that.
+    pub fn answered(&self, bytes: u64) {
         self.answered.store(true, Relaxed);
+        self.stored_bytes.fetch_add(bytes, Relaxed);
+    }
+
+    /// Bytes of rows that the other thread has stored so far.
+    #[must_use]
+    pub fn stored_bytes(&self) -> u64 {
+        self.stored_bytes.load(Relaxed)
     }
 
     /// Whether there is something new from the other thread since the last call.
@@ -88,7 +96,8 @@ mod tests {
         assert!(core.is_working() && core.batches() == 0);
         core.give_way();
         assert!(core.is_working() && core.batches() == 1);
-        core.answered();
+        core.answered(100);
+        assert_eq!(core.stored_bytes(), 100);
         assert!(core.take_answer() && !core.take_answer());
         core.rests();
         assert!(!core.is_working() && core.batches() == 1);

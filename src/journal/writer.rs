@@ -495,9 +495,10 @@ impl Worker {
         let rows: u64 = batches.iter().map(|batch| u64::from(batch.count())).sum();
         self.telemetry.writer.rows_total.fetch_add(rows, Relaxed);
         self.telemetry.writer.group_rows.record(rows);
+        let bytes = batches.iter().map(|batch| batch.rows.body.len() as u64).sum();
         let blocks = batches.into_iter().map(|batch| self.encode(&batch, proof)).collect();
         self.sink.deliver(GroupCommit { blocks, outcomes });
-        self.shared.answered();
+        self.shared.answered(bytes);
     }
 
     fn encode(&self, batch: &Batch, proof: &CommitProof) -> (u32, Arc<Block>, u32, i64) {
