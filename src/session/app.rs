@@ -250,7 +250,7 @@ impl SessionApp {
         }
     }
 
-    /// Sends the conflated rows of a stream that wait: who joins or leaves a feed counts on what is in it.
+    /// Sends the conflated rows of a stream that wait: who leaves a feed counts on what is in it.
     pub(super) fn send_conflated(&mut self, engine: &mut Engine<Session>, stream: u32) {
         if let Some(hub) = self.hubs.get_mut(stream as usize) {
             let lagging = hub.send_conflated(engine, true);

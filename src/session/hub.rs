@@ -49,6 +49,26 @@ pub(super) struct Wanted {
     pub(super) conflation: Option<Arc<Conflation>>,
 }
 
+impl Wanted {
+    fn key(&self) -> Option<Key> {
+        Some((self.predicate.as_ref()?.key().to_owned(), self.conflation.clone()))
+    }
+}
+
+impl FilteredFeed {
+    /// Sends the conflated rows that wait, if their time has come or `early`.
+    fn send_conflated(&mut self, engine: &mut Engine<Session>, now: Instant, early: bool) -> Vec<Lagging> {
+        let Some(latest) = &mut self.latest else { return Vec::new() };
+        let Some(due) = latest.due(now) else { return Vec::new() };
+        if !early && due > now {
+            engine.wake_at(due);
+            return Vec::new();
+        }
+        let (frames, ends) = latest.send(now);
+        engine.append(self.feed, &frames, &ends)
+    }
+}
+
 /// One stream's state on one shard.
 pub(super) struct Hub {
     pub(super) stream: Arc<ServedStream>,
@@ -108,14 +128,13 @@ impl Hub {
     }
 
     /// The feed of what is wanted; made if it is not there. Subscribers who want the same share one. Conflated rows that wait
-    /// must be [sent](Hub::send_conflated) before anybody joins.
+    /// must be [sent](Hub::settle) before anybody joins.
     pub(super) fn feed(&mut self, engine: &mut Engine<Session>, wanted: &Wanted) -> FeedId {
         let limits = self.limits();
         let Wanted { predicate, conflation } = wanted;
-        match predicate {
+        match predicate.as_ref().zip(wanted.key()) {
             None => *self.feed.get_or_insert_with(|| engine.create_feed(limits)),
-            Some(predicate) => {
-                let key = (predicate.key().to_owned(), conflation.clone());
+            Some((predicate, key)) => {
                 if let Some(FilteredFeed { feed, .. }) = self.by_key.get(&key).and_then(|at| self.at(*at)) {
                     return *feed;
                 }
@@ -137,23 +156,18 @@ impl Hub {
 
     /// Sends the conflated rows whose time has come, or `all` that wait; returned are the subscribers that lag too far.
     pub(super) fn send_conflated(&mut self, engine: &mut Engine<Session>, all: bool) -> Vec<Lagging> {
-        let mut lagging = Vec::new();
         if self.conflated == 0 {
-            return lagging;
+            return Vec::new();
         }
         let now = Instant::now();
-        for filtered in self.filtered.iter_mut().flatten() {
-            let Some(latest) = &mut filtered.latest else { continue };
-            match latest.due(now) {
-                Some(due) if all || due <= now => {
-                    let (frames, ends) = latest.send(now);
-                    lagging.append(&mut engine.append(filtered.feed, &frames, &ends));
-                }
-                Some(due) => engine.wake_at(due),
-                None => {}
-            }
-        }
-        lagging
+        self.filtered.iter_mut().flatten().flat_map(|filtered| filtered.send_conflated(engine, now, all)).collect()
+    }
+
+    /// Sends the conflated rows that wait in the feed of what is `wanted`, and in no other.
+    pub(super) fn settle(&mut self, engine: &mut Engine<Session>, wanted: &Wanted) -> Vec<Lagging> {
+        let place = wanted.key().and_then(|key| self.by_key.get(&key));
+        let filtered = place.and_then(|place| self.filtered.get_mut(*place as usize)?.as_mut());
+        filtered.map_or_else(Vec::new, |filtered| filtered.send_conflated(engine, Instant::now(), true))
     }
 
     /// Bytes of conflated rows that wait.

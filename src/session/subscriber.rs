@@ -465,8 +465,9 @@ impl SessionApp {
         if let Some(Session::Subscriber(session)) = engine.session(id)
             && session.conflates()
         {
-            let stream = session.stream.index;
-            self.send_conflated(engine, stream);
+            let (stream, wanted) = (session.stream.index, session.wanted.clone());
+            let lagging = self.hubs[stream as usize].settle(engine, &wanted);
+            self.lagging(engine, lagging);
         }
     }
 

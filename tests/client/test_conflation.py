@@ -74,6 +74,18 @@ class Conflation(Case):
                 self.assertEqual(got, list(range(22, 32)))
                 self.assertGreaterEqual(time.monotonic() - begun, 3)
 
+    async def test_who_joins_another_feed_brings_no_row_before_its_time(self):
+        async with Broker(stream("r", A)) as broker, sc.publish(broker.uri("r")) as pub:
+            uri = f"{broker.uri('r')}?conflate=name&every_ms=60000"
+            async with sc.connect(uri) as live:
+                for n in range(1, 32):
+                    await pub.send(quote(n))
+                    async with sc.connect(f"{broker.uri('r')}?conflate=id"):
+                        pass
+                # One that joins the same feed does.
+                async with sc.connect(uri):
+                    self.assertEqual(await until(live, 31), [1, *range(22, 32)])
+
     async def test_who_resumes_misses_no_latest_row(self):
         async with Broker({**stream("r", A), "slow": "replay", "max_backlog": 50}) as broker:
             async with sc.publish(broker.uri("r")) as pub:
