@@ -338,7 +338,7 @@ impl<A: App> Core<A> {
             // It is among the messages.
             let _ = shared.take_answer();
         }
-        let mut taken = 0u32;
+        let (taking, mut taken) = (Instant::now(), 0u32);
         while let Some(command) = self.inbox.take() {
             match command {
                 Command::App(message) => self.app.remote(&mut self.engine, message),
@@ -360,7 +360,9 @@ impl<A: App> Core<A> {
         }
         self.dispatch();
         let sends = if self.engine.pace.is_saturated() { TURN } else { SENDS };
-        self.engine.flush(Instant::now() + sends, self.shared.as_deref())?;
+        // Sending gets as long as filling the feeds took, or they fill faster than they are sent where there are many.
+        let now = Instant::now();
+        self.engine.flush(now + sends.max(now - taking), self.shared.as_deref())?;
         self.dispatch();
         self.app.heard();
         self.engine.turn_wanted = false;

@@ -87,6 +87,22 @@ class Backlog(Case):
             offsets, end = await drain(peer, 5001)
             self.assertEqual((offsets, end), ([5001], None))
 
+    async def test_rows_go_out_while_many_feeds_keep_the_shard_busy(self):
+        """Each has to look at every row. Who reads all that it is sent is not to pay for that."""
+        async with Broker(stream("r", A, max_backlog=1_000_000), max_backlog_bytes=4 << 20) as broker:
+            peer, _ = await broker.attach("r")
+            others = [await broker.attach("r", f"?conflate=name&every_ms={every}") for every in range(1, 401)]
+            publisher, _ = await broker.attach("r", "?publish")
+            reading = asyncio.create_task(drain(peer, 40_000))
+            frame = rows(0, 200, "x" * 400).encode()
+            for sent in range(200):
+                publisher.send(frame)
+                if sent >= 24:
+                    await publisher.first()
+            offsets, end = await reading
+            self.assertIsNone(end, f"beside {len(others)} feeds")
+            self.assertEqual(offsets, list(range(1, 40_001)))
+
     async def test_bytes_are_bounded_too(self):
         """Large rows stay below max_backlog frames and would fill the memory."""
         async with Broker(stream("r", A), max_backlog_bytes=4 << 20) as broker:
