@@ -113,6 +113,12 @@ impl<S> Engine<S> {
         self.conn(id).is_some_and(|conn| conn.blocked && conn.unsent_for().is_none_or(|silence| silence >= time))
     }
 
+    /// Bytes that are queued for a connection or in its socket, and that the peer's host has not. It takes a system call.
+    #[must_use]
+    pub fn untaken_bytes(&self, id: ConnId) -> usize {
+        self.conn(id).map_or(0, |conn| conn.out_bytes + conn.kernel_bytes())
+    }
+
     /// Leaves the feed, if it is in one. Bytes of a frame that was partly sent are the caller's care.
     pub fn unsubscribe(&mut self, id: ConnId) {
         let Some((feed, slot)) = self.conn_mut(id).and_then(|conn| conn.sub.take()) else { return };

@@ -76,6 +76,8 @@ struct Replay {
     erased: i64,
     /// Whether pages are not to be compressed for a peer that could take it: rows are still to be told in them.
     plain: bool,
+    /// Whether such a peer had next to nothing left to take when the last page came.
+    awaited: bool,
     begun: Instant,
 }
 
@@ -89,6 +91,7 @@ impl Replay {
             reread: None,
             erased: i64::MAX,
             plain: false,
+            awaited: false,
             begun: Instant::now(),
         }
     }
@@ -294,7 +297,8 @@ impl SessionApp {
             return engine.notify_drained(id);
         }
         replay.reading = true;
-        let deflates = inflates && !replay.plain;
+        // Compressing takes some times as long as reading. Where the stream runs away, that is worth it only on a slow way.
+        let deflates = inflates && !replay.plain && (replay.attached || !replay.awaited);
         let conflates = session.wanted.conflation.clone().map(|conflation| (conflation, Arc::clone(&session.stream)));
         let inbox = self.links.inboxes[self.links.shard].clone();
         self.links.readers.page(PageRequest {
@@ -319,9 +323,11 @@ impl SessionApp {
     /// A page of the log.
     pub(super) fn page(&mut self, engine: &mut Engine<Session>, id: ConnId, page: Page) {
         let inflates = engine.inflates(id);
+        let awaited = inflates && engine.untaken_bytes(id) < PAGE_BYTES / 4;
         let Some(Session::Subscriber(session)) = engine.session(id) else { return };
         let Phase::Replay(replay) = &mut session.phase else { return };
         replay.reading = false;
+        replay.awaited = awaited;
         let erased = std::mem::replace(&mut replay.erased, i64::MAX);
         if let Some(next) = replay.reread.take() {
             replay.next = next;

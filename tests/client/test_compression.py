@@ -7,7 +7,8 @@ import streamcast as sc
 import websockets
 from websockets.frames import Opcode
 
-from broker import A, Broker, Case, stream
+from broker import A, Broker, Case, row, rows, stream
+from harness.ws import Conn
 
 COUNT = 3_000
 
@@ -60,6 +61,34 @@ class Compression(Case):
                     await pub.send_many([tick(n) for n in range(i, i + 1_000)])
                 got = [(await late.recv())[0] for _ in range(200_000)]
                 self.assertEqual(got, list(range(1, 200_001)))
+
+    async def test_a_replay_that_the_stream_runs_away_from_is_not_held_up_by_compressing(self):
+        """A filter leaves so little of each page that the peer always waits for the next."""
+        async with Broker(stream("r", A, slow="replay", max_backlog=4, max_replay=None), compression=True) as broker:
+            await broker.publish("r", *[rows(0, 5_000)] * 100)
+            publisher, _ = await broker.attach("r", "?publish")
+
+            async def replay(live: int) -> list[bool]:
+                """Which frames are compressed, if so many rows come behind the greeting."""
+                offer = {"Sec-WebSocket-Extensions": "permessage-deflate"}
+                peer = await Conn.open(broker.port, "/r?offset=1&where=%7B%22id%22:7%7D", offer)
+                await peer.recv()
+                for _ in range(live):
+                    publisher.send(row(7).encode())
+                compressed = []
+                for _ in range(100):
+                    head, length = await peer.reader.readexactly(2)
+                    await peer.reader.readexactly(length)
+                    compressed.append(bool(head & 0x40))
+                peer.writer.close()
+                return compressed
+
+            self.assertTrue(any((await replay(0))[-5:]))
+            # A replay may be through before the disk has taken the live rows.
+            for _ in range(10):
+                if not any((await replay(10))[-5:]):
+                    return
+            self.fail("it was compressed to its end")
 
     async def test_an_offer_is_taken_up_from_subscribers_and_only_if_configured(self):
         for configured in (False, True):
