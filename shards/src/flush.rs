@@ -55,13 +55,16 @@ impl<S> Engine<S> {
         while self.has_output() {
             self.flush_own(&mut pages)?;
             if let Some(feed) = self.listed_feeds.pop_front() {
-                let found = &mut self.feeds[feed as usize];
-                if found.rests_until(&self.pace).is_some_and(|until| until > Instant::now()) {
+                let (found, begun) = (&mut self.feeds[feed as usize], Instant::now());
+                if found.rests_until(&self.pace).is_some_and(|until| until > begun) {
                     self.resting.push(feed);
                     continue;
                 }
                 found.listed = false;
-                if self.flush_feed(feed, deadline, shared)? {
+                found.begin_pass(begun);
+                let interrupted = self.flush_feed(feed, deadline, shared)?;
+                self.pace.in_passes += begun.elapsed();
+                if interrupted {
                     break;
                 }
             }
@@ -260,12 +263,11 @@ impl<S> Engine<S> {
     /// One send for every subscriber of a feed that is ready and behind; interrupted at `deadline` or by news. Returns
     /// whether it was interrupted.
     fn flush_feed(&mut self, feed: u32, deadline: Instant, shared: Option<&SharedCore>) -> std::io::Result<bool> {
-        let found = &mut self.feeds[feed as usize];
+        let found = &self.feeds[feed as usize];
         // One batch alone is over as soon.
         let shared = shared.filter(|_| found.slots.len() > BATCH_SENDS);
         // Who is let in early, as long as the core has time.
         let hurried = shared.filter(|_| !self.pace.is_saturated());
-        found.begin_pass(Instant::now());
         let mut index = if found.cursor < found.slots.len() { found.cursor } else { 0 };
         let first = index;
         let mut more = false;

@@ -3,8 +3,8 @@
 //! As soon as the last one ends, as long as the core has time: then nothing waits for company. But a send costs some
 //! microseconds however few frames it carries, and a core that has nothing left to give spends them on many small sends.
 //! A shard that is saturated therefore lets [`SPACE`] pass between the beginnings of two passes, so that each send
-//! carries more. It can only matter when rows come much faster than passes begin: a send must have carried some frames
-//! before.
+//! carries more. It can only matter when rows come faster than passes can be made: a send must have carried some frames
+//! before, and not just because of the space itself or because the core stood still for a moment.
 
 use std::time::{Duration, Instant};
 
@@ -23,8 +23,14 @@ const FULL_BYTES: u64 = 48 * 1024;
 /// Frames a send carries where it pays to put more together.
 const WORTH_FRAMES: u64 = 3;
 
+/// How many of these have to come while a pass is under way. Those that come in the space say nothing about the need for one.
+const PASS_FRAMES: u64 = 2;
+
 /// What is looked at to say whether a shard is saturated.
 const WINDOW: Duration = Duration::from_millis(20);
+
+/// Busy windows in a row that make it so. A single pause of the machine may have two: its own, and that of catching up.
+const BUSY_WINDOWS: u32 = 3;
 
 /// A shard becomes saturated when it waits for events for at most this share of a window. The rest of the core's time is
 /// then the writer's, if the two share the core.
@@ -37,10 +43,12 @@ const CALM_PERCENT: u32 = 60;
 #[derive(Debug)]
 pub(crate) struct Pace {
     saturated: bool,
+    busy_windows: u32,
     space: Duration,
-    /// Of the present window: since when, how long the shard has waited, and the totals at its beginning.
+    /// Of the present window: since when, how long the shard has waited and made passes, and the totals at its beginning.
     since: Instant,
     waited: Duration,
+    pub(crate) in_passes: Duration,
     sends: u64,
     frames: u64,
     /// Sends to subscribers of feeds.
@@ -49,7 +57,17 @@ pub(crate) struct Pace {
 
 impl Pace {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { saturated: false, space: SPACE, since: now, waited: Duration::ZERO, sends: 0, frames: 0, sends_total: 0 }
+        Self {
+            saturated: false,
+            busy_windows: 0,
+            space: SPACE,
+            since: now,
+            waited: Duration::ZERO,
+            in_passes: Duration::ZERO,
+            sends: 0,
+            frames: 0,
+            sends_total: 0,
+        }
     }
 
     pub(crate) fn is_saturated(&self) -> bool {
@@ -65,9 +83,13 @@ impl Pace {
         }
         let (sends, frames) = (self.sends_total - self.sends, frames_total.saturating_sub(self.frames));
         let most = if self.saturated { CALM_PERCENT } else { BUSY_PERCENT };
-        self.saturated = sends > 0 && frames >= WORTH_FRAMES * sends && self.waited * 100 <= window * most;
+        let pass_frames = (frames as f64 * self.in_passes.div_duration_f64(window)) as u64;
+        let is_worth = sends > 0 && frames >= WORTH_FRAMES * sends && pass_frames >= PASS_FRAMES * sends;
+        let is_busy = is_worth && self.waited * 100 <= window * most;
+        self.busy_windows = if is_busy { self.busy_windows.saturating_add(1) } else { 0 };
+        self.saturated = self.busy_windows >= BUSY_WINDOWS;
         self.since = now;
-        self.waited = Duration::ZERO;
+        (self.waited, self.in_passes) = (Duration::ZERO, Duration::ZERO);
         (self.sends, self.frames) = (self.sends_total, frames_total);
     }
 }

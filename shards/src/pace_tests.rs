@@ -27,6 +27,16 @@ impl Shard {
 
     /// One window in which the shard waits for so many milliseconds and sends so many frames with each of 100 sends.
     fn window(&mut self, waits: u64, frames_a_send: u64) -> bool {
+        self.window_with_passes(waits, WINDOW - ms(waits), frames_a_send)
+    }
+
+    /// The same for as long as it takes to become saturated.
+    fn windows(&mut self, waits: u64, frames_a_send: u64) -> bool {
+        (0..BUSY_WINDOWS).fold(false, |_, _| self.window(waits, frames_a_send))
+    }
+
+    fn window_with_passes(&mut self, waits: u64, in_passes: Duration, frames_a_send: u64) -> bool {
+        self.pace.in_passes += in_passes;
         self.pace.sends_total += 100;
         self.frames += 100 * frames_a_send;
         let before = self.now + WINDOW - ms(waits);
@@ -39,16 +49,35 @@ impl Shard {
 #[test]
 fn a_shard_is_saturated_while_it_hardly_waits_and_its_sends_carry_much() {
     let mut shard = Shard::new();
-    assert!(!shard.window(6, 50), "with time left");
-    assert!(!shard.window(0, 2), "with small sends");
-    assert!(shard.window(5, 3));
+    assert!(!shard.windows(6, 50), "with time left");
+    assert!(!shard.windows(0, 2), "with small sends");
+    assert!(shard.windows(5, 3));
     assert!(shard.window(12, 50), "the space it gets by waiting must not end the waiting");
     assert!(!shard.window(13, 50));
-    assert!(!shard.window(12, 50), "calm again");
-    assert!(shard.window(0, 50));
+    assert!(!shard.windows(12, 50), "calm again");
+    assert!(shard.windows(0, 50));
     shard.now += ms(500);
     shard.pace.turned(shard.now - ms(500), shard.now, shard.frames);
     assert!(!shard.pace.saturated, "after silence");
+}
+
+#[test]
+fn pauses_of_the_machine_do_not_saturate_a_shard() {
+    let mut shard = Shard::new();
+    for _ in 0..5 {
+        assert!(!shard.window(0, 15), "the pause");
+        assert!(!shard.window(0, 4), "catching up");
+        assert!(!shard.window(2, 1));
+    }
+}
+
+#[test]
+fn frames_that_gather_in_the_space_do_not_keep_it_up() {
+    let mut shard = Shard::new();
+    assert!(shard.windows(0, 15));
+    // A row every millisecond, a pass every six.
+    assert!(shard.window_with_passes(6, WINDOW / 2, 6), "three rows come during a pass");
+    assert!(!shard.window_with_passes(6, WINDOW / 6, 6), "each row could have a pass of its own");
 }
 
 #[test]
