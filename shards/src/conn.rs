@@ -227,6 +227,11 @@ impl<S> Conn<S> {
         self.out_bytes + self.secured.as_ref().map_or(0, |secured| secured.pending().len())
     }
 
+    /// These and what is in its socket: all that the peer's host has not. It takes a system call.
+    pub(crate) fn untaken_bytes(&self) -> usize {
+        self.left_bytes() + self.kernel_bytes()
+    }
+
     /// Seals the next of its own bytes, unless sealed ones wait.
     pub(crate) fn seal_own(&mut self, limit_bytes: usize) {
         self.take_own(limit_bytes, Secured::seal);

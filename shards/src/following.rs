@@ -116,7 +116,7 @@ impl<S> Engine<S> {
     /// Bytes that are queued for a connection or in its socket, and that the peer's host has not. It takes a system call.
     #[must_use]
     pub fn untaken_bytes(&self, id: ConnId) -> usize {
-        self.conn(id).map_or(0, |conn| conn.out_bytes + conn.kernel_bytes())
+        self.conn(id).map_or(0, |conn| conn.untaken_bytes())
     }
 
     /// Leaves the feed, if it is in one. Bytes of a frame that was partly sent are the caller's care.

@@ -40,10 +40,10 @@ impl<S> Engine<S> {
             // It has said everything, and nobody has decided about it yet.
             Phase::Head if conn.paused => self.undecided.push(id),
             Phase::Head => self.remove(id, Ended::TimedOut),
-            Phase::Closing if conn.left_bytes() + conn.kernel_bytes() > 0 && conn.looks < STALLED_LOOKS => {
+            Phase::Closing if conn.untaken_bytes() > 0 && conn.looks < STALLED_LOOKS => {
                 // A dropped subscriber may still drain what was accepted for it, also what the kernel has by now: a socket that
                 // is closed before is reset by the next thing that the peer says. One that takes nothing is let go.
-                let left_bytes = conn.left_bytes() + conn.kernel_bytes();
+                let left_bytes = conn.untaken_bytes();
                 conn.looks = if left_bytes == conn.looked_bytes { conn.looks + 1 } else { 0 };
                 conn.looked_bytes = left_bytes;
                 conn.deadline_s = now_s + close_timeout_s;
@@ -71,7 +71,7 @@ impl<S> Engine<S> {
                 conn.awaiting_pong = true;
                 conn.ping_late = false;
                 conn.taken = conn.taken_bytes().unwrap_or(0);
-                conn.ping_end = conn.taken + (conn.kernel_bytes() + conn.left_bytes() + PING_PAYLOAD.len()) as u64;
+                conn.ping_end = conn.taken + (conn.untaken_bytes() + PING_PAYLOAD.len()) as u64;
                 conn.deadline_s = now_s + timeout_s;
                 // The next ping may be due before the time for this one's pong is over.
                 self.wheel.set(id, now_s + timeout_s.min(ping_s));
