@@ -6,7 +6,7 @@ use std::hint::black_box;
 use std::time::Instant;
 
 use streamcast_uring::schema::{Filter, Predicate, RowIndex, Schema};
-use streamcast_uring::wire::row::{build_block, push_row_frame};
+use streamcast_uring::wire::row::{RowFramer, build_block};
 use streamcast_uring::wire::{FrameParser, Numbering, RowBatch, reply};
 
 const ROUNDS: usize = 400;
@@ -80,11 +80,11 @@ fn main() {
     });
 
     let rows = parse(&mut parser, Some(&schema), &batch(100));
-    let mut out = Vec::with_capacity(1 << 20);
-    measure("push_row_frame, per row", 100, || {
+    let (mut out, mut framer) = (Vec::with_capacity(1 << 20), RowFramer::default());
+    measure("RowFramer, per row", 100, || {
         out.clear();
         for (index, row) in rows.iter().enumerate() {
-            push_row_frame(&mut out, Some(1_000_000 + index as i64), 1_700_000_000_000_000, row);
+            framer.push(&mut out, Some(1_000_000 + index as i64), 1_700_000_000_000_000, row);
         }
         black_box(&out);
     });

@@ -17,6 +17,7 @@ pub mod opcode {
 }
 
 /// Appends the header of an unfragmented, unmasked frame whose payload has `length_bytes`.
+#[inline]
 pub fn push_header(out: &mut Vec<u8>, opcode: u8, length_bytes: usize) {
     let first = 0x80 | opcode;
     if length_bytes < 126 {

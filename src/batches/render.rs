@@ -198,7 +198,7 @@ fn number(out: &mut Vec<u8>, number: i64) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::row::push_row_frame;
+    use crate::wire::row::RowFramer;
 
     fn tokens() -> Tokens {
         Tokens::new("79c6ab49-7ea5-482d-8bb0-9eef7a4b4b14")
@@ -231,7 +231,7 @@ mod tests {
             [0, 90, 200, 70_000, 3].iter().map(|n| format!("{{\"a\":\"{}\"}}", ",".repeat(*n))).collect();
         let mut frames = Vec::new();
         for (text, offset) in texts.iter().zip(5..) {
-            push_row_frame(&mut frames, Some(offset), 77, text.as_bytes());
+            RowFramer::default().push(&mut frames, Some(offset), 77, text.as_bytes());
         }
         let mut seen = Vec::new();
         rows(&frames, |offset, ts_us, row| {
@@ -250,7 +250,7 @@ mod tests {
     #[test]
     fn lines_go_on_behind_the_frames_that_were_taken() {
         let mut frames = Vec::new();
-        (0..50).for_each(|offset| push_row_frame(&mut frames, Some(offset), 77, br#"{"a":1}"#));
+        (0..50).for_each(|offset| RowFramer::default().push(&mut frames, Some(offset), 77, br#"{"a":1}"#));
         let (mut whole, mut pieces, mut at) = (Vec::new(), Vec::new(), 0);
         lines(&mut whole, &tokens(), &frames);
         while at < frames.len() {
@@ -265,7 +265,7 @@ mod tests {
     #[test]
     fn a_torn_page_ends_where_it_is_torn() {
         let mut frames = Vec::new();
-        push_row_frame(&mut frames, Some(1), 2, b"{}");
+        RowFramer::default().push(&mut frames, Some(1), 2, b"{}");
         for end in 0..frames.len() {
             rows(&frames[..end], |_, _, _| panic!("a row in a torn frame"));
         }

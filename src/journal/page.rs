@@ -10,13 +10,16 @@ use super::scan::{ScanError, scan};
 use super::sql;
 use crate::stream::offsets::DurableOffset;
 use crate::stream::replay::{self, LogFacts, Resolution, ResolveRequest};
-use crate::wire::row::push_row_frame;
+use crate::wire::row::RowFramer;
 
 /// Rows that one page looks at, at most, so that a filter that lets nothing through still takes turns.
 const MAX_SCANNED_ROWS: u64 = 50_000;
 
 /// Bytes of rows that one page looks at, at most.
 const MAX_SCANNED_BYTES: usize = 4 << 20;
+
+/// Room for the frame that turns out to be one too many: without it every full page would be moved to one of twice the size.
+const SPARE_BYTES: usize = 4 << 10;
 
 /// Rows between two offers of the core to those that need it for rows on their way.
 const PIECE_ROWS: u64 = 64;
@@ -174,6 +177,7 @@ struct Builder<'a> {
     connection: &'a Connection,
     wanted: &'a Wanted<'a>,
     holes: Holes<'a>,
+    framer: RowFramer,
     frames: Vec<u8>,
     rows: u32,
     next: i64,
@@ -189,7 +193,8 @@ impl<'a> Builder<'a> {
             connection,
             wanted,
             holes: Holes::new(connection, wanted.stream),
-            frames: Vec::with_capacity(wanted.max_bytes.min(MAX_SCANNED_BYTES)),
+            framer: RowFramer::default(),
+            frames: Vec::with_capacity(wanted.max_bytes.min(MAX_SCANNED_BYTES) + SPARE_BYTES),
             rows: 0,
             next: wanted.from,
             scanned_rows: 0,
@@ -260,7 +265,7 @@ impl<'a> Builder<'a> {
         }
         if self.wanted.filter.is_none_or(|filter| filter(line)) {
             let before = self.frames.len();
-            push_row_frame(&mut self.frames, Some(DurableOffset::stored(offset).get()), ts_us, line);
+            self.framer.push(&mut self.frames, Some(DurableOffset::stored(offset).get()), ts_us, line);
             if before > 0 && self.frames.len() > self.wanted.max_bytes {
                 self.frames.truncate(before);
                 self.full = true;

@@ -129,7 +129,7 @@ pub(super) fn conflate_page(frames: &[u8], schema: Option<&Schema>, conflation: 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::row::push_row_frame;
+    use crate::wire::row::RowFramer;
 
     fn by_symbol(every: Duration) -> Arc<Conflation> {
         let key = KeyColumns::new(&["s".to_owned()], None).expect("columns");
@@ -138,7 +138,12 @@ mod tests {
 
     fn frame_of(offset: i64, symbol: usize) -> Vec<u8> {
         let mut frame = Vec::new();
-        push_row_frame(&mut frame, Some(offset), 1, format!("{{\"s\":\"{symbol}\",\"p\":{offset}}}").as_bytes());
+        RowFramer::default().push(
+            &mut frame,
+            Some(offset),
+            1,
+            format!("{{\"s\":\"{symbol}\",\"p\":{offset}}}").as_bytes(),
+        );
         frame
     }
 

@@ -560,7 +560,7 @@ fn refused(refusal: NotReplayable) -> CloseReason {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::row::push_row_frame;
+    use crate::wire::row::RowFramer;
 
     #[test]
     fn what_others_have_been_told_of_is_waited_for() {
@@ -575,11 +575,11 @@ mod tests {
     fn the_offset_is_read_back_from_a_frame_of_any_length() {
         for (offset, length) in [(1, 2), (12_345, 200), (i64::MAX, 70_000)] {
             let mut frame = Vec::new();
-            push_row_frame(&mut frame, Some(offset), 1_700_000_000_000_000, &vec![b' '; length]);
+            RowFramer::default().push(&mut frame, Some(offset), 1_700_000_000_000_000, &vec![b' '; length]);
             assert_eq!(offset_of_frame(&frame), Some(offset));
         }
         let mut frame = Vec::new();
-        push_row_frame(&mut frame, None, 1, b"{}");
+        RowFramer::default().push(&mut frame, None, 1, b"{}");
         assert_eq!(offset_of_frame(&frame), None);
     }
 }

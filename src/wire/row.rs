@@ -6,26 +6,64 @@ use streamcast_shards::frame::{self, opcode};
 /// What a frame adds to a row at most: a header of 10 bytes, two integers of up to 20, brackets and commas.
 const OVERHEAD_BYTES: usize = 56;
 
-/// Appends the WebSocket text frame of one row. `offset` is `None` where nothing assigns offsets; `ts_us` are
-/// microseconds since the epoch; `row` is canonical JSON.
-#[inline]
-pub fn push_row_frame(out: &mut Vec<u8>, offset: Option<i64>, ts_us: i64, row: &[u8]) {
-    let mut offset_digits = itoa::Buffer::new();
-    let mut ts_digits = itoa::Buffer::new();
-    let offset = offset.map_or("null", |offset| offset_digits.format(offset));
-    let ts = ts_digits.format(ts_us);
-    out.reserve(row.len() + OVERHEAD_BYTES);
-    frame::push_header(out, opcode::TEXT, offset.len() + ts.len() + row.len() + 4);
-    out.push(b'[');
-    out.extend_from_slice(offset.as_bytes());
-    out.push(b',');
-    out.extend_from_slice(ts.as_bytes());
-    out.push(b',');
-    out.extend_from_slice(row);
-    out.push(b']');
+/// Makes the WebSocket text frames of rows. Printing the two numbers would be most of the work, but a row mostly has the stamp
+/// of the one before and the next offset: what stands before it is kept and counted on.
+#[derive(Debug, Default)]
+pub struct RowFramer {
+    /// `[offset,ts,` of the last frame.
+    lead: Vec<u8>,
+    /// Where the offset ends in it.
+    comma: usize,
+    /// The offset and the stamp that the lead can be counted on to.
+    expected: Option<(Option<i64>, i64)>,
 }
 
-/// The bytes of the frame that [`push_row_frame`] appends for a row of `row_bytes` bytes.
+impl RowFramer {
+    /// Appends the frame of one row, whatever came before it. `offset` is `None` where nothing assigns offsets; `ts_us` are
+    /// microseconds since the epoch; `row` is canonical JSON.
+    #[inline]
+    pub fn push(&mut self, out: &mut Vec<u8>, offset: Option<i64>, ts_us: i64, row: &[u8]) {
+        if self.expected != Some((offset, ts_us)) || (offset.is_some() && !self.count_on()) {
+            self.print(offset, ts_us);
+        }
+        self.expected = match offset {
+            None => Some((None, ts_us)),
+            Some(offset @ 0..) => offset.checked_add(1).map(|next| (Some(next), ts_us)),
+            Some(_) => None,
+        };
+        frame::push_header(out, opcode::TEXT, self.lead.len() + row.len() + 1);
+        out.extend_from_slice(&self.lead);
+        out.extend_from_slice(row);
+        out.push(b']');
+    }
+
+    /// Adds one to the printed offset; false if that takes another digit.
+    #[inline]
+    fn count_on(&mut self) -> bool {
+        for digit in self.lead[1..self.comma].iter_mut().rev() {
+            if *digit < b'9' {
+                *digit += 1;
+                return true;
+            }
+            *digit = b'0';
+        }
+        false
+    }
+
+    fn print(&mut self, offset: Option<i64>, ts_us: i64) {
+        let mut digits = itoa::Buffer::new();
+        self.lead.clear();
+        self.lead.reserve(OVERHEAD_BYTES);
+        self.lead.push(b'[');
+        self.lead.extend_from_slice(offset.map_or("null", |offset| digits.format(offset)).as_bytes());
+        self.comma = self.lead.len();
+        self.lead.push(b',');
+        self.lead.extend_from_slice(digits.format(ts_us).as_bytes());
+        self.lead.push(b',');
+    }
+}
+
+/// The bytes of the frame that [`RowFramer::push`] appends for a row of `row_bytes` bytes.
 #[must_use]
 #[inline]
 pub fn row_frame_bytes(offset: Option<i64>, ts_us: i64, row_bytes: usize) -> usize {
@@ -59,9 +97,9 @@ pub fn build_block<'a>(
         ..Block::default()
     };
     let stamps = stamps.iter().flat_map(|&(rows, ts_us)| std::iter::repeat_n(ts_us, rows as usize));
-    let mut offset = first_offset;
+    let (mut offset, mut framer) = (first_offset, RowFramer::default());
     for (row, ts_us) in rows.zip(stamps) {
-        push_row_frame(&mut block.frames, offset, ts_us, row);
+        framer.push(&mut block.frames, offset, ts_us, row);
         debug_assert!(u32::try_from(block.frames.len()).is_ok(), "a block stays below 4 GiB");
         block.ends.push(block.frames.len() as u32);
         offset = offset.map(|offset| offset + 1);
@@ -71,7 +109,7 @@ pub fn build_block<'a>(
     block
 }
 
-/// The row inside a frame that [`push_row_frame`] built.
+/// The row inside a frame that [`RowFramer::push`] built.
 #[must_use]
 pub fn row_of_frame(frame: &[u8]) -> &[u8] {
     let payload = frame::payload(frame);
@@ -84,11 +122,13 @@ pub fn row_of_frame(frame: &[u8]) -> &[u8] {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::*;
 
     fn payload(offset: Option<i64>, ts_us: i64, row: &str) -> String {
         let mut out = Vec::new();
-        push_row_frame(&mut out, offset, ts_us, row.as_bytes());
+        RowFramer::default().push(&mut out, offset, ts_us, row.as_bytes());
         assert_eq!(out[0], 0x81, "one unfragmented text frame");
         assert_eq!(out[1] & 0x80, 0, "unmasked");
         assert_eq!(row_of_frame(&out), row.as_bytes());
@@ -100,6 +140,30 @@ mod tests {
         assert_eq!(payload(Some(1), 1_700_000_000_000_000, "{}"), "[1,1700000000000000,{}]");
         assert_eq!(payload(None, -1, "{\"a\":[1,2]}"), "[null,-1,{\"a\":[1,2]}]");
         assert_eq!(payload(Some(i64::MAX), i64::MIN, "{}"), "[9223372036854775807,-9223372036854775808,{}]");
+    }
+
+    proptest! {
+        #[test]
+        fn a_frame_does_not_depend_on_those_before_it(
+            runs in prop::collection::vec((prop::option::of(first_offsets()), 9_i64..11, 1_i64..25, 0_usize..130), 1..8),
+        ) {
+            let (mut framer, mut got, mut wanted) = (RowFramer::default(), Vec::new(), Vec::new());
+            for (first, ts_us, rows, length) in runs {
+                let row = "x".repeat(length);
+                for offset in (0..rows).map(|number| first.map(|first| first.wrapping_add(number))) {
+                    framer.push(&mut got, offset, ts_us, row.as_bytes());
+                    let text = format!("[{},{ts_us},{row}]", serde_json::json!(offset));
+                    frame::push_frame(&mut wanted, opcode::TEXT, text.as_bytes());
+                }
+            }
+            prop_assert_eq!(got, wanted);
+        }
+    }
+
+    /// Shortly before digits carry, the sign changes, or numbers end.
+    fn first_offsets() -> impl Strategy<Value = i64> {
+        let round = (-2_i64..3, 0_u32..19).prop_map(|(times, zeros)| times * 10_i64.pow(zeros));
+        (prop_oneof![round, Just(0), Just(i64::MAX)], 0_i64..12).prop_map(|(edge, before)| edge - before)
     }
 
     #[test]
@@ -118,7 +182,7 @@ mod tests {
             for ts_us in [0, -1, 1, 1_700_000_000_000_000, i64::MIN, i64::MAX] {
                 for row in &rows {
                     let mut out = Vec::new();
-                    push_row_frame(&mut out, offset, ts_us, row.as_bytes());
+                    RowFramer::default().push(&mut out, offset, ts_us, row.as_bytes());
                     assert_eq!(
                         row_frame_bytes(offset, ts_us, row.len()),
                         out.len(),
