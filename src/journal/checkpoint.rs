@@ -8,9 +8,7 @@
 //! A sync of the main file that fails ends this for the life of the process: the system may have dropped
 //! pages that count as moved. The log then keeps everything until the next start reads it from the beginning.
 
-use std::fs::{File, OpenOptions};
-use std::io::{ErrorKind, Seek as _, SeekFrom, Write as _};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
@@ -33,44 +31,6 @@ const WARN_BYTES: u64 = 64 << 20;
 
 /// By how much the log grows before something is tried again that a reader may have stood in the way of.
 const RETRY_BYTES: u64 = 64 << 10;
-
-/// Gives the write-ahead log at least `bytes`, filled with zeros, which SQLite takes for no pages at all. On
-/// a disk without room it stays as long as it was: commits then extend it, if they can.
-///
-/// No connection may write meanwhile. (The log's file carries no locks; the main file must never be opened
-/// like this, because closing it again would drop SQLite's.)
-pub(super) fn reserve(journal: &Path, bytes: u64) -> Result<(), JournalError> {
-    let mut path = journal.as_os_str().to_owned();
-    path.push("-wal");
-    let path = PathBuf::from(path);
-    let extend = || -> std::io::Result<()> {
-        let file = OpenOptions::new().write(true).create(true).truncate(false).open(&path)?;
-        let before = file.metadata()?.len();
-        match fill(&file, before, bytes) {
-            Err(error) if error.kind() == ErrorKind::StorageFull => {
-                tracing::warn!(%error, "no room for the whole write-ahead log; commits fail when it is used up");
-                file.set_len(before)?;
-            }
-            filled => filled?,
-        }
-        file.sync_all()?;
-        // The log's name must be on disk before commits rely on what is in it.
-        path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
-    };
-    extend().map_err(|source| JournalError::Io { action: "extend the write-ahead log", path: path.clone(), source })
-}
-
-fn fill(mut file: &File, mut length: u64, bytes: u64) -> std::io::Result<()> {
-    const CHUNK: u64 = 1 << 20;
-    file.seek(SeekFrom::Start(length))?;
-    let zeros = vec![0; CHUNK as usize];
-    while length < bytes {
-        let chunk = (bytes - length).min(CHUNK);
-        file.write_all(&zeros[..chunk as usize])?;
-        length += chunk;
-    }
-    Ok(())
-}
 
 /// Moves what it can without waiting for anyone. Returns the pages in the log and how many are moved.
 pub(super) fn passive(connection: &Connection) -> rusqlite::Result<(u64, u64)> {

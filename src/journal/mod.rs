@@ -35,6 +35,7 @@ pub mod reader;
 mod receipts;
 mod records;
 mod registry;
+mod reserve;
 mod rows;
 mod scan;
 mod sender;

@@ -14,6 +14,7 @@ use super::change::record_validator;
 use super::checkpoint::Checkpointer;
 use super::error::JournalError;
 use super::plan::StreamState;
+use super::reserve::Reserve;
 use super::settings::JournalSettings;
 use super::{receipts, records, registry};
 use crate::stream::name::check_durable_name;
@@ -48,6 +49,7 @@ pub struct Office<'a> {
     pub(super) index: &'a mut HashMap<u32, usize>,
     /// Who keeps the write-ahead log short.
     pub(super) checkpointer: &'a mut Checkpointer,
+    pub(super) reserve: &'a mut Reserve,
     pub(super) settings: &'a JournalSettings,
     /// To be set when a COMMIT has failed.
     pub(super) commit_failed: &'a mut bool,

@@ -14,7 +14,7 @@ use rusqlite::{Connection, OptionalExtension as _, params};
 use super::error::JournalError;
 use super::office::Office;
 use super::transaction::{Failed, in_transaction};
-use super::{checkpoint, holes, store};
+use super::{holes, store};
 
 /// Bytes of batches that one step rewrites, about.
 const STEP_BYTES: usize = 1 << 20;
@@ -103,7 +103,7 @@ impl Office<'_> {
             busy
         });
         match asked {
-            Ok(0) => checkpoint::reserve(self.path, self.settings.wal_reserve_bytes).map(|()| Renewal::Done),
+            Ok(0) => self.reserve.begin().map(|()| Renewal::Done),
             Ok(_) => Ok(Renewal::Read),
             Err(error) if is_busy(&error) => Ok(Renewal::Read),
             Err(error) => {

@@ -7,7 +7,7 @@ pub struct JournalSettings {
     pub page_size_bytes: u32,
     /// Pages the writer keeps in memory.
     pub cache_bytes: u64,
-    /// Length that the write-ahead log gets at start, so that commits overwrite it from the beginning.
+    /// Length that the write-ahead log gets right after a start, so that commits overwrite it.
     pub wal_reserve_bytes: u64,
     /// Growth of the write-ahead log after which it is moved into the file in the background.
     pub wal_step_bytes: u64,

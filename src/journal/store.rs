@@ -61,7 +61,6 @@ impl ToSql for Text<'_> {
 
 impl Store {
     pub(super) fn new(connection: Connection, path: PathBuf, settings: JournalSettings) -> Result<Self, JournalError> {
-        checkpoint::reserve(&path, settings.wal_reserve_bytes)?;
         let fail = |source| JournalError::Sql { action: "read the page size", path: path.clone(), source };
         let page_bytes = connection.pragma_query_value(None, "page_size", |row| row.get::<_, u32>(0)).map_err(fail)?;
         let receipts = receipts::count(&connection).map_err(|source| JournalError::Sql {

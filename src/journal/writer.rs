@@ -20,6 +20,7 @@ use super::job::{Append, ClaimRef, CommitSink, GroupCommit, Job};
 use super::lock::RootLock;
 use super::office::{Errand, Office};
 use super::plan::{Batch, Plan, StreamState};
+use super::reserve::Reserve;
 use super::sender::{Command, JobSender};
 use super::store::Store;
 use super::thread::{WRITER_SLICE_NS, pin_to, prefer_latency};
@@ -65,6 +66,8 @@ impl Writer {
     ) -> Result<Self, JournalError> {
         let (commands, queue) = unbounded();
         let (finished, done) = bounded(1);
+        let mut reserve = Reserve::new(&store.path, store.settings.wal_reserve_bytes);
+        reserve.begin()?;
         let checkpointer = Checkpointer::start(&store.path, &store.settings.checkpoint_cores)?;
         let file = checkpointer.condition();
         let index = streams.iter().enumerate().map(|(index, state)| (state.id, index)).collect();
@@ -74,6 +77,7 @@ impl Writer {
         let worker = Worker {
             store,
             checkpointer,
+            reserve,
             streams,
             index,
             sink,
@@ -180,6 +184,7 @@ impl Weight {
 struct Worker {
     store: Store,
     checkpointer: Checkpointer,
+    reserve: Reserve,
     streams: Vec<StreamState>,
     index: HashMap<u32, usize>,
     sink: Box<dyn CommitSink>,
@@ -227,11 +232,14 @@ impl Worker {
         }
     }
 
-    /// The next thing to do; uses the first quiet moment to have the log moved.
+    /// The next thing to do; uses the first quiet moments to extend the log and have it moved.
     fn wait(&mut self) -> Option<Next> {
         loop {
             if let Some(next) = self.next_now() {
                 return Some(next);
+            }
+            if self.reserve.step() {
+                continue;
             }
             self.shared.rests();
             let lull = self.evictions.lull();
@@ -399,6 +407,7 @@ impl Worker {
                         streams,
                         index,
                         checkpointer,
+                        reserve: &mut self.reserve,
                         settings,
                         commit_failed,
                         moved,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crossbeam_channel::{bounded, unbounded};
 use rusqlite::Connection;
 
-use super::support::{Event, PATIENCE, Recorder, Rig, ok, settings, spec};
+use super::support::{Event, PATIENCE, Recorder, Rig, ok, settings, spec, texts};
 use crate::journal::reader::{MAX_WAITING_REQUESTS, Page, PageRequest};
 use crate::journal::{
     Append, CommitSink, GroupCommit, JOURNAL_FILE, Job, JournalError, JournalSettings, StreamSpec, open,
@@ -40,6 +40,20 @@ fn the_write_ahead_log_starts_over_and_keeps_its_length() {
     let file = dir.path().join("journal.db-wal").metadata().expect("it is there").len();
     assert!(longest < 4 << 20, "800 rows of 4 KB went through a log of {longest} bytes");
     assert!(file >= 1 << 20, "the log's file has {file} bytes");
+    rig.stop();
+}
+
+#[test]
+fn the_write_ahead_log_gets_its_length_between_commits() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let rig = Rig::start_with(dir.path(), &[spec("a")], JournalSettings { wal_reserve_bytes: 8 << 20, ..settings() });
+    commit_rows(&rig, 20);
+    let is_long = |_| {
+        std::thread::sleep(Duration::from_millis(10));
+        dir.path().join("journal.db-wal").metadata().expect("it is there").len() == 8 << 20
+    };
+    assert!((0..6_000).any(is_long));
+    assert_eq!(texts(&rig.replay(1, 1, 21, 1 << 20).0).len(), 20);
     rig.stop();
 }
 
