@@ -61,6 +61,11 @@ impl Feed {
         frames > self.limits.max_backlog_frames || self.ring.end() - slot.position > self.limits.max_backlog_bytes
     }
 
+    /// Bytes that wait for the shard alone: `None` if the subscriber could not take them now.
+    fn owed_bytes(&self, slot: &Slot) -> Option<u64> {
+        (slot.flags & (HELD | BLOCKED) == 0).then(|| self.ring.end() - slot.position)
+    }
+
     /// Frees what no subscriber needs any more.
     pub(crate) fn trim(&mut self) {
         let lowest = self.slots.iter().map(|slot| slot.position).min().unwrap_or_else(|| self.ring.end());
@@ -95,6 +100,21 @@ impl<S> Engine<S> {
         // What is retained is what the slowest has not taken.
         let followed = self.with_beside(feed).filter(|feed| !feed.slots.is_empty());
         followed.map(|feed| feed.ring.retained_frames()).max().unwrap_or(0)
+    }
+
+    /// Bytes of its feed that the shard has yet to send a subscriber; `None` if it is in none, is held, or has a full socket.
+    #[must_use]
+    pub fn owed_bytes(&self, id: ConnId) -> Option<u64> {
+        let (feed, slot) = self.conn(id)?.sub?;
+        let feed = &self.feeds[feed as usize];
+        feed.owed_bytes(&feed.slots[slot as usize])
+    }
+
+    /// Whether any subscriber of a feed is [owed](Engine::owed_bytes) more than `bytes`.
+    #[must_use]
+    pub fn owes_more_than(&self, feed: FeedId, bytes: u64) -> bool {
+        let mut long = self.with_beside(feed).filter(|feed| feed.ring.retained_bytes() > bytes);
+        long.any(|feed| feed.slots.iter().any(|slot| feed.owed_bytes(slot).is_some_and(|owed| owed > bytes)))
     }
 
     /// How many frames the slowest subscriber of all is behind.

@@ -71,6 +71,8 @@ pub struct SessionApp {
     pub(super) scratch: Vec<u8>,
     pub(super) stopping: bool,
     pub(super) passes: Passes,
+    /// Live-only streams that this shard is in [arrears](super::arrears) with.
+    pub(super) in_arrears: Vec<u32>,
     /// Bytes of conflated rows that waited when the last second began.
     conflated_bytes: u64,
     outbox: Outbox,
@@ -91,6 +93,7 @@ impl SessionApp {
             scratch: Vec::new(),
             stopping: false,
             passes: Passes::default(),
+            in_arrears: Vec::new(),
             conflated_bytes: 0,
             outbox: Outbox::default(),
         };
@@ -402,6 +405,7 @@ impl App for SessionApp {
                     let Some(hub) = self.hubs.get_mut(stream as usize) else { continue };
                     let lagging = hub.append(engine, &block, &mut self.index);
                     self.lagging(engine, lagging);
+                    self.note_arrears(engine, stream, block.frames.len());
                     if !block.taken_back.is_empty() {
                         self.take_back(engine, stream, &block.taken_back);
                     }
@@ -464,6 +468,7 @@ impl App for SessionApp {
     }
 
     fn turned(&mut self, engine: &mut Engine<Session>, took: Duration) {
+        self.clear_arrears(engine);
         let counts = engine.counts;
         let counters = self.counters();
         counters.connections.store(engine.connections() as i64, Relaxed);

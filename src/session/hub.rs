@@ -80,8 +80,10 @@ pub(super) struct Hub {
     /// Subscribers that are in no feed: they read the log, and will join one at the frontier, or were dropped and still get what
     /// was accepted for them.
     pub(super) away: usize,
-    /// Publishers that wait for room in the writer's queue.
+    /// Publishers that wait for room in the writer's queue, or for shards that are in arrears.
     pub(super) waiting_publishers: Vec<ConnId>,
+    /// Bytes that were appended since the last look for [arrears](super::arrears).
+    pub(super) unchecked_bytes: u64,
     feed: Option<FeedId>,
     /// Feeds of filters; the place of one that has gone is used again.
     filtered: Vec<Option<FilteredFeed>>,
@@ -108,6 +110,7 @@ impl Hub {
             waiting: Vec::new(),
             away: 0,
             waiting_publishers: Vec::new(),
+            unchecked_bytes: 0,
             feed: None,
             filtered: Vec::new(),
             free: Vec::new(),

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 
 use streamcast_shards::frame::{self, opcode};
 use streamcast_shards::{ConnId, Engine};
@@ -47,7 +47,7 @@ pub struct Publisher {
     owed: VecDeque<Owed>,
     /// Replies that are next in line, as frames.
     replies: Vec<u8>,
-    /// A frame that waits for room in the writer's queue.
+    /// A frame that waits for room.
     stashed: Option<PublishFrame>,
     ending: Option<Ending>,
 }
@@ -187,6 +187,21 @@ impl SessionApp {
         let shard = self.links.shard;
         let Some(Session::Publisher(session)) = engine.session(id) else { return };
         let stream = Arc::clone(&session.stream);
+        let bytes = frame.rows.body.len();
+        let takes_room = || match stream.durable() {
+            true => self.catalog.has_room_for(bytes) && stream.reserve(frame.rows.count() as i64),
+            false => stream.shards_in_arrears.load(SeqCst) == 0,
+        };
+        if !takes_room() {
+            // Asked for before the second look, so that room made in between is not missed.
+            self.catalog.wait_for_room(&stream, shard);
+            if !takes_room() {
+                session.stashed = Some(frame);
+                engine.pause_reading(id);
+                self.hubs[stream.index as usize].waiting_publishers.push(id);
+                return;
+            }
+        }
         let ts_us = now_us();
         let owed = Owed::Frame { rows: frame.rows.count() as u32, joined: false };
         let Some(journal_id) = stream.journal_id else {
@@ -196,22 +211,9 @@ impl SessionApp {
             return if stream.home_shard == shard {
                 self.order_live(engine, rows);
             } else {
-                let bytes = rows.rows.body.len();
                 self.tell(stream.home_shard, Remote::Live(rows), bytes);
             };
         };
-        let rows = frame.rows.count() as i64;
-        let bytes = frame.rows.body.len();
-        if !(self.catalog.has_room_for(bytes) && stream.reserve(rows)) {
-            // Asked for before the second look, so that room made in between is not missed.
-            self.catalog.wait_for_room(&stream, shard);
-            if !(self.catalog.has_room_for(bytes) && stream.reserve(rows)) {
-                session.stashed = Some(frame);
-                engine.pause_reading(id);
-                self.hubs[stream.index as usize].waiting_publishers.push(id);
-                return;
-            }
-        }
         self.links.telemetry.writer.queued_bytes.fetch_add(bytes as i64, Relaxed);
         let append = Append {
             stream: journal_id,
@@ -253,7 +255,7 @@ impl SessionApp {
         }
     }
 
-    /// Rows have left the writer's queue: frames that waited try again.
+    /// There may be room: frames that waited try again.
     pub(super) fn room(&mut self, engine: &mut Engine<Session>, stream: u32) {
         let waiting = std::mem::take(&mut self.hubs[stream as usize].waiting_publishers);
         for id in waiting {
@@ -400,6 +402,7 @@ impl SessionApp {
             send_commit(&self.links.inboxes[shard], blocks, outcomes);
         }
         self.lagging(engine, lagging);
+        self.note_arrears(engine, live.stream, block.frames.len());
         if let Some(origin) = origin
             && origin.shard == self.links.shard
         {

@@ -114,7 +114,7 @@ pub enum Remote {
         /// The connection, whose upgrade waits.
         conn: ConnId,
     },
-    /// Rows have left the writer's queue.
+    /// Rows have left the writer's queue, or the feeds of a live-only stream.
     Room {
         /// The stream.
         stream: u32,

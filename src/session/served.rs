@@ -62,6 +62,8 @@ pub struct ServedStream {
     pub counters: Arc<StreamCounters>,
     /// Shards with publishers that wait for room, one bit each.
     pub waiting_shards: [AtomicU64; 4],
+    /// Shards that have much of a live-only stream left to send; its publishers wait while there are any.
+    pub shards_in_arrears: AtomicUsize,
     /// Requests that sleep until it has another row: nobody is to be told of one as long as there are none.
     pub sleepers: AtomicUsize,
     /// Whether it has gone out of service, and sleepers are to wake for that. One that is deleted says so only once that
@@ -90,10 +92,10 @@ impl ServedStream {
     }
 
     /// The shards that asked for room since the last call.
-    fn take_waiting(&self) -> impl Iterator<Item = usize> + use<> {
+    pub(super) fn take_waiting(&self) -> impl Iterator<Item = usize> + use<> {
         let mut words = [0; 4];
         for (word, waiting) in words.iter_mut().zip(&self.waiting_shards) {
-            if waiting.load(Ordering::Relaxed) != 0 {
+            if waiting.load(Ordering::SeqCst) != 0 {
                 *word = waiting.swap(0, Ordering::SeqCst);
             }
         }
@@ -247,7 +249,7 @@ impl Catalog {
         self.streams.iter().filter(|stream| self.by_name.get(&stream.name) == Some(&stream.index))
     }
 
-    /// Asks for [`super::Remote::Room`] on `shard` when rows leave the writer's queue.
+    /// Asks for [`super::Remote::Room`] on `shard` when rows leave the writer's queue, or no shard is in arrears any more.
     pub fn wait_for_room(&self, stream: &ServedStream, shard: usize) {
         stream.waiting_shards[shard / 64 % 4].fetch_or(1 << (shard % 64), Ordering::SeqCst);
         self.bounds.anyone_waits.store(true, Ordering::SeqCst);

@@ -394,10 +394,12 @@ impl SessionApp {
     pub(super) fn subscriber_lags(&mut self, engine: &mut Engine<Session>, lagging: Lagging) {
         let id = lagging.conn;
         let stuck = engine.is_stuck(id, STALLED_REPLAY);
+        // Its socket would take more: it is the shard that does not keep up.
+        let is_owed = engine.owed_bytes(id).is_some();
         let Some(Session::Subscriber(session)) = engine.session(id) else { return };
         let settings = &session.stream.settings;
         let moving = session.is_catching_up() && !stuck;
-        if session.stream.durable() && (settings.replay_when_slow || moving) {
+        if session.stream.durable() && (settings.replay_when_slow || moving || is_owed) {
             self.demote(engine, id, None);
         } else {
             let reason = CloseReason::TooSlow { backlog: u64::from(settings.max_backlog_frames) };

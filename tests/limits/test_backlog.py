@@ -102,12 +102,17 @@ class Backlog(Case):
             offsets, end = await reading
             self.assertIsNone(end, f"beside {len(others)} feeds")
             self.assertEqual(offsets, list(range(1, 40_001)))
+            counts = await broker.metrics()
+            self.assertEqual(sum(v for k, v in counts.items() if k.startswith("streamcast_demoted_subscribers_total")), 0)
 
     async def test_bytes_are_bounded_too(self):
         """Large rows stay below max_backlog frames and would fill the memory."""
         async with Broker(stream("r", A), max_backlog_bytes=4 << 20) as broker:
             before = broker.resident_bytes()
             stalled, _ = await Stalled.open(broker, "r")
+            # One at a time until its socket is full: before that it is the broker that would be behind.
+            for i in range(20):
+                await broker.publish("r", row(i, "x" * 500_000))
             replies = await broker.publish("r", *(row(i, "x" * 500_000) for i in range(100)))
             self.assertTrue(all("ok" in reply for reply in replies))
             self.assertLess(broker.resident_bytes() - before, 100 << 20)
