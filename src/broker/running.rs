@@ -359,6 +359,7 @@ impl Broker {
             let _ = done.recv_timeout(deadline.saturating_duration_since(Instant::now()));
         }
         tracing::info!("no longer accepting; closing connections");
+        self.streams.stop_publishers(None, deadline.saturating_duration_since(Instant::now()) / 4);
         for peer in &self.peers {
             peer.inbox.send(Command::App(Remote::Stop), 0);
         }

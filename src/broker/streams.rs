@@ -1,8 +1,8 @@
 //! Streams that come and go while the broker runs.
 //!
 //! Coming: the writer takes the stream up, its documents are written, and last it is put into the catalog, where
-//! connections find it. Going is the way back: out of the catalog first, then its connections are closed, and the
-//! writer lets go of it when they are gone.
+//! connections find it. Going is the way back: out of the catalog first, then its publishers are closed, then its
+//! subscribers, and the writer lets go of it when they are gone.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed, Ordering::SeqCst};
@@ -30,6 +30,9 @@ use crate::wire::row::row_of_frame;
 
 /// How long the writer may take to come to an errand.
 const ERRAND_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long the subscribers of a stream that stops wait for its last rows to be committed.
+const LAST_ROWS_PATIENCE: Duration = Duration::from_secs(2);
 
 /// How often a stop looks whether everybody is gone.
 const STOP_POLL: Duration = Duration::from_millis(2);
@@ -349,8 +352,26 @@ impl Streams {
     /// Takes a stream out of the catalog and has its connections closed.
     pub(super) fn send_home(&self, stream: &ServedStream) {
         self.catalog.change(|catalog| catalog.without(&stream.name));
+        self.stop_publishers(Some(stream.index), LAST_ROWS_PATIENCE);
         for inbox in &self.inboxes {
             inbox.send(Command::App(Remote::StopStream { stream: stream.index }), 0);
+        }
+    }
+
+    /// Ends the publishers of a stream, or of all, and waits until their last rows are on the way to every shard, for `patience` at
+    /// most. Subscribers that are closed after this have had the whole stream: after a migration, or without a log, they could not
+    /// come back for the rest.
+    pub(super) fn stop_publishers(&self, stream: Option<u32>, patience: Duration) {
+        let deadline = Instant::now() + patience;
+        // Rows are with the writer or their home shard after one round, and these have passed them on after another.
+        for _ in 0..2 {
+            let (done, all_done) = mpsc::channel();
+            for inbox in &self.inboxes {
+                inbox.send(Command::App(Remote::StopPublishers { stream, done: done.clone() }), 0);
+            }
+            // A writer that is gone has nothing to pass on.
+            let _ = self.jobs.send(Job::Errand(Errand::new(move |_| drop(done))));
+            let _ = all_done.recv_timeout(deadline.saturating_duration_since(Instant::now()));
         }
     }
 

@@ -26,6 +26,9 @@ use crate::wire::{BadTarget, CloseReason, FrameParser, Target, target};
 /// A turn longer than this is counted as a stall.
 const STALL: Duration = Duration::from_millis(10);
 
+/// The most of its feed that a subscriber still gets when its stream stops: a full transaction. Its close has to arrive in time.
+const LAST_BYTES: u64 = 8 << 20;
+
 /// Where the sessions of a shard reach the other cores.
 pub struct Links {
     /// The shard's place among its peers.
@@ -261,44 +264,43 @@ impl SessionApp {
         }
     }
 
-    fn stop(&mut self, engine: &mut Engine<Session>) {
-        self.stopping = true;
-        engine.hurry_heads();
-        self.dismiss(engine, |_| true);
+    fn stop_publishers(&mut self, engine: &mut Engine<Session>, stream: Option<u32>) {
+        if stream.is_none() {
+            self.stopping = true;
+            engine.hurry_heads();
+        }
+        for id in engine.open_connections() {
+            if let Some(Session::Publisher(publisher)) = engine.session(id)
+                && stream.is_none_or(|stream| publisher.stream.index == stream)
+            {
+                self.end_publisher(engine, id, CloseReason::StreamStopping);
+            }
+        }
+        self.hand_over();
     }
 
-    /// A stream goes out of service: its connections are closed, publishers once they have their answers.
-    fn stop_stream(&mut self, engine: &mut Engine<Session>, stream: u32) {
-        self.dismiss(engine, |served| served.index == stream);
-    }
-
-    fn dismiss(&mut self, engine: &mut Engine<Session>, of: impl Fn(&ServedStream) -> bool) {
+    /// Closes subscribers; those that keep up get the last rows before.
+    fn stop_subscribers(&mut self, engine: &mut Engine<Session>, of: impl Fn(&ServedStream) -> bool) {
         for stream in 0..self.hubs.len() as u32 {
             if of(&self.hubs[stream as usize].stream) {
                 self.send_conflated(engine, stream);
             }
         }
+        let reason = CloseReason::StreamStopping;
         for id in engine.open_connections() {
-            let Some(session) = engine.session(id) else { continue };
-            match session {
-                Session::Publisher(publisher) if of(&publisher.stream) => {
-                    self.end_publisher(engine, id, CloseReason::StreamStopping);
+            let keeps_up = engine.owed_bytes(id).is_some_and(|owed| owed <= LAST_BYTES);
+            if let Some(session) = engine.session(id)
+                && matches!(session, Session::Subscriber(subscriber) if of(subscriber.stream()))
+                // However long its peer takes to close: the stream need not wait for that.
+                && let Session::Subscriber(subscriber) = std::mem::replace(session, Session::Refused)
+            {
+                // Conflated rows that waited for their time have just been sent.
+                if keeps_up || subscriber.conflates() {
+                    engine.close_behind_feed(id, reason.code(), &reason.reason());
+                } else {
+                    self.close(engine, id, &reason);
                 }
-                Session::Subscriber(subscriber) if of(subscriber.stream()) => {
-                    // It gets no more rows, however long its peer takes to close: the stream need not wait for that.
-                    let conflates = subscriber.conflates();
-                    if let Session::Subscriber(subscriber) = std::mem::replace(session, Session::Refused) {
-                        self.subscriber_gone(*subscriber);
-                    }
-                    let reason = CloseReason::StreamStopping;
-                    if conflates {
-                        // Rows that waited for their time have just been sent.
-                        engine.close_behind_feed(id, reason.code(), &reason.reason());
-                    } else {
-                        self.close(engine, id, &reason);
-                    }
-                }
-                _ => {}
+                self.subscriber_gone(*subscriber);
             }
         }
     }
@@ -443,8 +445,12 @@ impl App for SessionApp {
             Remote::Room { stream } => self.room(engine, stream),
             Remote::Resolved { conn, resolution } => self.resolved(engine, conn, resolution),
             Remote::Page { conn, page } => self.page(engine, conn, page),
-            Remote::StopStream { stream } => self.stop_stream(engine, stream),
-            Remote::Stop => self.stop(engine),
+            Remote::StopPublishers { stream, done } => {
+                self.stop_publishers(engine, stream);
+                drop(done);
+            }
+            Remote::StopStream { stream } => self.stop_subscribers(engine, |served| served.index == stream),
+            Remote::Stop => self.stop_subscribers(engine, |_| true),
         }
     }
 

@@ -1,6 +1,6 @@
 //! What other cores tell a shard's sessions.
 
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 
 use streamcast_shards::inbox::InboxSender;
 use streamcast_shards::{Block, Command, ConnId};
@@ -133,12 +133,19 @@ pub enum Remote {
         /// The page.
         page: Page,
     },
-    /// Close every connection of a stream: it goes out of service.
+    /// Take no more rows: close publishers once they have their answers.
+    StopPublishers {
+        /// The stream; all if absent.
+        stream: Option<u32>,
+        /// Is dropped when the rows that were taken are passed on.
+        done: mpsc::Sender<()>,
+    },
+    /// Close every subscriber of a stream: it goes out of service.
     StopStream {
         /// The stream.
         stream: u32,
     },
-    /// Close every connection: the broker stops.
+    /// Close every subscriber: the broker stops.
     Stop,
 }
 
