@@ -2,6 +2,7 @@
 
 use arrow::array::{AsArray as _, RecordBatch, StringArray};
 use arrow::datatypes::Int64Type;
+use streamcast_shards::manner::give_way;
 
 use super::error::ColumnsError;
 use super::guard::guarded;
@@ -20,7 +21,8 @@ use crate::lake::DataFile;
 #[derive(Debug)]
 pub struct FileRows {
     name: String,
-    batches: Ordered,
+    /// Absent once the file is let go.
+    batches: Option<Ordered>,
     from: i64,
     until: i64,
     batch: Option<Batch>,
@@ -103,7 +105,7 @@ impl FileRows {
     pub fn open(source: Source, layout: &Layout, from: i64, until: i64) -> Result<Self, ColumnsError> {
         let name = source.name().to_owned();
         let batches = guarded(|| Ordered::open(source, layout, from, until));
-        let batches = batches.map_err(|why| ColumnsError::file(&name, why))?;
+        let batches = Some(batches.map_err(|why| ColumnsError::file(&name, why))?);
         Ok(Self { name, batches, from, until, batch: None, lines: Lines::default(), last_offset: None, failed: false })
     }
 
@@ -125,6 +127,36 @@ impl FileRows {
         self.lines.next += 1;
     }
 
+    /// Bytes of rows that it holds, decoded or printed.
+    #[must_use]
+    pub fn held_bytes(&self) -> usize {
+        self.lines.bytes() + self.batch.as_ref().map_or(0, |batch| batch.rows.get_array_memory_size())
+    }
+
+    /// Keeps the next rows, about `bytes` of them, and lets go of the file and of all that was decoded. Returns the offset of the
+    /// first row that it will not give, if there is one.
+    ///
+    /// # Errors
+    /// [`ColumnsError::File`] if the file is damaged; from then on always.
+    pub fn let_go(&mut self, bytes: usize) -> Result<Option<i64>, ColumnsError> {
+        let mut kept = Lines::default();
+        let rest = loop {
+            let Some(row) = self.peek()? else { break None };
+            if kept.bytes() >= bytes {
+                break Some(row.offset);
+            }
+            kept.text.extend_from_slice(row.line);
+            kept.rows.push((row.offset, row.ts_us, kept.text.len()));
+            self.advance();
+            if self.lines.is_empty() {
+                give_way();
+            }
+        };
+        kept.text.shrink_to_fit();
+        (self.batches, self.batch, self.lines) = (None, None, kept);
+        Ok(rest)
+    }
+
     /// Prints the next rows. There are none at the end of the file.
     fn fill(&mut self) -> Result<(), ColumnsError> {
         if self.failed {
@@ -139,6 +171,7 @@ impl FileRows {
 
     fn fill_lines(&mut self) -> Result<(), String> {
         self.lines.clear();
+        let Some(batches) = &mut self.batches else { return Ok(()) };
         while self.lines.is_empty() {
             match &mut self.batch {
                 Some(batch) => {
@@ -146,8 +179,8 @@ impl FileRows {
                         self.batch = None;
                     }
                 }
-                None => match self.batches.next()? {
-                    Some(next) => self.batch = Some(Batch::new(next, self.batches.opened().layout())?),
+                None => match batches.next()? {
+                    Some(next) => self.batch = Some(Batch::new(next, batches.opened().layout())?),
                     None => return Ok(()),
                 },
             }
@@ -210,6 +243,10 @@ impl Batch {
 }
 
 impl Lines {
+    fn bytes(&self) -> usize {
+        self.text.len() + size_of_val(self.rows.as_slice())
+    }
+
     fn clear(&mut self) {
         self.rows.clear();
         self.text.clear();

@@ -20,6 +20,13 @@ use crate::lake::columns::{ColumnsError, FileRows};
 /// Places that are kept open, at most.
 const MAX_CURSORS: usize = 64;
 
+/// Bytes of decoded rows that they may hold together. One holds a whole row group where a file is sorted by something else, and
+/// much of one where a few rows are far wider than the others.
+const MAX_HELD_BYTES: usize = 512 << 20;
+
+/// What a place keeps for which there is no room: its next rows, so that a group is not decoded anew for every page.
+const AHEAD_BYTES: usize = 4 << 20;
+
 /// How often a page starts over because its file was deleted between looking for it and opening it.
 const MAX_ATTEMPTS: usize = 3;
 
@@ -37,7 +44,7 @@ pub(super) struct LakeArchive {
 struct Cursor {
     stream: u32,
     next: i64,
-    /// The offset after the file's last row.
+    /// The offset from which another has to go on: that after the file's last row, unless the file was let go.
     end: i64,
     rows: FileRows,
 }
@@ -54,7 +61,17 @@ impl Cursors {
         kept.remove(place).map(|(_, cursor)| cursor)
     }
 
-    fn keep(&self, cursor: Cursor) {
+    fn held_bytes(&self) -> usize {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).iter().map(|(_, cursor)| cursor.rows.held_bytes()).sum()
+    }
+
+    fn keep(&self, mut cursor: Cursor) {
+        let bytes = cursor.rows.held_bytes();
+        if bytes > 2 * AHEAD_BYTES && self.held_bytes() + bytes > MAX_HELD_BYTES {
+            // The page that comes to the damage tells of it.
+            let Ok(rest) = cursor.rows.let_go(AHEAD_BYTES) else { return };
+            cursor.end = rest.unwrap_or(cursor.end);
+        }
         let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         kept.push_back((Instant::now(), cursor));
         if kept.len() > MAX_CURSORS {
