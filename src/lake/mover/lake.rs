@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering::{Acquire, Relaxed, SeqCst};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use futures_util::StreamExt as _;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -32,6 +33,9 @@ const TASK_GRACE: Duration = Duration::from_millis(500);
 
 /// Time for what is left of all streams when there is none any more.
 const LAST_WORK: Duration = Duration::from_secs(1);
+
+/// Streams whose tables are finished at the same time when the lake stops: most of that is waiting for a disk or a bucket.
+const FINISHING_STREAMS: usize = 16;
 
 /// The lake of a data root. Its calls wait, so they belong on threads that may; none may come from its own tasks.
 pub struct Lake {
@@ -404,8 +408,11 @@ impl Lake {
         let mut unfinished = Vec::new();
         // One short time for all of them if there is none left: what is on this machine is done in it.
         let last = deadline.max(Instant::now() + LAST_WORK);
-        for stream in self.shared.all().into_iter().filter(|stream| stream.settings.maintain) {
-            let error = self.finish(&stream, last).err().map(|error| error.to_string());
+        let maintained = self.shared.all().into_iter().filter(|stream| stream.settings.maintain);
+        let finishing =
+            futures_util::stream::iter(maintained).map(async |stream| (self.finish(&stream, last).await, stream));
+        for (outcome, stream) in self.block_on(finishing.buffer_unordered(FINISHING_STREAMS).collect::<Vec<_>>()) {
+            let error = outcome.err().map(|error| error.to_string());
             let end_offset = stream.counters.rows_end(stream.counters.end_offset.load(Acquire));
             let Ok(view) = stream.view(&self.shared.catalog) else { continue };
             let left = |end: i64| u64::try_from(end_offset - end).unwrap_or(0);
@@ -440,24 +447,22 @@ impl Lake {
         }
     }
 
-    fn finish(&self, stream: &Arc<Moved>, deadline: Instant) -> Result<(), MoverError> {
+    async fn finish(&self, stream: &Arc<Moved>, deadline: Instant) -> Result<(), MoverError> {
         let left = deadline.saturating_duration_since(Instant::now());
         // Without `flush_every` rows are only ever sealed when there are enough.
         let flush = stream.settings.flush_every.is_some();
-        self.block_on(async {
-            let work = async {
-                if flush {
-                    seal::seal_all(&self.shared, stream, i64::MAX, true).await?;
-                }
-                publish::publish(&self.shared, stream).await?;
-                holes::publish_holes(&self.shared, stream).await?;
-                publish::look_at_lag(&self.shared, stream)
-            };
-            match tokio::time::timeout(left, work).await {
-                Ok(outcome) => outcome,
-                Err(_) => Err(MoverError::Broken("the time for stopping was up".to_owned())),
+        let work = async {
+            if flush {
+                seal::seal_all(&self.shared, stream, i64::MAX, true).await?;
             }
-        })
+            publish::publish(&self.shared, stream).await?;
+            holes::publish_holes(&self.shared, stream).await?;
+            publish::look_at_lag(&self.shared, stream)
+        };
+        match tokio::time::timeout(left, work).await {
+            Ok(outcome) => outcome,
+            Err(_) => Err(MoverError::Broken("the time for stopping was up".to_owned())),
+        }
     }
 
     fn start_tasks(&self, stream: &Arc<Moved>) {
