@@ -161,9 +161,18 @@ fn what_was_shown_or_acknowledged_survives_kill_9_once() {
 
 #[test]
 fn what_was_acknowledged_survives_a_power_cut() {
+    cut_the_power(1 << 17);
+}
+
+#[test]
+fn what_was_acknowledged_while_the_log_was_extended_survives_a_power_cut() {
+    cut_the_power(5 << 20);
+}
+
+fn cut_the_power(wal_reserve_bytes: u64) {
     let dir = tempfile::tempdir().expect("a directory");
     let disk = power::follow(dir.path());
-    let small = JournalSettings { wal_reserve_bytes: 1 << 17, ..eager() };
+    let small = JournalSettings { wal_reserve_bytes, ..eager() };
     let rig = Rig::start_with(dir.path(), &specs(), small.clone());
     let mut numbers = Numbers(u64::from(std::process::id()) << 18 | 1);
     let mut row = 0;

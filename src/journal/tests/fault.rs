@@ -151,11 +151,13 @@ unsafe extern "C" fn write(fd: libc::c_int, bytes: *const libc::c_void, count: u
         return -1;
     }
     let path = path_of(fd);
-    // SAFETY: only asks for the position.
-    let offset = if path.is_some() { unsafe { libc::lseek(fd, 0, libc::SEEK_CUR) } } else { 0 };
     // SAFETY: the caller vouches for `count` bytes at `bytes`, as for the C library's function.
     let written = unsafe { libc::syscall(libc::SYS_write, fd, bytes, count) as isize };
-    if let (Some(path), 0.., 1..) = (path, offset, written) {
+    // Asked afterwards: where a descriptor appends, the position before says nothing.
+    if let (Some(path), 1..) = (path, written)
+        // SAFETY: only asks for the position.
+        && let offset @ 0.. = unsafe { libc::lseek(fd, 0, libc::SEEK_CUR) } - written as i64
+    {
         // SAFETY: the kernel has just read that many bytes there.
         let bytes = unsafe { std::slice::from_raw_parts(bytes.cast::<u8>(), written as usize) };
         power::wrote(&path, offset as usize, bytes);
