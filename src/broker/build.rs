@@ -226,7 +226,7 @@ pub(super) fn served(
         counters: parts.counters,
         waiting_shards: [const { AtomicU64::new(0) }; 4],
         sleepers: AtomicUsize::new(0),
-        shards_in_arrears: AtomicUsize::new(0),
+        arrears_bytes: AtomicUsize::new(0),
         is_over: AtomicBool::new(false),
     }
 }

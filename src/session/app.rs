@@ -13,7 +13,7 @@ use super::hub::{Hub, Interest};
 use super::outbox::Outbox;
 use super::passes::Passes;
 use super::publisher::Publisher;
-use super::remote::{Remote, Token};
+use super::remote::{LIVE_ORIGIN_NONE, Remote, Token};
 use super::served::{Catalog, CatalogCell, ServedStream};
 use super::subscriber::Subscriber;
 use crate::auth::Gate;
@@ -407,7 +407,10 @@ impl App for SessionApp {
                     let Some(hub) = self.hubs.get_mut(stream as usize) else { continue };
                     let lagging = hub.append(engine, &block, &mut self.index);
                     self.lagging(engine, lagging);
-                    self.note_arrears(engine, stream, block.frames.len());
+                    if !self.hubs[stream as usize].stream.durable() {
+                        self.note_arrears(engine, stream, block.frames.len());
+                        self.pay(stream, block.frames.len());
+                    }
                     if !block.taken_back.is_empty() {
                         self.take_back(engine, stream, &block.taken_back);
                     }
@@ -434,7 +437,12 @@ impl App for SessionApp {
                     self.tell(shard, Remote::Interested { stream, end_offset: None }, 0);
                 }
             }
-            Remote::Live(rows) => self.order_live(engine, rows),
+            Remote::Live(live) if live.origin == LIVE_ORIGIN_NONE => self.order_live(engine, live),
+            Remote::Live(live) => {
+                let (stream, bytes) = (live.stream, live.rows.body.len());
+                self.order_live(engine, live);
+                self.pay(stream, bytes);
+            }
             Remote::Claimed { conn, last_seq, last_offset } => self.claimed(engine, conn, last_seq, last_offset),
             Remote::ClaimFailed { conn, detail } => {
                 tracing::error!(detail, "a publisher's mark cannot be read");

@@ -83,7 +83,7 @@ pub(super) struct Hub {
     /// Publishers that wait for room in the writer's queue, or for shards that are in arrears.
     pub(super) waiting_publishers: Vec<ConnId>,
     /// Bytes that were appended since the last look for [arrears](super::arrears).
-    pub(super) unchecked_bytes: u64,
+    pub(super) unchecked_bytes: usize,
     feed: Option<FeedId>,
     /// Feeds of filters; the place of one that has gone is used again.
     filtered: Vec<Option<FilteredFeed>>,

@@ -2,14 +2,14 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::Ordering::Relaxed;
 
 use streamcast_shards::frame::{self, opcode};
 use streamcast_shards::{ConnId, Engine};
 
 use super::app::{Session, SessionApp, text_frame};
 use super::hub::Interest;
-use super::remote::{LIVE_ORIGIN_NONE, LiveRows, Remote, Token, send_commit};
+use super::remote::{LIVE_ORIGIN_NONE, LiveRows, Remote, Token};
 use super::served::{ServedStream, end_offset};
 use crate::journal::{Append, Job, Outcome};
 use crate::telemetry::now_us;
@@ -190,7 +190,7 @@ impl SessionApp {
         let bytes = frame.rows.body.len();
         let takes_room = || match stream.durable() {
             true => self.catalog.has_room_for(bytes) && stream.reserve(frame.rows.count() as i64),
-            false => stream.shards_in_arrears.load(SeqCst) == 0,
+            false => !stream.is_in_arrears(),
         };
         if !takes_room() {
             // Asked for before the second look, so that room made in between is not missed.
@@ -211,6 +211,7 @@ impl SessionApp {
             return if stream.home_shard == shard {
                 self.order_live(engine, rows);
             } else {
+                stream.owe(bytes);
                 self.tell(stream.home_shard, Remote::Live(rows), bytes);
             };
         };
@@ -399,7 +400,10 @@ impl SessionApp {
                 Some(origin) if origin.shard == shard => vec![(origin.conn, ordered(count))],
                 _ => Vec::new(),
             };
-            send_commit(&self.links.inboxes[shard], blocks, outcomes);
+            // However full the inbox is: these are bounded by the arrears, and no log has them.
+            let bytes = if wants { block.frames.len() } else { 0 };
+            self.hubs[live.stream as usize].stream.owe(bytes);
+            self.tell(shard, Remote::Commit { blocks, outcomes }, bytes);
         }
         self.lagging(engine, lagging);
         self.note_arrears(engine, live.stream, block.frames.len());

@@ -11,7 +11,7 @@ use crate::stream::replay::Resolution;
 use crate::wire::RowBatch;
 
 /// Bytes that may wait in a shard's inbox before blocks are left out for it. Its subscribers then go on from
-/// the log, or are dropped where there is none to go on from.
+/// the log, or are dropped if their sockets are full.
 const MAX_INBOX_BYTES: u64 = 256 << 20;
 
 /// A connection anywhere in the process: its shard and its id there.

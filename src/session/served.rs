@@ -62,8 +62,8 @@ pub struct ServedStream {
     pub counters: Arc<StreamCounters>,
     /// Shards with publishers that wait for room, one bit each.
     pub waiting_shards: [AtomicU64; 4],
-    /// Shards that have much of a live-only stream left to send; its publishers wait while there are any.
-    pub shards_in_arrears: AtomicUsize,
+    /// Of a live-only stream: bytes on their way between shards, and a lump sum for each shard that has much left to send.
+    pub arrears_bytes: AtomicUsize,
     /// Requests that sleep until it has another row: nobody is to be told of one as long as there are none.
     pub sleepers: AtomicUsize,
     /// Whether it has gone out of service, and sleepers are to wake for that. One that is deleted says so only once that
@@ -99,7 +99,8 @@ impl ServedStream {
                 *word = waiting.swap(0, Ordering::SeqCst);
             }
         }
-        (0..256).filter(move |shard| words[shard / 64] >> (shard % 64) & 1 == 1)
+        let shards = if words == [0; 4] { 0 } else { 256 };
+        (0..shards).filter(move |shard| words[shard / 64] >> (shard % 64) & 1 == 1)
     }
 }
 

@@ -1,0 +1,114 @@
+"""Publishers that do not pause: while shards cannot keep up, and while the broker stops."""
+
+import asyncio
+import itertools
+import json
+import os
+import select
+import signal
+import socket
+import struct
+import unittest
+
+from broker import A, PATIENCE_S, Broker, Case, Closed, eventually, row, rows, stream
+
+CORES = sorted(os.sched_getaffinity(0))[:2]
+SHARDS = {
+    "one shard": ["--cores", CORES[0]],
+    "a shard on each core": ["--cores", ",".join(map(str, CORES)), "--writer-core", CORES[-1]],
+}
+
+
+async def bare(broker: Broker, query: str = "") -> socket.socket:
+    """The socket of a connection to `r` that has had its greeting."""
+    peer, _ = await broker.attach("r", query)
+    taken = peer.transport.get_extra_info("socket").dup()
+    peer.transport.close()
+    return taken
+
+
+def flood(publisher: socket.socket, readers: list[socket.socket], payload: bytes, frames: int) -> int:
+    """Publishes as fast as the broker reads; the fewest bytes that a reader got before all had as many as were sent, or one was closed.
+
+    Readers throw away unseen what comes, and nothing is sent unless they have just done so: they keep up on any machine.
+    """
+    frame = memoryview(struct.pack("!BBQI", 0x81, 0xFF, len(payload), 0) + payload)
+    got, sent, nowhere = dict.fromkeys(readers, 0), 0, bytearray(64 << 20)
+    while min(got.values()) < frames * len(payload):
+        readable, writable, _ = select.select(readers, [publisher] if sent < frames * len(frame) else [], [], PATIENCE_S)
+        counts = {reader: reader.recv_into(nowhere, 0, socket.MSG_TRUNC) for reader in readable}
+        if not (readable or writable) or 0 in counts.values():
+            break
+        got |= {reader: got[reader] + count for reader, count in counts.items()}
+        if writable:
+            sent += publisher.send(frame[sent % len(frame) :])
+    return min(got.values())
+
+
+async def publish_on(broker: Broker, frame: str, acknowledged: list) -> None:
+    """Keeps some frames under way until it is closed."""
+    peer, _ = await broker.attach("r", "?publish")
+    try:
+        for sent in itertools.count():
+            peer.send(frame.encode())
+            if sent >= 4:
+                acknowledged += json.loads(await peer.first())["ok"]
+    except Closed:
+        pass
+
+
+async def count_rows(peer) -> tuple[int, int | None]:
+    """How many rows come before the close, and its code."""
+    count = 0
+    try:
+        while True:
+            count += len(await peer.take())
+    except Closed as end:
+        return count, end.code
+
+
+class Floods(Case):
+    async def flooded(self, broker: Broker, readers: int, frames: int) -> None:
+        sockets = [await bare(broker, query) for query in ["?publish", *[""] * readers]]
+        for each in sockets:
+            self.addCleanup(each.close)
+        payload = rows(0, 5, "x" * 100_000).encode()
+        self.assertGreaterEqual(await asyncio.to_thread(flood, sockets[0], sockets[1:], payload, frames), frames * len(payload))
+
+    async def test_publishers_of_a_live_only_stream_wait_for_shards_and_for_no_subscriber(self):
+        for name, args in SHARDS.items():
+            with self.subTest(name):
+                async with Broker(stream("r", A, durable=False), args=args, max_backlog_bytes=64 << 20, keepalive_ping_s=600) as broker:
+                    stalled, _ = await broker.attach("r", receive_buffer=4096)
+                    stalled.transport.pause_reading()
+                    await self.flooded(broker, readers=20, frames=300)
+                    stalled.transport.resume_reading()
+                    self.assertEqual((await asyncio.wait_for(count_rows(stalled), PATIENCE_S))[1], 4429)
+
+    async def test_who_is_behind_for_want_of_sends_goes_on_from_the_log(self):
+        """The second row comes before much is sent of the first, which fits into a socket."""
+        settings = {"max_backlog_bytes": 1 << 20, "keepalive_ping_s": 600}  # a ping would push out what was left lying
+        async with Broker(stream("r", A, group_commit=False), args=SHARDS["one shard"], **settings) as broker:
+            peers = [(await broker.attach("r"))[0] for _ in range(100)]
+            await broker.publish("r", *(row(i, "x" * 800_000) for i in range(2)))
+            await broker.publish("r", row(2))
+            for peer in peers:
+                offsets = [json.loads(await asyncio.wait_for(peer.first(), PATIENCE_S))[0] for _ in range(3)]
+                self.assertEqual(offsets, [1, 2, 3])
+
+    async def test_subscribers_have_all_that_was_acknowledged_when_they_are_closed(self):
+        for (name, args), durable, attempt in itertools.product(SHARDS.items(), (True, False), range(3)):
+            with self.subTest(name, durable=durable, attempt=attempt):
+                async with Broker(stream("r", A, durable=durable), args=args) as broker:
+                    reading = [asyncio.create_task(count_rows((await broker.attach("r"))[0])) for _ in range(6)]
+                    acknowledged: list = []
+                    publishing = asyncio.gather(*(publish_on(broker, row(1), acknowledged) for _ in range(6)))
+                    await eventually(lambda: len(acknowledged) > 200, "rows")
+                    broker.signal(signal.SIGTERM)
+                    async with asyncio.timeout(PATIENCE_S):
+                        await publishing
+                        self.assertEqual(await asyncio.gather(*reading), [(len(acknowledged), 1001)] * 6)
+
+
+if __name__ == "__main__":
+    unittest.main()
