@@ -127,10 +127,10 @@ impl FileRows {
         self.lines.next += 1;
     }
 
-    /// Bytes of rows that it holds, decoded or printed.
+    /// Bytes of decoded rows that it holds; `None` once the file is let go.
     #[must_use]
-    pub fn held_bytes(&self) -> usize {
-        self.lines.bytes() + self.batch.as_ref().map_or(0, |batch| batch.rows.get_array_memory_size())
+    pub fn decoded_bytes(&self) -> Option<usize> {
+        self.batches.is_some().then(|| self.batch.as_ref().map_or(0, |batch| batch.rows.get_array_memory_size()))
     }
 
     /// Keeps the next rows, about `bytes` of them, and lets go of the file and of all that was decoded. Returns the offset of the

@@ -17,15 +17,16 @@ use crate::journal::Archive;
 use crate::lake::catalog::{LogView, SealedFile};
 use crate::lake::columns::{ColumnsError, FileRows};
 
-/// Places that are kept open, at most.
-const MAX_CURSORS: usize = 64;
+/// Places that are kept, at most, and how many of them with their files open.
+const MAX_CURSORS: usize = 256;
+const MAX_OPEN_FILES: usize = 64;
 
-/// Bytes of decoded rows that they may hold together. One holds a whole row group where a file is sorted by something else, and
-/// much of one where a few rows are far wider than the others.
+/// Bytes of decoded rows that these may hold together. One holds much of a row group where a few rows are far wider than the others,
+/// and all of it where a file is sorted by something else.
 const MAX_HELD_BYTES: usize = 512 << 20;
 
 /// What a place keeps for which there is no room: its next rows, so that a group is not decoded anew for every page.
-const AHEAD_BYTES: usize = 4 << 20;
+const AHEAD_BYTES: usize = 2 << 20;
 
 /// How often a page starts over because its file was deleted between looking for it and opening it.
 const MAX_ATTEMPTS: usize = 3;
@@ -61,13 +62,16 @@ impl Cursors {
         kept.remove(place).map(|(_, cursor)| cursor)
     }
 
-    fn held_bytes(&self) -> usize {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).iter().map(|(_, cursor)| cursor.rows.held_bytes()).sum()
+    /// Whether one more file may stay open, with so many `bytes` decoded.
+    fn has_room(&self, bytes: usize) -> bool {
+        let kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let open = kept.iter().filter_map(|(_, cursor)| cursor.rows.decoded_bytes());
+        open.clone().count() < MAX_OPEN_FILES && (bytes <= AHEAD_BYTES || open.sum::<usize>() + bytes <= MAX_HELD_BYTES)
     }
 
     fn keep(&self, mut cursor: Cursor) {
-        let bytes = cursor.rows.held_bytes();
-        if bytes > 2 * AHEAD_BYTES && self.held_bytes() + bytes > MAX_HELD_BYTES {
+        // Not the oldest gives way: where replays take turns, that is the next to go on.
+        if cursor.rows.decoded_bytes().is_some_and(|bytes| !self.has_room(bytes)) {
             // The page that comes to the damage tells of it.
             let Ok(rest) = cursor.rows.let_go(AHEAD_BYTES) else { return };
             cursor.end = rest.unwrap_or(cursor.end);
