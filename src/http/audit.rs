@@ -16,6 +16,29 @@ pub struct Record {
 /// Longest path that is written, in bytes.
 const MAX_PATH_BYTES: usize = 512;
 
+/// The status of a request whose connection ended before its answer, as nginx logs it.
+const UNANSWERED: u16 = 499;
+
+/// A request that is under way. Its line is written however it ends: a change may be carried out although nobody is told.
+pub struct Pending<'a> {
+    record: Record,
+    caller: &'a Caller,
+    status: u16,
+}
+
+impl Pending<'_> {
+    /// Writes the line with what came of it.
+    pub fn answered(mut self, status: StatusCode) {
+        self.status = status.as_u16();
+    }
+}
+
+impl Drop for Pending<'_> {
+    fn drop(&mut self) {
+        self.record.write(self.caller, self.status);
+    }
+}
+
 impl Record {
     /// The record of a request, if it is one for the log.
     pub fn of<B>(request: &Request<B>, gate: &Gate) -> Option<Self> {
@@ -34,8 +57,12 @@ impl Record {
         })
     }
 
-    /// Writes it, with who asked and what came of it.
-    pub fn write(self, caller: &Caller, status: StatusCode) {
+    /// The request of `caller` is taken up.
+    pub fn begin(self, caller: &Caller) -> Pending<'_> {
+        Pending { record: self, caller, status: UNANSWERED }
+    }
+
+    fn write(&self, caller: &Caller, status: u16) {
         let principal = if caller.name().is_empty() { "-" } else { caller.name() };
         let peer = self.peer.map_or_else(|| "-".to_owned(), |peer| peer.to_string());
         tracing::info!(
@@ -44,7 +71,7 @@ impl Record {
             peer,
             method = self.method.as_str(),
             path = self.path,
-            status = status.as_u16(),
+            status,
             "control"
         );
     }

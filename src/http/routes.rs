@@ -108,12 +108,13 @@ impl App {
             Ok(caller) => (caller, None),
             Err(refused) => (Caller::nobody(), Some(refused)),
         };
+        let pending = record.map(|record| record.begin(&caller));
         let response = match refused {
             Some(refused) if !self.is_open(&request) => refused,
             _ => self.serve(request, caller.clone()).await,
         };
-        if let Some(record) = record {
-            record.write(&caller, response.status());
+        if let Some(pending) = pending {
+            pending.answered(response.status());
         }
         response
     }

@@ -41,6 +41,14 @@ class Http(Case):
             self.assertIn(int(line.split()[1]), codes, line)
         await self.well()
 
+    async def test_a_change_that_is_never_answered_is_in_the_audit_log(self):
+        reader, writer = await asyncio.open_connection("127.0.0.1", self.broker.port)
+        self.addCleanup(writer.close)
+        writer.write(b"POST /v1/streams/r/erasures HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\nContent-Length: 9\r\n\r\n")
+        self.assertIn(b" 100 ", await asyncio.wait_for(reader.readline(), PATIENCE_S))
+        self.assertEqual(await self.broker.stop(), 0)
+        self.assertIn('"path":"/v1/streams/r/erasures","status":499', self.broker.log_path.read_text())
+
     async def test_head_bytes(self):
         await self.refused(b"GET /stats HTTP/1.1\r\nHost: x\r\nA: " + b"b" * (1 << 20) + b"\r\n\r\n", 400, 431)
 
