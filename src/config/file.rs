@@ -96,9 +96,11 @@ fn unquoted(text: &str, at: usize) -> Option<Range<usize>> {
     let start = text.get(..at)?.trim_end_matches(|c| !ends(c)).len();
     let end = text[start..].find(ends).map_or(text.len(), |length| start + length);
     let is_value = text[..start].trim_end_matches([' ', '\t']).ends_with(['=', '[', ',']);
+    let line = text[..start].rsplit('\n').next()?;
+    let is_header = matches!(line.trim(), "[" | "[[");
     let is_number = text[start..end].bytes().all(|byte| byte.is_ascii_digit() || b"+-._".contains(&byte));
     let follows = text[end..].trim_start_matches([' ', '\t']).chars().next();
-    (is_value && !is_number && follows.is_none_or(|c| "\r\n,]}#".contains(c))).then_some(start..end)
+    (is_value && !is_header && !is_number && follows.is_none_or(|c| "\r\n,]}#".contains(c))).then_some(start..end)
 }
 
 /// Everything but the streams.

@@ -276,6 +276,7 @@ fn errors_name_the_place_and_the_way_out() {
         ("a = ".into(), "1:5: not valid TOML: "),
         ("a = 07".into(), "1:5: not valid TOML: "),
         ("a = \"b\\q\"".into(), "1:8: not valid TOML: "),
+        ("[lake]\n[lake]".into(), "2:2: not valid TOML: duplicate"),
         ("a = true b".into(), "1:5: not valid TOML: "),
         ("[[stream]]\nname = trades".into(), "2:8: text is written in quotes: \"trades\""),
         ("root = /var/lib/s # here".into(), "1:8: text is written in quotes: \"/var/lib/s\""),
