@@ -99,7 +99,7 @@ class Floods(Case):
     async def test_subscribers_have_all_that_was_acknowledged_when_they_are_closed(self):
         for (name, args), durable, attempt in itertools.product(SHARDS.items(), (True, False), range(3)):
             with self.subTest(name, durable=durable, attempt=attempt):
-                async with Broker(stream("r", A, durable=durable), args=args) as broker:
+                async with Broker(stream("r", A, durable=durable), args=args, stop_timeout_s=PATIENCE_S) as broker:
                     reading = [asyncio.create_task(count_rows((await broker.attach("r"))[0])) for _ in range(6)]
                     acknowledged: list = []
                     publishing = asyncio.gather(*(publish_on(broker, row(1), acknowledged) for _ in range(6)))
