@@ -87,7 +87,7 @@ const PLACES: &[(&str, &[&str])] = &[
 /// Rooms that are told the time and never take it, and that do no I/O: everything in them is a function of its input.
 const PURE: &[&str] = &["src/schema/", "src/wire/", "src/stream/"];
 const IMPURE: &[&str] =
-    &["std::net", "std::fs", "std::thread", "std::env", "Instant::now", "SystemTime::now", "libc::"];
+    &["std::net", "std::fs", "std::thread", "std::env", "Instant::now", "SystemTime::now", "libc::", "rustix::"];
 
 const MAX_LINES: usize = 600;
 

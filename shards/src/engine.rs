@@ -304,6 +304,7 @@ impl<S> Engine<S> {
             }
             conn.owed = conn.out.len();
             slot.position = boundary;
+            self.list(id);
         }
     }
 

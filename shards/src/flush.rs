@@ -54,8 +54,9 @@ impl<S> Engine<S> {
         let mut pages = PAGES_A_TURN;
         while self.has_output() {
             self.flush_own(&mut pages)?;
+            let mut now = Instant::now();
             if let Some(feed) = self.listed_feeds.pop_front() {
-                let (found, begun) = (&mut self.feeds[feed as usize], Instant::now());
+                let (found, begun) = (&mut self.feeds[feed as usize], now);
                 if found.rests_until(&self.pace).is_some_and(|until| until > begun) {
                     self.resting.push(feed);
                     continue;
@@ -63,12 +64,13 @@ impl<S> Engine<S> {
                 found.listed = false;
                 found.begin_pass(begun);
                 let interrupted = self.flush_feed(feed, deadline, shared)?;
-                self.pace.in_passes += begun.elapsed();
+                now = Instant::now();
+                self.pace.in_passes += now - begun;
                 if interrupted {
                     break;
                 }
             }
-            if Instant::now() >= deadline {
+            if now >= deadline {
                 break;
             }
         }

@@ -104,8 +104,6 @@ impl<S> Engine<S> {
         let found = &self.feeds[feed as usize];
         let frame = found.with_next(found.slots[slot as usize].position, <[u8]>::to_vec);
         self.unsubscribe(id);
-        // The rest of a frame is its own now, and no pass over the feed will send it.
-        self.list(id);
         frame
     }
 

@@ -42,7 +42,6 @@ const CALM_PERCENT: u32 = 60;
 /// How busy a shard is.
 #[derive(Debug)]
 pub(crate) struct Pace {
-    saturated: bool,
     busy_windows: u32,
     space: Duration,
     /// Of the present window: since when, how long the shard has waited and made passes, and the totals at its beginning.
@@ -58,7 +57,6 @@ pub(crate) struct Pace {
 impl Pace {
     pub(crate) fn new(now: Instant) -> Self {
         Self {
-            saturated: false,
             busy_windows: 0,
             space: SPACE,
             since: now,
@@ -71,7 +69,7 @@ impl Pace {
     }
 
     pub(crate) fn is_saturated(&self) -> bool {
-        self.saturated
+        self.busy_windows >= BUSY_WINDOWS
     }
 
     /// The shard has waited for events from `before` to `now`; `frames_total` have been delivered from feeds so far.
@@ -82,12 +80,11 @@ impl Pace {
             return;
         }
         let (sends, frames) = (self.sends_total - self.sends, frames_total.saturating_sub(self.frames));
-        let most = if self.saturated { CALM_PERCENT } else { BUSY_PERCENT };
+        let most = if self.is_saturated() { CALM_PERCENT } else { BUSY_PERCENT };
         let pass_frames = (frames as f64 * self.in_passes.div_duration_f64(window)) as u64;
         let is_worth = sends > 0 && frames >= WORTH_FRAMES * sends && pass_frames >= PASS_FRAMES * sends;
         let is_busy = is_worth && self.waited * 100 <= window * most;
         self.busy_windows = if is_busy { self.busy_windows.saturating_add(1) } else { 0 };
-        self.saturated = self.busy_windows >= BUSY_WINDOWS;
         self.since = now;
         (self.waited, self.in_passes) = (Duration::ZERO, Duration::ZERO);
         (self.sends, self.frames) = (self.sends_total, frames_total);
@@ -144,7 +141,7 @@ impl Feed {
 
     /// Until when the next pass waits for more, if it does.
     pub(crate) fn rests_until(&self, pace: &Pace) -> Option<Instant> {
-        let rests = pace.saturated
+        let rests = pace.is_saturated()
             && self.cursor == 0
             && self.pass.frames >= WORTH_FRAMES
             && !self.pass.behind

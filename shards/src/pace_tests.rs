@@ -42,7 +42,7 @@ impl Shard {
         let before = self.now + WINDOW - ms(waits);
         self.now += WINDOW;
         self.pace.turned(before, self.now, self.frames);
-        self.pace.saturated
+        self.pace.is_saturated()
     }
 }
 
@@ -58,7 +58,7 @@ fn a_shard_is_saturated_while_it_hardly_waits_and_its_sends_carry_much() {
     assert!(shard.windows(0, 50));
     shard.now += ms(500);
     shard.pace.turned(shard.now - ms(500), shard.now, shard.frames);
-    assert!(!shard.pace.saturated, "after silence");
+    assert!(!shard.pace.is_saturated(), "after silence");
 }
 
 #[test]
@@ -86,7 +86,7 @@ fn a_shard_that_sends_nothing_is_not_saturated_however_busy() {
     for _ in 0..3 {
         shard.now += WINDOW;
         shard.pace.turned(shard.now, shard.now, 0);
-        assert!(!shard.pace.saturated);
+        assert!(!shard.pace.is_saturated());
     }
 }
 
@@ -96,7 +96,7 @@ fn passed(frames: usize, limits: FeedLimits) -> (Feed, Pace, Instant) {
     let now = Instant::now();
     append(&mut feed, frames);
     feed.begin_pass(now);
-    (feed, Pace { saturated: true, ..Pace::new(now) }, now)
+    (feed, Pace { busy_windows: BUSY_WINDOWS, ..Pace::new(now) }, now)
 }
 
 fn append(feed: &mut Feed, frames: usize) {
@@ -118,7 +118,7 @@ fn a_feed_rests_when_its_passes_carry_something_and_the_shard_is_saturated() {
     feed.cursor = 1;
     assert_eq!(feed.rests_until(&pace), None, "in the middle of a pass");
     feed.cursor = 0;
-    pace.saturated = false;
+    pace.busy_windows = 0;
     assert_eq!(feed.rests_until(&pace), None, "with time left");
     let (feed, pace, _) = passed(2, LIMITS);
     assert_eq!(feed.rests_until(&pace), None, "with small sends");
@@ -174,7 +174,7 @@ fn what_rests_goes_out_when_the_space_is_over_and_at_once_when_the_core_has_time
     };
     let deadline = || Instant::now() + ms(60_000);
 
-    engine.pace.saturated = true;
+    engine.pace.busy_windows = BUSY_WINDOWS;
     engine.pace.space = ms(3_600_000);
     frames(&mut engine, feed, 5);
     engine.flush(deadline(), None).unwrap();
@@ -194,11 +194,11 @@ fn what_rests_goes_out_when_the_space_is_over_and_at_once_when_the_core_has_time
     frames(&mut engine, feed, 4);
     engine.flush(deadline(), None).unwrap();
     assert_eq!(read(), 0);
-    engine.pace.saturated = false;
+    engine.pace.busy_windows = 0;
     engine.flush(deadline(), None).unwrap();
     assert_eq!((read(), engine.has_output()), (4, false));
 
-    engine.pace.saturated = true;
+    engine.pace.busy_windows = BUSY_WINDOWS;
     frames(&mut engine, feed, 4);
     engine.flush(deadline(), None).unwrap();
     engine.unsubscribe(id);
@@ -214,7 +214,7 @@ fn whoever_keeps_up_with_a_feed_that_rests_may_have_any_batch() {
     engine.conn_mut(id).unwrap().phase = Phase::Open;
     let feed = engine.create_feed(FeedLimits { max_backlog_frames: 20, ..LIMITS });
     engine.subscribe(id, feed, false);
-    engine.pace.saturated = true;
+    engine.pace.busy_windows = BUSY_WINDOWS;
     engine.pace.space = ms(3_600_000);
     frames(&mut engine, feed, 5);
     engine.flush(Instant::now() + ms(60_000), None).unwrap();
@@ -246,7 +246,7 @@ fn news_from_the_neighbour_goes_out_with_the_rest_of_a_pass() {
     // Subscribers, whether the core is saturated, and how many have the first row when the pass is interrupted.
     for (subscribers, saturated, served) in [(40, false, 32), (32, false, 32), (40, true, 40)] {
         let mut engine = Engine::new(Settings::default()).unwrap();
-        engine.pace.saturated = saturated;
+        engine.pace.busy_windows = if saturated { BUSY_WINDOWS } else { 0 };
         let feed = engine.create_feed(LIMITS);
         let mut peers = follow(&mut engine, feed, subscribers);
         let mut heard = || -> Vec<usize> { peers.iter_mut().map(|peer| peer.read(&mut [0; 8]).unwrap_or(0)).collect() };
@@ -278,7 +278,7 @@ fn batches_are_small_while_the_neighbour_works_and_the_core_has_time() {
             shared.rests()
         }
         let mut engine = Engine::new(Settings::default()).unwrap();
-        engine.pace.saturated = saturated;
+        engine.pace.busy_windows = if saturated { BUSY_WINDOWS } else { 0 };
         let feed = engine.create_feed(LIMITS);
         let _peers = follow(&mut engine, feed, 40);
         frames(&mut engine, feed, 1);

@@ -361,7 +361,7 @@ impl Broker {
         tracing::info!("no longer accepting; closing connections");
         self.streams.stop_publishers(None, deadline.saturating_duration_since(Instant::now()) / 4);
         for peer in &self.peers {
-            peer.inbox.send(Command::App(Remote::Stop), 0);
+            peer.inbox.send(Command::App(Remote::StopSubscribers { stream: None }), 0);
         }
         self.streams.end_watches();
         // Peers get half of the time that is left: the writer needs some, too.

@@ -354,7 +354,7 @@ impl Streams {
         self.catalog.change(|catalog| catalog.without(&stream.name));
         self.stop_publishers(Some(stream.index), LAST_ROWS_PATIENCE);
         for inbox in &self.inboxes {
-            inbox.send(Command::App(Remote::StopStream { stream: stream.index }), 0);
+            inbox.send(Command::App(Remote::StopSubscribers { stream: Some(stream.index) }), 0);
         }
     }
 

@@ -210,12 +210,7 @@ impl Target for MainFile<'_> {
 /// What gives a file room that writing over it does not need again; `None` where old bytes are not written over in place.
 fn ways_to_reserve(file: BorrowedFd<'_>) -> Option<&'static [c_int]> {
     const ROOM: c_int = libc::FALLOC_FL_KEEP_SIZE;
-    // SAFETY: an all-zero statfs is valid; the kernel fills it in.
-    let mut found: libc::statfs = unsafe { std::mem::zeroed() };
-    // SAFETY: `found` is writable.
-    let known = unsafe { libc::fstatfs(file.as_raw_fd(), &raw mut found) } == 0;
-    match found.f_type {
-        _ if !known => None,
+    match rustix::fs::fstatfs(file).ok()?.f_type {
         libc::EXT4_SUPER_MAGIC | libc::TMPFS_MAGIC => Some(&[ROOM]),
         // A copy may have blocks in common with the file.
         libc::XFS_SUPER_MAGIC => Some(&[ROOM, ROOM | libc::FALLOC_FL_UNSHARE_RANGE]),

@@ -8,7 +8,6 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Write as _};
-use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 
 use super::error::JournalError;
@@ -82,10 +81,7 @@ fn append_zeros(mut file: &File, missing: u64) -> io::Result<()> {
 
 /// The room on a file's disk, where that is told.
 fn free_bytes(file: &File) -> Option<u64> {
-    // SAFETY: all zeros are a value of this structure of numbers.
-    let mut found: libc::statvfs = unsafe { std::mem::zeroed() };
-    // SAFETY: the call fills in the structure, or leaves it as it is.
-    unsafe { libc::fstatvfs(file.as_raw_fd(), &raw mut found) };
+    let found = rustix::fs::fstatvfs(file).ok()?;
     (found.f_blocks > 0).then(|| found.f_bavail.saturating_mul(found.f_frsize))
 }
 

@@ -280,7 +280,8 @@ impl SessionApp {
     }
 
     /// Closes subscribers; those that keep up get the last rows before.
-    fn stop_subscribers(&mut self, engine: &mut Engine<Session>, of: impl Fn(&ServedStream) -> bool) {
+    fn stop_subscribers(&mut self, engine: &mut Engine<Session>, stream: Option<u32>) {
+        let of = |served: &ServedStream| stream.is_none_or(|stream| served.index == stream);
         for stream in 0..self.hubs.len() as u32 {
             if of(&self.hubs[stream as usize].stream) {
                 self.send_conflated(engine, stream);
@@ -457,8 +458,7 @@ impl App for SessionApp {
                 self.stop_publishers(engine, stream);
                 drop(done);
             }
-            Remote::StopStream { stream } => self.stop_subscribers(engine, |served| served.index == stream),
-            Remote::Stop => self.stop_subscribers(engine, |_| true),
+            Remote::StopSubscribers { stream } => self.stop_subscribers(engine, stream),
         }
     }
 

@@ -140,13 +140,11 @@ pub enum Remote {
         /// Is dropped when the rows that were taken are passed on.
         done: mpsc::Sender<()>,
     },
-    /// Close every subscriber of a stream: it goes out of service.
-    StopStream {
-        /// The stream.
-        stream: u32,
+    /// Close subscribers: their stream goes out of service, or the broker stops.
+    StopSubscribers {
+        /// The stream; all if absent.
+        stream: Option<u32>,
     },
-    /// Close every subscriber: the broker stops.
-    Stop,
 }
 
 /// Sends a shard blocks and outcomes. Where too much waits for it already it only hears that there were blocks.
@@ -195,12 +193,12 @@ mod tests {
             Some(Command::App(Remote::Commit { blocks, outcomes })) => (blocks.len(), outcomes.len()),
             _ => panic!("neither blocks nor outcomes"),
         };
-        sender.send(Command::App(Remote::Stop), MAX_INBOX_BYTES as usize);
+        sender.send(Command::App(Remote::StopSubscribers { stream: None }), MAX_INBOX_BYTES as usize);
         send();
         assert_eq!(sender.queued_bytes(), MAX_INBOX_BYTES + 4, "the last one there is room for");
         send();
         assert_eq!(sender.queued_bytes(), MAX_INBOX_BYTES + 4);
-        assert!(matches!(inbox.take(), Some(Command::App(Remote::Stop))));
+        assert!(matches!(inbox.take(), Some(Command::App(Remote::StopSubscribers { stream: None }))));
         assert_eq!(take(), (1, 1));
         let skipped = inbox.take();
         assert!(matches!(skipped, Some(Command::App(Remote::Skipped { stream: 3, end_offset: Some(8) }))));

@@ -1,9 +1,7 @@
 //! The data root's disk: what it is, how full it is, and how long a commit has to wait for it.
 
-use std::ffi::CString;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Seek, SeekFrom, Write};
-use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -62,13 +60,7 @@ struct Space {
 }
 
 fn space(place: &Path) -> io::Result<Space> {
-    let path = CString::new(place.as_os_str().as_bytes())?;
-    // SAFETY: all zeroes is a valid statfs.
-    let mut found: libc::statfs = unsafe { std::mem::zeroed() };
-    // SAFETY: the path ends with NUL and both outlive the call, which writes the struct only.
-    if unsafe { libc::statfs(path.as_ptr(), &mut found) } != 0 {
-        return Err(io::Error::last_os_error());
-    }
+    let found = rustix::fs::statfs(place)?;
     let block = u64::try_from(found.f_bsize).unwrap_or(0);
     Ok(Space {
         magic: found.f_type,
