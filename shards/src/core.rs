@@ -58,7 +58,7 @@ pub trait App: Sized + 'static {
     }
     /// Everybody who had something to say has been heard: pass on what was held back to go together.
     fn heard(&mut self);
-    /// A turn of the flush loop has ended.
+    /// A turn of the shard's loop has ended; it `took` all the time since the last one but for waiting.
     fn turned(&mut self, engine: &mut Engine<Self::Session>, took: Duration);
 }
 
@@ -329,8 +329,9 @@ impl<A: App> Core<A> {
         }
     }
 
-    /// One turn: messages from other threads, then sending, each for a bounded time.
-    pub(crate) fn turn(&mut self) -> std::io::Result<()> {
+    /// One turn: messages from other threads, then sending, each for a bounded time. It is counted `since` the shard began
+    /// to work for it, and its end is returned.
+    pub(crate) fn turn(&mut self, since: Instant) -> std::io::Result<Instant> {
         let begin = Instant::now();
         self.engine.turn_wanted = false;
         self.app.heard();
@@ -367,8 +368,9 @@ impl<A: App> Core<A> {
         self.app.heard();
         self.engine.turn_wanted = false;
         self.engine.counts.turns_total += 1;
-        self.app.turned(&mut self.engine, begin.elapsed());
-        Ok(())
+        let end = Instant::now();
+        self.app.turned(&mut self.engine, end - since);
+        Ok(end)
     }
 
     pub(crate) fn tick(&mut self) {
@@ -416,9 +418,10 @@ impl<S> Engine<S> {
         }
     }
 
-    /// Gives connections that have not said what they want a second for it: the shard is about to end.
+    /// Gives connections that have not said what they want at least a second for it: the shard is about to end.
     pub fn hurry_heads(&mut self) {
-        let soon_s = self.now_s() + 1;
+        // The present second may be as good as over.
+        let soon_s = self.now_s() + 2;
         for (index, conn) in self.conns.iter_mut().filter(|(_, conn)| conn.phase == Phase::Head) {
             conn.deadline_s = conn.deadline_s.min(soon_s);
             self.wheel.set(ConnId { index: index as u32, generation: conn.generation }, soon_s);

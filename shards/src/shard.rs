@@ -160,8 +160,9 @@ impl<A: App> Shard<A> {
     }
 
     fn run(mut self) -> io::Result<()> {
+        let mut since = Instant::now();
         loop {
-            self.core.turn()?;
+            let ended = self.core.turn(since)?;
             for adopted in std::mem::take(&mut self.core.adopted) {
                 self.start(adopted);
             }
@@ -180,6 +181,7 @@ impl<A: App> Shard<A> {
             let now = Instant::now();
             let engine = &mut self.core.engine;
             let before = if patience.is_zero() { now } else { before };
+            since = ended + (now - before);
             engine.pace.turned(before, now, engine.counts.delivered_frames_total);
             self.serve();
             if self.core.engine.turn_wanted {
