@@ -3,7 +3,8 @@
 //! All terms of a filter have to hold, so one of them is enough to rule it out: each filter is listed under the
 //! texts of its narrowest term, and only those listed under the row's own value are asked for the rest.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 
 use super::index::RowIndex;
 use super::predicate::{Predicate, Term};
@@ -52,19 +53,23 @@ impl Dispatch {
         }
     }
 
-    /// Takes filters out again that were added under these numbers, which ascend. All filters are looked at for that.
-    pub fn remove(&mut self, gone: &[u32]) {
-        if gone.is_empty() {
-            return;
+    /// Takes filters out again, with the numbers they were added under, which ascend. Only their own texts are looked at, each once.
+    pub fn remove(&mut self, gone: &[(u32, Arc<Predicate>)]) {
+        let stays = |number: &u32| gone.binary_search_by_key(number, |(number, _)| *number).is_err();
+        let mut texts: HashMap<&[u8], HashSet<&[u8]>> = HashMap::new();
+        for term in gone.iter().filter_map(|(_, predicate)| narrowest(predicate)) {
+            texts.entry(&term.name).or_default().extend(term.texts.iter().map(|text| &**text));
         }
-        let stays = |number: &u32| gone.binary_search(number).is_err();
         self.always.retain(stays);
         for column in &mut self.columns {
             column.null.retain(stays);
-            column.by_text.retain(|_, numbers| {
+            for text in texts.remove(&*column.name).into_iter().flatten() {
+                let Some(numbers) = column.by_text.get_mut(text) else { continue };
                 numbers.retain(stays);
-                !numbers.is_empty()
-            });
+                if numbers.is_empty() {
+                    column.by_text.remove(text);
+                }
+            }
         }
         self.columns.retain(|column| !column.by_text.is_empty() || !column.null.is_empty());
     }
@@ -127,12 +132,9 @@ mod tests {
             for (number, text) in filters.iter().enumerate() {
                 let predicate = Predicate::compile(&Filter::parse(text).expect("a filter"), schema).expect("it compiles");
                 dispatch.insert(number as u32, &predicate);
-                predicates.push((number as u32, predicate));
+                predicates.push((number as u32, Arc::new(predicate)));
             }
-            for number in gone {
-                dispatch.remove(&[number]);
-                predicates.retain(|(other, _)| *other != number);
-            }
+            dispatch.remove(&predicates.extract_if(.., |(number, _)| gone.contains(number)).collect::<Vec<_>>());
             let mut index = RowIndex::new();
             for (a, b, c) in rows {
                 let a = if a == 4 { "null".to_owned() } else { a.to_string() };
@@ -150,7 +152,10 @@ mod tests {
                     .map(|(number, _)| *number)
                     .collect();
                 prop_assert!(matching.iter().all(|number| found.contains(number)));
+                prop_assert!(!gone.iter().any(|number| found.contains(number)));
             }
+            dispatch.remove(&predicates);
+            prop_assert!(dispatch.columns.is_empty() && dispatch.always.is_empty());
         }
     }
 }

@@ -17,6 +17,9 @@ const MAX_WAITING_BYTES: usize = 2 << 20;
 /// Bytes of rows that others have taken the place of, besides as many as there are others, before they are forgotten.
 const SPARE_BYTES: usize = 16 * 1024;
 
+/// About what a key takes besides its text: an allocation, and a place in a table that is half full.
+const ENTRY_BYTES: usize = 80;
+
 /// Rows between two offers of the core to those that need it for rows on their way.
 const PIECE_ROWS: usize = 64;
 
@@ -35,6 +38,8 @@ pub(super) struct Latest {
     spans: Vec<Range<usize>>,
     /// The place of each key's frame.
     places: HashMap<Vec<u8>, usize>,
+    /// What their entries take.
+    key_bytes: usize,
     live_bytes: usize,
     key: Vec<u8>,
     sent: Option<Instant>,
@@ -47,6 +52,7 @@ impl Latest {
             frames: Vec::new(),
             spans: Vec::new(),
             places: HashMap::new(),
+            key_bytes: 0,
             live_bytes: 0,
             key: Vec::new(),
             sent: None,
@@ -55,7 +61,7 @@ impl Latest {
 
     /// Bytes that it holds.
     pub(super) fn held_bytes(&self) -> usize {
-        self.frames.len() + self.spans.len() * size_of::<Range<usize>>()
+        self.frames.len() + self.spans.len() * size_of::<Range<usize>>() + self.key_bytes
     }
 
     /// Takes in a frame and its row, which `index` was scanned from.
@@ -68,6 +74,7 @@ impl Latest {
             self.live_bytes -= std::mem::take(&mut self.spans[before]).len();
         } else {
             self.places.insert(self.key.clone(), place);
+            self.key_bytes += self.key.len() + ENTRY_BYTES;
         }
         self.spans.push(self.frames.len()..self.frames.len() + frame.len());
         self.frames.extend_from_slice(frame);
@@ -102,11 +109,11 @@ impl Latest {
     /// What goes out now, in the order it came, with the ends of the frames.
     pub(super) fn send(&mut self, now: Instant) -> (Vec<u8>, Vec<u32>) {
         self.compact();
-        let ends = self.spans.drain(..).map(|span| span.end as u32).collect();
+        let ends = std::mem::take(&mut self.spans).into_iter().map(|span| span.end as u32).collect();
         self.places.clear();
         // What came once should not hold its memory for ever.
         self.places.shrink_to(1024);
-        self.live_bytes = 0;
+        (self.key_bytes, self.live_bytes) = (0, 0);
         self.sent = Some(now);
         (std::mem::take(&mut self.frames), ends)
     }

@@ -16,6 +16,9 @@ use crate::wire::row::row_of_frame;
 /// Seconds a stream's blocks still come after its last subscriber on the shard has left.
 const INTEREST_LINGER_S: u8 = 5;
 
+/// Memory for the conflated rows that wait in all feeds of a stream on one shard. A feed with more than its equal part sends early.
+const CONFLATED_BYTES: usize = 128 << 20;
+
 /// Whether the shard gets a stream's blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Interest {
@@ -162,8 +165,12 @@ impl Hub {
         if self.conflated == 0 {
             return Vec::new();
         }
-        let now = Instant::now();
-        self.filtered.iter_mut().flatten().flat_map(|filtered| filtered.send_conflated(engine, now, all)).collect()
+        let (now, part_bytes) = (Instant::now(), CONFLATED_BYTES / self.conflated);
+        let send = |filtered: &mut FilteredFeed| {
+            let is_over = filtered.latest.as_ref().is_some_and(|latest| latest.held_bytes() > part_bytes);
+            filtered.send_conflated(engine, now, all || is_over)
+        };
+        self.filtered.iter_mut().flatten().flat_map(send).collect()
     }
 
     /// Sends the conflated rows that wait in the feed of what is `wanted`, and in no other.
@@ -241,17 +248,17 @@ impl Hub {
     /// Forgets feeds without subscribers. True when the stream has had none for a while and the shard can do
     /// without its blocks.
     pub(super) fn tidy(&mut self, engine: &mut Engine<Session>) -> bool {
-        let already_free = self.free.len();
+        let mut gone = Vec::new();
         for (place, slot) in self.filtered.iter_mut().enumerate() {
-            if let Some(gone) = slot.take_if(|filtered| engine.remove_feed(filtered.feed)) {
-                self.conflated -= usize::from(gone.latest.is_some());
+            if let Some(filtered) = slot.take_if(|filtered| engine.remove_feed(filtered.feed)) {
+                self.conflated -= usize::from(filtered.latest.is_some());
                 self.free.push(place as u32);
+                gone.push((place as u32, filtered.predicate));
             }
         }
-        let gone = &self.free[already_free..];
         if !gone.is_empty() {
-            self.by_key.retain(|_, place| gone.binary_search(place).is_err());
-            self.dispatch.remove(gone);
+            self.by_key.retain(|_, place| self.filtered[*place as usize].is_some());
+            self.dispatch.remove(&gone);
         }
         if self.feed.is_some_and(|feed| engine.remove_feed(feed)) {
             self.feed = None;

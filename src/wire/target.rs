@@ -24,6 +24,9 @@ pub enum OffsetParam {
 const DEFAULT_EVERY_MS: u32 = 100;
 const MAX_EVERY_MS: u32 = 60_000;
 
+/// Columns that `conflate` may name: each is looked up in every row.
+const MAX_KEY_COLUMNS: usize = 16;
+
 /// What `conflate=` and `every_ms=` ask for (wire.md section 6.4).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Conflate {
@@ -189,6 +192,9 @@ impl Parameters {
                 None => Ok(None),
             };
         };
+        if columns.split(',').nth(MAX_KEY_COLUMNS).is_some() {
+            return Err(format!("conflate may name {MAX_KEY_COLUMNS} columns at most"));
+        }
         let columns: Vec<String> = columns.split(',').map(str::to_owned).collect();
         let is_twice = |(at, column): (usize, &String)| columns[..at].contains(column);
         if columns.iter().any(String::is_empty) || columns.iter().enumerate().any(is_twice) {

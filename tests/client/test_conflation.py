@@ -2,12 +2,13 @@
 
 import asyncio
 import json
+import os
 import time
 
 import streamcast as sc
 import websockets
 
-from broker import A, Broker, Case, stream
+from broker import A, Broker, Case, Closed, stream
 
 KEYS = 10
 
@@ -124,3 +125,19 @@ class Conflation(Case):
                     async with websockets.connect(f"{broker.uri('r')}?{query}") as refused:
                         await refused.recv()
                 self.assertEqual(closed.exception.rcvd.code, 4400)
+
+    async def test_a_key_has_sixteen_columns_at_most(self):
+        async with Broker(stream("live", None, durable=False)) as broker:
+            await broker.attach("live", "?conflate=" + ",".join("abcdefghijklmnop"))
+            with self.assertRaises(Closed) as closed:
+                await broker.attach("live", "?conflate=" + ",".join("abcdefghijklmnopq"))
+            self.assertEqual(closed.exception.code, 4400)
+
+    async def test_many_feeds_share_the_memory_for_rows_that_wait(self):
+        """Each alone could keep these rows for a minute."""
+        async with Broker(stream("live", None, durable=False), args=["--cores", min(os.sched_getaffinity(0))]) as broker:
+            peers = [(await broker.attach("live", f"?conflate=s&every_ms={60_000 - n}"))[0] for n in range(60)]
+            await broker.publish("live", '{"s":0}')
+            await peers[0].first()
+            await broker.publish("live", *(json.dumps({"s": str(n) * 190_000}) for n in range(10)))
+            self.assertEqual(json.loads(await asyncio.wait_for(peers[0].first(), 30))[2], {"s": "0" * 190_000})
