@@ -108,6 +108,8 @@ pub(crate) struct Conn<S> {
     pub(crate) phase: Phase,
     /// The socket took less than was offered; the shard waits for room.
     pub(crate) blocked: bool,
+    /// The socket takes little more than it can send at once.
+    pub(crate) shallow: bool,
     /// The reactor watches for room.
     pub(crate) room_watched: bool,
     /// In the shard's list of connections whose turn to be read comes.
@@ -176,6 +178,7 @@ impl<S> Conn<S> {
             socket,
             phase: Phase::Head,
             blocked: false,
+            shallow: false,
             room_watched: false,
             waits_turn: false,
             readable: false,

@@ -6,6 +6,9 @@ use crate::conn::{Conn, ConnId, Phase};
 use crate::engine::{BLOCKED, Engine, FeedId, FeedLimits, HELD, INFLATES, KERNEL, Lagging, OWN_BYTES, SECURED, Slot};
 use crate::pace::Feed;
 
+/// Bytes that a [shallow](Engine::set_shallow) socket takes beyond those that are on their way.
+const SHALLOW_BYTES: u32 = 256 * 1024;
+
 impl<S> Engine<S> {
     /// A new feed without frames or subscribers.
     pub fn create_feed(&mut self, limits: FeedLimits) -> FeedId {
@@ -105,6 +108,17 @@ impl<S> Engine<S> {
         let frame = found.with_next(found.slots[slot as usize].position, <[u8]>::to_vec);
         self.unsubscribe(id);
         frame
+    }
+
+    /// Has a socket count as full long before it has megabytes that it cannot send yet, or as usual again. A pong overtakes queued
+    /// pages, but nothing that is in the socket.
+    pub fn set_shallow(&mut self, id: ConnId, shallow: bool) {
+        if let Some(conn) = self.conn_mut(id)
+            && std::mem::replace(&mut conn.shallow, shallow) != shallow
+        {
+            // Zero is the system's setting. A socket that refuses works as before.
+            let _ = socket2::SockRef::from(&conn.socket).set_tcp_notsent_lowat(if shallow { SHALLOW_BYTES } else { 0 });
+        }
     }
 
     /// Whether the socket is full and its peer has taken nothing for this long.

@@ -101,10 +101,10 @@ impl<S> Engine<S> {
 }
 
 /// Whether a peer that takes what is sent to it does not have its ping yet, or may have got it just now: it is behind
-/// megabytes where somebody reads slowly.
+/// megabytes where somebody reads slowly. While the socket is full, so is the peer's, and the ping may lie in that.
 fn ping_is_late<S>(conn: &mut Conn<S>) -> bool {
     let Some(taken) = conn.taken_bytes() else { return false };
-    if taken >= conn.ping_end {
+    if taken >= conn.ping_end && !conn.blocked {
         return std::mem::take(&mut conn.ping_late);
     }
     conn.ping_late = taken > conn.taken;
@@ -201,6 +201,18 @@ mod tests {
             let phase = engine.conn(id).map(|conn| conn.phase);
             assert_eq!(phase == Some(Phase::Open), reads, "{phase:?}");
         }
+    }
+
+    #[test]
+    fn nor_for_one_that_lies_in_its_own_full_socket() {
+        let mut engine = Engine::new(Settings::default()).unwrap();
+        let (id, mut theirs) = slow_peer(&mut engine);
+        let conn = engine.conn_mut(id).unwrap();
+        (0..4).for_each(|_| read_some(&mut theirs));
+        assert!(!ping_is_late(conn), "its host has the ping, and it keeps up");
+        conn.blocked = true;
+        assert!(ping_is_late(conn));
+        assert!((0..100).any(|_| !ping_is_late(conn)), "it has stopped reading");
     }
 
     #[test]

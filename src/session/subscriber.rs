@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use streamcast_shards::deflate::deflate_page;
-use streamcast_shards::{Command, ConnId, Engine, Lagging, frame};
+use streamcast_shards::{Command, ConnId, Engine, Lagging};
 
 use super::app::{Session, SessionApp, text_frame};
 use super::conflated::{Conflation, conflate_page};
@@ -15,6 +15,7 @@ use super::served::{ServedStream, end_offset};
 use crate::journal::reader::{Page, PageRequest, RowFilter};
 use crate::schema::{Filter, KeyColumns, Predicate, Schema};
 use crate::stream::replay::{NotReplayable, Requested, Resolution, ResolveRequest};
+use crate::wire::row::{bytes_below, offset_of_frame};
 use crate::wire::{CloseReason, Conflate, Greeting, OffsetParam, Target};
 
 /// Bytes of one page of a replay.
@@ -22,6 +23,9 @@ const PAGE_BYTES: usize = 256 * 1024;
 
 /// Queued bytes above which the next page is not read yet.
 const PAGES_AHEAD_BYTES: usize = 512 * 1024;
+
+/// A replay of more than a socket holds by default waits in the log, not in the socket: a slow reader's pong would come too late.
+const LONG_REPLAY_BYTES: i64 = 4 << 20;
 
 /// A replay that moves is not ended by what comes live meanwhile; it goes on from the log. But a `max_backlog` up to this asks for
 /// subscribers to be dropped early, and binds a replay until it has run for [`SETTLED_REPLAY`] (wire.md section 8).
@@ -349,10 +353,15 @@ impl SessionApp {
                     }
                     frames.truncate(bytes_below(&frames, good_to));
                 }
+                let pages_left = (replay.until - good_to) / (good_to - replay.next).max(1);
+                let is_long = pages_left.saturating_mul(frames.len() as i64) > LONG_REPLAY_BYTES;
                 replay.next = good_to;
                 let over = replay.next >= replay.until;
                 if !over {
                     session.replayed = Some(Instant::now());
+                }
+                if over || is_long {
+                    engine.set_shallow(id, is_long);
                 }
                 engine.queue_page(id, frames);
                 if over {
@@ -530,19 +539,6 @@ fn reshaped(page: Page, reshape: impl FnOnce(&[u8]) -> Vec<u8>) -> Page {
     }
 }
 
-/// The offset in a row frame of ours.
-fn offset_of_frame(frame: &[u8]) -> Option<i64> {
-    let digits = frame::payload(frame).get(1..)?;
-    let end = memchr::memchr(b',', digits)?;
-    std::str::from_utf8(&digits[..end]).ok()?.parse().ok()
-}
-
-/// How many bytes of some frames belong to rows below `offset`.
-fn bytes_below(frames: &[u8], offset: i64) -> usize {
-    let is_below = |frame: &&[u8]| offset_of_frame(frame).is_none_or(|found| found < offset);
-    frame::each(frames).take_while(is_below).map(<[u8]>::len).sum()
-}
-
 /// A refusal of the log as a close.
 fn refused(refusal: NotReplayable) -> CloseReason {
     match refusal {
@@ -562,7 +558,6 @@ fn refused(refusal: NotReplayable) -> CloseReason {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::row::RowFramer;
 
     #[test]
     fn what_others_have_been_told_of_is_waited_for() {
@@ -571,17 +566,5 @@ mod tests {
         assert!(!waits(10, Some(20)), "the next row is the first that it has not");
         assert!(!waits(12, Some(11)) && !waits(11, None), "nobody has been told of that");
         assert!(!is_on_its_way(&OffsetParam::BeyondI64("9".repeat(30)), 10, Some(i64::MAX)));
-    }
-
-    #[test]
-    fn the_offset_is_read_back_from_a_frame_of_any_length() {
-        for (offset, length) in [(1, 2), (12_345, 200), (i64::MAX, 70_000)] {
-            let mut frame = Vec::new();
-            RowFramer::default().push(&mut frame, Some(offset), 1_700_000_000_000_000, &vec![b' '; length]);
-            assert_eq!(offset_of_frame(&frame), Some(offset));
-        }
-        let mut frame = Vec::new();
-        RowFramer::default().push(&mut frame, None, 1, b"{}");
-        assert_eq!(offset_of_frame(&frame), None);
     }
 }

@@ -120,6 +120,19 @@ pub fn row_of_frame(frame: &[u8]) -> &[u8] {
     }
 }
 
+/// The offset in a row frame of ours.
+pub(crate) fn offset_of_frame(frame: &[u8]) -> Option<i64> {
+    let digits = frame::payload(frame).get(1..)?;
+    let end = memchr::memchr(b',', digits)?;
+    std::str::from_utf8(&digits[..end]).ok()?.parse().ok()
+}
+
+/// How many bytes of some frames belong to rows below `offset`.
+pub(crate) fn bytes_below(frames: &[u8], offset: i64) -> usize {
+    let is_below = |frame: &&[u8]| offset_of_frame(frame).is_none_or(|found| found < offset);
+    frame::each(frames).take_while(is_below).map(<[u8]>::len).sum()
+}
+
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -204,5 +217,17 @@ mod tests {
         let block = build_block(None, &[(1, 70)], rows[..1].iter().copied(), 0);
         assert_eq!(frame::payload(block.frame(0)), b"[null,70,{}]");
         assert_eq!(block.end_offset, None);
+    }
+
+    #[test]
+    fn the_offset_is_read_back_from_a_frame_of_any_length() {
+        for (offset, length) in [(1, 2), (12_345, 200), (i64::MAX, 70_000)] {
+            let mut frame = Vec::new();
+            RowFramer::default().push(&mut frame, Some(offset), 1_700_000_000_000_000, &vec![b' '; length]);
+            assert_eq!(offset_of_frame(&frame), Some(offset));
+        }
+        let mut frame = Vec::new();
+        RowFramer::default().push(&mut frame, None, 1, b"{}");
+        assert_eq!(offset_of_frame(&frame), None);
     }
 }

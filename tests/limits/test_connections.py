@@ -3,10 +3,12 @@
 import asyncio
 import contextlib
 import json
+import socket
 import time
 import unittest
 
-from broker import A, PATIENCE_S, Broker, Case, Closed, Conn, Peer, Refused, eventually, http, row, stream
+from broker import A, PATIENCE_S, Broker, Case, Closed, Conn, Peer, Refused, eventually, http, row, rows, stream
+from peer import PING, frame, upgrade
 
 
 async def ends(reader, within: float) -> tuple[bytes, float]:
@@ -114,6 +116,21 @@ class Connections(Case):
                 rows += 1
             self.assertEqual((event.kind, event.data), ("pong", b"still there?"))
             self.assertLess(rows, 30_000, "the pong waited for the whole replay")
+
+    async def test_a_pong_does_not_wait_behind_megabytes_of_a_long_replay(self):
+        async with Broker(stream("r", A)) as broker:
+            await broker.publish("r", *[rows(0, 1000, "x" * 200)] * 40)
+            with socket.socket() as peer:
+                peer.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 << 10)
+                peer.settimeout(PATIENCE_S)
+                peer.connect(("127.0.0.1", broker.port))
+                peer.sendall(upgrade("/r?offset=0", broker.port))
+                await asyncio.sleep(2)
+                peer.sendall(frame(PING, b"anybody?"))
+                got = b""
+                while b"anybody?" not in got:
+                    got += peer.recv(1 << 16) or self.fail("closed")
+                self.assertLess(got.index(b"anybody?"), 3 << 19)
 
     async def test_a_close_is_echoed_with_data_queued(self):
         async with Broker(stream("r", A, max_replay=None)) as broker:
