@@ -1,8 +1,9 @@
 //! A broker from start to stop.
 //!
 //! Start: kernel probed, cores planned, addresses taken, root locked and recovered, streams declared, readers, writer,
-//! HTTP, shards. Nothing in the root is touched before the addresses are there. Stop: listeners first, so that nobody new
-//! comes; then every peer gets its answers and a 1001; then the writer commits what is left; then the threads end.
+//! HTTP, shards. Nothing in the root is touched before the addresses are there.
+
+mod stop;
 
 use std::io::Write as _;
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -10,7 +11,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicIsize, Ordering::Relaxed, Ordering::SeqCst};
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use streamcast_shards::cores::{self, CorePlan, CoreRequest, Distance};
 use streamcast_shards::doorbell::Doorbell;
@@ -32,7 +33,7 @@ use crate::http::{self, HttpHandle, HttpSettings};
 use crate::journal::reader::Readers;
 use crate::journal::{self, JournalSettings, Writer};
 use crate::lake::life;
-use crate::lake::mover::{Lake, Unfinished};
+use crate::lake::mover::Lake;
 use crate::registry::Registry;
 use crate::session::{self, CatalogCell, LIVE_ORIGIN_NONE, Links, LiveRows, Remote, SessionApp};
 use crate::telemetry::{Telemetry, now_us};
@@ -42,14 +43,8 @@ use crate::wire::RowBatch;
 /// The most shards a token can name.
 const MAX_SHARDS: usize = HTTP_SHARD as usize;
 
-/// How often the stop looks whether everybody is gone.
-const STOP_POLL: Duration = Duration::from_millis(2);
-
 /// How often a broker that serves looks whether all of it is alive.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-
-/// What HTTP requests that are under way get at the very end of a stop.
-const HTTP_PATIENCE: Duration = Duration::from_millis(500);
 
 /// Threads for replays where nobody says how many and there are as many cores for them.
 const MOST_READERS: usize = 2;
@@ -344,74 +339,6 @@ impl Broker {
     fn has_dead_shard(&self) -> bool {
         self.threads.iter().any(JoinHandle::is_finished)
     }
-
-    /// Stops in order and within `stop_timeout`, give or take the last commit.
-    ///
-    /// # Errors
-    /// When the writer could not commit everything in time, or one of the threads had ended by itself.
-    pub fn stop(self) -> Result<(), BrokerError> {
-        let deadline = Instant::now() + self.stop_timeout;
-        self.http.set_draining();
-        self.registry.refuse_calls();
-        let closed: Vec<_> = self.peers.iter().map(close_listener).collect();
-        for done in closed {
-            // The shard drops its end when its listener is closed.
-            let _ = done.recv_timeout(deadline.saturating_duration_since(Instant::now()));
-        }
-        tracing::info!("no longer accepting; closing connections");
-        self.streams.stop_publishers(None, deadline.saturating_duration_since(Instant::now()) / 4);
-        for peer in &self.peers {
-            peer.inbox.send(Command::App(Remote::StopSubscribers { stream: None }), 0);
-        }
-        self.streams.end_watches();
-        // Peers get half of the time that is left: the writer needs some, too.
-        let patience = Instant::now() + deadline.saturating_duration_since(Instant::now()) / 2;
-        while self.connections() > 0 && Instant::now() < patience && !self.has_dead_shard() {
-            std::thread::sleep(STOP_POLL);
-        }
-        let left = self.connections();
-        if left > 0 {
-            tracing::warn!(connections = left, "some peers did not close in time and are cut off");
-        }
-        // What the registry has begun is ended if there is time; what is left is done after the next start.
-        if !self.registry.close(deadline.saturating_duration_since(Instant::now()) / 2) {
-            tracing::warn!("an operation of the registry is still under way; it is taken up at the next start");
-        }
-        self.finish_tables(deadline);
-        // An open reader would keep the write-ahead log's file from being folded in.
-        drop(self.readers);
-        let committed =
-            self.writer.stop(deadline.saturating_duration_since(Instant::now()).max(Duration::from_secs(1)));
-        self.streams.end_answers();
-        let failed = end_shards(&self.peers, self.threads);
-        let answered = self.http.stop(HTTP_PATIENCE);
-        committed?;
-        failed.map_or(Ok(()), Err)?;
-        Ok(answered?)
-    }
-
-    /// Has everything that is committed sealed and published, within the time that is left.
-    fn finish_tables(&self, deadline: Instant) {
-        // What was queued is committed when the errand is run.
-        if let Err(error) = self.streams.errand(|_| ()) {
-            tracing::warn!(%error, "the last rows may stay in the journal");
-        }
-        for left in self.lake.stop(deadline) {
-            let Unfinished { stream, unsealed_rows, unpublished_rows, error } = left;
-            let error = error.unwrap_or_default();
-            tracing::warn!(
-                stream,
-                unsealed_rows,
-                unpublished_rows,
-                error,
-                "rows are not in the table yet; they are safe in the data root"
-            );
-        }
-    }
-
-    fn connections(&self) -> isize {
-        self.peers.iter().map(|peer| peer.connections.load(Relaxed)).sum()
-    }
 }
 
 /// Serves until SIGTERM or SIGINT. SIGHUP reads the policy again; where there is none, it ends the broker as well.
@@ -574,12 +501,6 @@ fn handoff(http: &HttpHandle) -> Handoff {
             tracing::debug!(%refused, "an http connection is refused");
         }
     })
-}
-
-fn close_listener(peer: &Peer<Remote>) -> mpsc::Receiver<()> {
-    let (done, closed) = mpsc::channel();
-    peer.inbox.send(Command::CloseListener(done), 0);
-    closed
 }
 
 fn own_row(mut row: Vec<u8>) -> RowBatch {

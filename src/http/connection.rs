@@ -3,11 +3,12 @@
 use std::convert::Infallible;
 use std::net::{IpAddr, TcpStream};
 use std::pin::pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
-use axum::http::header::CONNECTION;
+use axum::http::header::{CONNECTION, RETRY_AFTER};
 use axum::http::{HeaderValue, Request, StatusCode};
+use axum::response::IntoResponse as _;
 use hyper::body::{Body as _, Incoming};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -23,6 +24,7 @@ use super::lent::lend;
 use super::places::Place;
 use super::routes::App;
 use super::spelled::Spelled;
+use super::upgrade::asks_for_websocket;
 
 /// A connection on its way from a shard.
 pub struct Adopted {
@@ -31,6 +33,29 @@ pub struct Adopted {
     pub place: Place,
     /// Whether it came by the address of the control API.
     pub by_control_address: bool,
+}
+
+/// Which kind of place a connection has.
+enum Seat {
+    Handshake(Arc<Place>),
+    Http { _place: Place },
+}
+
+impl Seat {
+    /// Whether there is a place of the kind that a request needs. One for a WebSocket takes the handshake's along.
+    fn admit<B>(&mut self, app: &App, peer: Option<IpAddr>, request: &mut Request<B>) -> bool {
+        match self {
+            Self::Handshake(place) if asks_for_websocket(request) => {
+                request.extensions_mut().insert(Arc::clone(place));
+            }
+            Self::Handshake(_) => {
+                let Some(place) = app.places.take(peer) else { return false };
+                *self = Self::Http { _place: place };
+            }
+            Self::Http { .. } => {}
+        }
+        true
+    }
 }
 
 /// Marks requests that came by the address of the control API.
@@ -44,7 +69,6 @@ pub struct Endless;
 /// Serves a connection until it ends, is upgraded, runs out of time, or the broker stops.
 pub async fn serve(app: Arc<App>, adopted: Adopted, stopping: watch::Receiver<Option<Instant>>) {
     let limits = app.settings.limits;
-    let _place = adopted.place;
     let peer = adopted.socket.peer_addr().ok().map(|address| address.ip());
     let from = (peer, adopted.by_control_address);
     let activity = Arc::new(Activity::new(!adopted.already_read.is_empty(), Instant::now()));
@@ -56,14 +80,14 @@ pub async fn serve(app: Arc<App>, adopted: Adopted, stopping: watch::Receiver<Op
         }
     };
     let Some(certificates) = &app.settings.certificates else {
-        return converse(app, socket, from, activity, stopping).await;
+        return converse(app, socket, from, Seat::Http { _place: adopted.place }, activity, stopping).await;
     };
     // A handshake is what comes before the first request: it has the time of a head.
     let handshake = TlsAcceptor::from(certificates.current()).accept(socket.with_records());
     match tokio::time::timeout(limits.head_timeout, handshake).await {
         Ok(Ok(secured)) => {
             activity.answered(Instant::now());
-            converse(app, secured, from, activity, stopping).await;
+            converse(app, secured, from, Seat::Handshake(Arc::new(adopted.place)), activity, stopping).await;
         }
         Ok(Err(error)) => tracing::debug!(%error, ?peer, "a TLS handshake failed"),
         Err(_) => tracing::debug!(?peer, "a TLS handshake took too long"),
@@ -84,12 +108,14 @@ async fn converse<S>(
     app: Arc<App>,
     socket: S,
     (peer, by_control_address): (Option<IpAddr>, bool),
+    seat: Seat,
     activity: Arc<Activity>,
     mut stopping: watch::Receiver<Option<Instant>>,
 ) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let limits = app.settings.limits;
+    let seat = Mutex::new(seat);
     let service = service_fn(|mut request: Request<Incoming>| {
         if let Some(peer) = peer {
             request.extensions_mut().insert(PeerAddress(peer));
@@ -97,8 +123,16 @@ async fn converse<S>(
         if by_control_address {
             request.extensions_mut().insert(ByControlAddress);
         }
+        let has_place = seat.lock().unwrap_or_else(PoisonError::into_inner).admit(&app, peer, &mut request);
         let (app, activity) = (app.clone(), activity.clone());
         async move {
+            if !has_place {
+                app.count_refused();
+                activity.leaves_unread();
+                return Ok(
+                    (StatusCode::SERVICE_UNAVAILABLE, [(RETRY_AFTER, "1"), (CONNECTION, "close")]).into_response()
+                );
+            }
             activity.requested(Instant::now());
             activity.becomes_endless(false);
             request.extensions_mut().insert(Arc::clone(&activity));

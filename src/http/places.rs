@@ -16,7 +16,7 @@ const COUNTERS: usize = 4_096;
 
 /// The places of a broker.
 pub struct Places {
-    max: usize,
+    pub max: usize,
     free: Arc<Semaphore>,
     max_each: usize,
     taken: Arc<[AtomicUsize]>,

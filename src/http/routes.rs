@@ -40,8 +40,10 @@ pub struct App {
     pub settings: HttpSettings,
     pub telemetry: Arc<Telemetry>,
     pub health: Health,
-    /// One for each connection.
+    /// One for each connection that is not among the `handshakes`.
     pub places: Places,
+    /// One for each encrypted connection, until a shard has it or it asks for something else than a WebSocket.
+    pub handshakes: Places,
     /// What the console page shows of the last minutes.
     pub history: Arc<console::History>,
     answers: IntCounterVec,
@@ -61,11 +63,12 @@ impl App {
         let help = "Connections refused at the limit on HTTP connections.";
         let refused = prometheus::IntCounter::new("streamcast_http_refused_total", help).map_err(named)?;
         let places = Places::new(settings.limits.max_http_connections);
+        let handshakes = Places::new(settings.limits.max_handshakes);
         let health = Health::default();
         Ok(Arc::new_cyclic(|app| {
             let router = router(&settings).with_state(Shared(app.clone()));
             let history = Arc::default();
-            Self { settings, telemetry, health, places, history, answers, refused, router }
+            Self { settings, telemetry, health, places, handshakes, history, answers, refused, router }
         }))
     }
 
@@ -207,7 +210,7 @@ impl App {
         own.extend(self.refused.collect());
         let help = "HTTP connections open.";
         if let Ok(gauge) = prometheus::IntGauge::new("streamcast_http_connections", help) {
-            gauge.set(i64::try_from(self.places.taken()).unwrap_or(i64::MAX));
+            gauge.set(i64::try_from(self.places.taken() + self.handshakes.taken()).unwrap_or(i64::MAX));
             own.extend(gauge.collect());
         }
         match metrics::render(&self.telemetry, self.health.readiness() == Readiness::Ready, own) {

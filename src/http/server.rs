@@ -86,14 +86,16 @@ impl HttpHandle {
     fn take(&self, mut socket: TcpStream, already_read: Vec<u8>, by_control_address: bool) -> Result<(), AdoptRefused> {
         let inner = &*self.0;
         let peer = socket.peer_addr().ok().map(|address| address.ip());
-        let Some(place) = inner.app.places.take(peer) else {
+        let is_encrypted = inner.app.settings.certificates.is_some();
+        let places = if is_encrypted { &inner.app.handshakes } else { &inner.app.places };
+        let Some(place) = places.take(peer) else {
             inner.app.count_refused();
             // Without blocking, whatever mode the socket came in; a peer that gets nothing sees the close, and so does one that
             // waits for a handshake.
-            if inner.app.settings.certificates.is_none() && socket.set_nonblocking(true).is_ok() {
+            if !is_encrypted && socket.set_nonblocking(true).is_ok() {
                 let _ = socket.write(BUSY);
             }
-            return Err(AdoptRefused::Full { max_http_connections: inner.app.settings.limits.max_http_connections });
+            return Err(AdoptRefused::Full { max_http_connections: places.max });
         };
         let adopted = Adopted { socket, already_read, place, by_control_address };
         inner.adopted.send(adopted).map_err(|_| AdoptRefused::Stopped)
@@ -146,6 +148,12 @@ impl HttpHandle {
     #[must_use]
     pub fn free_connections(&self) -> usize {
         self.0.app.places.free()
+    }
+
+    /// How many encrypted connections may be on their way to a shard.
+    #[must_use]
+    pub fn handshakes(&self) -> usize {
+        self.0.app.handshakes.taken()
     }
 
     /// Publishes one row a second for the console page; see [`console::sample`] for what is in it.

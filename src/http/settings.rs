@@ -78,6 +78,9 @@ impl HttpSettings {
 pub struct HttpLimits {
     /// Connections open at once; seven eighths of them from one address. One more is answered 503 and closed.
     pub max_http_connections: usize,
+    /// Encrypted connections besides these that have asked for nothing yet but a WebSocket; seven eighths of them from one address.
+    /// One more is closed. All clients come at once after a restart.
+    pub max_handshakes: usize,
     /// Bytes of a request line with its header fields. More is answered 431.
     pub max_head_bytes: usize,
     /// Header fields of a request. More is answered 431.
@@ -100,6 +103,7 @@ impl Default for HttpLimits {
     fn default() -> Self {
         Self {
             max_http_connections: 1_024,
+            max_handshakes: 8_192,
             max_head_bytes: 65_536,
             max_header_count: 128,
             max_body_bytes: 262_144,

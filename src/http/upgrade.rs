@@ -19,6 +19,7 @@ use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 use super::caller::Caller;
 use super::errors::{method_not_allowed, text, with_header};
 use super::handed::HandedSocket;
+use super::places::Place;
 use super::settings::{self, HttpSettings};
 use super::spelled::Spelled;
 use crate::auth::{Action, Pass, Resource, without_ticket};
@@ -56,7 +57,13 @@ pub fn answer<B>(mut request: Request<B>, caller: &Caller, settings: &HttpSettin
         extension,
     };
     let upgrade = hyper::upgrade::on(&mut request);
-    tokio::spawn(hand_back(upgrade, head, Arc::clone(&settings.on_upgrade)));
+    let handed_back = hand_back(upgrade, head, Arc::clone(&settings.on_upgrade));
+    // A stop finds it among the handshakes until a shard counts it.
+    let place = request.extensions_mut().remove::<Arc<Place>>();
+    tokio::spawn(async move {
+        handed_back.await;
+        drop(place);
+    });
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("Upgrade"));

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import resource
 import shutil
 import signal
 import ssl
@@ -166,6 +167,33 @@ class Tls(Secured):
         self.assertEqual(codes(await self.secret(request("GET", "/healthz"))), [200])
         ends = await asyncio.wait_for(asyncio.gather(*(reader.read() for reader, _ in peers), return_exceptions=True), PATIENCE_S)
         self.assertEqual(len(ends), 100)
+
+
+@unittest.skipUnless(shutil.which("openssl"), "makes its certificates with openssl")
+class Handshakes(Secured):
+    """Connections that are encrypted and have not said what they want."""
+
+    async def shaken(self, count: int) -> list[tuple]:
+        resource.setrlimit(resource.RLIMIT_NOFILE, [resource.getrlimit(resource.RLIMIT_NOFILE)[1]] * 2)
+        peers = [await asyncio.open_connection("127.0.0.1", self.port, ssl=self.context) for _ in range(count)]
+        self.addCleanup(lambda: [writer.transport.abort() for _, writer in peers])
+        return peers
+
+    async def test_they_take_no_place_of_http_unless_they_ask_for_it(self):
+        found = []
+        for number, (reader, writer) in enumerate(await self.shaken(920)):
+            writer.write(request("GET", "/healthz") if number < 900 else upgrade("/r", basic()))
+            found += codes(await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), PATIENCE_S))
+        self.assertEqual(found, [200] * 896 + [503] * 4 + [101] * 20)
+
+    async def test_one_that_asks_while_the_broker_stops_is_told_so(self):
+        self.assertEqual(codes(await self.secret(upgrade("/r", basic()))), [101])  # the password is known from here on
+        [(reader, writer)] = await self.shaken(1)
+        self.broker.signal(signal.SIGTERM)
+        await eventually(lambda: "no longer accepting" in self.log(), "the stop")
+        await asyncio.sleep(0.1)
+        writer.write(upgrade("/r", basic()))
+        await asyncio.wait_for(reader.readuntil(b"\x03\xe9stream stopping"), PATIENCE_S)
 
 
 @unittest.skipUnless(shutil.which("openssl"), "makes its certificates with openssl")

@@ -1,0 +1,104 @@
+//! The orderly stop: listeners first, so that nobody new comes; then every peer gets its answers and a 1001; then the writer commits
+//! what is left; then the threads end.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+
+use streamcast_shards::{Command, Peer};
+
+use super::{Broker, BrokerError, end_shards};
+use crate::lake::mover::Unfinished;
+use crate::session::Remote;
+
+/// How often the stop looks whether everybody is gone.
+const STOP_POLL: Duration = Duration::from_millis(2);
+
+/// What HTTP requests that are under way get at the very end of a stop.
+const HTTP_PATIENCE: Duration = Duration::from_millis(500);
+
+/// What connections that are in their TLS handshake get to say what they want.
+const HANDSHAKE_PATIENCE: Duration = Duration::from_secs(1);
+
+impl Broker {
+    /// Stops in order and within `stop_timeout`, give or take the last commit.
+    ///
+    /// # Errors
+    /// When the writer could not commit everything in time, or one of the threads had ended by itself.
+    pub fn stop(self) -> Result<(), BrokerError> {
+        let deadline = Instant::now() + self.stop_timeout;
+        self.http.set_draining();
+        self.registry.refuse_calls();
+        let closed: Vec<_> = self.peers.iter().map(close_listener).collect();
+        for done in closed {
+            // The shard drops its end when its listener is closed.
+            let _ = done.recv_timeout(deadline.saturating_duration_since(Instant::now()));
+        }
+        tracing::info!("no longer accepting; closing connections");
+        self.streams.stop_publishers(None, deadline.saturating_duration_since(Instant::now()) / 4);
+        for peer in &self.peers {
+            peer.inbox.send(Command::App(Remote::StopSubscribers { stream: None }), 0);
+        }
+        self.streams.end_watches();
+        // Peers get half of the time that is left: the writer needs some, too.
+        let patience = Instant::now() + deadline.saturating_duration_since(Instant::now()) / 2;
+        // An encrypted connection goes from a shard to the HTTP side and back before it can be told anything.
+        self.wait_while(patience, || self.connections() > 0);
+        self.wait_while(patience.min(Instant::now() + HANDSHAKE_PATIENCE), || self.http.handshakes() > 0);
+        self.wait_while(patience, || self.connections() > 0);
+        let left = self.connections();
+        if left > 0 {
+            tracing::warn!(connections = left, "some peers did not close in time and are cut off");
+        }
+        // What the registry has begun is ended if there is time; what is left is done after the next start.
+        if !self.registry.close(deadline.saturating_duration_since(Instant::now()) / 2) {
+            tracing::warn!("an operation of the registry is still under way; it is taken up at the next start");
+        }
+        self.finish_tables(deadline);
+        // An open reader would keep the write-ahead log's file from being folded in.
+        drop(self.readers);
+        let committed =
+            self.writer.stop(deadline.saturating_duration_since(Instant::now()).max(Duration::from_secs(1)));
+        self.streams.end_answers();
+        let failed = end_shards(&self.peers, self.threads);
+        let answered = self.http.stop(HTTP_PATIENCE);
+        committed?;
+        failed.map_or(Ok(()), Err)?;
+        Ok(answered?)
+    }
+
+    fn wait_while(&self, deadline: Instant, condition: impl Fn() -> bool) {
+        while condition() && Instant::now() < deadline && !self.has_dead_shard() {
+            std::thread::sleep(STOP_POLL);
+        }
+    }
+
+    /// Has everything that is committed sealed and published, within the time that is left.
+    fn finish_tables(&self, deadline: Instant) {
+        // What was queued is committed when the errand is run.
+        if let Err(error) = self.streams.errand(|_| ()) {
+            tracing::warn!(%error, "the last rows may stay in the journal");
+        }
+        for left in self.lake.stop(deadline) {
+            let Unfinished { stream, unsealed_rows, unpublished_rows, error } = left;
+            let error = error.unwrap_or_default();
+            tracing::warn!(
+                stream,
+                unsealed_rows,
+                unpublished_rows,
+                error,
+                "rows are not in the table yet; they are safe in the data root"
+            );
+        }
+    }
+
+    fn connections(&self) -> isize {
+        self.peers.iter().map(|peer| peer.connections.load(Relaxed)).sum()
+    }
+}
+
+fn close_listener(peer: &Peer<Remote>) -> mpsc::Receiver<()> {
+    let (done, closed) = mpsc::channel();
+    peer.inbox.send(Command::CloseListener(done), 0);
+    closed
+}
