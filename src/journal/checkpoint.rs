@@ -19,6 +19,7 @@ use rusqlite::{Connection, ffi};
 
 use super::by_pieces;
 use super::error::JournalError;
+use super::layer;
 use super::settings::JournalSettings;
 use super::sql;
 use super::thread::{CHECKPOINT_SLICE_NS, pin_to, prefer_latency};
@@ -349,26 +350,10 @@ fn run(mut connection: Connection, path: &Path, requests: &Receiver<u32>, finish
 
 /// Syncs the main file through SQLite's own descriptor (closing another one would drop SQLite's locks).
 fn sync_file(connection: &Connection) -> rusqlite::Result<()> {
-    let mut file: *mut ffi::sqlite3_file = std::ptr::null_mut();
-    // SAFETY: the handle is that of an open connection that only this thread uses; for this operation SQLite
-    // writes one pointer to a file object, which lives as long as the connection.
-    let code = unsafe {
-        ffi::sqlite3_file_control(
-            connection.handle(),
-            c"main".as_ptr(),
-            ffi::SQLITE_FCNTL_FILE_POINTER,
-            (&raw mut file).cast(),
-        )
-    };
-    if code != ffi::SQLITE_OK || file.is_null() {
-        return Err(rusqlite::Error::SqliteFailure(ffi::Error::new(code), None));
-    }
-    // SAFETY: SQLite gave the file object of an open database, whose methods are set.
-    let sync = unsafe { (*file).pMethods.as_ref() }.and_then(|methods| methods.xSync);
-    let Some(sync) = sync else { return Ok(()) };
-    // SAFETY: as above, and no other thread uses this connection's file object.
-    let code = unsafe { sync(file, ffi::SQLITE_SYNC_NORMAL | ffi::SQLITE_SYNC_DATAONLY) };
-    if code == ffi::SQLITE_OK { Ok(()) } else { Err(rusqlite::Error::SqliteFailure(ffi::Error::new(code), None)) }
+    // SAFETY: the method is that of this open file, which no other thread uses.
+    layer::call_on_main_file(connection, |file, methods| unsafe {
+        Some(methods.xSync?(file, ffi::SQLITE_SYNC_NORMAL | ffi::SQLITE_SYNC_DATAONLY))
+    })
 }
 
 #[cfg(test)]

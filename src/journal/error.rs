@@ -4,6 +4,14 @@ use std::path::PathBuf;
 
 use crate::stream::name::NameError;
 
+/// SQLite calls it an I/O error when the index of its log cannot grow.
+fn way_out(error: &rusqlite::Error) -> &'static str {
+    match error.sqlite_error().map(|error| error.extended_code) {
+        Some(rusqlite::ffi::SQLITE_IOERR_SHMSIZE | rusqlite::ffi::SQLITE_FULL) => "; make room on its disk",
+        _ => "",
+    }
+}
+
 /// Why the journal cannot be opened, changed or stopped. Failures of single transactions are no errors of
 /// this kind: they are answered to the publishers as [`crate::journal::Outcome::CommitFailed`].
 #[derive(Debug, thiserror::Error)]
@@ -43,7 +51,7 @@ pub enum JournalError {
         source: std::io::Error,
     },
     /// SQLite refused.
-    #[error("cannot {action} in the journal {}: {source}", .path.display())]
+    #[error("cannot {action} in the journal {}: {source}{}", .path.display(), way_out(.source))]
     Sql {
         /// What was being done.
         action: &'static str,

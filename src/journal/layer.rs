@@ -80,3 +80,30 @@ pub(super) fn connect(path: &Path, flags: OpenFlags, layer: Option<&'static CStr
         None => Connection::open_with_flags(path, flags),
     }
 }
+
+/// Calls a method of a connection's main file, which is open meanwhile. `call` gives its code, or `None` if there is no such method.
+pub(super) fn call_on_main_file(
+    connection: &Connection,
+    call: impl FnOnce(*mut ffi::sqlite3_file, &ffi::sqlite3_io_methods) -> Option<c_int>,
+) -> rusqlite::Result<()> {
+    let mut file: *mut ffi::sqlite3_file = std::ptr::null_mut();
+    // SAFETY: the handle is that of an open connection that only this thread uses; for this operation SQLite
+    // writes one pointer to a file object, which lives as long as the connection.
+    let code = unsafe {
+        ffi::sqlite3_file_control(
+            connection.handle(),
+            c"main".as_ptr(),
+            ffi::SQLITE_FCNTL_FILE_POINTER,
+            (&raw mut file).cast(),
+        )
+    };
+    let failure = |code| Err(rusqlite::Error::SqliteFailure(ffi::Error::new(code), None));
+    if code != ffi::SQLITE_OK || file.is_null() {
+        return failure(code);
+    }
+    // SAFETY: SQLite gave the file object of an open database, whose methods are set.
+    match unsafe { (*file).pMethods.as_ref() }.and_then(|methods| call(file, methods)) {
+        None | Some(ffi::SQLITE_OK) => Ok(()),
+        Some(code) => failure(code),
+    }
+}

@@ -10,10 +10,17 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 
+use rusqlite::Connection;
+
 use super::error::JournalError;
+use super::layer::call_on_main_file;
 
 /// Zeros that are written and synced at once. A commit may have to wait for as many.
 const STEP_BYTES: u64 = 1 << 20;
+
+/// The log's index grows by regions of this size, each for at least so many pages (sqlite.org/walformat.html).
+const REGION_BYTES: i32 = 32 << 10;
+const REGION_PAGES: u64 = 4_062;
 
 /// A write-ahead log on the way to its length.
 pub(super) struct Reserve {
@@ -55,9 +62,10 @@ impl Reserve {
     fn extend(&mut self) -> io::Result<()> {
         self.is_due = false;
         // Appended, so that no zero can land on a page, whoever has written it and when.
-        let file = OpenOptions::new().append(true).create(true).open(&self.log)?;
+        let mut file = OpenOptions::new().append(true).create(true).open(&self.log)?;
         let missing = self.bytes.saturating_sub(file.metadata()?.len());
-        let goes_on = match append_zeros(&file, missing) {
+        let zeros = vec![0; missing.min(STEP_BYTES) as usize];
+        let goes_on = match require_room(&self.log, missing).and_then(|()| file.write_all(&zeros)) {
             Err(error) if error.kind() == ErrorKind::StorageFull => {
                 tracing::warn!(%error, "no room for the whole write-ahead log; commits fail when it is used up");
                 false
@@ -71,18 +79,36 @@ impl Reserve {
     }
 }
 
-/// Appends one step of `missing` zeros, if there is room for all: the last of a disk is of more use to the main file.
-fn append_zeros(mut file: &File, missing: u64) -> io::Result<()> {
-    if free_bytes(file).is_some_and(|free| free < missing) {
-        return Err(ErrorKind::StorageFull.into());
+/// Gives the index of an open log room for `bytes` of it, and a region more. A commit that fits into the log and not into the index
+/// fails when it is on disk already; on a full disk it can neither be made void then, nor recovered by the next start.
+pub(super) fn extend_index(connection: &Connection, journal: &Path, bytes: u64) -> io::Result<()> {
+    let page_bytes: u32 =
+        connection.pragma_query_value(None, "page_size", |row| row.get(0)).map_err(io::Error::other)?;
+    let regions = u16::try_from((bytes / u64::from(page_bytes)).div_ceil(REGION_PAGES) + 1).unwrap_or(u16::MAX);
+    require_room(journal, u64::from(regions) * REGION_BYTES as u64)?;
+    for number in 0..regions {
+        let mut region = std::ptr::null_mut();
+        // SAFETY: the method is that of this open file, and is asked as SQLite asks it. The region goes with SQLite's own.
+        let mapped = call_on_main_file(connection, |file, methods| unsafe {
+            Some(methods.xShmMap?(file, number.into(), REGION_BYTES, 1, &raw mut region))
+        });
+        mapped.map_err(io::Error::other)?;
+        // SQLite writes one byte in 4,096. That leaves holes where blocks are smaller, and a store into one on a full disk is a
+        // SIGBUS. This is refused for a region that begins within a page of memory, which was seen to with the one before.
+        // SAFETY: the region is mapped, and no byte of it changes.
+        unsafe { libc::madvise(region, REGION_BYTES as usize, libc::MADV_POPULATE_WRITE) };
     }
-    file.write_all(&vec![0; missing.min(STEP_BYTES) as usize])
+    Ok(())
 }
 
-/// The room on a file's disk, where that is told.
-fn free_bytes(file: &File) -> Option<u64> {
-    let found = rustix::fs::fstatvfs(file).ok()?;
-    (found.f_blocks > 0).then(|| found.f_bavail.saturating_mul(found.f_frsize))
+/// Fails unless a file's disk has room for all of so many `bytes`, or does not tell: the last of it is of more use to the main file.
+fn require_room(file: &Path, bytes: u64) -> io::Result<()> {
+    match rustix::fs::statvfs(file) {
+        Ok(disk) if disk.f_blocks > 0 && disk.f_bavail.saturating_mul(disk.f_frsize) < bytes => {
+            Err(ErrorKind::StorageFull.into())
+        }
+        _ => Ok(()),
+    }
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
 use super::error::JournalError;
 use super::layer::connect;
 use super::settings::JournalSettings;
-use super::{by_pieces, change, erase, receipts, together};
+use super::{by_pieces, change, erase, receipts, reserve, together};
 
 /// The journal's file below the data root.
 pub const JOURNAL_FILE: &str = "journal.db";
@@ -83,6 +83,9 @@ pub(super) fn open_writer(path: &Path, settings: &JournalSettings) -> Result<Con
     // What a crash left in the log is valid where it is; moving it only makes the next start shorter.
     if let Err(error) = connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(())) {
         tracing::warn!(%error, journal = %path.display(), "the write-ahead log cannot be moved into the journal yet");
+    }
+    if let Err(error) = reserve::extend_index(&connection, path, settings.wal_reserve_bytes) {
+        tracing::warn!(%error, "no room for the whole index of the write-ahead log; commits fail when it is used up");
     }
     Ok(connection)
 }

@@ -11,7 +11,7 @@ import time
 import unittest
 from pathlib import Path
 
-from broker import A, PATIENCE_S, Broker, Case, rows, stream
+from broker import A, PATIENCE_S, Broker, Case, eventually, rows, stream
 
 
 @contextlib.contextmanager
@@ -48,12 +48,11 @@ def fill(disk: Path, leave: int) -> Path:
     """A file that takes all free space but `leave` bytes."""
     ballast = disk / "ballast"
     room = os.statvfs(disk)
-    with open(ballast, "wb") as out:
+    with open(ballast, "wb", buffering=0) as out:
         remaining = room.f_bavail * room.f_frsize - leave
         with contextlib.suppress(OSError):
             while remaining > 0:
                 remaining -= out.write(b"\0" * min(remaining, 65_536))
-                out.flush()
     assert ballast.stat().st_size > 4 << 20, "nothing to free later"
     return ballast
 
@@ -140,6 +139,17 @@ class Full(Case):
                 await broker.start()
                 await self.check(broker, "r", acked)
                 self.assertIn("ok", (await broker.publish("r", rows(0, 10)))[0])
+
+    async def test_a_disk_without_a_free_byte_is_started_on_and_no_failed_row_comes_back(self):
+        with small_disk(64) as disk:
+            async with Broker(*self.STREAMS, root=disk / "root") as broker:
+                await eventually(lambda: (broker.root / "journal.db-wal").stat().st_size >= 20 << 20, "the whole log")
+                fill(disk, leave=0)
+                acked, _ = await self.until_failed(broker, "?publish", "r")
+                while more := (await broker.publish("r", rows(0, 1)))[0].get("ok"):
+                    acked += more
+                await broker.restart(kill=True)
+                await self.check(broker, "r", acked)
 
     async def test_no_ack_and_no_row_for_what_failed(self):
         """Frames pipelined into a full disk: each gets one reply, and only committed rows are seen."""
