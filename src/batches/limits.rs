@@ -76,6 +76,9 @@ pub const MAX_PARSING: usize = 4;
 /// Streams that are created or deleted at once; the others wait.
 pub const MAX_CHANGING: usize = 4;
 
+/// Requests that work in a bucket at once; the others of that kind wait.
+pub const MAX_IN_BUCKETS: usize = 4;
+
 /// Deleted streams whose files and tables are taken away at once; the others wait.
 pub const MAX_CLEARING: usize = 4;
 

@@ -23,8 +23,8 @@ impl Service {
     /// # Errors
     /// 503 when its documents cannot be read.
     pub async fn retention(&self, stream: &Arc<Stream>) -> Result<Retention, ApiError> {
-        let (directory, stream) = (self.directory(), Arc::clone(stream));
-        self.apart(move || directory.retention(&stream.served)).await
+        let (directory, served) = (self.directory(), Arc::clone(&stream.served));
+        self.in_store_of(stream, move || directory.retention(&served)).await
     }
 
     /// Sets how long the rows of a stream are kept; for ever with `None`. What is too old is cut off soon.
@@ -33,10 +33,10 @@ impl Service {
     /// 409 for a stream whose whole history is guarded, 503 when its documents cannot be written.
     pub async fn retain(&self, stream: &Arc<Stream>, max_age: Option<Duration>) -> Result<Retention, ApiError> {
         let max_age_us = max_age.map(|age| i64::try_from(age.as_micros()).unwrap_or(i64::MAX));
-        let (directory, stream) = (self.directory(), Arc::clone(stream));
-        self.changing(move || {
-            directory.retain(&stream.served, max_age_us)?;
-            directory.retention(&stream.served)
+        let (directory, served) = (self.directory(), Arc::clone(&stream.served));
+        self.in_store_of(stream, move || {
+            directory.retain(&served, max_age_us)?;
+            directory.retention(&served)
         })
         .await
     }

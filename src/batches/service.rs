@@ -12,7 +12,7 @@ use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, oneshot};
 use super::answers::Answers;
 use super::directory::Directory;
 use super::error::ApiError;
-use super::limits::{INLINE_BODY_BYTES, MAX_CHANGING, MAX_CLEARING, MAX_PARSING, MAX_WAITING_INSERTS};
+use super::limits::{INLINE_BODY_BYTES, MAX_CHANGING, MAX_CLEARING, MAX_IN_BUCKETS, MAX_PARSING, MAX_WAITING_INSERTS};
 use super::name;
 use super::purge::Purges;
 use super::room::{self, AnswerRoom};
@@ -133,6 +133,7 @@ pub struct Service {
     pub(super) waiting_inserts: Arc<Semaphore>,
     parsing: Arc<Semaphore>,
     changing: Arc<Semaphore>,
+    in_buckets: Arc<Semaphore>,
     clearing: Arc<Semaphore>,
     pub(super) reads: Reads,
     pub(super) pace: Pace,
@@ -164,6 +165,7 @@ impl Service {
             waiting_inserts: Arc::new(Semaphore::new(MAX_WAITING_INSERTS)),
             parsing: Arc::new(Semaphore::new(MAX_PARSING)),
             changing: Arc::new(Semaphore::new(MAX_CHANGING)),
+            in_buckets: Arc::new(Semaphore::new(MAX_IN_BUCKETS)),
             clearing: Arc::new(Semaphore::new(MAX_CLEARING)),
             reads: Reads::default(),
             pace: Pace::default(),
@@ -327,6 +329,16 @@ impl Service {
         work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
     ) -> Result<T, ApiError> {
         Self::one_of(&self.changing, work).await
+    }
+
+    /// The same for work on the tables and documents of a stream: a bucket that does not answer holds up no stream without one.
+    pub(super) async fn in_store_of<T: Send + 'static>(
+        &self,
+        stream: &Stream,
+        work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let is_local = stream.served.metadata.as_ref().is_none_or(|(uri, _)| uri.starts_with("file://"));
+        Self::one_of(if is_local { &self.changing } else { &self.in_buckets }, work).await
     }
 
     /// The same for what deleted streams have left, which may be where nobody can be reached.

@@ -8,6 +8,7 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::header::{AUTHORIZATION, CACHE_CONTROL, CONTENT_LENGTH, HOST, TRANSFER_ENCODING};
 use axum::http::{HeaderValue, Method, Request, Response, StatusCode, Version};
+use axum::response::IntoResponse as _;
 use axum::routing::{get, post};
 use http_body_util::Limited;
 use prometheus::core::Collector;
@@ -15,6 +16,7 @@ use prometheus::{IntCounterVec, Opts};
 use tower::ServiceExt;
 
 use super::access::{self, ACCESS_PATH};
+use super::activity::Activity;
 use super::caller::Caller;
 use super::connection::ByControlAddress;
 use super::errors::{
@@ -27,6 +29,7 @@ use super::places::Places;
 use super::settings::HttpSettings;
 use super::{audit, batches, console, control, metrics, openapi, page, plain, stats, upgrade};
 use crate::auth::{Action, Resource, TICKET_LIFETIME};
+use crate::batches::ApiError;
 use crate::telemetry::Telemetry;
 
 /// Where the statistics are when nobody says otherwise; switched off, this path still says so.
@@ -150,7 +153,15 @@ impl App {
         // Calls that take bodies have limits of their own, and look at them after other things.
         if request.uri().path().starts_with(control::PREFIX) || is_batches(request.uri().path()) {
             request.extensions_mut().insert(caller);
-            return self.routed(request.map(Body::new)).await;
+            let activity =
+                request.extensions().get::<Arc<Activity>>().filter(|_| is_batches(request.uri().path())).cloned();
+            let answer = self.routed(request.map(Body::new));
+            let Some(activity) = activity else { return answer.await };
+            return tokio::select! {
+                biased;
+                answer = answer => answer,
+                answer = self.too_late(&activity) => answer,
+            };
         }
         match self.settings.stats_path.as_deref() {
             Some(path) if path == request.uri().path() => return self.stats(request.method(), &caller),
@@ -164,6 +175,16 @@ impl App {
         }
         request.extensions_mut().insert(caller);
         self.routed(request.map(|body| Body::new(Limited::new(body, max_body_bytes)))).await
+    }
+
+    /// What a call of the batch API is told just before its connection would be given up.
+    async fn too_late(&self, activity: &Activity) -> Response<Body> {
+        let mut limits = self.settings.limits;
+        // The rest of a body may be waited for before the answer goes out.
+        limits.request_timeout = limits.request_timeout.saturating_sub(2 * limits.rest_timeout);
+        activity.expired(&limits).await;
+        ApiError::unavailable("this has taken longer than a request may; a change that has begun goes on")
+            .into_response()
     }
 
     async fn routed(&self, request: Request<Body>) -> Response<Body> {

@@ -1,6 +1,8 @@
 """What is acknowledged is in the journal or in a file, once; the table is readable at every moment."""
 
 import asyncio
+import contextlib
+import http.client
 import json
 import os
 import random
@@ -252,6 +254,30 @@ class Outage(Case):
                 await asyncio.to_thread(broker.start)
                 published = "streamcast_stream_published_end_offset"
                 await asyncio.to_thread(until, lambda: broker.metrics()[published] == last + 1, "it does not catch up")
+
+    def test_a_silent_bucket_holds_up_no_local_stream_and_requests_get_an_answer(self):
+        import s3
+
+        schema = '{"type":"object","properties":{"id":{"type":"integer"}},"required":["id"]}'
+        far = [f"far{number}" for number in range(20)]
+        others = "".join(f"[[stream]]\nname = '{name}'\nschema = '{schema}'\npublished = 's3://tables/pre'\n" for name in far)
+        with s3.Server("tables") as store, s3.FaultProxy(store.endpoint) as proxy:
+            with Served("flush_every_s = 600", s3_head(proxy.endpoint, 5) + others, env=s3_env()) as broker:
+
+                def ask(method: str, path: str, body: dict) -> http.client.HTTPConnection:
+                    connection = self.enterContext(contextlib.closing(http.client.HTTPConnection("127.0.0.1", broker.port, 2 * PATIENCE)))
+                    connection.request(method, f"/v1/streams/{path}", json.dumps(body))
+                    return connection
+
+                proxy.fail("stall", seconds=10 * PATIENCE)
+                waiting = [ask("PUT", f"{name}/retention", {"maxAgeS": 1000}) for name in far[:4]]
+                for name in [*far, "t"]:
+                    self.assertEqual(ask("POST", f"{name}/entries", {"entries": [{"id": 1}]}).getresponse().status, 200)
+                self.assertEqual(ask("PUT", "t/retention", {"maxAgeS": 1000}).getresponse().status, 200)
+                self.assertEqual([each.getresponse().status for each in waiting], [503] * 4)
+                broker.stop()
+                self.assertEqual(broker.published(), [1])
+                self.assertNotIn("panicked", broker.log())
 
     async def test_a_bucket_that_was_emptied_gets_everything_again(self):
         """Nothing counts as published that no table has, while the broker runs and when it starts."""

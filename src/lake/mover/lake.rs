@@ -143,6 +143,7 @@ impl Lake {
         ending.extend(tasks.extract_if(.., |(id, _)| *id == stream).flat_map(|(_, tasks)| tasks));
         drop(tasks);
         self.end(ending, Instant::now() + Duration::from_secs(10));
+        self.shared.cursors.close(stream);
     }
 
     /// Whether this process moves the rows of a stream by itself.
@@ -408,9 +409,12 @@ impl Lake {
         let mut unfinished = Vec::new();
         // One short time for all of them if there is none left: what is on this machine is done in it.
         let last = deadline.max(Instant::now() + LAST_WORK);
-        let maintained = self.shared.all().into_iter().filter(|stream| stream.settings.maintain);
+        let mut streams = self.shared.all();
+        // A bucket that does not answer keeps its streams' turns to the end.
+        streams.sort_by_key(|stream| !stream.is_local());
+        let maintained = streams.iter().filter(|stream| stream.settings.maintain);
         let finishing =
-            futures_util::stream::iter(maintained).map(async |stream| (self.finish(&stream, last).await, stream));
+            futures_util::stream::iter(maintained).map(async |stream| (self.finish(stream, last).await, stream));
         for (outcome, stream) in self.block_on(finishing.buffer_unordered(FINISHING_STREAMS).collect::<Vec<_>>()) {
             let error = outcome.err().map(|error| error.to_string());
             let end_offset = stream.counters.rows_end(stream.counters.end_offset.load(Acquire));
@@ -421,8 +425,8 @@ impl Lake {
                 unfinished.push(Unfinished { stream: stream.name.clone(), unsealed_rows, unpublished_rows, error });
             }
         }
-        for stream in self.shared.all().into_iter().filter(|stream| stream.settings.purge) {
-            self.finish_purging(&stream, deadline);
+        for stream in streams.iter().filter(|stream| stream.settings.purge) {
+            self.finish_purging(stream, deadline);
         }
         self.shared.close_readers();
         unfinished

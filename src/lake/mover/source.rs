@@ -20,7 +20,10 @@ struct Remote {
 impl ReadRange for Remote {
     fn read_range(&self, start: u64, length: usize) -> io::Result<Bytes> {
         let range = start..start.saturating_add(length as u64);
-        self.handle.block_on(self.store.get_range(&self.uri, range)).map_err(io::Error::other)
+        let (store, uri) = (self.store.clone(), self.uri.clone());
+        // As a task it is dropped when the runtime ends; polled from here, its timers would panic then.
+        let read = self.handle.spawn(async move { store.get_range(&uri, range).await });
+        self.handle.block_on(read)?.map_err(io::Error::other)
     }
 }
 
