@@ -14,7 +14,7 @@ use super::render;
 use super::room::Taken;
 use super::service::{Service, Stream};
 use super::shared::{AsOf, Question, Shared};
-use crate::journal::reader::{Page, PageRequest, RowFilter};
+use crate::journal::reader::{Allowance, Page, PageRequest, RowFilter};
 use crate::schema::{Filter, Predicate};
 use crate::stream::replay::{NotReplayable, Requested, Resolution, ResolveRequest};
 
@@ -203,31 +203,34 @@ impl Service {
             if wanted.filter.is_some() && began.elapsed() > MAX_SCAN {
                 break;
             }
-            let left = wanted.limit - found.rows;
-            let piece = PIECE_BYTES.min(max_bytes - bytes).min(left.saturating_mul(512).max(4 << 10));
-            let page = self.page(stream, wanted.filter.clone(), (next, until), piece).await?;
+            let mut left = Allowance {
+                rows: wanted.limit - found.rows,
+                bytes: answer.within_reach().min(max_bytes).saturating_sub(bytes),
+                row_more_bytes: ROW_MORE_BYTES,
+                takes_first: found.rows == 0,
+            };
+            let page = self.page(stream, wanted.filter.clone(), (next, until), left).await?;
             let Page::Rows { mut frames, rows, next: after, done } = page else {
                 return Err(self.unread(stream, "a page without rows"));
             };
             let mut taken = rows as usize;
-            let wanted = bytes + frames.len() + taken * ROW_MORE_BYTES;
-            let room = answer.reach(wanted.min(max_bytes)).saturating_sub(bytes);
-            let is_cut = taken > left || wanted > bytes + room;
             let begin = next;
             next = if done { until } else { after };
-            if is_cut {
-                // A row that has no room at all is given nevertheless, alone.
-                let cut = cut(&mut frames, left, room, found.rows == 0);
-                if cut.rows < taken {
-                    (taken, next) = (cut.rows, cut.next.unwrap_or(begin));
-                }
+            let wanted = bytes + frames.len() + taken * ROW_MORE_BYTES;
+            left.bytes = answer.reach(wanted.min(max_bytes)).saturating_sub(bytes);
+            if !left.covers(taken, frames.len()) {
+                // Others have taken the room meanwhile.
+                let cut = cut(&mut frames, left);
+                (taken, next) = (cut.rows, cut.next.unwrap_or(begin));
             }
+            // What an answer is given room for is what it has.
+            frames.shrink_to_fit();
             found.rows += taken;
             bytes += frames.len() + taken * ROW_MORE_BYTES;
             if !frames.is_empty() {
                 found.frames.push(frames);
             }
-            if taken < rows as usize {
+            if taken < rows as usize || next == begin {
                 break;
             }
         }
@@ -241,13 +244,22 @@ impl Service {
         stream: &Stream,
         filter: Option<RowFilter>,
         (from, until): (i64, i64),
-        max_bytes: usize,
+        left: Allowance,
     ) -> Result<Page, ApiError> {
+        let max_bytes = PIECE_BYTES.min(left.bytes).min(left.rows.saturating_mul(512).max(4 << 10));
         let (reply, answer) = oneshot::channel();
         let reply = Box::new(move |page| {
             let _ = reply.send(page);
         });
-        self.readers.page(PageRequest { stream: stream.journal_id, from, until, max_bytes, filter, reply });
+        self.readers.page(PageRequest {
+            stream: stream.journal_id,
+            from,
+            until,
+            max_bytes,
+            allowance: Some(left),
+            filter,
+            reply,
+        });
         match answer.await {
             Ok(Page::Failed(detail)) => Err(self.unread(stream, &detail)),
             // A deleted stream does not know its erased rows any more.
@@ -389,12 +401,11 @@ struct Cut {
     next: Option<i64>,
 }
 
-/// Leaves no more than the first `rows` frames of a page, and no more than has room in an answer; but one, if `one` is set.
-fn cut(frames: &mut Vec<u8>, rows: usize, room: usize, one: bool) -> Cut {
+/// Leaves those of the first frames of a page that are covered.
+fn cut(frames: &mut Vec<u8>, allowance: Allowance) -> Cut {
     let (mut left, mut bytes) = (Cut { rows: 0, next: None }, 0);
     render::rows_with_length(frames, |offset, _, _, length| {
-        let fits = bytes + length + (left.rows + 1) * ROW_MORE_BYTES <= room || (one && left.rows == 0);
-        if left.rows == rows || !fits {
+        if !allowance.covers(left.rows + 1, bytes + length) {
             return false;
         }
         left = Cut { rows: left.rows + 1, next: Some(offset + 1) };
@@ -402,7 +413,5 @@ fn cut(frames: &mut Vec<u8>, rows: usize, room: usize, one: bool) -> Cut {
         true
     });
     frames.truncate(bytes);
-    // What an answer is given room for is what it has.
-    frames.shrink_to_fit();
     left
 }

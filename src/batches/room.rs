@@ -40,9 +40,14 @@ impl AnswerRoom {
 }
 
 impl Growing<'_> {
+    /// How many bytes the answer could have at this moment.
+    pub fn within_reach(&self) -> usize {
+        FREE_ANSWER_BYTES.max((self.had() + self.room.0.available_permits()) * UNIT_BYTES)
+    }
+
     /// How many bytes the answer may have, of the `wanted` ones: all if there is room, and never fewer than are free of charge.
     pub fn reach(&mut self, wanted: usize) -> usize {
-        let had = self.taken.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
+        let had = self.had();
         let missing = units(wanted).saturating_sub(had);
         if wanted > FREE_ANSWER_BYTES && missing > 0 {
             match Arc::clone(&self.room.0).try_acquire_many_owned(missing as u32) {
@@ -62,7 +67,7 @@ impl Growing<'_> {
         if bytes <= FREE_ANSWER_BYTES {
             return Ok(None);
         }
-        let had = self.taken.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
+        let had = self.had();
         let needed = units(bytes);
         if needed > had {
             let missing = Arc::clone(&self.room.0).acquire_many_owned((needed - had) as u32);
@@ -76,6 +81,11 @@ impl Growing<'_> {
             drop(taken.split(had - needed));
         }
         Ok(self.taken.map(Arc::new))
+    }
+
+    /// The units that it has.
+    fn had(&self) -> usize {
+        self.taken.as_ref().map_or(0, OwnedSemaphorePermit::num_permits)
     }
 
     fn add(&mut self, more: OwnedSemaphorePermit) {

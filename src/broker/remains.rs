@@ -79,7 +79,7 @@ pub(super) fn move_away(root: &Path, deleted: &Deleted, is_recorded: bool) -> Re
         Ok(Some(current)) => current.document.stream_id == deleted.stream_id,
         _ => !is_recorded,
     };
-    if !is_its_own || target.exists() {
+    if !is_its_own || target.exists() || matches!(home.try_exists(), Ok(false)) {
         return Ok(());
     }
     let fail = |source| LakeError::Io { action: "move away", path: home.clone(), source };

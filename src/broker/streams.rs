@@ -160,6 +160,7 @@ impl Streams {
             from: offset,
             until: offset.saturating_add(1),
             max_bytes: usize::MAX,
+            allowance: None,
             filter: None,
             reply: Box::new(move |page| {
                 // Nobody waits any more after the time-out.

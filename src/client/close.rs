@@ -93,7 +93,7 @@ pub enum NotReplayable {
     },
     /// No longer in the log.
     #[error(
-        "offset {} is no longer in the broker's log, which begins at {start}. Rows before that are in the stream's tables; to \
+        "offset {} is no longer in the broker's log, which begins at {start}. Older rows that are kept are in the stream's tables; to \
          go on from there ask for offset {start}, with a new cursor if there is one",
         number(.offset),
         start = number(.earliest)

@@ -5,7 +5,7 @@ use streamcast_shards::manner::give_way;
 
 use super::archive::Archive;
 use super::holes::{self, Holes};
-use super::reader::{Page, RowFilter};
+use super::reader::{Allowance, Page, RowFilter};
 use super::scan::{ScanError, scan};
 use super::sql;
 use crate::stream::offsets::DurableOffset;
@@ -60,6 +60,7 @@ pub(super) struct Wanted<'a> {
     pub from: i64,
     pub until: i64,
     pub max_bytes: usize,
+    pub allowance: Option<Allowance>,
     pub filter: Option<&'a RowFilter>,
 }
 
@@ -163,7 +164,7 @@ pub(super) fn read(
                 builder.take(offset, ts_us, line)
             })
             .map_err(PageError::Log)?;
-        if builder.next == wanted.from && builder.failure.is_none() {
+        if builder.next == wanted.from && builder.has_room() {
             builder.skip_to(wanted.until);
         }
     } else if builder.has_room() {
@@ -233,7 +234,11 @@ impl<'a> Builder<'a> {
                 true
             }
             Ok(_) => {
-                let what = format!("rows from offset {} on are neither in the journal nor in a sealed file", self.next);
+                let what = format!(
+                    "rows from offset {} on are neither in the journal nor in a file that replays read; retention or \
+                     eviction may have overtaken this one",
+                    self.next
+                );
                 self.failure = Some(PageError::Log(what));
                 false
             }
@@ -266,12 +271,15 @@ impl<'a> Builder<'a> {
         if self.wanted.filter.is_none_or(|filter| filter(line)) {
             let before = self.frames.len();
             self.framer.push(&mut self.frames, Some(DurableOffset::stored(offset).get()), ts_us, line);
-            if before > 0 && self.frames.len() > self.wanted.max_bytes {
+            let is_over =
+                self.wanted.allowance.is_some_and(|left| !left.covers(self.rows as usize + 1, self.frames.len()));
+            if is_over || (before > 0 && self.frames.len() > self.wanted.max_bytes) {
                 self.frames.truncate(before);
                 self.full = true;
                 return false;
             }
             self.rows += 1;
+            self.full = self.wanted.allowance.is_some_and(|left| left.rows == self.rows as usize);
         }
         self.next = offset + 1;
         self.scanned_rows += 1;

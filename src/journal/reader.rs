@@ -33,6 +33,28 @@ pub const MAX_WAITING_REQUESTS: usize = 65_536;
 /// Says which rows a page is to have, by the row's bytes.
 pub type RowFilter = Arc<dyn Fn(&[u8]) -> bool + Send + Sync>;
 
+/// What is left of an answer that pages are read for. A page that had to be cut afterwards would leave its file open at a row
+/// from which nobody goes on, and the next one would open, fetch and decode it anew.
+#[derive(Debug, Clone, Copy)]
+pub struct Allowance {
+    /// The most rows.
+    pub rows: usize,
+    /// The most bytes.
+    pub bytes: usize,
+    /// What a row takes of these besides its frame.
+    pub row_more_bytes: usize,
+    /// Whether the first row is given however large it is.
+    pub takes_first: bool,
+}
+
+impl Allowance {
+    /// Whether so many rows fit, whose frames have `frame_bytes` together.
+    #[must_use]
+    pub fn covers(&self, rows: usize, frame_bytes: usize) -> bool {
+        rows <= self.rows && (frame_bytes + rows * self.row_more_bytes <= self.bytes || (self.takes_first && rows == 1))
+    }
+}
+
 /// One page of a replay.
 pub struct PageRequest {
     /// The stream's number in the journal.
@@ -43,6 +65,8 @@ pub struct PageRequest {
     pub until: i64,
     /// Bytes of frames at which the page ends; a single larger frame is a page of its own.
     pub max_bytes: usize,
+    /// A further bound, by which a page may end where it began.
+    pub allowance: Option<Allowance>,
     /// Which rows to give; all if absent.
     pub filter: Option<RowFilter>,
     /// Called once, on a reader thread.
@@ -248,8 +272,9 @@ impl Reader {
                     reply(resolution.unwrap_or_else(Resolution::Failed));
                 }
                 Request::Page(request) => {
-                    let PageRequest { stream, from, until, max_bytes, .. } = request;
-                    let wanted = page::Wanted { stream, from, until, max_bytes, filter: request.filter.as_ref() };
+                    let PageRequest { stream, from, until, max_bytes, allowance, .. } = request;
+                    let wanted =
+                        page::Wanted { stream, from, until, max_bytes, allowance, filter: request.filter.as_ref() };
                     let archive = Arc::clone(&self.archive);
                     let only_near = self.far.is_some();
                     let page = self.ask(stream, |connection| page::read(connection, &*archive, &wanted, only_near));

@@ -310,6 +310,7 @@ impl SessionApp {
             from: replay.next,
             until: replay.until,
             max_bytes: PAGE_BYTES,
+            allowance: None,
             filter,
             reply: Box::new(move |page| {
                 let page = match conflates {

@@ -1,12 +1,24 @@
 """What replays from files keep in memory between their pages (docs/storage.md, "Limits")."""
 
 import asyncio
+import contextlib
 import json
+import os
 import unittest
+from pathlib import Path
 
-from broker import A, PATIENCE_S, Broker, Case, row, rows, stream
+from broker import A, PATIENCE_S, Broker, Case, eventually, http, row, rows, stream
 
 WIDE_ROWS, WIDTH, REPLAYS = 40, 900_000, 40
+
+
+def open_parquet(broker: Broker) -> int:
+    """How many descriptors of Parquet files it has."""
+    count = 0
+    for descriptor in Path(f"/proc/{broker.process.pid}/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):
+            count += ".parquet" in os.readlink(descriptor)
+    return count
 
 
 class FromFiles(Case):
@@ -32,6 +44,35 @@ class FromFiles(Case):
                 for wanted in range(2, 1000):
                     offset, _, got = json.loads(await peer.first())
                     self.assertEqual((offset, got["id"], len(got["name"] or "")), (wanted, wanted - 1, WIDTH * (wanted <= WIDE_ROWS)))
+
+    async def test_pages_over_http_go_on_in_one_open_file(self):
+        async with Broker(stream("r", A)) as broker:
+            await broker.publish("r", *(rows(first, 1000, "x" * 100) for first in range(0, 30_000, 1000)))
+            self.assertEqual(await broker.stop(), 0)
+            broker.tool("flush", "r")
+            await broker.start()
+            entries = "/v1/streams/r/entries"
+            lines = (await http(broker.port, "GET", entries, headers={"Accept": "application/x-ndjson"})).text.splitlines()
+            self.assertEqual([json.loads(line)["offset"] for line in lines[:30_000]], list(range(1, 30_001)))
+            for first in range(1, 2000, 100):
+                page = json.loads((await http(broker.port, "GET", f"{entries}?offset={first}&limit=100")).text)
+                self.assertEqual([entry["offset"] for entry in page["entries"]], list(range(first, first + 100)))
+            self.assertEqual(open_parquet(broker), 1)
+
+    async def test_a_deleted_stream_leaves_no_open_file_and_no_directory(self):
+        async with Broker() as broker:
+            await http(broker.port, "POST", "/v1/streams", body=b'{"name":"r"}')
+            await broker.publish("r", rows(0, 1000))
+            self.assertEqual(await broker.stop(), 0)
+            broker.tool("flush", "r")
+            await broker.start()
+            await http(broker.port, "GET", "/v1/streams/r/entries?limit=1")
+            self.assertEqual(open_parquet(broker), 1)
+            for _ in range(3):
+                await http(broker.port, "DELETE", "/v1/streams/r")
+                await eventually(lambda: not (broker.root / "r").exists() and not any(broker.root.glob(".deleted/*")), "remains")
+                self.assertEqual(open_parquet(broker), 0)
+                await http(broker.port, "POST", "/v1/streams", body=b'{"name":"r"}')
 
 
 if __name__ == "__main__":

@@ -120,7 +120,17 @@ fn more_requests_than_may_wait_are_refused_at_once() {
     let rig = Rig::start(dir.path(), &[spec("a")]);
     let (started, starts) = bounded(1);
     let (release, held) = bounded::<()>(1);
-    let ask = |reply| rig.reader.page(PageRequest { stream: 1, from: 1, until: 1, max_bytes: 1, filter: None, reply });
+    let ask = |reply| {
+        rig.reader.page(PageRequest {
+            stream: 1,
+            from: 1,
+            until: 1,
+            max_bytes: 1,
+            allowance: None,
+            filter: None,
+            reply,
+        })
+    };
     ask(Box::new(move |_| {
         started.send(()).expect("the test waits");
         held.recv().unwrap_or_default();
@@ -141,7 +151,7 @@ fn more_requests_than_may_wait_are_refused_at_once() {
     rig.stop();
     let (sender, closed) = bounded(1);
     let reply = Box::new(move |page| sender.send(page).unwrap_or_default());
-    reader.page(PageRequest { stream: 1, from: 1, until: 1, max_bytes: 1, filter: None, reply });
+    reader.page(PageRequest { stream: 1, from: 1, until: 1, max_bytes: 1, allowance: None, filter: None, reply });
     assert_eq!(closed.recv_timeout(PATIENCE), Ok(Page::Failed("the journal is closed".to_owned())));
 }
 

@@ -170,6 +170,7 @@ impl Rig {
                 from: next,
                 until: self.record.end_offset,
                 max_bytes,
+                allowance: None,
                 filter: None,
                 reply: Box::new(move |page| reply.send(page).unwrap_or_default()),
             });
