@@ -216,9 +216,12 @@ impl<'a> Pieces<'a> {
         Ok(())
     }
 
-    /// Finds the entries that do not fit.
+    /// Finds the entries that do not fit, until the batch is over one of its limits.
     fn one_by_one(&mut self) -> Result<(), ApiError> {
         for (place, span) in self.found.iter().enumerate() {
+            if self.rows.body.len() > MAX_STORED_BYTES || self.failures.len() >= MAX_FAILURES {
+                break;
+            }
             let text = &self.body[span.start..span.end];
             let reason = if span.levels > MAX_ENTRY_LEVELS {
                 format!("is nested over {MAX_ENTRY_LEVELS} levels deep")

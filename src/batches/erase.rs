@@ -120,7 +120,8 @@ impl Service {
     }
 
     async fn carry_out_erasure(self: &Arc<Self>, stream: &Arc<Stream>, body: Bytes) -> Result<Marker, ApiError> {
-        let ErasureBody { key, erasure } = match ErasureBody::read(stream, &body) {
+        let (of, text) = (Arc::clone(stream), body.clone());
+        let ErasureBody { key, erasure } = match self.apart(move || ErasureBody::read(&of, &text)).await {
             Ok(read) => read,
             Err(refusal) => return self.erased_before(stream, body, refusal).await,
         };

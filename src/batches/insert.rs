@@ -163,7 +163,6 @@ impl Service {
     async fn parse(&self, stream: &Arc<Stream>, check: &Check, body: Bytes) -> Result<Parsed, ApiError> {
         let validator = self.validator(stream, check).await?;
         let is_quick = validator.as_ref().is_none_or(|validator| validator.is_quick(body.len()));
-        let inline = body.len() <= INLINE_BODY_BYTES && is_quick;
         let blank_bytes = stream.served.schema.as_ref().map_or(0, Schema::blank_bytes);
         let objects = if blank_bytes == 0 { 0 } else { memchr::memchr_iter(b'{', &body).count() };
         let (stream, body_bytes) = (Arc::clone(stream), body.len());
@@ -185,8 +184,9 @@ impl Service {
         };
         // What is not needed is given back.
         let most = body_bytes.saturating_add(objects * blank_bytes).min(MAX_STORED_BYTES);
-        let room = if most <= INLINE_BODY_BYTES { None } else { Some(room::take(Arc::clone(&self.rows), most).await?) };
-        let (body, keyed) = if inline { parse()? } else { self.apart(parse).await? };
+        let is_small = most <= INLINE_BODY_BYTES;
+        let room = if is_small { None } else { Some(room::take(Arc::clone(&self.rows), most).await?) };
+        let (body, keyed) = if is_small && is_quick { parse()? } else { self.apart(parse).await? };
         Ok(Parsed { _room: room.and_then(|room| room::keep(room, body.rows.body.len())), body, keyed })
     }
 

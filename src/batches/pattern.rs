@@ -25,6 +25,9 @@ const MAX_BYTES: usize = 16 << 20;
 /// Bytes that an expression of an entry may take; it is compiled in half a millisecond.
 const MAX_FOREIGN_BYTES: usize = 128 << 10;
 
+/// Its text. That bound does not hold while it is parsed, when seven bytes can ask for the other case of every letter there is.
+const MAX_FOREIGN_TEXT_BYTES: usize = 512;
+
 /// Bytes that one automaton may have become before its states are forgotten, and how often that may happen for one text.
 const MAX_CACHE_BYTES: usize = 1 << 20;
 const MAX_CLEARS: usize = 8;
@@ -146,6 +149,11 @@ impl Work {
         if let Some(known) = self.patterns.get(pattern) {
             let cache = self.caches.entry(known).or_insert_with(|| known.automaton.create_cache());
             return known.is_match(text, cache);
+        }
+        if pattern.len() > MAX_FOREIGN_TEXT_BYTES {
+            return Err(format!(
+                "an expression that is not in the validator is too large with over {MAX_FOREIGN_TEXT_BYTES} bytes"
+            ));
         }
         let brought = Pattern::compile(pattern, MAX_FOREIGN_BYTES, MAX_FOREIGN_BYTES)
             .map_err(|error| format!("{pattern:?} is no expression that can be matched: {error}"))?;

@@ -78,7 +78,9 @@ impl Iterator for Lines {
 pub struct RecordBatches {
     table: Option<Table>,
     page: Arc<Shared>,
+    /// Which of its runs of frames, and the offset to go on from.
     next: usize,
+    from: i64,
 }
 
 impl RecordBatches {
@@ -87,7 +89,7 @@ impl RecordBatches {
     /// # Errors
     /// Those of [`Table::new`].
     pub fn new(stream: &Stream, page: Arc<Shared>) -> Result<Self, ApiError> {
-        Ok(Self { table: Some(Table::new(stream)?), page, next: 0 })
+        Ok(Self { table: Some(Table::new(stream)?), page, next: 0, from: i64::MIN })
     }
 }
 
@@ -96,14 +98,15 @@ impl Iterator for RecordBatches {
 
     fn next(&mut self) -> Option<Self::Item> {
         let frames = self.page.frames.get(self.next..=self.next).unwrap_or_default();
-        self.next += 1;
         if frames.is_empty() {
             return self.table.take().map(Table::finish);
         }
-        let piece = self.table.as_mut()?.page(frames);
-        if piece.is_err() {
-            self.table = None;
+        let piece = self.table.as_mut()?.page(frames, self.from);
+        match piece {
+            Ok((_, Some(from))) => self.from = from,
+            Ok((_, None)) => self.next += 1,
+            Err(_) => self.table = None,
         }
-        Some(piece)
+        Some(piece.map(|(bytes, _)| bytes))
     }
 }

@@ -1,6 +1,7 @@
 //! Entries as record batches.
 
 use super::error::ApiError;
+use super::limits::MAX_PAGE_BYTES;
 use super::render;
 use super::service::Stream;
 use crate::lake::columns::{ColumnsError, IpcLines, Layout};
@@ -22,19 +23,24 @@ impl Table {
         lines.map(Self).map_err(|error| damaged(&error))
     }
 
-    /// Takes a page of row frames; the bytes so far.
+    /// Takes the rows of a page of frames `from` an offset on, until they are as large as a page may be: nulls take room here.
+    /// Gives the bytes so far, and the offset to go on from if rows are left.
     ///
     /// # Errors
     /// When a row is damaged.
-    pub fn page(&mut self, frames: &[Vec<u8>]) -> Result<Vec<u8>, ApiError> {
-        let mut pushed = Ok(());
+    pub fn page(&mut self, frames: &[Vec<u8>], from: i64) -> Result<(Vec<u8>, Option<i64>), ApiError> {
+        let (mut pushed, mut left) = (Ok(()), None);
         for page in frames {
             render::rows(page, |offset, ts_us, row| {
-                pushed = self.0.push(offset, ts_us, row);
-                pushed.is_ok()
+                if pushed.is_err() || self.0.pending_bytes() >= MAX_PAGE_BYTES as u64 {
+                    left.get_or_insert(offset);
+                } else if offset >= from {
+                    pushed = self.0.push(offset, ts_us, row);
+                }
+                left.is_none()
             });
         }
-        pushed.and_then(|()| self.0.piece()).map_err(|error| damaged(&error))
+        Ok((pushed.and_then(|()| self.0.piece()).map_err(|error| damaged(&error))?, left))
     }
 
     /// Ends the stream; the rest of its bytes.

@@ -139,8 +139,9 @@ impl Validator {
         if source.len() > MAX_EXPRESSION_BYTES {
             return Err(refuse(format!("the validator has over {MAX_EXPRESSION_BYTES} bytes")));
         }
-        let program =
-            STANDARD.compile(source).map_err(|error| refuse(format!("the validator does not compile: {error}")))?;
+        let program = STANDARD
+            .compile(source)
+            .map_err(|error| refuse(format!("the validator does not compile: {}", shortened(error.to_string()))))?;
         let mut measuring = Measuring { bound: vec![VARIABLE.to_owned()], ..Measuring::default() };
         measuring.visit(program.expression(), 0);
         if let Some(wrong) = measuring.wrong {
@@ -379,7 +380,7 @@ impl Measuring {
 fn path(expression: &IdedExpr) -> Option<String> {
     match &expression.expr {
         Expr::Ident(name) => Some(name.clone()),
-        Expr::Select(select) if !select.test => Some(format!("{}.{}", path(&select.operand)?, select.field)),
+        Expr::Select(select) if !select.test => Some(path(&select.operand)? + "." + &select.field),
         _ => None,
     }
 }

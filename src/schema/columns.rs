@@ -39,6 +39,19 @@ pub enum ColumnKind {
 }
 
 impl ColumnKind {
+    /// Bits that one value takes in a table's memory whatever it is, also as null: docs/storage.md on the size of a row.
+    #[must_use]
+    pub fn slot_bits(&self) -> u64 {
+        match self {
+            Self::Bool => 2,
+            Self::Int32 | Self::Float32 => 33,
+            Self::Int64 | Self::Float64 => 65,
+            Self::Binary { width_bytes: Some(width), .. } => 8 * u64::from(*width) + 1,
+            Self::String | Self::Binary { .. } | Self::Map(_) | Self::List(_) => 33,
+            Self::Struct(fields) => 1 + fields.slot_bits,
+        }
+    }
+
     /// Whether values are arrays or objects, which a filter cannot name.
     #[must_use]
     pub fn is_nested(&self) -> bool {
@@ -81,6 +94,9 @@ impl Column {
 pub struct Columns {
     list: Vec<Column>,
     by_name: HashMap<String, usize>,
+    /// Sums over the list that are asked for with every object: of [`ColumnKind::slot_bits`], and of those that are not nullable.
+    slot_bits: u64,
+    pub(super) required: usize,
 }
 
 impl Columns {
@@ -98,7 +114,9 @@ impl Columns {
         } else {
             HashMap::new()
         };
-        Columns { list, by_name }
+        let slot_bits = list.iter().map(|column| column.kind.slot_bits()).sum();
+        let required = list.iter().filter(|column| !column.nullable).count();
+        Columns { list, by_name, slot_bits, required }
     }
 
     /// The columns in declared order.
@@ -153,6 +171,12 @@ impl Schema {
     #[must_use]
     pub fn find(&self, name: &str) -> Option<usize> {
         self.columns.find(name)
+    }
+
+    /// The [slots](ColumnKind::slot_bits) of a row's columns, in bits.
+    #[must_use]
+    pub fn slot_bits(&self) -> u64 {
+        self.columns.slot_bits
     }
 
     /// Bytes that are written for columns and fields which an object leaves out, at most: of a row or of any object within.

@@ -7,6 +7,7 @@ use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
 use std::convert::Infallible;
 
+use self::Unfit::{Invalid, TooMuch};
 use super::columns::{ColumnKind, Columns, Element, Schema};
 use super::json::{push_f64, push_i64, push_plain_string, push_string};
 use super::node::{Node, View, Wide};
@@ -24,9 +25,14 @@ const HASHED_KEYS: usize = 16;
 /// Up to this many columns of a row or struct are sorted out without an allocation.
 const STACK_SLOTS: usize = 32;
 
-/// A row or value does not fit its schema.
+/// Why a row is not written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Invalid;
+pub enum Unfit {
+    /// It breaks a rule of wire.md section 13.
+    Invalid,
+    /// It takes too much room.
+    TooMuch,
+}
 
 /// Top-level columns take some values of other types; nested ones do not (wire.md section 13.4).
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -42,6 +48,8 @@ struct Writer<'w> {
     plain: bool,
     /// Length of `out` beyond which a row is not written on.
     most: usize,
+    /// What the items of the row's lists and maps take in a table.
+    item_bits: u64,
 }
 
 /// Appends the canonical text of a row with declared columns, without a line feed.
@@ -49,32 +57,27 @@ struct Writer<'w> {
 /// `plain` promises that no string of the row needs an escape, which holds if its source had no backslash.
 ///
 /// # Errors
-/// [`Invalid`] if the row breaks a rule of wire.md section 13, or if `out` gets longer than `most` (an entry of a list may be
-/// two bytes and stand for hundreds of columns); `out` then ends in a torn row.
+/// [`TooMuch`] if `out` gets longer than `most`, or the row's items would take more in a table: one may be two bytes and stand for
+/// hundreds of columns. After any error `out` ends in a torn row.
 pub fn push_row<'a, N: Node<'a>>(
     out: &mut Vec<u8>,
     schema: &Schema,
     row: N::Entries,
     plain: bool,
     most: usize,
-) -> Result<(), Invalid> {
-    Writer { out, plain, most }.columns::<N>(&schema.columns, row, Level::Top)
+) -> Result<(), Unfit> {
+    Writer { out, plain, most, item_bits: 0 }.columns::<N>(&schema.columns, row, Level::Top)
 }
 
 /// Appends the canonical text of any value: a row without declared columns.
 pub fn push_any<'a, N: Node<'a>>(out: &mut Vec<u8>, value: N, plain: bool) {
-    Writer { out, plain, most: usize::MAX }.any(value);
+    Writer { out, plain, most: usize::MAX, item_bits: 0 }.any(value);
 }
 
 impl Writer<'_> {
     /// A row or struct. Its keys may come in any order and more than once; the last value of a key counts.
     #[inline]
-    fn columns<'a, N: Node<'a>>(
-        &mut self,
-        columns: &Columns,
-        entries: N::Entries,
-        level: Level,
-    ) -> Result<(), Invalid> {
+    fn columns<'a, N: Node<'a>>(&mut self, columns: &Columns, entries: N::Entries, level: Level) -> Result<(), Unfit> {
         let count = columns.as_slice().len();
         if count <= STACK_SLOTS {
             self.columns_in::<N>(columns, entries, level, &mut [None; STACK_SLOTS][..count])
@@ -91,7 +94,7 @@ impl Writer<'_> {
         entries: N::Entries,
         level: Level,
         slots: &mut [Option<N>],
-    ) -> Result<(), Invalid> {
+    ) -> Result<(), Unfit> {
         let list = columns.as_slice();
         // Most publishers write the columns in declared order, so the next one is tried first.
         let mut expected = 0;
@@ -111,7 +114,7 @@ impl Writer<'_> {
             }
         }
         self.out.push(b'}');
-        if self.out.len() > self.most { Err(Invalid) } else { Ok(()) }
+        if self.out.len() > self.most { Err(TooMuch) } else { Ok(()) }
     }
 
     #[inline]
@@ -121,7 +124,7 @@ impl Writer<'_> {
         nullable: bool,
         value: N,
         level: Level,
-    ) -> Result<(), Invalid> {
+    ) -> Result<(), Unfit> {
         match (kind, value.view()) {
             (ColumnKind::Int64, View::Int(value)) => push_i64(self.out, value),
             (ColumnKind::Float64, View::Float(value)) => push_f64(self.out, value),
@@ -166,7 +169,7 @@ impl Writer<'_> {
                     if index > 0 {
                         self.out.push(b',');
                     }
-                    self.value(&items.kind, items.nullable, item, Level::Nested)?;
+                    self.item(items, item)?;
                 }
                 self.out.push(b']');
             }
@@ -176,8 +179,16 @@ impl Writer<'_> {
         Ok(())
     }
 
+    fn item<'a, N: Node<'a>>(&mut self, element: &Element, value: N) -> Result<(), Unfit> {
+        self.item_bits = self.item_bits.saturating_add(element.kind.slot_bits());
+        if self.item_bits / 8 > self.most as u64 {
+            return Err(TooMuch);
+        }
+        self.value(&element.kind, element.nullable, value, Level::Nested)
+    }
+
     /// What only a top-level column takes: booleans as numbers, 0 and 1 as booleans.
-    fn coerced<'a, N: Node<'a>>(&mut self, kind: &ColumnKind, view: View<'a, N>) -> Result<(), Invalid> {
+    fn coerced<'a, N: Node<'a>>(&mut self, kind: &ColumnKind, view: View<'a, N>) -> Result<(), Unfit> {
         match (kind, view) {
             (ColumnKind::Bool, View::Int(value @ (0 | 1))) => self.bool(value == 1),
             (ColumnKind::Int32 | ColumnKind::Int64, View::Bool(value)) => push_i64(self.out, i64::from(value)),
@@ -187,7 +198,7 @@ impl Writer<'_> {
         Ok(())
     }
 
-    fn float(&mut self, fits: bool, value: f64) -> Result<(), Invalid> {
+    fn float(&mut self, fits: bool, value: f64) -> Result<(), Unfit> {
         if !fits {
             return Err(Invalid);
         }
@@ -195,7 +206,7 @@ impl Writer<'_> {
         Ok(())
     }
 
-    fn map<'a, N: Node<'a>>(&mut self, values: &Element, entries: N::Entries) -> Result<(), Invalid> {
+    fn map<'a, N: Node<'a>>(&mut self, values: &Element, entries: N::Entries) -> Result<(), Unfit> {
         self.out.push(b'{');
         each_once(entries, |index, key, value| {
             if index > 0 {
@@ -203,7 +214,7 @@ impl Writer<'_> {
             }
             self.string(key);
             self.out.push(b':');
-            self.value(&values.kind, values.nullable, value, Level::Nested)
+            self.item(values, value)
         })?;
         self.out.push(b'}');
         Ok(())

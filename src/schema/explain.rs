@@ -141,6 +141,11 @@ fn row_rules(schema: &Schema, row: &Row) -> Option<Broken> {
 
 /// The columns that must have a value and have none, in declared order.
 fn missing<'a>(columns: &'a Columns, row: &Row) -> Vec<&'a str> {
+    // A row has each key once. Most objects lack nothing, and may have far fewer keys than there are columns.
+    let is_required = |key: &str| columns.find(key).is_some_and(|place| !columns.as_slice()[place].nullable);
+    if row.iter().filter(|(key, value)| *value != Json::Null && is_required(key)).count() == columns.required {
+        return Vec::new();
+    }
     let mut filled = vec![false; columns.as_slice().len()];
     for (key, value) in row {
         if let Some(place) = columns.find(key) {

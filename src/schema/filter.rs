@@ -11,6 +11,9 @@ pub enum FilterError {
     /// JSON, but no object.
     #[error("where must be a json object, not {0}")]
     NotAnObject(&'static str),
+    /// More than so many of something.
+    #[error("where may have {0} {1} at most")]
+    TooMany(usize, &'static str),
     /// A term that the stream cannot answer.
     #[error("where column {column}: {why}")]
     Column {

@@ -24,7 +24,7 @@ pub use binary::Encoding;
 pub use columns::{Column, ColumnKind, Columns, Element, Schema};
 pub use compile::{MAX_CANONICAL_BYTES, MAX_NESTING, SchemaError};
 pub use dispatch::Dispatch;
-pub use encode::{Invalid, push_any, push_row};
+pub use encode::{Unfit, push_any, push_row};
 pub use explain::explain;
 pub use filter::{Filter, FilterError};
 pub use index::RowIndex;

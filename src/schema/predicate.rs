@@ -11,6 +11,13 @@ use super::filter::{Filter, FilterError};
 use super::index::RowIndex;
 use super::json::{Json, push_f64, push_string};
 
+/// Terms of a filter. Each is searched for among the keys of every row, where columns are not declared and in replays.
+const MAX_TERMS: usize = 256;
+
+/// Doubles from here on do not fit 128 bits. Writing out all digits of one takes up to 45 µs, so a filter may have only some.
+const HUGE: f64 = 1e38;
+const MAX_HUGE_NUMBERS: usize = 64;
+
 /// A compiled filter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Predicate {
@@ -35,8 +42,15 @@ impl Predicate {
     /// Compiles a filter for a stream.
     ///
     /// # Errors
-    /// [`FilterError::Column`], in the order of wire.md section 6.1.
+    /// [`FilterError::TooMany`], then [`FilterError::Column`] in the order of wire.md section 6.1.
     pub fn compile(filter: &Filter, schema: Option<&Schema>) -> Result<Predicate, FilterError> {
+        let values = filter.terms.iter().flat_map(|(_, value)| members(value));
+        if values.filter(|value| is_huge(value)).count() > MAX_HUGE_NUMBERS {
+            return Err(FilterError::TooMany(MAX_HUGE_NUMBERS, "numbers of over 38 digits"));
+        }
+        if filter.terms.len() > MAX_TERMS {
+            return Err(FilterError::TooMany(MAX_TERMS, "columns"));
+        }
         for (column, value) in &filter.terms {
             check_shape(value, schema.is_none_or(|schema| schema.find(column).is_some()))
                 .map_err(|why| FilterError::Column { column: column.clone(), why })?;
@@ -87,6 +101,19 @@ impl Predicate {
     }
 }
 
+/// The values that a term compares with.
+fn members(value: &Json) -> &[Json] {
+    if let Json::Array(items) = value { items } else { std::slice::from_ref(value) }
+}
+
+fn is_huge(value: &Json) -> bool {
+    match value {
+        Json::Float(value) => value.abs() >= HUGE,
+        Json::Wide(digits) => digits.parse::<i128>().is_err(),
+        _ => false,
+    }
+}
+
 fn check_shape(value: &Json, declared: bool) -> Result<(), &'static str> {
     if !declared {
         return Err("the stream has no such column");
@@ -113,7 +140,7 @@ impl Term {
         }
         let mut texts = BTreeSet::new();
         let mut null = false;
-        for value in if let Json::Array(items) = value { items.as_slice() } else { std::slice::from_ref(value) } {
+        for value in members(value) {
             match (kind, value) {
                 (_, Json::Null) => null = true,
                 (Some(ColumnKind::Binary { encoding, .. }), Json::String(text)) => {
@@ -153,8 +180,7 @@ fn number_texts(value: &Json) -> Vec<Box<[u8]>> {
         Json::Bool(value) => (Some(i64::from(*value).to_string()), Some(f64::from(*value))),
         Json::Int(value) => (Some(value.to_string()), exact_double(&value.to_string())),
         Json::Wide(digits) => (Some(digits.clone()), exact_double(digits)),
-        // `{:.0}` writes all digits of an integral double, never rounding.
-        Json::Float(value) if value.fract() == 0.0 => (Some(format!("{:.0}", value + 0.0)), Some(*value)),
+        Json::Float(value) if value.fract() == 0.0 => (Some(all_digits(*value)), Some(*value)),
         Json::Float(value) => (None, Some(*value)),
         _ => return Vec::new(),
     };
@@ -175,10 +201,15 @@ fn number_texts(value: &Json) -> Vec<Box<[u8]>> {
     texts
 }
 
+/// The integer that an integral double is, never rounded.
+fn all_digits(double: f64) -> String {
+    if double.abs() < HUGE { (double as i128).to_string() } else { format!("{double:.0}") }
+}
+
 /// The double that equals an integer exactly, if there is one.
 fn exact_double(digits: &str) -> Option<f64> {
     let double = digits.parse::<f64>().ok().filter(|double| double.is_finite())?;
-    if format!("{double:.0}") == digits { Some(double) } else { None }
+    if all_digits(double) == digits { Some(double) } else { None }
 }
 
 /// The canonical text of a compiled filter.

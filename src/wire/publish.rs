@@ -8,7 +8,7 @@ use simd_json::{Buffers, INPUT_PADDING, Tape};
 
 use super::batch::RowBatch;
 use crate::schema::json::{self, Json, MAX_DEPTH};
-use crate::schema::{Node, Schema, TapeNode, Verbatim, View, Wide, explain, push_any, push_row, to_members};
+use crate::schema::{Node, Schema, TapeNode, Unfit, Verbatim, View, Wide, explain, push_any, push_row, to_members};
 
 /// Omitted columns are written out, so a frame's rows can take much more room than the frame: up to this many bytes
 /// and four times the frame.
@@ -177,7 +177,7 @@ fn judge<'a, N: Node<'a>>(
     frame(root, schema, numbering, plain, payload_bytes).map_err(|failure| match failure {
         Failure::Shape(detail) => Refusal::BadFrame(detail.to_owned()),
         Failure::TooMuch => Refusal::Rejected(format!(
-            "the frame's rows take over {} bytes when written out; publish fewer rows at once",
+            "the frame's rows take over {} bytes when written out; publish fewer rows at once, or shorter lists",
             body_limit(payload_bytes)
         )),
         Failure::Row => Refusal::Rejected(
@@ -295,8 +295,7 @@ impl Rows<'_> {
         match self.schema {
             Some(schema) => {
                 let pushed = push_row::<N>(body, schema, entries, self.plain, self.limit_bytes);
-                let is_too_long = body.len() > self.limit_bytes;
-                pushed.map_err(|_| if is_too_long { Failure::TooMuch } else { Failure::Row })?;
+                pushed.map_err(|unfit| if unfit == Unfit::TooMuch { Failure::TooMuch } else { Failure::Row })?;
             }
             None => push_any(body, row, self.plain),
         }

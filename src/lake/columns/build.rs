@@ -17,6 +17,7 @@ use crate::schema::{Column, ColumnKind, Encoding};
 #[derive(Debug)]
 pub(super) struct Builder {
     nullable: bool,
+    slot_bits: u64,
     nulls: NullBufferBuilder,
     values: Values,
 }
@@ -77,18 +78,6 @@ pub(super) fn renew<T>(values: &mut Vec<T>) -> Vec<T> {
     std::mem::replace(values, room)
 }
 
-/// Bits that one value of a column takes, whatever it is: docs/storage.md on the size of a row.
-pub(super) fn slot_bits(kind: &ColumnKind) -> u64 {
-    match kind {
-        ColumnKind::Bool => 2,
-        ColumnKind::Int32 | ColumnKind::Float32 => 33,
-        ColumnKind::Int64 | ColumnKind::Float64 => 65,
-        ColumnKind::Binary { width_bytes: Some(width), .. } => 8 * u64::from(*width) + 1,
-        ColumnKind::String | ColumnKind::Binary { .. } | ColumnKind::Map(_) | ColumnKind::List(_) => 33,
-        ColumnKind::Struct(fields) => 1 + fields.as_slice().iter().map(|field| slot_bits(&field.kind)).sum::<u64>(),
-    }
-}
-
 impl Builder {
     pub fn of(column: &Column) -> Self {
         Self::new(&column.kind, column.nullable)
@@ -121,7 +110,7 @@ impl Builder {
                 Values::List { ends: vec![0], items: Box::new(Self::new(&element.kind, element.nullable)) }
             }
         };
-        Self { nullable, nulls: NullBufferBuilder::new(0), values }
+        Self { nullable, slot_bits: kind.slot_bits(), nulls: NullBufferBuilder::new(0), values }
     }
 
     /// Takes the value that stands at the cursor. Adds to `bits` what it takes beyond its slot.
@@ -174,7 +163,7 @@ impl Builder {
                         *bits += 8 * keys.close(cursor)?;
                         cursor.go_over(b":", "a colon must be here")?;
                         values.take(cursor, bits)?;
-                        *bits += values.item_bits() + 34;
+                        *bits += values.slot_bits + 34;
                         if !cursor.eat_byte(b',') {
                             break;
                         }
@@ -189,7 +178,7 @@ impl Builder {
                 if !cursor.eat_byte(b']') {
                     loop {
                         items.take(cursor, bits)?;
-                        *bits += items.item_bits();
+                        *bits += items.slot_bits;
                         count += 1;
                         if !cursor.eat_byte(b',') {
                             break;
@@ -233,18 +222,6 @@ impl Builder {
             }
         }
         self.nulls.append_null();
-    }
-
-    /// Bits of the slot of an item of a list or map.
-    fn item_bits(&self) -> u64 {
-        match &self.values {
-            Values::Bool(_) => 2,
-            Values::Int32(_) | Values::Float32(_) => 33,
-            Values::Int64(_) | Values::Float64(_) => 65,
-            Values::Fixed { width, .. } => 8 * *width as u64 + 1,
-            Values::String(_) | Values::Binary { .. } | Values::Map { .. } | Values::List { .. } => 33,
-            Values::Struct { fields, .. } => 1 + fields.iter().map(Self::item_bits).sum::<u64>(),
-        }
     }
 }
 

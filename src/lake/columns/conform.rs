@@ -12,14 +12,16 @@ use arrow::datatypes::{DataType, Field, Fields, Float64Type, TimeUnit};
 use arrow::error::ArrowError;
 use arrow::util::display::FormatOptions;
 
-use super::layout::Layout;
+use super::layout::{Layout, place_among};
 
 /// The columns of a batch as a layout has them, found by name. A nullable column that is not there is null.
 pub(super) fn batch(batch: &RecordBatch, layout: &Layout) -> Result<RecordBatch, String> {
     let schema = layout.arrow();
-    let columns = schema.fields().iter().map(|field| match batch.column_by_name(field.name()) {
-        Some(column) => array(column, field),
-        None => absent(field, batch.num_rows()),
+    let columns = schema.fields().iter().enumerate().map(|(at, field)| {
+        match place_among(batch.schema_ref().fields(), field.name(), at) {
+            Some(place) => array(batch.column(place), field),
+            None => absent(field, batch.num_rows()),
+        }
     });
     RecordBatch::try_new(schema.clone(), columns.collect::<Result<_, _>>()?).map_err(|error| error.to_string())
 }
@@ -147,11 +149,12 @@ fn written(array: &ArrayRef, unit: TimeUnit, zone: Option<&str>) -> Result<Array
 }
 
 fn structure(array: &StructArray, fields: &Fields, field: &Field) -> Result<ArrayRef, String> {
-    if let Some(unknown) = array.column_names().into_iter().find(|name| fields.find(name).is_none()) {
+    let mut names = array.column_names().into_iter().enumerate();
+    if let Some((_, unknown)) = names.find(|(at, name)| place_among(fields, name, *at).is_none()) {
         return Err(format!("the column {:?} has no field {unknown:?}", field.name()));
     }
-    let columns = fields.iter().map(|field| match array.column_by_name(field.name()) {
-        Some(column) => self::array(column, field),
+    let columns = fields.iter().enumerate().map(|(at, field)| match place_among(array.fields(), field.name(), at) {
+        Some(place) => self::array(array.column(place), field),
         None => absent(field, array.len()),
     });
     let columns = columns.collect::<Result<_, _>>()?;

@@ -7,7 +7,7 @@ use parquet::file::statistics::Statistics;
 use parquet::schema::types::{Type, TypePtr};
 
 use super::bounds::{Bound, Bounds};
-use super::layout::{Layout, field_id};
+use super::layout::{Layout, field_id, place_among};
 use crate::lake::{ColumnStats, DataFile};
 
 /// Describes a file of this layout, whose offsets and stamps are between these.
@@ -105,8 +105,8 @@ fn walk(part: &TypePtr, field: Option<&Field>, top: bool, found: &mut Vec<Option
     let parts = part.get_fields();
     match field.map(Field::data_type) {
         Some(DataType::Struct(fields)) => {
-            for part in parts {
-                let field = fields.find(part.name()).map(|(_, field)| field.as_ref());
+            for (at, part) in parts.iter().enumerate() {
+                let field = place_among(fields, part.name(), at).map(|place| fields[place].as_ref());
                 walk(part, field, false, found);
             }
         }

@@ -63,6 +63,12 @@ impl IpcLines {
         self.rows.push(offset, ts_us, line)
     }
 
+    /// About what the rows since the last piece take.
+    #[must_use]
+    pub fn pending_bytes(&self) -> u64 {
+        self.rows.bytes()
+    }
+
     /// Makes a record batch of the rows so far; the bytes that are written by now.
     ///
     /// # Errors

@@ -26,6 +26,12 @@ pub const MAX_TABLE_NESTING: usize = 36;
 /// The widest values of a fixed width, in bytes: nulls take as much.
 const MAX_WIDTH_BYTES: u32 = 1 << 20;
 
+/// What a row of nulls may take.
+const MAX_SLOT_BYTES: u64 = 64 << 20;
+
+/// Bytes of the full names of all columns and fields: tables and every row group of a file spell them out.
+const MAX_PATH_BYTES: usize = 4 << 20;
+
 const FIELD_ID_KEY: &str = parquet::arrow::PARQUET_FIELD_ID_META_KEY;
 
 /// The columns of a log: offset, declared columns, stamp, each node with its field id.
@@ -42,7 +48,8 @@ impl Layout {
     ///
     /// # Errors
     /// [`ColumnsError::Layout`] if a column is nested deeper than [`MAX_TABLE_NESTING`], has a reserved name, has bytes of
-    /// a width that no file has, or has a name that is another's path, such as `a.b` beside a struct `a` with a field `b`.
+    /// a width that no file has, or has a name that is another's path, such as `a.b` beside a struct `a` with a field `b`; or if
+    /// the widths or the paths of all columns are too much together.
     pub fn new(schema: &Schema) -> Result<Self, ColumnsError> {
         for column in schema.columns() {
             if [OFFSET_COLUMN, STAMP_COLUMN].contains(&column.name.as_str()) {
@@ -60,6 +67,16 @@ impl Layout {
                     column.name
                 )));
             }
+        }
+        if schema.slot_bits() / 8 > MAX_SLOT_BYTES {
+            return Err(ColumnsError::Layout(format!(
+                "its columns are over {MAX_SLOT_BYTES} bytes wide together; declare fewer with a width"
+            )));
+        }
+        if paths_bytes(schema.columns(), 0) > MAX_PATH_BYTES {
+            return Err(ColumnsError::Layout(format!(
+                "the paths of its fields take over {MAX_PATH_BYTES} bytes; give objects shorter names"
+            )));
         }
         let mut fields = vec![Field::new(OFFSET_COLUMN, DataType::Int64, false)];
         fields.extend(schema.columns().iter().map(plain_field));
@@ -88,7 +105,11 @@ impl Layout {
     /// The column called `name`: its place among all columns, 0 being the offset.
     #[must_use]
     pub fn place(&self, name: &str) -> Option<usize> {
-        self.arrow.index_of(name).ok()
+        match name {
+            OFFSET_COLUMN => Some(0),
+            STAMP_COLUMN => Some(self.stamp_place()),
+            _ => self.schema.find(name).map(|place| place + 1),
+        }
     }
 
     /// The place of the stamp among all columns.
@@ -140,6 +161,26 @@ fn depth(kind: &ColumnKind) -> usize {
         ColumnKind::Map(element) | ColumnKind::List(element) => 1 + depth(&element.kind),
         _ => 0,
     }
+}
+
+/// Bytes of the paths of columns and of everything in them, below a path of `above` bytes.
+fn paths_bytes(columns: &[Column], above: usize) -> usize {
+    fn of(kind: &ColumnKind, path: usize) -> usize {
+        path + match kind {
+            ColumnKind::Struct(fields) => paths_bytes(fields.as_slice(), path),
+            ColumnKind::Map(element) | ColumnKind::List(element) => of(&element.kind, path),
+            _ => 0,
+        }
+    }
+    columns.iter().map(|column| of(&column.kind, above + column.name.len())).sum()
+}
+
+/// The place of the field `name`. In files of ours it is where it is `expected`, and thousands need not be searched for each.
+pub(super) fn place_among(fields: &Fields, name: &str, expected: usize) -> Option<usize> {
+    if fields.get(expected).is_some_and(|field| field.name() == name) {
+        return Some(expected);
+    }
+    fields.find(name).map(|(place, _)| place)
 }
 
 /// The width of bytes in a column that is none for a file.

@@ -67,6 +67,9 @@ struct Lines {
 const LINES_ROWS: usize = 64;
 const LINES_BYTES: usize = 16 << 10;
 
+/// About what the decoder of one column takes before it has a page; measured with a thousand of them.
+const DECODER_BYTES: usize = 32 << 10;
+
 /// Describes a file for the catalog and the table, from its footer. Offsets and stamps are read if the footer does not
 /// say them.
 ///
@@ -127,10 +130,11 @@ impl FileRows {
         self.lines.next += 1;
     }
 
-    /// Bytes of decoded rows that it holds; `None` once the file is let go.
+    /// Bytes of decoded rows and of decoders that it holds; `None` once the file is let go.
     #[must_use]
     pub fn decoded_bytes(&self) -> Option<usize> {
-        self.batches.is_some().then(|| self.batch.as_ref().map_or(0, |batch| batch.rows.get_array_memory_size()))
+        let columns = self.batches.as_ref()?.opened().metadata().file_metadata().schema_descr().num_columns();
+        Some(columns * DECODER_BYTES + self.batch.as_ref().map_or(0, |batch| batch.rows.get_array_memory_size()))
     }
 
     /// Keeps the next rows, about `bytes` of them, and lets go of the file and of all that was decoded. Returns the offset of the

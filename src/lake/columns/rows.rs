@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use arrow::array::{ArrayRef, Int64Array, RecordBatch};
 
-use super::build::{Builder, renew, slot_bits};
+use super::build::{Builder, renew};
 use super::error::ColumnsError;
 use super::layout::Layout;
 use super::scan::Cursor;
@@ -33,7 +33,7 @@ const STAMP_BITS: u64 = 65;
 impl Rows {
     pub fn new(layout: Layout) -> Self {
         let columns = layout.schema().columns();
-        let slots: u64 = columns.iter().map(|column| slot_bits(&column.kind)).sum();
+        let slots = layout.schema().slot_bits();
         Self {
             leads: columns.iter().map(|column| column.lead().into()).collect(),
             builders: columns.iter().map(Builder::of).collect(),
