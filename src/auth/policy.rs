@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use argon2::password_hash::SaltString;
 use argon2::password_hash::rand_core::OsRng;
-use argon2::{Argon2, PasswordHash, PasswordHasher, PasswordVerifier};
+use argon2::password_hash::{self, Output, Salt, SaltString};
+use argon2::{Argon2, Block, PasswordHash, PasswordHasher, Version};
 
 use super::cache::Cache;
 use super::credential::Credential;
@@ -250,7 +250,26 @@ fn keys(path: &Path, people: &HashMap<String, Person>) -> Result<HashMap<String,
 }
 
 fn verifies(hash: &str, password: &str) -> bool {
-    PasswordHash::new(hash).is_ok_and(|hash| Argon2::default().verify_password(password.as_bytes(), &hash).is_ok())
+    let Ok(hash) = PasswordHash::new(hash) else { return false };
+    // Outputs are compared in constant time.
+    hash.hash.is_some_and(|known| hashed_like(&hash, password) == Ok(known))
+}
+
+/// The hash of a password with the salt and the costs of another. The library's own way leaves its memory to the allocator, which
+/// keeps some twenty times as much.
+fn hashed_like(other: &PasswordHash<'_>, password: &str) -> Result<Output, password_hash::Error> {
+    /// Above 32 MiB glibc always maps an allocation, and gives it back. What is not touched takes no memory.
+    const MAPPED_BLOCKS: usize = (33 << 20) / Block::SIZE;
+    let (salt, known) = other.salt.zip(other.hash).ok_or(password_hash::Error::Password)?;
+    let mut decoded = [0; Salt::MAX_LENGTH];
+    let salt = salt.decode_b64(&mut decoded)?;
+    let version = other.version.map(Version::try_from).transpose()?.unwrap_or_default();
+    let argon = Argon2::new(other.algorithm.try_into()?, version, other.try_into()?);
+    let mut memory = Vec::with_capacity(MAPPED_BLOCKS);
+    memory.resize(argon.params().block_count(), Block::new());
+    Output::init_with(known.len(), |out| {
+        Ok(argon.hash_password_into_with_memory(password.as_bytes(), salt, out, memory)?)
+    })
 }
 
 /// Hashes a password as policies keep it.

@@ -1,11 +1,11 @@
-//! The threads that check passwords and tokens: a few, with a bounded queue, each credential once at a time.
+//! The threads that check passwords and tokens: a few, with bounded queues, each credential once at a time.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, TrySendError, bounded};
+use crossbeam_channel::{Receiver, Sender, TrySendError, bounded, select_biased};
 
 use super::credential::{Credential, Fingerprint};
 use super::error::AuthError;
@@ -14,8 +14,10 @@ use super::policy::Policy;
 use super::principal::Principal;
 use super::token::Unfit;
 
-/// Different credentials that may wait to be checked.
-const MAX_WAITING: usize = 512;
+/// Different passwords that may wait to be checked: about as many as are through before their peers give up.
+const MAX_PASSWORDS: usize = 512;
+/// The same for tokens, which take a hundredth of the time and go first. Every client may have its own, and all come after a restart.
+const MAX_TOKENS: usize = 16_384;
 /// How often an idle thread looks whether keys of issuers should be fetched again.
 const LOOK: Duration = Duration::from_secs(5);
 
@@ -43,7 +45,8 @@ struct Job {
 
 /// The threads. They end when this is dropped.
 pub struct Pool {
-    jobs: Sender<Job>,
+    tokens: Sender<Box<Job>>,
+    passwords: Sender<Box<Job>>,
     shared: Arc<Shared>,
 }
 
@@ -64,17 +67,18 @@ impl Pool {
         limiter: Arc<Limiter>,
         current: impl Fn() -> Option<Arc<Policy>> + Send + Clone + 'static,
     ) -> Result<Self, AuthError> {
-        let (jobs, queue) = bounded(MAX_WAITING);
+        let ((tokens, token_queue), (passwords, password_queue)) = (bounded(MAX_TOKENS), bounded(MAX_PASSWORDS));
+        let queues = [token_queue, password_queue];
         let shared = Arc::new(Shared { waiting: Mutex::default(), limiter, parked: Mutex::default() });
         for number in 0..threads {
-            let (queue, shared, current) = (queue.clone(), Arc::clone(&shared), current.clone());
+            let (queues, shared, current) = (queues.clone(), Arc::clone(&shared), current.clone());
             let name = format!("auth-{number}");
             std::thread::Builder::new()
                 .name(name)
-                .spawn(move || run(&queue, &shared, &current))
+                .spawn(move || run(&queues, &shared, &current))
                 .map_err(AuthError::Thread)?;
         }
-        Ok(Self { jobs, shared })
+        Ok(Self { tokens, passwords, shared })
     }
 
     /// Checks a credential on one of the threads and tells `done`. False, and `done` is never told, if too many wait.
@@ -94,8 +98,9 @@ impl Pool {
             others.push(done);
             return true;
         }
+        let queue = if matches!(credential, Credential::Password { .. }) { &self.passwords } else { &self.tokens };
         let job = Job { policy: Arc::clone(policy), credential, fingerprint, peer };
-        match self.jobs.try_send(job) {
+        match queue.try_send(Box::new(job)) {
             Ok(()) => {
                 waiting.insert(name, vec![done]);
                 true
@@ -105,12 +110,17 @@ impl Pool {
     }
 }
 
-fn run(queue: &Receiver<Job>, shared: &Shared, current: &impl Fn() -> Option<Arc<Policy>>) {
+fn run([tokens, passwords]: &[Receiver<Box<Job>>; 2], shared: &Shared, current: &impl Fn() -> Option<Arc<Policy>>) {
     loop {
-        match queue.recv_timeout(LOOK) {
-            Ok(job) => shared.settle(job),
-            Err(RecvTimeoutError::Disconnected) => return,
-            Err(RecvTimeoutError::Timeout) => {}
+        let next = select_biased! {
+            recv(tokens) -> job => job.map(Some),
+            recv(passwords) -> job => job.map(Some),
+            default(LOOK) => Ok(None),
+        };
+        match next {
+            Ok(Some(job)) => shared.settle(*job),
+            Ok(None) => {}
+            Err(_) => return,
         }
         // After a check, too: whoever keeps the threads busy would keep a key good that its issuer has withdrawn.
         if let Some(policy) = current() {
@@ -154,7 +164,7 @@ impl Shared {
         }
         let found = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| policy.check(&job.credential, now)));
         let found = found.unwrap_or(Err(Unfit::Wrong));
-        let is_full = || self.parked.lock().unwrap_or_else(PoisonError::into_inner).len() >= MAX_WAITING;
+        let is_full = || self.parked.lock().unwrap_or_else(PoisonError::into_inner).len() >= MAX_TOKENS;
         if found == Err(Unfit::KeysAwaited) && !is_full() {
             return None;
         }
@@ -173,6 +183,26 @@ mod tests {
 
     use super::super::policy::PolicySources;
     use super::*;
+
+    #[test]
+    fn tokens_have_room_of_their_own_and_go_before_passwords() {
+        let policy = Arc::new(Policy::load(&PolicySources::default(), None).unwrap());
+        let pool = Pool::start(1, Arc::new(Limiter::new()), || None).unwrap();
+        // The thread waits until it is heard.
+        let (tell, told) = bounded(0);
+        let check = |credential, number: usize| {
+            let (tell, mut fingerprint) = (tell.clone(), [0; 32]);
+            fingerprint[..size_of::<usize>()].copy_from_slice(&number.to_le_bytes());
+            // Known ones take no time.
+            policy.cache.put(fingerprint, Err(Unfit::Wrong), Instant::now());
+            pool.check(&policy, credential, fingerprint, None, Box::new(move |_| tell.send(number).unwrap_or(())))
+        };
+        assert!((0..3_000).all(|number| check(Credential::Token(String::new()), number)));
+        let password = || Credential::Password { user: String::new(), password: String::new() };
+        assert_eq!((4_000..5_000).filter(|number| check(password(), *number)).count(), MAX_PASSWORDS);
+        assert!(check(Credential::Token(String::new()), 3_000));
+        assert!(told.iter().take(3_002).eq((0..=3_000).chain([4_000])));
+    }
 
     #[test]
     fn keys_are_looked_after_between_checks_however_many_wait() {

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
+use jsonwebtoken::errors::ErrorKind;
 use jsonwebtoken::{Algorithm, Validation, decode};
 use serde_json::{Map, Value};
 
@@ -19,6 +20,8 @@ const MAX_NAME_BYTES: usize = 512;
 pub enum Unfit {
     /// It is wrong.
     Wrong,
+    /// It is its issuer's, and its time is over. That is no guess.
+    Expired,
     /// It is signed with a key that its issuer does not show, or not yet.
     KeyUnknown,
     /// The same, but the issuer's keys are being fetched: it is to be checked again when they are there.
@@ -91,12 +94,15 @@ impl Issuer {
         validation.set_required_spec_claims(&["exp", "iss", "aud"]);
         validation.validate_nbf = true;
         validation.leeway = self.text.leeway_s;
-        let mut tried = keys.iter().filter(|key| fits(key));
-        let found = tried.find_map(|key| {
-            let claims = decode::<Map<String, Value>>(token, &key.key, &validation).ok()?.claims;
-            self.principal(&claims)
-        });
-        found.ok_or(Unfit::Wrong)
+        for key in keys.iter().filter(|key| fits(key)) {
+            match decode::<Map<String, Value>>(token, &key.key, &validation) {
+                Ok(found) => return self.principal(&found.claims).ok_or(Unfit::Wrong),
+                // Claims are looked at after the signature.
+                Err(error) if matches!(error.kind(), ErrorKind::ExpiredSignature) => return Err(Unfit::Expired),
+                Err(_) => {}
+            }
+        }
+        Err(Unfit::Wrong)
     }
 
     fn principal(&self, claims: &Map<String, Value>) -> Option<Principal> {

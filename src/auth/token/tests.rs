@@ -79,6 +79,17 @@ fn each_algorithm_makes_a_principal_until_its_token_expires() {
 }
 
 #[test]
+fn a_token_that_has_expired_is_no_guess_unless_it_is_forged() {
+    let (_directory, issuers) = issuers(KEYS);
+    let mut over = claims();
+    over["exp"] = json!(in_seconds(-31));
+    let [expired, good] = [over, claims()].map(|claims| signed(Algorithm::ES256, None, &claims));
+    assert_eq!(verify(&issuers, &expired, Instant::now()), Err(Unfit::Expired));
+    let forged = format!("{}.{}", expired.rsplit_once('.').unwrap().0, good.rsplit_once('.').unwrap().1);
+    assert_eq!(verify(&issuers, &forged, Instant::now()), Err(Unfit::Wrong));
+}
+
+#[test]
 fn claims_give_roles() {
     let (_directory, issuers) = issuers(KEYS);
     for (claim, value, orders, everything) in [
