@@ -1,11 +1,64 @@
 //! Structured logs on standard error: text for a person at a terminal, one JSON object a line for everybody else.
 
-use std::io::IsTerminal;
+use std::io::{self, IsTerminal, Write};
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use tracing_subscriber::EnvFilter;
 
 /// The variable that overrides the level, with `tracing_subscriber::EnvFilter` directives.
 pub const FILTER_VARIABLE: &str = "STREAMCAST_LOG";
+
+/// How long a line waits for whoever reads standard error. The next ones do not wait, until there is room again.
+const PATIENCE_MS: i32 = 500;
+
+static LOST_LINES: AtomicU64 = AtomicU64::new(0);
+
+/// How many lines could not be written.
+#[must_use]
+pub fn lost_lines() -> u64 {
+    LOST_LINES.load(Relaxed)
+}
+
+/// Standard error, whose reader cannot stop the process by not reading. There is no queue: what was logged survives a kill.
+#[derive(Default)]
+struct Impatient {
+    is_stalled: bool,
+    /// Whether a line was begun and not ended.
+    is_torn: bool,
+}
+
+impl Impatient {
+    fn write_line(&mut self, line: &[u8]) -> io::Result<()> {
+        let end_of_last = self.is_torn.then_some(&b"\n"[..]);
+        // A pipe with any room takes a piece of this size at once.
+        for piece in end_of_last.into_iter().chain(line.chunks(libc::PIPE_BUF)) {
+            let mut wanted = libc::pollfd { fd: libc::STDERR_FILENO, events: libc::POLLOUT, revents: 0 };
+            // SAFETY: the one entry is valid for the call.
+            self.is_stalled =
+                unsafe { libc::poll(&raw mut wanted, 1, if self.is_stalled { 0 } else { PATIENCE_MS }) } == 0;
+            if self.is_stalled {
+                return Err(io::ErrorKind::WouldBlock.into());
+            }
+            io::stderr().write_all(piece)?;
+            self.is_torn = !piece.ends_with(b"\n");
+        }
+        Ok(())
+    }
+}
+
+impl Write for Impatient {
+    fn write(&mut self, line: &[u8]) -> io::Result<usize> {
+        if self.write_line(line).is_err() {
+            LOST_LINES.fetch_add(1, Relaxed);
+        }
+        Ok(line.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
 
 /// The form of a line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -39,8 +92,10 @@ pub fn init(level: &str, form: LogForm) -> Result<(), LoggingError> {
     let filter = EnvFilter::try_new(directives.as_deref().unwrap_or(level))?;
     let terminal = std::io::stderr().is_terminal();
     // A line that cannot be written is lost. Saying so would go to standard error as well, and panic there.
-    let builder =
-        tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).log_internal_errors(false);
+    let builder = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(Mutex::new(Impatient::default()))
+        .log_internal_errors(false);
     let json = match form {
         LogForm::Auto => !terminal,
         LogForm::Text => false,

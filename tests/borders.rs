@@ -44,7 +44,7 @@ const ROOMS: &[Room] = &[
     room("batches", &["journal", "lake", "schema", "session", "stream", "telemetry", "wire"], &["frame"]),
     room(
         "http",
-        &["auth", "batches", "registry", "schema", "telemetry", "tls", "wire"],
+        &["logging", "auth", "batches", "registry", "schema", "telemetry", "tls", "wire"],
         &["cores", "extension", "manner"],
     ),
     room("client", &["schema", "tls", "wire"], &[]),
