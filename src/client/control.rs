@@ -17,7 +17,7 @@ use super::transport::{Transport, Trust};
 /// Largest answer that is read, in bytes.
 const MAX_ANSWER_BYTES: usize = 64 << 20;
 
-/// Time for one call.
+/// Time for each step of a call. A page of megabytes may take longer over a thin line, as long as it keeps coming.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long a failed connection waits for the next attempt, and how many there are.
@@ -162,9 +162,7 @@ impl Control {
             let request = request()
                 .body(Full::new(body.clone()))
                 .map_err(|error| ClientError::Protocol(format!("the request cannot be made: {error}")))?;
-            let called = timeout(CALL_TIMEOUT, self.call(request)).await;
-            let timed_out = || ClientError::TimedOut { what: "the broker's answer", after: CALL_TIMEOUT };
-            match called.unwrap_or_else(|_| Err(timed_out())) {
+            match self.call(request).await {
                 Err(error) if error.is_retryable() && attempt < ATTEMPTS => {
                     attempt += 1;
                     tokio::time::sleep(RETRY_AFTER).await;
@@ -175,27 +173,33 @@ impl Control {
     }
 
     async fn call(&self, request: Request<Full<Bytes>>) -> Result<Answer, ClientError> {
-        let socket = Transport::open(&self.address, &self.trust).await?;
+        let socket = in_time(Transport::open(&self.address, &self.trust)).await??;
         let lost = |error: hyper::Error| ClientError::Lost(error.to_string());
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(socket)).await.map_err(lost)?;
         let driver = tokio::spawn(connection);
         let answer = async {
-            let response = sender.send_request(request).await.map_err(lost)?;
+            let response = in_time(sender.send_request(request)).await?.map_err(lost)?;
             let status = response.status().as_u16();
             let tag = response.headers().get(ETAG).and_then(|tag| tag.to_str().ok());
             let revision = tag.and_then(|tag| tag.trim_matches('"').parse().ok());
-            let body = Limited::new(response.into_body(), MAX_ANSWER_BYTES)
-                .collect()
-                .await
-                .map_err(|error| ClientError::Lost(error.to_string()))?
-                .to_bytes();
-            Ok(Answer { status, revision, body })
+            let (mut coming, mut body) = (Limited::new(response.into_body(), MAX_ANSWER_BYTES), Vec::new());
+            while let Some(piece) = in_time(coming.frame()).await? {
+                let piece = piece.map_err(|error| ClientError::Lost(error.to_string()))?;
+                body.extend_from_slice(&piece.into_data().unwrap_or_default());
+            }
+            Ok(Answer { status, revision, body: body.into() })
         };
         let answer = answer.await;
         driver.abort();
         answer
     }
+}
+
+async fn in_time<T>(step: impl Future<Output = T>) -> Result<T, ClientError> {
+    timeout(CALL_TIMEOUT, step)
+        .await
+        .map_err(|_| ClientError::TimedOut { what: "the broker's answer", after: CALL_TIMEOUT })
 }
 
 #[cfg(test)]

@@ -72,7 +72,7 @@ pub async fn serve(app: Arc<App>, adopted: Adopted, stopping: watch::Receiver<Op
     let peer = adopted.socket.peer_addr().ok().map(|address| address.ip());
     let from = (peer, adopted.by_control_address);
     let activity = Arc::new(Activity::new(!adopted.already_read.is_empty(), Instant::now()));
-    let socket = match HandedSocket::new(adopted.socket, adopted.already_read, activity.clone(), limits.linger) {
+    let socket = match HandedSocket::new(adopted.socket, adopted.already_read, activity.clone(), &limits) {
         Ok(socket) => socket,
         Err(error) => {
             tracing::debug!(%error, "an http connection was lost at its hand-over");

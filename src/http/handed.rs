@@ -12,12 +12,25 @@ use tokio::net::TcpStream;
 use tokio::time::Sleep;
 
 use super::activity::Activity;
+use super::settings::HttpLimits;
 use crate::tls::RecordEdge;
 
 /// Bytes taken at a time from a peer whose request is not read, and in all: many clients send their whole body before they
 /// look for an answer, and one that is a little too large is to learn that it is.
 const LINGER_PIECE_BYTES: usize = 16 << 10;
 const MAX_LINGER_BYTES: usize = 32 << 20;
+
+/// Bytes that a socket takes beyond those on their way. Only a write shows that a peer reads, and with megabytes in the socket there
+/// would be none for minutes where it reads slowly.
+const UNSENT_BYTES: u32 = 128 << 10;
+
+/// Bounds what a socket has not sent, and how long its peer's host may take nothing: writes to one that has vanished succeed for a
+/// quarter of an hour. Without a `silence` it is as the system has it. A socket that refuses works as before.
+fn watch_progress(socket: &TcpStream, silence: Option<Duration>) {
+    let socket = socket2::SockRef::from(socket);
+    let _ = socket.set_tcp_notsent_lowat(silence.map_or(0, |_| UNSENT_BYTES));
+    let _ = socket.set_tcp_user_timeout(silence);
+}
 
 /// A handed-over socket with the bytes read from it before.
 pub struct HandedSocket {
@@ -48,11 +61,12 @@ impl HandedSocket {
         socket: std::net::TcpStream,
         already_read: Vec<u8>,
         activity: Arc<Activity>,
-        patience: Duration,
+        limits: &HttpLimits,
     ) -> io::Result<Self> {
         socket.set_nonblocking(true)?;
         let socket = TcpStream::from_std(socket)?;
-        Ok(Self { socket, already_read, taken: 0, edge: None, activity, patience, linger: None })
+        watch_progress(&socket, Some(limits.idle_timeout));
+        Ok(Self { socket, already_read, taken: 0, edge: None, activity, patience: limits.linger, linger: None })
     }
 
     /// The same, with records of TLS in it.
@@ -68,6 +82,7 @@ impl HandedSocket {
     /// If the runtime cannot let go of the socket.
     pub fn into_parts(self) -> io::Result<(std::net::TcpStream, Vec<u8>)> {
         let rest = self.already_read.get(self.taken..).unwrap_or_default().to_vec();
+        watch_progress(&self.socket, None);
         Ok((self.socket.into_std()?, rest))
     }
 
