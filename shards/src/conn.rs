@@ -122,6 +122,8 @@ pub(crate) struct Conn<S> {
     pub(crate) woken: bool,
     /// The application does not want to read.
     pub(crate) paused: bool,
+    /// It wants to again, and is to be told when that begins.
+    pub(crate) resumed: bool,
     /// The decoder stopped early and may hold whole messages.
     pub(crate) stopped: bool,
     /// The peer broke the protocol: what it goes on to send is thrown away.
@@ -132,6 +134,8 @@ pub(crate) struct Conn<S> {
     pub(crate) want_drained: bool,
     /// A ping is unanswered.
     pub(crate) awaiting_pong: bool,
+    /// What it said last, since the last look, ended in the middle of a message: its pong may be far behind that.
+    pub(crate) uploading: bool,
     /// It was still on its way when its time was over.
     pub(crate) ping_late: bool,
     /// Bytes the peer has once it has the ping, and had when it was last looked at.
@@ -185,11 +189,13 @@ impl<S> Conn<S> {
             hung_up: false,
             woken: false,
             paused: false,
+            resumed: false,
             stopped: false,
             deaf: false,
             listed: false,
             want_drained: false,
             awaiting_pong: false,
+            uploading: false,
             ping_late: false,
             ping_end: 0,
             taken: 0,

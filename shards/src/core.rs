@@ -46,6 +46,10 @@ pub trait App: Sized + 'static {
     fn peer_closed(&mut self, engine: &mut Engine<Self::Session>, id: ConnId);
     /// A connection is gone.
     fn closed(&mut self, engine: &mut Engine<Self::Session>, id: ConnId, session: Self::Session, ended: Ended);
+    /// Reading goes on after [`Engine::resume_reading`], before any message.
+    fn resumed(&mut self, engine: &mut Engine<Self::Session>, id: ConnId) {
+        let _ = (engine, id);
+    }
     /// See [`Engine::notify_drained`].
     fn drained(&mut self, engine: &mut Engine<Self::Session>, id: ConnId);
     /// A message from another thread.
@@ -253,6 +257,7 @@ impl<A: App> Core<A> {
         let limit_bytes = conn.limit_bytes as usize;
         let decoded = inbound.decode(bytes, limit_bytes, |message| self.on_message(id, message));
         let Some(conn) = self.engine.conn_mut(id) else { return };
+        conn.uploading = !inbound.is_idle();
         conn.inbound = inbound;
         match decoded {
             Ok(flow) => {
@@ -374,7 +379,12 @@ impl<A: App> Core<A> {
     }
 
     pub(crate) fn tick(&mut self) {
-        let now_s = self.begun.elapsed().as_secs() as u32;
+        let mut now_s = self.begun.elapsed().as_secs() as u32;
+        // Time in which the shard stood still counts against no peer: what they said meanwhile has not been read yet.
+        if let skipped_s @ 2.. = now_s.saturating_sub(self.engine.now_s() + 1) {
+            self.begun += Duration::from_secs(skipped_s.into());
+            now_s -= skipped_s;
+        }
         if now_s > self.engine.now_s() {
             self.engine.tick(now_s);
             self.app.tick(&mut self.engine);

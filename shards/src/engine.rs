@@ -368,7 +368,7 @@ impl<S> Engine<S> {
         if let Some(conn) = self.conn_mut(id)
             && conn.paused
         {
-            conn.paused = false;
+            (conn.paused, conn.resumed) = (false, true);
             self.wake(id);
         }
     }

@@ -376,6 +376,10 @@ impl<A: App> Shard<A> {
             if conn.paused || conn.choked {
                 return;
             }
+            if std::mem::take(&mut conn.resumed) {
+                self.core.app.resumed(&mut self.core.engine, id);
+                continue;
+            }
             if conn.stopped {
                 self.core.on_bytes(id, &mut []);
                 continue;
@@ -413,7 +417,7 @@ impl<A: App> Shard<A> {
             }
             self.core.scratch = scratch;
         }
-        let more = |conn: &crate::conn::Conn<A::Session>| conn.stopped || conn.readable;
+        let more = |conn: &crate::conn::Conn<A::Session>| conn.resumed || conn.stopped || conn.readable;
         if self.core.engine.conn(id).is_some_and(more) {
             self.line_up(id);
         }

@@ -35,7 +35,8 @@ impl<S> Engine<S> {
             let deadline_s = conn.deadline_s.min(now_s + ping_s);
             return self.wheel.set(id, deadline_s);
         }
-        let late = conn.phase == Phase::Open && conn.awaiting_pong && !conn.paused && ping_is_late(conn);
+        let uploading = std::mem::take(&mut conn.uploading);
+        let late = conn.phase == Phase::Open && conn.awaiting_pong && !conn.paused && (ping_is_late(conn) || uploading);
         match conn.phase {
             // It has said everything, and nobody has decided about it yet.
             Phase::Head if conn.paused => self.undecided.push(id),

@@ -396,6 +396,10 @@ impl App for SessionApp {
         }
     }
 
+    fn resumed(&mut self, engine: &mut Engine<Session>, id: ConnId) {
+        self.unstash(engine, id);
+    }
+
     fn drained(&mut self, engine: &mut Engine<Session>, id: ConnId) {
         self.next_page(engine, id);
     }

@@ -36,6 +36,25 @@ enum Owed {
     },
 }
 
+/// A frame that is accepted and not passed on yet.
+struct Stashed {
+    size: Size,
+    kept: Kept,
+}
+
+/// What the rows of a frame take in the writer's queue.
+#[derive(Clone, Copy)]
+struct Size {
+    rows: usize,
+    bytes: usize,
+}
+
+enum Kept {
+    Parsed(PublishFrame),
+    /// As it came, where that is much less than with all columns written out.
+    Text(Box<[u8]>),
+}
+
 /// A connection that publishes.
 pub struct Publisher {
     pub(super) stream: Arc<ServedStream>,
@@ -47,8 +66,10 @@ pub struct Publisher {
     owed: VecDeque<Owed>,
     /// Replies that are next in line, as frames.
     replies: Vec<u8>,
-    /// A frame that waits for room.
-    stashed: Option<PublishFrame>,
+    /// A frame that waits for a reply to go out, or for room.
+    stashed: Option<Stashed>,
+    /// Whether it is among its hub's `waiting_publishers`.
+    waits_for_room: bool,
     ending: Option<Ending>,
 }
 
@@ -81,11 +102,16 @@ impl Publisher {
         }
     }
 
+    fn numbering(&self) -> Numbering {
+        if self.publisher.is_some() { Numbering::ExactlyOnce } else { Numbering::Plain }
+    }
+
+    /// One that has just filled its window is still read: its pings are answered however long the disk takes.
     fn may_read(&self) -> bool {
         self.greeted
-            && self.stashed.is_none()
+            && !self.waits_for_room
             && self.ending.is_none()
-            && self.owed.len() < self.stream.settings.max_in_flight_frames as usize
+            && self.owed.len() <= self.stream.settings.max_in_flight_frames as usize
     }
 }
 
@@ -113,6 +139,7 @@ impl SessionApp {
             owed: VecDeque::new(),
             replies: Vec::new(),
             stashed: None,
+            waits_for_room: false,
             ending: None,
         };
         if let Some(slot) = engine.session(id) {
@@ -163,9 +190,17 @@ impl SessionApp {
         if session.ending.is_some() {
             return;
         }
-        let numbering = if session.publisher.is_some() { Numbering::ExactlyOnce } else { Numbering::Plain };
-        match self.parser.parse(session.stream.schema.as_ref(), numbering, payload) {
-            Ok(frame) => self.submit(engine, id, frame),
+        match self.parser.parse(session.stream.schema.as_ref(), session.numbering(), payload) {
+            Ok(frame) => {
+                let size = Size { rows: frame.rows.count(), bytes: frame.rows.body.len() };
+                if self.take_room(session, id, size) {
+                    return self.submit(engine, id, frame);
+                }
+                let kept =
+                    if size.bytes > 4 * payload.len() { Kept::Text(payload.into()) } else { Kept::Parsed(frame) };
+                session.stashed = Some(Stashed { size, kept });
+                engine.pause_reading(id);
+            }
             Err(refusal) => {
                 session.stream.counters.refused_frames_total.fetch_add(1, Relaxed);
                 self.scratch.clear();
@@ -175,39 +210,47 @@ impl SessionApp {
                 }
                 session.reply(&self.scratch);
                 // It may owe answers to others before.
-                self.pause_if_full(engine, id);
+                if !session.may_read() {
+                    engine.pause_reading(id);
+                }
                 self.after_replies(engine, id);
             }
         }
     }
 
-    /// Queues an accepted frame for commit, or keeps it until there is room.
+    /// Takes the room for a frame, if the publisher's window has a place and the queue has room. For that it is lined up otherwise.
+    fn take_room(&mut self, session: &mut Publisher, id: ConnId, size: Size) -> bool {
+        let stream = &session.stream;
+        if session.owed.len() >= stream.settings.max_in_flight_frames as usize {
+            return false;
+        }
+        let takes_room = || match stream.durable() {
+            true => self.catalog.has_room_for(size.bytes) && stream.reserve(size.rows as i64),
+            false => !stream.is_in_arrears(),
+        };
+        if !takes_room() {
+            // Asked for before the second look, so that room made in between is not missed.
+            self.catalog.wait_for_room(stream, self.links.shard);
+            if !takes_room() {
+                session.waits_for_room = true;
+                self.hubs[stream.index as usize].waiting_publishers.push(id);
+            }
+        }
+        !session.waits_for_room
+    }
+
+    /// Queues a frame for commit that has its room.
     fn submit(&mut self, engine: &mut Engine<Session>, id: ConnId, frame: PublishFrame) {
         let token = self.token(id);
         let shard = self.links.shard;
         let Some(Session::Publisher(session)) = engine.session(id) else { return };
         let stream = Arc::clone(&session.stream);
         let bytes = frame.rows.body.len();
-        let takes_room = || match stream.durable() {
-            true => self.catalog.has_room_for(bytes) && stream.reserve(frame.rows.count() as i64),
-            false => !stream.is_in_arrears(),
-        };
-        if !takes_room() {
-            // Asked for before the second look, so that room made in between is not missed.
-            self.catalog.wait_for_room(&stream, shard);
-            if !takes_room() {
-                session.stashed = Some(frame);
-                engine.pause_reading(id);
-                self.hubs[stream.index as usize].waiting_publishers.push(id);
-                return;
-            }
-        }
         let ts_us = now_us();
         let owed = Owed::Frame { rows: frame.rows.count() as u32, joined: false };
         let Some(journal_id) = stream.journal_id else {
             session.owed.push_back(owed);
             let rows = LiveRows { stream: stream.index, origin: token, rows: frame.rows, ts_us };
-            self.pause_if_full(engine, id);
             return if stream.home_shard == shard {
                 self.order_live(engine, rows);
             } else {
@@ -236,7 +279,6 @@ impl SessionApp {
         if let Some(append) = alone {
             self.job(engine, Job::Append(append));
         }
-        self.pause_if_full(engine, id);
     }
 
     /// A job that the writer did not take any more: its rows are not queued.
@@ -248,21 +290,13 @@ impl SessionApp {
         self.links.telemetry.writer.queued_bytes.fetch_sub(append.rows.body.len() as i64, Relaxed);
     }
 
-    fn pause_if_full(&self, engine: &mut Engine<Session>, id: ConnId) {
-        if let Some(Session::Publisher(session)) = engine.session(id)
-            && !session.may_read()
-        {
-            engine.pause_reading(id);
-        }
-    }
-
     /// There may be room: frames that waited try again.
     pub(super) fn room(&mut self, engine: &mut Engine<Session>, stream: u32) {
         let waiting = std::mem::take(&mut self.hubs[stream as usize].waiting_publishers);
         for id in waiting {
             let Some(Session::Publisher(session)) = engine.session(id) else { continue };
-            let Some(frame) = session.stashed.take().filter(|_| session.ending.is_none()) else { continue };
-            self.submit(engine, id, frame);
+            session.waits_for_room = false;
+            self.unstash(engine, id);
             self.resume_if_room(engine, id);
         }
     }
@@ -271,12 +305,36 @@ impl SessionApp {
     pub(super) fn count_held(&self, engine: &mut Engine<Session>) {
         let waiting = self.hubs.iter().flat_map(|hub| &hub.waiting_publishers);
         let held = waiting.map(|id| match engine.session(*id) {
-            Some(Session::Publisher(session)) => session.stashed.as_ref().map_or(0, |frame| frame.rows.body.len()),
+            Some(Session::Publisher(session)) => session.stashed.as_ref().map_or(0, |stashed| match &stashed.kept {
+                Kept::Parsed(_) => stashed.size.bytes,
+                Kept::Text(text) => text.len(),
+            }),
             _ => 0,
         });
         self.counters().held_bytes.store(held.sum::<usize>() as i64, Relaxed);
     }
 
+    /// Passes on the frame that waits, or stops reading behind it.
+    pub(super) fn unstash(&mut self, engine: &mut Engine<Session>, id: ConnId) {
+        let is_open = !engine.is_closing(id);
+        let Some(Session::Publisher(session)) = engine.session(id) else { return };
+        let Some(stashed) = session.stashed.take().filter(|_| is_open) else { return };
+        if !self.take_room(session, id, stashed.size) {
+            session.stashed = Some(stashed);
+            return engine.pause_reading(id);
+        }
+        let frame = match stashed.kept {
+            Kept::Parsed(frame) => Ok(frame),
+            Kept::Text(text) => self.parser.parse(session.stream.schema.as_ref(), session.numbering(), &text),
+        };
+        match frame {
+            Ok(frame) => self.submit(engine, id, frame),
+            // The same text was accepted before.
+            Err(_) => self.end_publisher(engine, id, CloseReason::Unexpected),
+        }
+    }
+
+    /// A frame that waited for the window goes when reading goes on, and not here: it would have a transaction to itself.
     fn resume_if_room(&self, engine: &mut Engine<Session>, id: ConnId) {
         if let Some(Session::Publisher(session)) = engine.session(id)
             && session.may_read()
