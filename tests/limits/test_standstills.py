@@ -1,0 +1,75 @@
+"""When something beside the broker is slow or stands still: the journal, a line, the reader of its log, the machine."""
+
+import asyncio
+import contextlib
+import json
+import os
+import signal
+import socket
+import sqlite3
+import unittest
+
+from broker import A, PATIENCE_S, Broker, Case, Conn, http, row, rows, stream
+from peer import PING, PONG, TEXT, frame
+
+
+class Standstills(Case):
+    async def test_a_publisher_with_a_full_window_gets_its_pong(self):
+        async with Broker(stream("r", A, max_in_flight=4)) as broker:
+            publisher = await Conn.open(broker.port, "/r?publish")
+            await publisher.recv()
+            with contextlib.closing(sqlite3.connect(broker.root / "journal.db")) as other:
+                other.execute("BEGIN IMMEDIATE")
+                publisher.writer.write(frame(TEXT, row(1).encode()) * 4 + frame(PING, b"anybody?"))
+                self.assertEqual((await publisher.recv()).kind, "pong")
+
+    async def test_a_message_that_keeps_coming_excuses_a_pong(self):
+        async with Broker(stream("r", A), keepalive_ping_s=1, keepalive_timeout_s=4) as broker:
+            publisher = await Conn.open(broker.port, "/r?publish")
+            await publisher.recv()
+            publisher.pong_automatically = False
+            whole = frame(TEXT, row(1).encode())
+            for byte in whole:
+                publisher.writer.write(bytes([byte]))
+                await asyncio.sleep(7 / len(whole))
+            self.assertEqual(json.loads((await publisher.recv()).text), {"ok": [1]})
+            publisher.writer.write(whole[:9])
+            self.assertEqual((await publisher.recv()).code, 1011, "one that has stopped does not")
+
+    async def test_time_in_which_the_broker_stood_still_counts_against_nobody(self):
+        async with Broker(stream("r", A), keepalive_ping_s=1, keepalive_timeout_s=5) as broker:
+            peer = await Conn.open(broker.port, "/r?publish")
+            await peer.recv()
+            peer.pong_automatically = False
+            await peer.recv(skip_pings=False)
+            broker.signal(signal.SIGSTOP)
+            await asyncio.sleep(6)
+            broker.signal(signal.SIGCONT)
+            await asyncio.sleep(0.2)
+            peer.send_frame(PONG, b"here")
+            peer.send(row(1))
+            self.assertEqual((await peer.recv()).text, '{"ok":[1]}')
+
+    async def test_a_log_that_nobody_reads_stops_nothing(self):
+        broker = Broker(stream("r", A))
+        os.mkfifo(broker.log_path)
+        self.addCleanup(os.close, os.open(broker.log_path, os.O_RDONLY | os.O_NONBLOCK))
+        async with broker:
+            for _ in range(600):
+                self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/" + "n" * 100)).code, 404)
+            self.assertGreater((await broker.metrics())["streamcast_lost_log_lines_total"], 0)
+            self.assertEqual(await broker.stop(), 0)
+
+    async def test_a_slow_reader_over_http_is_not_idle(self):
+        async with Broker(stream("r", A)) as broker:
+            await broker.publish("r", *[rows(0, 1000, "x" * 200)] * 30)
+            with socket.create_connection(("127.0.0.1", broker.port), PATIENCE_S) as peer:
+                peer.sendall(b"GET /v1/streams/r/entries HTTP/1.1\r\nHost: localhost\r\nAccept: application/x-ndjson\r\nConnection: close\r\n\r\n")
+                for _ in range(63):
+                    peer.recv(12_000)
+                    await asyncio.sleep(1)
+                self.assertEqual(b"".join(iter(lambda: peer.recv(1 << 20), b""))[-7:], b"\r\n0\r\n\r\n")
+
+
+if __name__ == "__main__":
+    unittest.main()
