@@ -57,8 +57,9 @@ pub(super) fn build(
         if !names.insert(declared.name.as_str()) {
             return Err(BrokerError::Twice { name: declared.name.clone() });
         }
-        let schema = compile(declared)?;
-        if declared.durable && journal.record(&declared.name).is_none() {
+        let is_new = journal.record(&declared.name).is_none();
+        let schema = compile(declared, is_new)?;
+        if declared.durable && is_new {
             // Before anything is recorded: it would be there at the next start, under whatever name it is declared then.
             check_new(&declared.name, declared.published.as_deref())?;
         }
@@ -159,7 +160,7 @@ pub(super) fn check_name(declared: &StreamConfig) -> Result<(), BrokerError> {
 }
 
 /// The columns of a stream, if it has any.
-pub(super) fn compile(declared: &StreamConfig) -> Result<Option<Schema>, BrokerError> {
+pub(super) fn compile(declared: &StreamConfig, is_new: bool) -> Result<Option<Schema>, BrokerError> {
     let fail = |source| BrokerError::Schema { name: declared.name.clone(), source };
     let compile = |document| Schema::compile(document, declared.durable).map_err(fail);
     let schema = match &declared.schema {
@@ -169,7 +170,8 @@ pub(super) fn compile(declared: &StreamConfig) -> Result<Option<Schema>, BrokerE
     };
     if let Some(schema) = schema.as_ref().filter(|_| declared.durable) {
         // Before anything is recorded: a log without a table would never move its rows.
-        Layout::new(schema)
+        let layout = if is_new { Layout::of_new_log(schema) } else { Layout::new(schema) };
+        layout
             .and_then(|layout| layout.sort_places(&declared.sort_by))
             .map_err(|source| BrokerError::Table { name: declared.name.clone(), source })?;
     }

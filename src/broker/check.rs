@@ -21,10 +21,11 @@ pub fn check(config: &Config) -> Result<(), BrokerError> {
     documents::default_prefix(&root, "stream", "stream")?;
     for declared in &config.streams {
         build::check_name(declared)?;
-        build::compile(declared)?;
+        let is_new = !root.join(&declared.name).exists();
+        build::compile(declared, is_new)?;
         if declared.durable {
             documents::default_prefix(&root, &declared.name, &declared.name)?;
-            if !root.join(&declared.name).exists() {
+            if is_new {
                 documents::check_new(&declared.name, declared.published.as_deref())?;
             }
         }

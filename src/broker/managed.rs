@@ -128,7 +128,7 @@ impl StreamRuntime for Managed {
 
     fn fits(&self, name: &str, definition: &Definition, profile: &Profile) -> Result<(), Fault> {
         let wanted = Schema::compile(&definition.schema_value(), true).map_err(|_| Fault::InvalidDeclaration)?;
-        if Layout::new(&wanted).is_err() {
+        if Layout::of_new_log(&wanted).is_err() {
             return Err(Fault::InvalidDeclaration);
         }
         let Some(served) = self.streams.find(name) else { return Ok(()) };

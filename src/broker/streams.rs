@@ -253,7 +253,7 @@ impl Streams {
         if declared.durable {
             self.clear_the_way(&declared.name)?;
         }
-        let schema = build::compile(declared)?;
+        let schema = build::compile(declared, declared.durable && self.record(&declared.name)?.is_none())?;
         let (record, counters, is_new) = match build::spec(declared, schema.as_ref()) {
             None => (None, build::counters_of(declared, None), false),
             Some(spec) => {

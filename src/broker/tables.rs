@@ -86,7 +86,7 @@ pub(super) fn migrate_declared(config: &Config) -> Result<(), BrokerError> {
     let mut root = open_root(&config.root, config)?;
     let known = root.names();
     for declared in wanted.into_iter().filter(|declared| known.contains(&declared.name)) {
-        let Some(schema) = build::compile(declared)? else { continue };
+        let Some(schema) = build::compile(declared, false)? else { continue };
         // Without an order the recorded one stays, as it does where nothing is migrated.
         let sort_by = (!declared.sort_by.is_empty()).then_some(declared.sort_by.as_slice());
         if root.is_migrated(&declared.name, &schema, sort_by)? {

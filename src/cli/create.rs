@@ -43,7 +43,7 @@ pub fn run(args: Args) -> Exit {
         Ok(schema) => schema,
         Err(error) => return Exit::Usage.because(format_args!("{}: {error}", args.schema.display())),
     };
-    if let Err(error) = Layout::new(&schema) {
+    if let Err(error) = Layout::of_new_log(&schema) {
         return Exit::Usage.because(format_args!("{}: {error}", args.schema.display()));
     }
     if let Some((column, problem)) = schema.sort_problem(&args.sort_by) {

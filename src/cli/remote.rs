@@ -275,7 +275,7 @@ fn invalid(declaration: &Value) -> String {
         Ok(schema) => schema,
         Err(error) => return error.to_string(),
     };
-    if let Err(error) = Layout::new(&schema) {
+    if let Err(error) = Layout::of_new_log(&schema) {
         return error.to_string();
     }
     let sort_by = declaration["sort_by"].as_array().into_iter().flatten().filter_map(Value::as_str);

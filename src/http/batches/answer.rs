@@ -1,7 +1,7 @@
 //! Answers of the batch API: its envelope of errors, and who may do what.
 
 use axum::body::Body;
-use axum::http::header::{CONNECTION, HeaderValue, RETRY_AFTER};
+use axum::http::header::{HeaderValue, RETRY_AFTER};
 use axum::http::{Response, StatusCode};
 use axum::response::IntoResponse;
 
@@ -17,11 +17,7 @@ pub type Answer = Result<Response<Body>, ApiError>;
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response<Body> {
         let status = StatusCode::from_u16(self.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-        let mut response = json(status, self.body());
-        if status == StatusCode::TOO_MANY_REQUESTS {
-            // Those who are too many are not to keep the places that are left for others.
-            response = with_header(response, CONNECTION, HeaderValue::from_static("close"));
-        }
+        let response = json(status, self.body());
         match status {
             StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE => {
                 with_header(response, RETRY_AFTER, HeaderValue::from_static("1"))

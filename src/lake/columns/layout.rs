@@ -48,8 +48,7 @@ impl Layout {
     ///
     /// # Errors
     /// [`ColumnsError::Layout`] if a column is nested deeper than [`MAX_TABLE_NESTING`], has a reserved name, has bytes of
-    /// a width that no file has, or has a name that is another's path, such as `a.b` beside a struct `a` with a field `b`; or if
-    /// the widths or the paths of all columns are too much together.
+    /// a width that no file has, or has a name that is another's path, such as `a.b` beside a struct `a` with a field `b`.
     pub fn new(schema: &Schema) -> Result<Self, ColumnsError> {
         for column in schema.columns() {
             if [OFFSET_COLUMN, STAMP_COLUMN].contains(&column.name.as_str()) {
@@ -68,16 +67,6 @@ impl Layout {
                 )));
             }
         }
-        if schema.slot_bits() / 8 > MAX_SLOT_BYTES {
-            return Err(ColumnsError::Layout(format!(
-                "its columns are over {MAX_SLOT_BYTES} bytes wide together; declare fewer with a width"
-            )));
-        }
-        if paths_bytes(schema.columns(), 0) > MAX_PATH_BYTES {
-            return Err(ColumnsError::Layout(format!(
-                "the paths of its fields take over {MAX_PATH_BYTES} bytes; give objects shorter names"
-            )));
-        }
         let mut fields = vec![Field::new(OFFSET_COLUMN, DataType::Int64, false)];
         fields.extend(schema.columns().iter().map(plain_field));
         fields.push(Field::new(STAMP_COLUMN, DataType::Int64, false));
@@ -88,6 +77,24 @@ impl Layout {
         // What no table can have is told now, and not when there are rows.
         layout.iceberg_schema()?;
         Ok(layout)
+    }
+
+    /// The same for a log that is yet to be made. One that is there is served, however much that takes.
+    ///
+    /// # Errors
+    /// As [`Layout::new`], and if the widths or the paths of all columns are too much together.
+    pub fn of_new_log(schema: &Schema) -> Result<Self, ColumnsError> {
+        if schema.slot_bits() / 8 > MAX_SLOT_BYTES {
+            return Err(ColumnsError::Layout(format!(
+                "its columns are over {MAX_SLOT_BYTES} bytes wide together; declare fewer with a width"
+            )));
+        }
+        if paths_bytes(schema.columns(), 0) > MAX_PATH_BYTES {
+            return Err(ColumnsError::Layout(format!(
+                "the paths of its fields take over {MAX_PATH_BYTES} bytes; give objects shorter names"
+            )));
+        }
+        Self::new(schema)
     }
 
     /// The declared columns.

@@ -27,7 +27,7 @@ pub struct Migrated {
 /// # Errors
 /// Those of [`migrate`] that trying again does not mend.
 pub fn may_migrate(root: &Path, stream: &str, schema: &Schema, sort_by: Option<&[String]>) -> Result<(), LifeError> {
-    Layout::new(schema)?;
+    Layout::of_new_log(schema)?;
     match Documents::read_home(root, stream)? {
         Some(current) => plan::migration(&current.document, schema, sort_by, 0).map(drop),
         None => Ok(()),
@@ -49,7 +49,7 @@ pub async fn migrate(
     sort_by: Option<&[String]>,
 ) -> Result<Migrated, LifeError> {
     let (record, documents, current) = estate.find(stream).await?;
-    Layout::new(schema)?;
+    Layout::of_new_log(schema)?;
     let Some(plan) = plan::migration(&current.document, schema, sort_by, record.end_offset)? else {
         // One that was cut off after the document, by a crash or a bucket, is completed.
         documents.complete_current().await?;
