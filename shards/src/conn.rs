@@ -134,8 +134,8 @@ pub(crate) struct Conn<S> {
     pub(crate) want_drained: bool,
     /// A ping is unanswered.
     pub(crate) awaiting_pong: bool,
-    /// What it said last, since the last look, ended in the middle of a message: its pong may be far behind that.
-    pub(crate) uploading: bool,
+    /// Bytes that were read since its last deadline.
+    pub(crate) heard_bytes: u32,
     /// It was still on its way when its time was over.
     pub(crate) ping_late: bool,
     /// Bytes the peer has once it has the ping, and had when it was last looked at.
@@ -195,7 +195,7 @@ impl<S> Conn<S> {
             listed: false,
             want_drained: false,
             awaiting_pong: false,
-            uploading: false,
+            heard_bytes: 0,
             ping_late: false,
             ping_end: 0,
             taken: 0,

@@ -257,7 +257,7 @@ impl<A: App> Core<A> {
         let limit_bytes = conn.limit_bytes as usize;
         let decoded = inbound.decode(bytes, limit_bytes, |message| self.on_message(id, message));
         let Some(conn) = self.engine.conn_mut(id) else { return };
-        conn.uploading = !inbound.is_idle();
+        conn.heard_bytes = conn.heard_bytes.saturating_add(bytes.len() as u32);
         conn.inbound = inbound;
         match decoded {
             Ok(flow) => {

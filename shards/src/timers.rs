@@ -10,6 +10,9 @@ const PING_TIMEOUT_REASON: &str = "keepalive ping timeout";
 /// What our pings carry, and pongs that answer them. Others come unasked (RFC 6455 section 5.5.3).
 const PING_PAYLOAD: &[u8] = b"here";
 
+/// A peer that sends so much in the time for a pong may have queued that behind more, on a thin line.
+const UPLOAD_BYTES: u32 = 64 << 10;
+
 /// Closing timeouts without progress after which a peer that has bytes to take is let go.
 const STALLED_LOOKS: u8 = 4;
 
@@ -35,7 +38,7 @@ impl<S> Engine<S> {
             let deadline_s = conn.deadline_s.min(now_s + ping_s);
             return self.wheel.set(id, deadline_s);
         }
-        let uploading = std::mem::take(&mut conn.uploading);
+        let uploading = std::mem::take(&mut conn.heard_bytes) >= UPLOAD_BYTES;
         let late = conn.phase == Phase::Open && conn.awaiting_pong && !conn.paused && (ping_is_late(conn) || uploading);
         match conn.phase {
             // It has said everything, and nobody has decided about it yet.

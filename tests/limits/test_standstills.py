@@ -28,12 +28,12 @@ class Standstills(Case):
             publisher = await Conn.open(broker.port, "/r?publish")
             await publisher.recv()
             publisher.pong_automatically = False
-            whole = frame(TEXT, row(1).encode())
-            for byte in whole:
-                publisher.writer.write(bytes([byte]))
-                await asyncio.sleep(7 / len(whole))
+            whole = frame(TEXT, row(1, "x" * 900_000).encode())
+            for at in range(0, len(whole), 70_000):
+                publisher.writer.write(whole[at : at + 70_000])
+                await asyncio.sleep(0.5)
             self.assertEqual(json.loads((await publisher.recv()).text), {"ok": [1]})
-            publisher.writer.write(whole[:9])
+            publisher.writer.write(whole[:99])
             self.assertEqual((await publisher.recv()).code, 1011, "one that has stopped does not")
 
     async def test_time_in_which_the_broker_stood_still_counts_against_nobody(self):
