@@ -1,6 +1,6 @@
 //! The threads that check passwords and tokens: a few, with bounded queues, each credential once at a time.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -54,7 +54,7 @@ struct Shared {
     waiting: Mutex<HashMap<(Fingerprint, usize), Vec<Done>>>,
     limiter: Arc<Limiter>,
     /// Tokens whose issuer's keys are being fetched by another thread: this one goes on with passwords meanwhile.
-    parked: Mutex<Vec<Job>>,
+    parked: Mutex<VecDeque<Job>>,
 }
 
 impl Pool {
@@ -136,7 +136,7 @@ impl Shared {
     /// Checks a credential and tells all who wait for it, unless it has to wait for keys.
     fn settle(&self, job: Job) {
         let Some(checked) = self.check(&job) else {
-            self.parked.lock().unwrap_or_else(PoisonError::into_inner).push(job);
+            self.parked.lock().unwrap_or_else(PoisonError::into_inner).push_back(job);
             return;
         };
         let name = (job.fingerprint, Arc::as_ptr(&job.policy) as usize);
@@ -144,12 +144,11 @@ impl Shared {
         told.into_iter().for_each(|done| done(&checked));
     }
 
-    /// A parked check that can go on. The thread that fetches keys asks for it when it has them, and whoever parks one asks
+    /// The oldest parked check, if it can go on. The thread that fetches keys asks for it when it has them, and whoever parks one asks
     /// after that, so that none is left.
     fn unpark(&self) -> Option<Job> {
         let mut parked = self.parked.lock().unwrap_or_else(PoisonError::into_inner);
-        let place = parked.iter().position(|job| !job.policy.awaits_keys())?;
-        Some(parked.swap_remove(place))
+        parked.pop_front_if(|job| !job.policy.awaits_keys())
     }
 
     /// What a credential is worth; `None` if its issuer's keys have to come first.
