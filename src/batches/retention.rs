@@ -24,7 +24,8 @@ impl Service {
     /// 503 when its documents cannot be read.
     pub async fn retention(&self, stream: &Arc<Stream>) -> Result<Retention, ApiError> {
         let (directory, served) = (self.directory(), Arc::clone(&stream.served));
-        self.in_store_of(stream, move || directory.retention(&served)).await
+        let read = move || directory.retention(&served);
+        if stream.is_local() { self.apart(read).await } else { self.in_store_of(stream, read).await }
     }
 
     /// Sets how long the rows of a stream are kept; for ever with `None`. What is too old is cut off soon.

@@ -67,6 +67,11 @@ impl Check {
 }
 
 impl Stream {
+    /// Whether its tables and documents are on this machine.
+    pub(super) fn is_local(&self) -> bool {
+        self.served.metadata.as_ref().is_none_or(|(uri, _)| uri.starts_with("file://"))
+    }
+
     /// The validator now.
     #[must_use]
     pub fn check(&self) -> Arc<Check> {
@@ -337,8 +342,7 @@ impl Service {
         stream: &Stream,
         work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
     ) -> Result<T, ApiError> {
-        let is_local = stream.served.metadata.as_ref().is_none_or(|(uri, _)| uri.starts_with("file://"));
-        Self::one_of(if is_local { &self.changing } else { &self.in_buckets }, work).await
+        Self::one_of(if stream.is_local() { &self.changing } else { &self.in_buckets }, work).await
     }
 
     /// The same for what deleted streams have left, which may be where nobody can be reached.

@@ -42,17 +42,22 @@ enum Seat {
 }
 
 impl Seat {
-    /// Whether there is a place of the kind that a request needs. One for a WebSocket takes the handshake's along.
+    /// Whether there is a place of the kind that a request needs. A first one for a WebSocket takes the handshake's along.
     fn admit<B>(&mut self, app: &App, peer: Option<IpAddr>, request: &mut Request<B>) -> bool {
-        match self {
-            Self::Handshake(place) if asks_for_websocket(request) => {
-                request.extensions_mut().insert(Arc::clone(place));
-            }
-            Self::Handshake(_) => {
-                let Some(place) = app.places.take(peer) else { return false };
-                *self = Self::Http { _place: place };
-            }
-            Self::Http { .. } => {}
+        if let Self::Handshake(place) = self
+            && asks_for_websocket(request)
+        {
+            request.extensions_mut().insert(Arc::clone(place));
+            return true;
+        }
+        self.stay(app, peer)
+    }
+
+    /// Has or takes a place for HTTP; false if there is none.
+    fn stay(&mut self, app: &App, peer: Option<IpAddr>) -> bool {
+        if matches!(self, Self::Handshake(_)) {
+            let Some(place) = app.places.take(peer) else { return false };
+            *self = Self::Http { _place: place };
         }
         true
     }
@@ -116,6 +121,7 @@ async fn converse<S>(
 {
     let limits = app.settings.limits;
     let seat = Mutex::new(seat);
+    let seat = || seat.lock().unwrap_or_else(PoisonError::into_inner);
     let service = service_fn(|mut request: Request<Incoming>| {
         if let Some(peer) = peer {
             request.extensions_mut().insert(PeerAddress(peer));
@@ -123,10 +129,9 @@ async fn converse<S>(
         if by_control_address {
             request.extensions_mut().insert(ByControlAddress);
         }
-        let has_place = seat.lock().unwrap_or_else(PoisonError::into_inner).admit(&app, peer, &mut request);
         let (app, activity) = (app.clone(), activity.clone());
         async move {
-            if !has_place {
+            if !seat().admit(&app, peer, &mut request) {
                 app.count_refused();
                 activity.leaves_unread();
                 return Ok(
@@ -139,7 +144,9 @@ async fn converse<S>(
             let (head, body) = request.into_parts();
             let (lent, lender) = lend(&head.headers, body);
             let mut response = app.respond(Request::from_parts(head, lent)).await;
-            if response.status() != StatusCode::SWITCHING_PROTOCOLS && !lender.read_away(limits.rest_timeout).await {
+            if response.status() != StatusCode::SWITCHING_PROTOCOLS
+                && !(lender.read_away(limits.rest_timeout).await && seat().stay(&app, peer))
+            {
                 activity.leaves_unread();
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }

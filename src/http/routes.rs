@@ -45,7 +45,7 @@ pub struct App {
     pub health: Health,
     /// One for each connection that is not among the `handshakes`.
     pub places: Places,
-    /// One for each encrypted connection, until a shard has it or it asks for something else than a WebSocket.
+    /// One for each encrypted connection, until a shard has it or it turns out to stay here.
     pub handshakes: Places,
     /// What the console page shows of the last minutes.
     pub history: Arc<console::History>,

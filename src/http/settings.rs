@@ -78,7 +78,7 @@ impl HttpSettings {
 pub struct HttpLimits {
     /// Connections open at once; seven eighths of them from one address. One more is answered 503 and closed.
     pub max_http_connections: usize,
-    /// Encrypted connections besides these that have asked for nothing yet but a WebSocket; seven eighths of them from one address.
+    /// Encrypted connections besides these that may be on their way to becoming a WebSocket; seven eighths of them from one address.
     /// One more is closed. All clients come at once after a restart.
     pub max_handshakes: usize,
     /// Bytes of a request line with its header fields. More is answered 431.

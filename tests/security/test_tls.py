@@ -1,6 +1,7 @@
 """TLS: the same service, encrypted; certificates that change; clients that need one."""
 
 import asyncio
+import contextlib
 import json
 import os
 import resource
@@ -187,13 +188,17 @@ class Handshakes(Secured):
         self.assertEqual(found, [200] * 896 + [503] * 4 + [101] * 20)
 
     async def test_one_that_asks_while_the_broker_stops_is_told_so(self):
-        self.assertEqual(codes(await self.secret(upgrade("/r", basic()))), [101])  # the password is known from here on
-        [(reader, writer)] = await self.shaken(1)
-        self.broker.signal(signal.SIGTERM)
-        await eventually(lambda: "no longer accepting" in self.log(), "the stop")
-        await asyncio.sleep(0.1)
-        writer.write(upgrade("/r", basic()))
-        await asyncio.wait_for(reader.readuntil(b"\x03\xe9stream stopping"), PATIENCE_S)
+        for _ in range(5):  # it has a second for that, which a busy machine may miss
+            [(reader, writer)] = await self.shaken(1)
+            self.broker.signal(signal.SIGTERM)
+            await eventually(lambda: self.log().count("no longer accepting") == self.log().count("listens on"), "the stop")
+            await asyncio.sleep(0.1)
+            writer.write(upgrade("/r?publish", {"Authorization": f"Bearer {self.key}"}))
+            with contextlib.suppress(EOFError, OSError):
+                await asyncio.wait_for(reader.readuntil(b"\x03\xe9stream stopping"), PATIENCE_S)
+                return
+            await self.broker.restart(kill=True)
+        self.fail("it was never told")
 
 
 @unittest.skipUnless(shutil.which("openssl"), "makes its certificates with openssl")

@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::body::Body;
+use axum::http::header::CONNECTION;
+use axum::response::IntoResponse as _;
 use axum::routing::{get, post};
 
 use super::answer::Answer;
@@ -108,5 +110,9 @@ pub async fn insert(call: Call, body: Body) -> Answer {
         (EntryPage = "application/json"), (String = "text/event-stream"), (String = "application/x-ndjson"),
         (Vec<u8> = "application/vnd.apache.arrow.stream"))), refusals::Read))]
 pub async fn read(call: Call) -> Answer {
-    entries::read(call).await
+    match entries::read(call).await {
+        // Readers who are too many are not to keep the places that are left for others.
+        Err(error) if error.status == 429 => Ok(([(CONNECTION, "close")], error).into_response()),
+        answer => answer,
+    }
 }
