@@ -57,7 +57,9 @@ impl Directory for Streams {
             BrokerError::Reserved { .. } | BrokerError::Journal(JournalError::Name(_)) => {
                 ApiError::new(400, "invalid_name", error.to_string())
             }
-            BrokerError::Schema { .. } => ApiError::new(422, "invalid_schema", error.to_string()),
+            BrokerError::Schema { .. } | BrokerError::Table { .. } => {
+                ApiError::new(422, "invalid_schema", error.to_string())
+            }
             other => failed(&other),
         })
     }

@@ -74,7 +74,7 @@ class Proportions(Case):
         async with Broker() as broker:
             for schema, words in (many(65, MEBIBYTE), "wide together"), (nested, "shorter names"):
                 answer = await post(broker, "", name="r", schema=schema)
-                self.assertEqual((answer.code // 100, words in answer.text), (4, True), answer.text[:300])
+                self.assertEqual((answer.code, words in answer.text), (422, True), answer.text[:300])
 
     async def test_an_entry_brings_only_a_short_regular_expression(self):
         async with Broker() as broker:
