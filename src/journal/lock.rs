@@ -1,7 +1,7 @@
 //! One owner per data root: a lock file that the serving process holds for its life.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
-use std::io::{Read as _, Seek as _, SeekFrom, Write as _};
+use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use super::error::JournalError;
@@ -44,10 +44,11 @@ impl RootLock {
             Err(TryLockError::Error(source)) => return Err(fail("lock", &path)(source)),
         }
         let pid = format!("{}\n", std::process::id());
-        file.set_len(0)
-            .and_then(|()| file.seek(SeekFrom::Start(0)))
-            .and_then(|_| file.write_all(pid.as_bytes()))
-            .map_err(fail("write the lock file", &path))?;
+        // Written over the old one: a full disk may not give back the block of a file that was emptied. It is only there to be
+        // told, so the root is served without it, too.
+        if let Err(error) = file.write_all(pid.as_bytes()).and_then(|()| file.set_len(pid.len() as u64)) {
+            tracing::warn!(%error, path = %path.display(), "the lock file does not name this process");
+        }
         Ok(Self { root, file })
     }
 

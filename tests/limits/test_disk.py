@@ -150,6 +150,14 @@ class Full(Case):
                     acked += more
                 await broker.restart(kill=True)
                 await self.check(broker, "r", acked)
+                # Somebody has taken the lock file for a stale one, and its room is gone as well.
+                broker.kill()
+                (broker.root / "journal.lock").rename(disk / "stale")
+                with contextlib.suppress(OSError), open(disk / "crumbs", "wb", buffering=0) as out:
+                    while out.write(b"\0" * 512):
+                        os.fsync(out.fileno())
+                await broker.start()
+                await self.check(broker, "r", acked)
 
     async def test_no_ack_and_no_row_for_what_failed(self):
         """Frames pipelined into a full disk: each gets one reply, and only committed rows are seen."""
