@@ -89,6 +89,8 @@ class Purged(Case):
         until(lambda: broker.metrics()["streamcast_stream_published_end_offset"] == head, "nothing is published")
         self.assertTrue(holders(secret.encode(), objects(store)), "the test would find nothing")
         self.assertTrue(holders(secret.encode(), below(broker.root)), "the test would find nothing")
+        # As a kill in the middle of a commit leaves one; the kill below does so now and then.
+        store.client().put_object(Bucket="tables", Key="pre/t/t/metadata/orphan-m0.avro", Body=secret.encode())
         # Some that were published, some that never left the journal.
         entries = [{"id": total, "note": secret}, {"id": total + 1, "note": None}]
         victims.append(api.insert("t", entries).json["entries"][0]["id"])

@@ -107,7 +107,8 @@ pub(super) async fn sweep(shared: &Arc<Shared>, stream: &Arc<Moved>, dry_run: bo
     }
     let Some(table) = slot.as_mut() else { return Ok(Swept::default()) };
     table.check_owner(stream.owner.as_ref())?;
-    Ok(table.sweep(&Sweep { dry_run, min_age: SAFETY_AGE, keep, ..Sweep::default() }).await?)
+    let condemned = shared.catalog.condemned(stream.log)?.into_iter().collect();
+    Ok(table.sweep(&Sweep { dry_run, min_age: SAFETY_AGE, keep, condemned, ..Sweep::default() }).await?)
 }
 
 /// Finds files of a log on this machine that nothing refers to, and deletes them unless it is a dry run. Those of a

@@ -41,8 +41,8 @@ const SWEEP_EVERY: Duration = Duration::from_secs(4 * 3600);
 /// The task that is told when there is something to do.
 const PURGING: &str = "purging";
 
-/// How often files that nothing refers to are looked for while a purge waits for files to be deleted.
-const PURGE_SWEEP_EVERY: Duration = Duration::from_secs(600);
+/// While a purge waits for files to be deleted, those that nothing refers to are looked for once in so many of its looks.
+const PURGE_LOOKS_PER_SWEEP: u32 = 10;
 
 /// How often is looked for rows that are kept no longer, at the most and at the least; in between twelve times while one is
 /// kept.
@@ -123,7 +123,7 @@ pub(super) fn start_purging(shared: &Arc<Shared>, stream: &Arc<Moved>, stop: &wa
     let mut swept = Some(Instant::now());
     run(shared, stream, stop, PURGING, every.clean_every, move |shared, stream, again| {
         let look = is_due(&mut looked, look_every) || again;
-        let sweep = is_due(&mut swept, PURGE_SWEEP_EVERY) || again;
+        let sweep = is_due(&mut swept, look_every * PURGE_LOOKS_PER_SWEEP) || again;
         let over = is_due(&mut over, over_every);
         async move {
             holes::complete_documents(&shared, &stream).await?;

@@ -23,6 +23,8 @@ pub struct Sweep {
     pub min_age: Duration,
     /// Files that stay although the table does not refer to them, such as sealed ones that are not published yet.
     pub keep: HashSet<String>,
+    /// Files that go at any age, once a version was written after them: the change that they were for has lost its place.
+    pub condemned: HashSet<String>,
     /// The most files deleted at once.
     pub max_files: usize,
     /// The time in milliseconds since 1970; without it, now.
@@ -32,7 +34,7 @@ pub struct Sweep {
 impl Default for Sweep {
     fn default() -> Self {
         let min_age = Duration::from_secs(3600);
-        Self { dry_run: true, min_age, keep: HashSet::new(), max_files: 1000, now_ms: None }
+        Self { dry_run: true, min_age, keep: HashSet::new(), condemned: HashSet::new(), max_files: 1000, now_ms: None }
     }
 }
 
@@ -69,7 +71,7 @@ fn hash(uri: &str) -> u64 {
 
 impl Table {
     /// Looks at every file below the table and deletes those that are in none of its states, that are older than
-    /// `min_age`, and that `keep` does not have. Versions of the metadata in the log stay.
+    /// `min_age` or `condemned`, and that `keep` does not have. Versions of the metadata in the log stay.
     ///
     /// # Errors
     /// When the table or the store cannot be read, or a file not deleted.
@@ -79,6 +81,7 @@ impl Table {
         let min_age_ms = i64::try_from(sweep.min_age.as_millis()).unwrap_or(i64::MAX);
         self.repair().await?;
         let reachable = self.reachable().await?;
+        let version_ms = self.store.head(&self.metadata_uri()).await?.map_or(i64::MIN, |version| version.modified_ms);
         let mut swept = Swept::default();
         for directory in ["metadata", "data"] {
             let mut listing = self.store.list(&format!("{}/{directory}", self.location))?;
@@ -89,7 +92,8 @@ impl Table {
                 }
                 swept.seen += page.len();
                 for object in page {
-                    let old = object.modified_ms.saturating_add(min_age_ms) < now_ms;
+                    let old = object.modified_ms.saturating_add(min_age_ms) < now_ms
+                        || (object.modified_ms < version_ms && sweep.condemned.contains(&object.uri));
                     let marker = object.uri.ends_with("/.lock") || object.uri.ends_with('/');
                     if !old || marker || sweep.keep.contains(&object.uri) || reachable.has(&object.uri) {
                         continue;

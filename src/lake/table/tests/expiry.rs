@@ -130,6 +130,21 @@ async fn orphans_go_when_they_are_old_and_nobody_keeps_them() {
     assert_eq!(table.files().await.expect("read").len(), 2);
 }
 
+#[tokio::test]
+async fn a_condemned_orphan_goes_as_soon_as_no_change_can_come_of_it() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut table = table(dir.path()).await;
+    let live = file(&table, 1, 10);
+    let [condemned, _spared] = ["sealed/condemned", "sealed/spared"].map(|name| named(&table, name, 50, 60).uri);
+    let sweep = Sweep { condemned: HashSet::from([condemned.clone(), live.uri.clone()]), ..Sweep::default() };
+    assert_eq!(table.sweep(&sweep).await.expect("looked").orphans, []);
+    // Some file systems count in seconds.
+    std::thread::sleep(Duration::from_millis(1_100));
+    table.append(&[live], &at(0)).await.expect("added");
+    let found = table.sweep(&sweep).await.expect("looked").orphans;
+    assert_eq!(found.into_iter().map(|object| object.uri).collect::<Vec<_>>(), [condemned]);
+}
+
 /// Many changes of a table, one a second from `start` on: a file is added, and every eighth time eight become one.
 async fn busy(directory: &Path, start: i64, changes: i64) -> Table {
     let mut table = table(directory).await;
