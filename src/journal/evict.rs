@@ -49,7 +49,7 @@ pub(super) const OFFLINE_STEP: Budget = Budget { batches: 16_384, bytes: 32 << 2
 pub(super) struct Step {
     pub batches: u64,
     pub bytes: u64,
-    /// The offset after the last row that was deleted.
+    /// The offset before which the journal has no row now, if the step tells.
     pub cut: Option<i64>,
     /// Whether batches below the offset may be left.
     pub more: bool,
@@ -130,13 +130,11 @@ pub(super) fn step(
         );
         let mut statement = connection.prepare_cached(&sql)?;
         let mut rows = statement.query([below])?;
+        step.cut = Some(below);
         while let Some(row) = rows.next()? {
             let batch_end: i64 = row.get(0)?;
-            if batch_end > below {
-                break;
-            }
-            if step.batches >= u64::from(budget.batches) || step.bytes >= budget.bytes {
-                step.more = true;
+            if batch_end > below || step.batches >= u64::from(budget.batches) || step.bytes >= budget.bytes {
+                (step.cut, step.more) = (cut, batch_end <= below);
                 break;
             }
             step.batches += 1;
@@ -144,7 +142,6 @@ pub(super) fn step(
             cut = Some(batch_end);
         }
     }
-    step.cut = cut;
     let Some(cut) = cut else { return Ok(step) };
     if !step.more && cut >= end.offset {
         // Nothing that is left tells where the stream ends.

@@ -95,21 +95,22 @@ fn streams(telemetry: &Telemetry, previous: &mut HashMap<String, [u64; 2]>, cloc
     let mut present = telemetry.streams();
     present.retain(|stream| !is_internal(&stream.name));
     let mut before = std::mem::take(previous);
-    let mut described: Vec<(f64, Value)> = Vec::with_capacity(present.len());
+    let mut described = Vec::with_capacity(present.len());
     for stream in &present {
         let totals = [stream.rows_total.load(Relaxed), stream.frame_bytes_total.load(Relaxed)];
         // A stream that was not there has no rate yet; one of a former life with larger totals has none either.
         let mut then = before.remove(&stream.name).unwrap_or(totals);
         let rates = [0, 1].map(|index| clock.rate(&mut then[index], totals[index]));
         previous.insert(stream.name.clone(), totals);
-        described.push((rates[0], describe_stream(stream, totals[0], rates, clock.now)));
+        described.push((rates, totals[0], stream));
     }
     let stream_count = described.len();
     if stream_count > MAX_LISTED_STREAMS {
-        described.sort_by(|one, other| other.0.total_cmp(&one.0));
+        described.sort_by(|one, other| other.0[0].total_cmp(&one.0[0]));
         described.truncate(MAX_LISTED_STREAMS);
     }
-    (described.into_iter().map(|(_, value)| value).collect(), stream_count)
+    let listed = described.into_iter().map(|(rates, rows, stream)| describe_stream(stream, rows, rates, clock.now));
+    (listed.collect(), stream_count)
 }
 
 fn describe_stream(stream: &StreamCounters, rows: u64, rates: [f64; 2], now: Instant) -> Value {

@@ -122,7 +122,11 @@ pub(super) fn look_at_lag(shared: &Shared, stream: &Moved) -> Result<(), MoverEr
     let mut numbers = view_numbers(&view);
     if numbers.unpublished_since_us.is_none() {
         let sealed_end = view.sealed_end;
-        let since_us = shared.read(|reader| Ok(reader.ts_us_at(stream.id, sealed_end)?))?;
+        let since_us = if stream.has_unsealed() {
+            shared.read(|reader| Ok(reader.ts_us_at(stream.id, sealed_end)?))?
+        } else {
+            None
+        };
         numbers.unpublished_since_us = Some(since_us.unwrap_or(0));
     }
     stream.counters.lake.saw(&numbers);

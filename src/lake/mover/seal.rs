@@ -47,7 +47,7 @@ fn unsealed_bytes(stream: &Moved) -> i64 {
 }
 
 /// Whether there are rows for a whole file.
-fn is_enough(stream: &Moved) -> bool {
+pub(super) fn is_enough(stream: &Moved) -> bool {
     let wanted = stream.settings.target_seal_bytes as f64 * FRAME_BYTES_PER_ARROW_BYTE;
     let enough_rows = stream.settings.target_seal_rows.is_some_and(|rows| {
         let sealed_end = stream.counters.lake.sealed_end().unwrap_or(0);
@@ -59,7 +59,8 @@ fn is_enough(stream: &Moved) -> bool {
 /// Finds out how much is unsealed, when the stream comes into the lake.
 pub(super) fn measure(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {
     let sealed_end = stream.view(&shared.catalog)?.sealed_end;
-    let bytes = shared.read(|reader| Ok(reader.bytes_from(stream.id, sealed_end)?))?;
+    let bytes =
+        if stream.has_unsealed() { shared.read(|reader| Ok(reader.bytes_from(stream.id, sealed_end)?))? } else { 0 };
     let counted = stream.counters.frame_bytes_total.load(Relaxed) as i64;
     stream.sealed_frame_bytes.store(counted - i64::try_from(bytes).unwrap_or(i64::MAX), Relaxed);
     Ok(())
@@ -110,8 +111,9 @@ async fn seal_one(
 
 /// Bytes of frames that are unsealed, of what is to be sealed, beyond [`PATIENT_BYTES`]; negative as long as they are not.
 pub(super) fn overdue_bytes(shared: &Shared) -> i64 {
-    let maintained = shared.all().into_iter().filter(|stream| stream.settings.maintain);
-    maintained.map(|stream| unsealed_bytes(&stream)).sum::<i64>() - PATIENT_BYTES
+    let streams = shared.streams.read().unwrap_or_else(PoisonError::into_inner);
+    let maintained = streams.values().filter(|stream| stream.settings.maintain);
+    maintained.map(|stream| unsealed_bytes(stream)).sum::<i64>() - PATIENT_BYTES
 }
 
 /// Whoever publishes comes first, until too much is unsealed.

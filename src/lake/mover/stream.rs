@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicI64};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Acquire};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::task::JoinHandle;
@@ -71,8 +71,6 @@ pub(super) struct Moved {
     pub told_end: AtomicI64,
     /// Whether the table could be reached when it was last tried.
     pub reachable: AtomicBool,
-    /// Whether everything is to be sealed, however little it is.
-    pub flush_due: AtomicBool,
     /// Whether rows that are too old are to be looked for at the next turn.
     pub retain_due: AtomicBool,
     /// How long rows are kept, in microseconds, as the last such look has found it; 0 for ever.
@@ -140,7 +138,6 @@ impl Moved {
             table: tokio::sync::Mutex::new(None),
             told_end: AtomicI64::new(view.sealed_end),
             reachable: AtomicBool::new(true),
-            flush_due: AtomicBool::new(false),
             retain_due: AtomicBool::new(false),
             retained_us: AtomicI64::new(0),
             purged_through: AtomicI64::new(i64::MIN),
@@ -157,6 +154,11 @@ impl Moved {
     /// Whether anything is done for it by itself.
     pub(super) fn has_tasks(&self) -> bool {
         self.settings.maintain || self.settings.purge
+    }
+
+    /// Whether the journal may have rows that are in no file. It is not asked: that takes the longer the more streams it has.
+    pub(super) fn has_unsealed(&self) -> bool {
+        self.counters.lake.sealed_end() != Some(self.counters.end_offset.load(Acquire))
     }
 
     /// The finished logs that need not be looked at for what they have left behind. Whoever changes a table takes its

@@ -2,10 +2,12 @@
 
 use std::future::Future;
 use std::ops::RangeInclusive;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use futures_util::FutureExt as _;
 use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 
@@ -52,20 +54,16 @@ const RETAIN_EVERY: RangeInclusive<Duration> = Duration::from_secs(60)..=Duratio
 pub(super) fn start(shared: &Arc<Shared>, stream: &Arc<Moved>, stop: &watch::Receiver<bool>) -> Vec<JoinHandle<()>> {
     let every = &stream.settings;
     let mut slots = Slots::new(every.flush_every);
-    let sealing = run(shared, stream, stop, "sealing", every.seal_every, move |shared, stream, _| {
-        if slots.begun() {
-            stream.flush_due.store(true, Relaxed);
-        }
-        async move {
-            if stream.flush_due.swap(false, Relaxed) {
-                let outcome = seal::seal_all(&shared, &stream, i64::MAX, false).await;
-                if outcome.is_err() {
-                    stream.flush_due.store(true, Relaxed);
-                }
-                return outcome.map(|_| ());
+    let mut flushes = false;
+    let sealing = run_when(shared, stream, stop, "sealing", every.seal_every, move |shared, stream, again| {
+        flushes = slots.begun() || (flushes && again);
+        (stream.has_unsealed() && (flushes || seal::is_enough(&stream))).then(move || async move {
+            if flushes {
+                seal::seal_all(&shared, &stream, i64::MAX, false).await.map(drop)
+            } else {
+                seal::seal_full(&shared, &stream).await
             }
-            seal::seal_full(&shared, &stream).await
-        }
+        })
     });
     let publishing = run(shared, stream, stop, "publishing", every.publish_every, |shared, stream, _| async move {
         let gathered = gather::gather(&shared, &stream).await;
@@ -207,31 +205,43 @@ where
     F: Future<Output = Result<(), MoverError>> + Send + 'static,
     P: FnMut(Arc<Shared>, Arc<Moved>, bool) -> F + Send + 'static,
 {
+    run_when(shared, stream, stop, what, every, move |shared, stream, again| Some(pass(shared, stream, again)))
+}
+
+/// As [`run`], where most turns find nothing to do and need no pass.
+fn run_when<F, P>(
+    shared: &Arc<Shared>,
+    stream: &Arc<Moved>,
+    stop: &watch::Receiver<bool>,
+    what: &'static str,
+    every: Duration,
+    mut pass: P,
+) -> JoinHandle<()>
+where
+    F: Future<Output = Result<(), MoverError>> + Send + 'static,
+    P: FnMut(Arc<Shared>, Arc<Moved>, bool) -> Option<F> + Send + 'static,
+{
     let (shared, stream, mut stop) = (Arc::clone(shared), Arc::clone(stream), stop.clone());
     tokio::spawn(async move {
         let mut failing = Failing::default();
         let mut began: Option<Instant> = None;
         let mut wait = every;
-        loop {
-            // Made before the look, so that a stream that goes in between is not slept through.
-            let left = stream.left.notified();
-            if stream.stopped.load(SeqCst) {
-                return;
-            }
+        // Made before the look, so that a stream that goes in between is not slept through.
+        let (mut left, mut stopped) = (pin!(stream.left.notified()), pin!(stop.wait_for(|stop| *stop).map(drop)));
+        // Ended with this task, if that does not want to wait for it.
+        let mut passing = JoinSet::new();
+        while !stream.stopped.load(SeqCst) {
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
                 // Not again within the usual time: each pass takes all erasures that there are.
                 () = stream.erased.notified(), if what == PURGING && began.is_none_or(|at| at.elapsed() >= every) => {}
-                () = left => return,
-                changed = stop.wait_for(|stop| *stop) => {
-                    let _ = changed;
-                    return;
-                }
+                () = &mut left => return,
+                () = &mut stopped => return,
             }
             began = Some(Instant::now());
-            // Ended with this task, if that does not want to wait for it.
-            let mut passing = JoinSet::new();
-            passing.spawn(pass(Arc::clone(&shared), Arc::clone(&stream), failing.times > 0));
+            if let Some(pass) = pass(Arc::clone(&shared), Arc::clone(&stream), failing.times > 0) {
+                passing.spawn(pass);
+            }
             let outcome = match passing.join_next().await {
                 Some(Ok(outcome)) => outcome,
                 Some(Err(error)) => Err(MoverError::Broken(error.to_string())),
