@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::PoisonError;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use streamcast_shards::manner::{Manner, in_manner};
 
@@ -74,8 +74,8 @@ pub(super) async fn seal_all(
     until: i64,
     awaited: bool,
 ) -> Result<u64, MoverError> {
-    let (begun, mut rows) = (Instant::now(), 0);
-    while let Some(sealed) = seal_one(shared, stream, until, awaited || begun.elapsed() >= BURST).await? {
+    let (awaited_from, mut rows) = (Instant::now() + if awaited { Duration::ZERO } else { BURST }, 0);
+    while let Some(sealed) = seal_one(shared, stream, until, awaited_from).await? {
         rows += sealed.rows;
         if !sealed.full {
             break;
@@ -86,8 +86,8 @@ pub(super) async fn seal_all(
 
 /// Seals as long as there are rows for a whole file.
 pub(super) async fn seal_full(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), MoverError> {
-    let begun = Instant::now();
-    while is_enough(stream) && seal_one(shared, stream, i64::MAX, begun.elapsed() >= BURST).await?.is_some() {}
+    let awaited_from = Instant::now() + BURST;
+    while is_enough(stream) && seal_one(shared, stream, i64::MAX, awaited_from).await?.is_some() {}
     Ok(())
 }
 
@@ -96,7 +96,7 @@ async fn seal_one(
     shared: &Arc<Shared>,
     stream: &Arc<Moved>,
     until: i64,
-    awaited: bool,
+    awaited_from: Instant,
 ) -> Result<Option<Sealed>, MoverError> {
     // panics: never, the semaphore is not closed
     let _permit = shared.seals.acquire().await.expect("the semaphore is open");
@@ -104,7 +104,8 @@ async fn seal_one(
     blocking(move || {
         let overdue_bytes = overdue_bytes(&shared);
         let _slowed = shared.telemetry.get().map(|telemetry| Slowed::begin(telemetry, &shared.slowing, overdue_bytes));
-        in_manner(manner(overdue_bytes, awaited), || seal(&shared, &stream, until))
+        // Not before its turn: with many streams most of the time goes into waiting for that.
+        in_manner(manner(overdue_bytes, Instant::now() >= awaited_from), || seal(&shared, &stream, until))
     })
     .await
 }
