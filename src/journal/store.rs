@@ -50,6 +50,10 @@ pub(super) struct Store {
 /// How often receipts are counted while there seem to be too many: it takes a fraction of a second for all there may be.
 const COUNT_EVERY: Duration = Duration::from_secs(10);
 
+/// Statements that are kept compiled, of a few KiB each. A stream that gets rows has three; where streams take turns and these do not
+/// fit, every batch has its own compiled anew.
+const MAX_STATEMENTS: usize = 8_192;
+
 /// Text that is bound without a look at its bytes: canonical rows are UTF-8 by construction.
 pub(super) struct Text<'a>(pub &'a [u8]);
 
@@ -319,7 +323,7 @@ impl Store {
     }
 
     fn watch(&mut self) -> rusqlite::Result<()> {
-        self.connection.set_prepared_statement_cache_capacity(256);
+        self.connection.set_prepared_statement_cache_capacity(MAX_STATEMENTS);
         let wal_pages = Arc::clone(&self.wal_pages);
         self.connection.wal_hook(Some(move |_: &mut rusqlite::hooks::Wal, pages: std::ffi::c_int| {
             wal_pages.store(pages.max(0) as u64, Relaxed);
