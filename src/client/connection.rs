@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::{Sink, Stream};
-use tokio::time::{Instant, Sleep, sleep_until, timeout};
+use tokio::time::{Instant, Sleep, sleep, timeout};
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 use tokio_tungstenite::tungstenite::error::{CapacityError, ProtocolError};
 use tokio_tungstenite::tungstenite::http::HeaderValue;
@@ -58,8 +58,8 @@ pub(super) struct Connection {
     /// Frames that wait for room in the socket; bounded by the publisher's window.
     outbox: VecDeque<Message>,
     options: Options,
-    heard: Instant,
-    pinged: bool,
+    /// When the broker was last pinged.
+    pinged: Option<Instant>,
     timer: Pin<Box<Sleep>>,
 }
 
@@ -71,10 +71,9 @@ impl Connection {
         let socket = timeout(after, upgrade)
             .await
             .map_err(|_| ClientError::TimedOut { what: "connecting to the broker", after })??;
-        let heard = Instant::now();
-        let timer = Box::pin(sleep_until(heard + options.ping));
+        let timer = Box::pin(sleep(options.ping));
         let options = options.clone();
-        let mut connection = Self { socket, outbox: VecDeque::new(), options, heard, pinged: false, timer };
+        let mut connection = Self { socket, outbox: VecDeque::new(), options, pinged: None, timer };
         let first = connection.next().await?;
         let greeting = Greeting::parse(&first)?;
         Ok((connection, greeting))
@@ -105,8 +104,6 @@ impl Connection {
             match Pin::new(&mut self.socket).poll_next(cx) {
                 Poll::Ready(None) => return Poll::Ready(Err(ClientError::Lost("it ended without a close".to_owned()))),
                 Poll::Ready(Some(message)) => {
-                    self.heard = Instant::now();
-                    self.pinged = false;
                     match message.map_err(failure)? {
                         Message::Text(text) => return Poll::Ready(Ok(text)),
                         Message::Binary(bytes) => return Poll::Ready(text(bytes)),
@@ -150,14 +147,14 @@ impl Connection {
 
     /// The timer went off: ping, or give up.
     fn keep_alive(&mut self) -> Result<(), ClientError> {
-        let now = Instant::now();
-        let due = self.heard + self.options.ping;
+        let (now, heard) = (Instant::now(), self.socket.get_ref().heard);
+        let due = heard + self.options.ping;
         let next = if now < due {
             due
-        } else if self.pinged {
+        } else if self.pinged > Some(heard) {
             return Err(ClientError::Lost("no answer to a ping".to_owned()));
         } else {
-            self.pinged = true;
+            self.pinged = Some(now);
             self.outbox.push_back(Message::Ping(Bytes::new()));
             now + self.options.pong_timeout
         };

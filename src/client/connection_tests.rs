@@ -139,6 +139,22 @@ async fn a_silent_peer_is_given_up() {
 }
 
 #[tokio::test]
+async fn a_frame_may_take_longer_than_a_pong() {
+    let address = greeting(|mut peer| async move {
+        // The pong would have to wait behind it.
+        for byte in [0x81, 100].into_iter().chain([b'x'; 100]) {
+            peer.get_mut().write_all(&[byte]).await.expect("sent");
+            tokio::time::sleep(Duration::from_millis(40)).await;
+        }
+        while peer.next().await.is_some_and(|message| message.is_ok()) {}
+    })
+    .await;
+    let options = Options { pong_timeout: Duration::from_secs(3), ..quick() };
+    let mut connection = open(&address, &options).await.expect("open");
+    assert_eq!(connection.next().await.expect("a frame").len(), 100);
+}
+
+#[tokio::test]
 async fn refusals_come_in_place_of_the_greeting() {
     for (code, reason, retryable) in
         [(4404, r#"{"error":"no_such_stream"}"#, false), (1001, "stream stopping", true), (1011, "x", true)]

@@ -10,6 +10,7 @@ use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
+use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
@@ -54,7 +55,13 @@ impl Trust {
 }
 
 /// A connected socket.
-pub(super) enum Transport {
+pub(super) struct Transport {
+    socket: Socket,
+    /// When bytes came last, be they a part of a long message.
+    pub heard: Instant,
+}
+
+enum Socket {
     Clear(TcpStream),
     Secured(Box<TlsStream<TcpStream>>),
 }
@@ -68,13 +75,13 @@ impl Transport {
         let socket = TcpStream::connect((host, port)).await.map_err(unreachable)?;
         socket.set_nodelay(true).map_err(unreachable)?;
         if !address.is_secure() {
-            return Ok(Self::Clear(socket));
+            return Ok(Self { socket: Socket::Clear(socket), heard: Instant::now() });
         }
         let insecure = |why: String| ClientError::Insecure { at: at(), why };
         let config = trust.config().map_err(|error| insecure(error.to_string()))?;
         let name = ServerName::try_from(host.to_owned()).map_err(|error| insecure(error.to_string()))?;
         match TlsConnector::from(config).connect(name, socket).await {
-            Ok(secured) => Ok(Self::Secured(Box::new(secured))),
+            Ok(secured) => Ok(Self { socket: Socket::Secured(Box::new(secured)), heard: Instant::now() }),
             Err(error) => match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
                 Some(error) => Err(insecure(explained(error))),
                 None => Err(ClientError::Lost(error.to_string())),
@@ -103,32 +110,34 @@ fn explained(error: &rustls::Error) -> String {
 
 impl AsyncRead for Transport {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Clear(socket) => Pin::new(socket).poll_read(cx, buf),
-            Self::Secured(socket) => Pin::new(socket).poll_read(cx, buf),
-        }
+        let this = self.get_mut();
+        let read = match &mut this.socket {
+            Socket::Clear(socket) => Pin::new(socket).poll_read(cx, buf),
+            Socket::Secured(socket) => Pin::new(socket).poll_read(cx, buf),
+        };
+        read.map_ok(|()| this.heard = Instant::now())
     }
 }
 
 impl AsyncWrite for Transport {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        match self.get_mut() {
-            Self::Clear(socket) => Pin::new(socket).poll_write(cx, buf),
-            Self::Secured(socket) => Pin::new(socket).poll_write(cx, buf),
+        match &mut self.get_mut().socket {
+            Socket::Clear(socket) => Pin::new(socket).poll_write(cx, buf),
+            Socket::Secured(socket) => Pin::new(socket).poll_write(cx, buf),
         }
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Clear(socket) => Pin::new(socket).poll_flush(cx),
-            Self::Secured(socket) => Pin::new(socket).poll_flush(cx),
+        match &mut self.get_mut().socket {
+            Socket::Clear(socket) => Pin::new(socket).poll_flush(cx),
+            Socket::Secured(socket) => Pin::new(socket).poll_flush(cx),
         }
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match self.get_mut() {
-            Self::Clear(socket) => Pin::new(socket).poll_shutdown(cx),
-            Self::Secured(socket) => Pin::new(socket).poll_shutdown(cx),
+        match &mut self.get_mut().socket {
+            Socket::Clear(socket) => Pin::new(socket).poll_shutdown(cx),
+            Socket::Secured(socket) => Pin::new(socket).poll_shutdown(cx),
         }
     }
 }
