@@ -311,11 +311,15 @@ fn both_ends_outlive_a_killed_broker() {
 fn an_output_nobody_reads_is_no_error() {
     let broker = Broker::start();
     assert_eq!(broker.publish("r", &[], &rows(1..=20_000)).0, 0);
-    let mut subscriber = broker.command("subscribe", "r", &["--offset", "0"]).spawn().expect("it runs");
-    let mut out = BufReader::new(subscriber.stdout.take().expect("an output"));
-    assert_eq!(id(&next_line(&mut out)), 1);
-    drop(out);
-    assert_eq!(ended(&mut subscriber).code(), Some(0));
+    // With rows left to write, and with none.
+    for first in [1, 20_000] {
+        let mut subscriber =
+            broker.command("subscribe", "r", &["--offset", &first.to_string()]).spawn().expect("it runs");
+        let mut out = BufReader::new(subscriber.stdout.take().expect("an output"));
+        assert_eq!(id(&next_line(&mut out)), first);
+        drop(out);
+        assert_eq!(ended(&mut subscriber).code(), Some(0));
+    }
 }
 
 #[test]

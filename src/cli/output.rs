@@ -6,6 +6,8 @@ use std::io::{self, Seek, SeekFrom, Write};
 use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
 
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::client::{Cursor, CursorError, Position};
@@ -70,9 +72,18 @@ impl Output {
         self.sender.reserve().await.is_ok()
     }
 
-    /// Waits until the output has ended, which it does by itself only when it fails.
+    /// Waits until the output has ended, which it does by itself only when it fails, or until the reader of its pipe has gone:
+    /// a write would tell that too, but the next row may be hours away.
     pub async fn ended(&self) {
-        self.sender.closed().await;
+        // Files cannot be watched.
+        let is_left = async {
+            let Ok(pipe) = AsyncFd::with_interest(io::stdout(), Interest::ERROR) else { return false };
+            pipe.ready(Interest::ERROR).await.is_ok()
+        };
+        tokio::select! {
+            () = self.sender.closed() => {}
+            true = is_left => {}
+        }
     }
 
     /// Hands lines over; waits when many are waiting. False when the output has ended.

@@ -167,6 +167,7 @@ impl Printer {
         output: &Output,
         signals: &mut Signals,
     ) -> Result<End, ClientError> {
+        let mut output_ended = std::pin::pin!(output.ended());
         loop {
             // Rows wait in the socket, not in memory, while the output is slow.
             tokio::select! {
@@ -175,7 +176,7 @@ impl Printer {
             }
             let event = tokio::select! {
                 event = follower.next() => event?,
-                () = output.ended() => return Ok(End::Output),
+                () = &mut output_ended => return Ok(End::Output),
                 () = signals.next() => return Ok(End::Signal),
             };
             let mut lines = Lines::default();
