@@ -2,23 +2,17 @@
 
 use std::io::{self, IsTerminal, Write};
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
 
 use tracing_subscriber::EnvFilter;
+
+use crate::telemetry::LOST_LOG_LINES_TOTAL;
 
 /// The variable that overrides the level, with `tracing_subscriber::EnvFilter` directives.
 pub const FILTER_VARIABLE: &str = "STREAMCAST_LOG";
 
 /// How long a line waits for whoever reads standard error. The next ones do not wait, until there is room again.
 const PATIENCE_MS: i32 = 500;
-
-static LOST_LINES: AtomicU64 = AtomicU64::new(0);
-
-/// How many lines could not be written.
-#[must_use]
-pub fn lost_lines() -> u64 {
-    LOST_LINES.load(Relaxed)
-}
 
 /// Standard error, whose reader cannot stop the process by not reading. There is no queue: what was logged survives a kill.
 #[derive(Default)]
@@ -50,7 +44,7 @@ impl Impatient {
 impl Write for Impatient {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         if self.write_line(line).is_err() {
-            LOST_LINES.fetch_add(1, Relaxed);
+            LOST_LOG_LINES_TOTAL.fetch_add(1, Relaxed);
         }
         Ok(line.len())
     }
@@ -91,7 +85,7 @@ pub fn init(level: &str, form: LogForm) -> Result<(), LoggingError> {
     let directives = std::env::var(FILTER_VARIABLE).ok().filter(|text| !text.is_empty());
     let filter = EnvFilter::try_new(directives.as_deref().unwrap_or(level))?;
     let terminal = std::io::stderr().is_terminal();
-    // A line that cannot be written is lost. Saying so would go to standard error as well, and panic there.
+    // Errors of the subscriber would go to standard error past its writer, and could wait or panic there.
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(Mutex::new(Impatient::default()))

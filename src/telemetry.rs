@@ -9,6 +9,9 @@ use std::sync::atomic::{AtomicI64, AtomicU64};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
+/// Lines that standard error did not take. Logging begins before there is a broker.
+pub static LOST_LOG_LINES_TOTAL: AtomicU64 = AtomicU64::new(0);
+
 /// The wall clock in microseconds since 1970, as rows are stamped.
 #[must_use]
 pub fn now_us() -> i64 {

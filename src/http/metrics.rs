@@ -57,7 +57,7 @@ impl Families {
         self.add(MetricType::GAUGE, "streamcast_build_info", help, vec![gauge(&labels, 1.0)]);
         self.gauge("streamcast_ready", "1 while connections are served, else 0.", f64::from(u8::from(ready)));
         let help = "Lines of the log that standard error did not take.";
-        self.counter("streamcast_lost_log_lines_total", help, crate::logging::lost_lines() as f64);
+        self.counter("streamcast_lost_log_lines_total", help, telemetry::LOST_LOG_LINES_TOTAL.load(Relaxed) as f64);
     }
 
     fn shards(&mut self, telemetry: &Telemetry) {
