@@ -250,29 +250,26 @@ impl Streams {
                 return Err(BrokerError::Deleting { name: declared.name.clone() });
             }
         }
-        if declared.durable {
-            self.clear_the_way(&declared.name)?;
-        }
-        let schema = build::compile(declared, declared.durable && self.record(&declared.name)?.is_none())?;
-        let (record, counters, is_new) = match build::spec(declared, schema.as_ref()) {
-            None => (None, build::counters_of(declared, None), false),
+        let is_new = declared.durable && self.clear_the_way(&declared.name)?;
+        let schema = build::compile(declared, is_new)?;
+        let (record, counters) = match build::spec(declared, schema.as_ref()) {
+            None => (None, build::counters_of(declared, None)),
             Some(spec) => {
                 let declaration = declared.clone();
                 let (source, recorded) = validator.map(|first| (first.source, first.recorded)).unzip();
-                let (record, counters, is_new) = self.errand(move |office| {
-                    let is_new = office.record(&spec.name)?.is_none();
+                let (record, counters) = self.errand(move |office| {
                     let mut counters = None;
                     let record = office.attach(&spec, source.as_deref(), |record| {
                         let made = build::counters_of(&declaration, Some(record));
                         Arc::clone(counters.insert(made))
                     });
-                    record.map(|record| (record, counters, is_new))
+                    record.map(|record| (record, counters))
                 })??;
                 if let Some(recorded) = recorded {
                     recorded(record.id);
                 }
                 let counters = counters.unwrap_or_else(|| build::counters_of(declared, Some(&record)));
-                (Some(record), counters, is_new)
+                (Some(record), counters)
             }
         };
         let settled = record.as_ref().zip(schema.as_ref()).map(|(record, schema)| {
@@ -308,12 +305,13 @@ impl Streams {
         catalog.find(&declared.name).cloned().ok_or_else(|| BrokerError::NotServed { name: declared.name.clone() })
     }
 
-    /// Takes what deleted streams called `name` may have left out of the way of the next one.
-    pub(super) fn clear_the_way(&self, name: &str) -> Result<(), BrokerError> {
+    /// Takes what deleted streams called `name` may have left out of the way of the next one. Returns whether the name is free.
+    pub(super) fn clear_the_way(&self, name: &str) -> Result<bool, BrokerError> {
         let known = name.to_owned();
         let (deletions, recorded) = self.errand(move |office| (office.deletions_of(&known), office.record(&known)))?;
         let (deletions, is_recorded) = (deletions?, recorded?.is_some());
-        remains::clear_the_way(&self.root, self.lake.catalog(), name, &deletions, is_recorded)
+        remains::clear_the_way(&self.root, self.lake.catalog(), name, &deletions, is_recorded)?;
+        Ok(!is_recorded)
     }
 
     /// Takes a stream out of service: who comes from now on is told that it is unknown, who is connected gets a
