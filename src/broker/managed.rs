@@ -128,11 +128,16 @@ impl StreamRuntime for Managed {
 
     fn fits(&self, name: &str, definition: &Definition, profile: &Profile) -> Result<(), Fault> {
         let wanted = Schema::compile(&definition.schema_value(), true).map_err(|_| Fault::InvalidDeclaration)?;
-        if Layout::of_new_log(&wanted).is_err() {
+        let served = self.streams.find(name);
+        let has = served.as_ref().and_then(|served| served.schema.as_ref());
+        let is_other = has.is_none_or(|has| has.canonical() != wanted.canonical());
+        if is_other && Layout::of_new_log(&wanted).is_err() {
             return Err(Fault::InvalidDeclaration);
         }
-        let Some(served) = self.streams.find(name) else { return Ok(()) };
-        if served.schema.as_ref().is_none_or(|has| has.canonical() != wanted.canonical()) {
+        if served.is_none() {
+            return Ok(());
+        }
+        if is_other {
             return Err(Fault::MigrationRequired);
         }
         let Some(Document { live_log, .. }) = self.document(name) else { return Ok(()) };

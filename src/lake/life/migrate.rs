@@ -27,11 +27,14 @@ pub struct Migrated {
 /// # Errors
 /// Those of [`migrate`] that trying again does not mend.
 pub fn may_migrate(root: &Path, stream: &str, schema: &Schema, sort_by: Option<&[String]>) -> Result<(), LifeError> {
-    Layout::of_new_log(schema)?;
-    match Documents::read_home(root, stream)? {
-        Some(current) => plan::migration(&current.document, schema, sort_by, 0).map(drop),
-        None => Ok(()),
+    let begins_log = match Documents::read_home(root, stream)? {
+        Some(current) => plan::migration(&current.document, schema, sort_by, 0)?.is_some(),
+        None => true,
+    };
+    if begins_log {
+        Layout::of_new_log(schema)?;
     }
+    Ok(())
 }
 
 /// Begins a new log with the columns `schema`, sorted by `sort_by` or as before. Nothing happens if the stream is like
@@ -49,7 +52,6 @@ pub async fn migrate(
     sort_by: Option<&[String]>,
 ) -> Result<Migrated, LifeError> {
     let (record, documents, current) = estate.find(stream).await?;
-    Layout::of_new_log(schema)?;
     let Some(plan) = plan::migration(&current.document, schema, sort_by, record.end_offset)? else {
         // One that was cut off after the document, by a crash or a bucket, is completed.
         documents.complete_current().await?;
@@ -58,6 +60,7 @@ pub async fn migrate(
         let live = current.document.live_log;
         return Ok(Migrated { log: live.name, start_offset: live.start_offset, changed: false });
     };
+    Layout::of_new_log(schema)?;
     let live = current.document.live_log.clone();
     let finished = finish::finish(estate, &record, &live).await?;
     let manifest = finish::manifest_with(&documents, &current, finished.statistics.clone()).await?;
