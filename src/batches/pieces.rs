@@ -78,9 +78,8 @@ impl Iterator for Lines {
 pub struct RecordBatches {
     table: Option<Table>,
     page: Arc<Shared>,
-    /// Which of its runs of frames, and the offset to go on from.
+    /// Which of its runs of frames.
     next: usize,
-    from: i64,
 }
 
 impl RecordBatches {
@@ -89,7 +88,7 @@ impl RecordBatches {
     /// # Errors
     /// Those of [`Table::new`].
     pub fn new(stream: &Stream, page: Arc<Shared>) -> Result<Self, ApiError> {
-        Ok(Self { table: Some(Table::new(stream)?), page, next: 0, from: i64::MIN })
+        Ok(Self { table: Some(Table::new(stream)?), page, next: 0 })
     }
 }
 
@@ -101,10 +100,9 @@ impl Iterator for RecordBatches {
         if frames.is_empty() {
             return self.table.take().map(Table::finish);
         }
-        let piece = self.table.as_mut()?.page(frames, self.from);
+        let piece = self.table.as_mut()?.page(frames);
         match piece {
-            Ok((_, Some(from))) => self.from = from,
-            Ok((_, None)) => self.next += 1,
+            Ok((_, is_cut)) => self.next += usize::from(!is_cut),
             Err(_) => self.table = None,
         }
         Some(piece.map(|(bytes, _)| bytes))

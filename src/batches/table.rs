@@ -9,7 +9,11 @@ use crate::schema::Schema;
 
 /// An Arrow IPC stream in the making.
 #[derive(Debug)]
-pub struct Table(IpcLines);
+pub struct Table {
+    lines: IpcLines,
+    /// Rows before this offset are in it.
+    next: i64,
+}
 
 impl Table {
     /// A stream with the columns of `stream`'s table.
@@ -20,27 +24,28 @@ impl Table {
         let any = Schema::any_object();
         let layout = Layout::new(stream.served.schema.as_ref().unwrap_or(&any));
         let lines = layout.and_then(|layout| IpcLines::new(&layout));
-        lines.map(Self).map_err(|error| damaged(&error))
+        lines.map(|lines| Self { lines, next: i64::MIN }).map_err(|error| damaged(&error))
     }
 
-    /// Takes the rows of a page of frames `from` an offset on, until they are as large as a page may be: nulls take room here.
-    /// Gives the bytes so far, and the offset to go on from if rows are left.
+    /// Takes the rows of a page of frames that it has not, until they are as large as a page may be: nulls take room here.
+    /// Gives the bytes so far, and whether the page has to be given again for its other rows.
     ///
     /// # Errors
     /// When a row is damaged.
-    pub fn page(&mut self, frames: &[Vec<u8>], from: i64) -> Result<(Vec<u8>, Option<i64>), ApiError> {
-        let (mut pushed, mut left) = (Ok(()), None);
+    pub fn page(&mut self, frames: &[Vec<u8>]) -> Result<(Vec<u8>, bool), ApiError> {
+        let (mut pushed, mut is_cut) = (Ok(()), false);
         for page in frames {
             render::rows(page, |offset, ts_us, row| {
-                if pushed.is_err() || self.0.pending_bytes() >= MAX_PAGE_BYTES as u64 {
-                    left.get_or_insert(offset);
-                } else if offset >= from {
-                    pushed = self.0.push(offset, ts_us, row);
+                if pushed.is_err() || self.lines.pending_bytes() >= MAX_PAGE_BYTES as u64 {
+                    is_cut = true;
+                } else if offset >= self.next {
+                    self.next = offset + 1;
+                    pushed = self.lines.push(offset, ts_us, row);
                 }
-                left.is_none()
+                !is_cut
             });
         }
-        Ok((pushed.and_then(|()| self.0.piece()).map_err(|error| damaged(&error))?, left))
+        Ok((pushed.and_then(|()| self.lines.piece()).map_err(|error| damaged(&error))?, is_cut))
     }
 
     /// Ends the stream; the rest of its bytes.
@@ -48,7 +53,7 @@ impl Table {
     /// # Errors
     /// When the last rows make no batch.
     pub fn finish(self) -> Result<Vec<u8>, ApiError> {
-        self.0.finish().map_err(|error| damaged(&error))
+        self.lines.finish().map_err(|error| damaged(&error))
     }
 }
 

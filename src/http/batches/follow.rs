@@ -121,18 +121,18 @@ pub async fn record_batches(call: &Call, stream: Arc<Stream>, wanted: Wanted) ->
     let wanted = Wanted { limit: MAX_PAGE_ROWS, ..wanted };
     let mut table = Table::new(&stream)?;
     // The schema is sent even if no row follows.
-    let schema = Bytes::from(table.page(&[], 0)?.0);
+    let schema = Bytes::from(table.page(&[])?.0);
     let follower = Follower::to_head(Arc::clone(&call.service), stream, wanted).await?;
     let head = follower.until().map(|head| follower.stream().tokens.cursor(head));
     let batches = stream::unfold(Some((Reader::new(call, follower), table, None)), |state| async move {
         let (mut reader, mut table, left) = state?;
-        let (found, from) = match left {
-            Some((found, from)) => (Ok(Some(found)), from),
-            None => (reader.next(Instant::now()).await, i64::MIN),
+        let found = match left {
+            Some(found) => Ok(Some(found)),
+            None => reader.next(Instant::now()).await,
         };
         let piece = match found {
             Ok(None) => return Some((table.finish().map(Bytes::from).map_err(std::io::Error::other), None)),
-            Ok(Some(found)) => table.page(&found.frames, from).map(|(bytes, left)| (bytes, Some(found).zip(left))),
+            Ok(Some(found)) => table.page(&found.frames).map(|(bytes, is_cut)| (bytes, is_cut.then_some(found))),
             Err(error) => Err(error),
         };
         match piece {
