@@ -75,9 +75,11 @@ impl Output {
     /// Waits until the output has ended, which it does by itself only when it fails, or until the reader of its pipe has gone:
     /// a write would tell that too, but the next row may be hours away.
     pub async fn ended(&self) {
-        // Files cannot be watched.
         let is_left = async {
-            let Ok(pipe) = AsyncFd::with_interest(io::stdout(), Interest::ERROR) else { return false };
+            // SAFETY: this process neither closes nor replaces its standard output.
+            let watched = unsafe { AsyncFd::register_with_interest(io::stdout(), Interest::ERROR) };
+            // Files cannot be watched.
+            let Ok(pipe) = watched else { return false };
             pipe.ready(Interest::ERROR).await.is_ok()
         };
         tokio::select! {
