@@ -57,7 +57,7 @@ pub(super) fn start(shared: &Arc<Shared>, stream: &Arc<Moved>, stop: &watch::Rec
     let mut flushes = false;
     let sealing = run_when(shared, stream, stop, "sealing", every.seal_every, move |shared, stream, again| {
         flushes = slots.begun() || (flushes && again);
-        (stream.has_unsealed() && (flushes || seal::is_enough(&stream))).then(move || async move {
+        (stream.has_unsealed() && (flushes || seal::is_enough(&stream))).then_some(async move {
             if flushes {
                 seal::seal_all(&shared, &stream, i64::MAX, false).await.map(drop)
             } else {
