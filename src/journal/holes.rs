@@ -39,14 +39,28 @@ pub(super) fn at_or_above(connection: &Connection, stream: u32, offset: i64) -> 
     statement.query_row(params![stream, offset], |row| Ok((row.get(0)?, row.get(1)?))).optional()
 }
 
+/// The holes of stream `?1` that have offsets of `[?2, ?3)`, in order.
+const WITHIN: &str = "SELECT first_offset, end_offset FROM skipped
+    WHERE stream = ?1 AND first_offset < ?3 AND end_offset > ?2 AND first_offset >=
+    coalesce((SELECT max(first_offset) FROM skipped WHERE stream = ?1 AND first_offset <= ?2), ?2)
+    ORDER BY first_offset";
+
+/// The first offset of `[start, end)` that is in no hole, or `end`. Holes beyond it cost nothing.
+pub(super) fn first_outside(connection: &Connection, stream: u32, start: i64, end: i64) -> rusqlite::Result<i64> {
+    let mut statement = connection.prepare_cached(WITHIN)?;
+    let mut holes = statement.query(params![stream, start, end])?;
+    let mut offset = start;
+    while let Some(hole) = holes.next()?
+        && hole.get::<_, i64>(0)? <= offset
+    {
+        offset = hole.get(1)?;
+    }
+    Ok(offset.min(end))
+}
+
 /// The holes that have offsets of `[start, end)`, in order.
 pub(super) fn within(connection: &Connection, stream: u32, start: i64, end: i64) -> rusqlite::Result<Vec<(i64, i64)>> {
-    let mut statement = connection.prepare_cached(
-        "SELECT first_offset, end_offset FROM skipped
-         WHERE stream = ?1 AND first_offset < ?3 AND end_offset > ?2 AND first_offset >=
-         coalesce((SELECT max(first_offset) FROM skipped WHERE stream = ?1 AND first_offset <= ?2), ?2)
-         ORDER BY first_offset",
-    )?;
+    let mut statement = connection.prepare_cached(WITHIN)?;
     let holes = statement.query_map(params![stream, start, end], |row| Ok((row.get(0)?, row.get(1)?)))?;
     holes.collect()
 }

@@ -1,6 +1,6 @@
 //! One request of a replay, answered from one connection in one short transaction.
 
-use rusqlite::{Connection, OptionalExtension as _, params};
+use rusqlite::{Connection, OptionalExtension as _};
 use streamcast_shards::manner::give_way;
 
 use super::archive::Archive;
@@ -119,20 +119,14 @@ impl LogFacts for Facts<'_> {
 impl Facts<'_> {
     /// The offset of the first row in the archive at or above `offset` and below `below`.
     fn archived_at_or_above(&self, mut offset: i64, below: i64) -> Result<Option<i64>, PageError> {
-        let mut statement = self.connection.prepare_cached(
-            "SELECT end_offset FROM skipped WHERE stream = ?1 AND first_offset <= ?2 AND end_offset > ?2",
-        )?;
         while let Some((start, end)) = self
             .archive
             .stretch_at_or_above(self.stream, offset)
             .map_err(PageError::Log)?
             .filter(|(start, _)| *start < below)
         {
-            offset = offset.max(start);
             // The offset may be one that was left out on purpose.
-            while let Some(end) = statement.query_row(params![self.stream, offset], |row| row.get(0)).optional()? {
-                offset = end;
-            }
+            offset = holes::first_outside(self.connection, self.stream, offset.max(start), end)?;
             if offset < end {
                 return Ok(Some(offset).filter(|offset| *offset < below));
             }
@@ -224,12 +218,11 @@ impl<'a> Builder<'a> {
 
     /// Moves on to `offset`, if every offset before it was left out on purpose.
     fn skip_to(&mut self, offset: i64) -> bool {
-        let hole = offset.abs_diff(self.next);
         if offset <= self.next {
             return true;
         }
-        match holes::between(self.connection, self.wanted.stream, self.next, offset) {
-            Ok(skipped) if skipped == hole => {
+        match holes::first_outside(self.connection, self.wanted.stream, self.next, offset) {
+            Ok(first) if first == offset => {
                 self.next = offset;
                 true
             }
@@ -343,6 +336,8 @@ mod tests {
                     let skipped = holes.iter().filter(|hole| (offset..frontier).contains(hole)).count() as u64;
                     if offset <= frontier {
                         prop_assert_eq!(facts.skipped_between(offset, frontier).expect("asked"), skipped);
+                        let outside = (offset..frontier).find(|each| !holes.contains(each)).unwrap_or(frontier);
+                        prop_assert_eq!(holes::first_outside(&connection, 1, offset, frontier).expect("asked"), outside);
                     }
                 }
             }

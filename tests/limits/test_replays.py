@@ -59,6 +59,20 @@ class FromFiles(Case):
                 self.assertEqual([entry["offset"] for entry in page["entries"]], list(range(first, first + 100)))
             self.assertEqual(open_parquet(broker), 1)
 
+    async def test_a_read_may_begin_among_a_hundred_thousand_holes_that_touch(self):
+        """Going through all before it for each of them would take ten minutes."""
+        async with Broker(stream("r", A, max_replay=None)) as broker:
+            pairs = f"[{','.join(row(i % 2) for i in range(1000))}]"
+            await broker.publish("r", row(2), *[pairs] * 100, row(2))
+            self.assertEqual(await broker.stop(), 0)
+            broker.tool("flush", "r")
+            await broker.start()
+            for erased in (0, 1):
+                await http(broker.port, "POST", "/v1/streams/r/erasures", body=b'{"where":{"id":%d}}' % erased)
+            async with asyncio.timeout(PATIENCE_S):
+                peer, _ = await broker.attach("r", "?offset=2")
+                self.assertEqual(json.loads(await peer.first())[0], 100_002)
+
     async def test_a_deleted_stream_leaves_no_open_file_and_no_directory(self):
         async with Broker() as broker:
             await http(broker.port, "POST", "/v1/streams", body=b'{"name":"r"}')
