@@ -47,6 +47,7 @@ mod succession;
 mod thread;
 mod together;
 mod transaction;
+mod turns;
 mod writer;
 
 pub use adopt::Adopted;

@@ -1,13 +1,13 @@
 //! Reading rows back for replays: threads and connections of their own, one short transaction a request.
 //!
-//! A replay asks for one page at a time and its next page queues behind everyone else's, so replays share the
-//! threads evenly and none holds a transaction that would keep the write-ahead log from starting over. Rows that are in a bucket
+//! A replay asks for one page at a time and its next page waits for its [turn](super::turns), so replays share the
+//! threads and none holds a transaction that would keep the write-ahead log from starting over. Rows that are in a bucket
 //! alone are read by threads of their own: whoever waits for a bucket that does not answer keeps nobody else waiting.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -18,6 +18,7 @@ use super::archive::Archive;
 use super::error::JournalError;
 use super::page::{self, PageError};
 use super::sql;
+use super::turns::{Lane, Turns};
 use crate::stream::replay::{Resolution, ResolveRequest};
 use crate::telemetry::Telemetry;
 
@@ -29,6 +30,12 @@ const FAR_PATIENCE: Duration = Duration::from_secs(1);
 
 /// Requests that may wait at the same time; one replay has one.
 pub const MAX_WAITING_REQUESTS: usize = 65_536;
+
+/// A request that looks at no more rows than this is a short one.
+const SHORT_ROWS: usize = 1_000;
+
+/// Why a request is refused that comes too late.
+const CLOSED: &str = "the journal is closed";
 
 /// Says which rows a page is to have, by the row's bytes.
 pub type RowFilter = Arc<dyn Fn(&[u8]) -> bool + Send + Sync>;
@@ -108,12 +115,48 @@ enum Request {
     Page(PageRequest),
 }
 
-/// The reader threads. Dropping it ends them after what is queued.
+impl Request {
+    fn lane(&self) -> Lane {
+        let Self::Page(page) = self else { return Lane::Short };
+        let is_short = page.until.abs_diff(page.from) <= SHORT_ROWS as u64
+            || (page.filter.is_none() && page.allowance.is_some_and(|left| left.rows <= SHORT_ROWS));
+        if is_short { Lane::Short } else { Lane::Long(page.stream) }
+    }
+}
+
+/// The requests for some threads. These lock it; those who ask do not.
+struct Queue {
+    coming: Receiver<Request>,
+    turns: Turns<Request>,
+}
+
+impl Queue {
+    fn shared() -> (Sender<Request>, Arc<Mutex<Self>>) {
+        let (sender, coming) = unbounded();
+        (sender, Arc::new(Mutex::new(Self { coming, turns: Turns::new() })))
+    }
+
+    /// Waits for the request whose turn it is, after one of `lane` that `took` so long; `None` when nobody can ask any more.
+    fn next(queue: &Mutex<Self>, (lane, took): (Lane, Duration)) -> Option<Request> {
+        let Self { coming, turns } = &mut *queue.lock().unwrap_or_else(PoisonError::into_inner);
+        turns.charge(lane, took);
+        coming.try_iter().for_each(|request| turns.push(request.lane(), request));
+        turns.pop().or_else(|| coming.recv().ok())
+    }
+}
+
+impl Drop for Queue {
+    fn drop(&mut self) {
+        std::iter::from_fn(|| self.turns.pop()).for_each(|request| refuse(request, CLOSED));
+    }
+}
+
+/// The reader threads. Dropping it ends them; what is queued is refused.
 pub struct Readers {
     handle: ReaderHandle,
     threads: Vec<JoinHandle<()>>,
     far: Vec<JoinHandle<()>>,
-    /// Nobody wants what is far any more.
+    /// Nobody wants anything read any more.
     closing: Arc<AtomicBool>,
 }
 
@@ -149,15 +192,15 @@ impl Readers {
         settle: impl Fn() + Clone + Send + 'static,
         telemetry: Arc<Telemetry>,
     ) -> Result<Self, JournalError> {
-        let ((requests, queue), (to_far, far_queue)) = (unbounded(), unbounded());
+        let ((requests, queue), (to_far, far_queue)) = (Queue::shared(), Queue::shared());
         let (waiting, closing) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
         let handle = ReaderHandle { requests, waiting: Arc::clone(&waiting) };
         let mut readers = Self { handle, threads: Vec::new(), far: Vec::new(), closing: Arc::clone(&closing) };
-        let reader = |connection, queue: &Receiver<Request>, far| Reader {
+        let reader = |connection, queue: &Arc<Mutex<Queue>>, far| Reader {
             path: path.to_owned(),
             archive: Arc::clone(archive),
             connection,
-            queue: queue.clone(),
+            queue: Arc::clone(queue),
             far,
             closing: Arc::clone(&closing),
             waiting: Arc::clone(&waiting),
@@ -232,7 +275,7 @@ impl ReaderHandle {
             return;
         }
         if let Err(refused) = self.requests.send(request) {
-            refuse(refused.0, "the journal is closed");
+            refuse(refused.0, CLOSED);
         }
     }
 }
@@ -250,7 +293,7 @@ struct Reader {
     archive: Arc<dyn Archive>,
     /// Absent after a failure, until it can be opened again.
     connection: Option<Connection>,
-    queue: Receiver<Request>,
+    queue: Arc<Mutex<Queue>>,
     /// Who reads what is far; nobody else if that is this one.
     far: Option<Sender<Request>>,
     closing: Arc<AtomicBool>,
@@ -260,44 +303,49 @@ struct Reader {
 
 impl Reader {
     fn run(mut self) {
-        while let Ok(request) = self.queue.recv() {
+        let mut last = (Lane::Short, Duration::ZERO);
+        while let Some(request) = Queue::next(&self.queue, last) {
             self.waiting.fetch_sub(1, Relaxed);
+            let (lane, begun) = (request.lane(), Instant::now());
             match request {
                 Request::Stop => break,
-                request if self.far.is_none() && self.closing.load(Relaxed) => refuse(request, "the journal is closed"),
+                request if self.closing.load(Relaxed) => refuse(request, CLOSED),
                 Request::Resolve { stream, request, reply } => {
                     let archive = Arc::clone(&self.archive);
                     let resolution =
                         self.ask(stream, |connection| page::resolve(connection, &*archive, stream, &request));
                     reply(resolution.unwrap_or_else(Resolution::Failed));
                 }
-                Request::Page(request) => {
-                    let PageRequest { stream, from, until, max_bytes, allowance, .. } = request;
-                    let wanted =
-                        page::Wanted { stream, from, until, max_bytes, allowance, filter: request.filter.as_ref() };
-                    let archive = Arc::clone(&self.archive);
-                    let only_near = self.far.is_some();
-                    let page = self.ask(stream, |connection| page::read(connection, &*archive, &wanted, only_near));
-                    let page = match (page, &self.far) {
-                        (Ok(None), Some(far)) => {
-                            self.waiting.fetch_add(1, Relaxed);
-                            if let Err(refused) = far.send(Request::Page(request)) {
-                                refuse(refused.0, "the journal is closed");
-                            }
-                            continue;
-                        }
-                        (Ok(Some(page)), _) => page,
-                        (Ok(None), None) => Page::Failed("nobody reads these rows".to_owned()),
-                        (Err(why), _) => Page::Failed(why),
-                    };
-                    if let Page::Rows { rows, .. } = &page {
-                        self.telemetry.writer.replay_pages_total.fetch_add(1, Relaxed);
-                        self.telemetry.writer.replay_rows_total.fetch_add(u64::from(*rows), Relaxed);
-                    }
-                    (request.reply)(page);
-                }
+                Request::Page(request) => self.read_page(request),
             }
+            last = (lane, begun.elapsed());
         }
+    }
+
+    /// Answers with a page, or leaves that to those who read what is far.
+    fn read_page(&mut self, request: PageRequest) {
+        let PageRequest { stream, from, until, max_bytes, allowance, .. } = request;
+        let wanted = page::Wanted { stream, from, until, max_bytes, allowance, filter: request.filter.as_ref() };
+        let archive = Arc::clone(&self.archive);
+        let only_near = self.far.is_some();
+        let page = self.ask(stream, |connection| page::read(connection, &*archive, &wanted, only_near));
+        let page = match (page, &self.far) {
+            (Ok(None), Some(far)) => {
+                self.waiting.fetch_add(1, Relaxed);
+                if let Err(refused) = far.send(Request::Page(request)) {
+                    refuse(refused.0, CLOSED);
+                }
+                return;
+            }
+            (Ok(Some(page)), _) => page,
+            (Ok(None), None) => Page::Failed("nobody reads these rows".to_owned()),
+            (Err(why), _) => Page::Failed(why),
+        };
+        if let Page::Rows { rows, .. } = &page {
+            self.telemetry.writer.replay_pages_total.fetch_add(1, Relaxed);
+            self.telemetry.writer.replay_rows_total.fetch_add(u64::from(*rows), Relaxed);
+        }
+        (request.reply)(page);
     }
 
     /// Asks the journal; opens it again next time if it fails. A panic is the answer to one request and no more: others wait
