@@ -83,16 +83,17 @@ pub(super) struct Target<'a> {
     pub last_ts_us: i64,
 }
 
-/// Opens every source, so that one whose columns do not fit is refused before anything is loaded.
-pub(super) fn open(load: &Load<'_>, layout: &Layout) -> Result<Vec<Source>, LifeError> {
-    load.sources.iter().map(|path| Ok(Source::open(path, load.format, layout)?)).collect()
+/// Looks into every source, so that one whose columns do not fit is refused before anything is loaded. Returns the bytes of all.
+/// None stays open: there may be more of them than descriptors.
+pub(super) fn check(load: &Load<'_>, layout: &Layout) -> Result<u64, LifeError> {
+    load.sources.iter().map(|path| Ok(Source::open(path, load.format, layout)?.bytes_total())).sum()
 }
 
-/// Loads `sources` and calls `committed` with the end and the stamp of each file of the log that became part of it.
+/// Loads the sources and calls `committed` with the end and the stamp of each file of the log that became part of it.
 pub(super) fn run(
     target: &Target<'_>,
     load: &Load<'_>,
-    sources: Vec<Source>,
+    bytes_total: u64,
     committed: &mut dyn FnMut(i64, i64) -> Result<(), LifeError>,
     progress: &mut dyn FnMut(Loading),
 ) -> Result<Loaded, LoadError> {
@@ -105,7 +106,7 @@ pub(super) fn run(
         stamp_us: 0,
         loaded: Loaded { start: target.end, end: target.end, source: 0, source_rows: load.skip_rows },
     };
-    let outcome = loader.all(load, sources, committed, progress);
+    let outcome = loader.all(load, bytes_total, committed, progress);
     let loaded = loader.loaded;
     outcome.map(|()| loaded).map_err(|cause| LoadError { loaded: Some(loaded), cause: Box::new(cause) })
 }
@@ -138,13 +139,13 @@ impl Loader<'_> {
     fn all(
         &mut self,
         load: &Load<'_>,
-        sources: Vec<Source>,
+        bytes_total: u64,
         committed: &mut dyn FnMut(i64, i64) -> Result<(), LifeError>,
         progress: &mut dyn FnMut(Loading),
     ) -> Result<(), LifeError> {
-        let mut loading = Loading { bytes_total: sources.iter().map(Source::bytes_total).sum(), ..Loading::default() };
-        let count = sources.len();
-        for (place, source) in sources.into_iter().enumerate() {
+        let mut loading = Loading { bytes_total, ..Loading::default() };
+        for (place, path) in load.sources.iter().enumerate() {
+            let source = Source::open(path, load.format, self.target.layout)?;
             let (before, size, read) = (loading.bytes, source.bytes_total(), source.bytes_read());
             let mut skip = if place == 0 { load.skip_rows } else { 0 };
             let mut rows = 0;
@@ -172,7 +173,7 @@ impl Loader<'_> {
             loading.bytes = before + size;
             progress(loading);
         }
-        self.commit((count, 0), committed)
+        self.commit((load.sources.len(), 0), committed)
     }
 
     fn take(&mut self, chunk: &crate::lake::columns::ingest::Chunk) -> Result<(), LifeError> {

@@ -211,7 +211,7 @@ impl Root {
         }
         let live = &current.document.live_log;
         let layout = finish::layout(load.stream, live)?;
-        let sources = ingest::open(load, &layout)?;
+        let bytes_total = ingest::check(load, &layout)?;
         self.add(load.stream)?;
         // Files follow each other in offsets, so what is in the journal goes first.
         let flushed = self.lake.flush(load.stream)?;
@@ -228,7 +228,7 @@ impl Root {
         };
         let journal = &mut self.journal;
         let mut committed = |end, ts_us| Ok(journal.advance(record.id, end, ts_us).map(|_| ())?);
-        let loaded = ingest::run(&target, load, sources, &mut committed, progress)?;
+        let loaded = ingest::run(&target, load, bytes_total, &mut committed, progress)?;
         self.lake
             .publish(load.stream)
             .map_err(|error| LoadError { loaded: Some(loaded), cause: Box::new(error.into()) })?;

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io::{Read as _, Seek as _};
+use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -81,8 +82,13 @@ impl Source {
     /// in any order, and no others.
     pub fn open(path: &Path, format: Option<Format>, layout: &Layout) -> Result<Self, IngestError> {
         let io = |action| move |source| IngestError::Io { action, path: path.to_owned(), source };
+        let metadata = std::fs::metadata(path).map_err(io("open"))?;
+        if metadata.file_type().is_fifo() {
+            let why = "it is a pipe; write its rows to a file first, or use `publish`".to_owned();
+            return Err(IngestError::Damaged { path: path.to_owned(), why });
+        }
         let mut file = File::open(path).map_err(io("open"))?;
-        let bytes_total = file.metadata().map_err(io("look at"))?.len();
+        let bytes_total = metadata.len();
         let mut start = [0; 8];
         let length = read_start(&mut file, &mut start).map_err(io("read"))?;
         file.rewind().map_err(io("read"))?;
