@@ -12,7 +12,7 @@ use super::exit::Exit;
 use super::life::{RootArgs, failed};
 use super::tell::{note, show, tell};
 use crate::lake::columns::ingest::Format;
-use crate::lake::life::{Load, Loaded, Loading, Root};
+use crate::lake::life::{Load, Loaded, Loading};
 
 /// How often the line with the progress is written.
 const REFRESH: Duration = Duration::from_millis(200);
@@ -32,8 +32,8 @@ pub struct Args {
     /// Format of all files [default: recognised by content and name]
     #[arg(long, value_name = "FORMAT")]
     format: Option<FileFormat>,
-    /// Rows of the first file to pass over, as the message of a load that failed says. They are read, and have to fit, all the
-    /// same: a row that does not has to be mended or taken out of the file
+    /// Rows to pass over, from the first file on, as the message of a load that failed says. They are read, and have to fit, all
+    /// the same: a row that does not has to be mended or taken out of the file
     #[arg(long, value_name = "ROWS", default_value_t = 0)]
     skip_rows: u64,
     /// Tell errors only
@@ -86,12 +86,11 @@ pub fn run(args: Args) -> Exit {
         Ok(asked) => asked,
         Err(error) => return Exit::Failed.because(error),
     };
-    let start = end_of(&root, &args.name);
     let mut bar = Bar::new(args.quiet);
-    let mut sources = Sources::new(&args.files);
-    let mut progress = |loading| {
+    let mut loaded = None;
+    let mut progress = |loading: Loading| {
         bar.show(loading);
-        sources.read(loading);
+        loaded = loading.loaded;
         if asked.load(Relaxed) {
             // The way out of a load that knows no other than errors. It leaves what an error would leave, and is no panic.
             resume_unwind(Box::new(Asked));
@@ -107,10 +106,6 @@ pub fn run(args: Args) -> Exit {
             failed(&error.cause)
         }
         Err(cause) if cause.is::<Asked>() => {
-            let loaded = start.zip(end_of(&root, &args.name)).map(|(start, end)| {
-                let (source, source_rows) = sources.place(end.abs_diff(start), args.skip_rows);
-                Loaded { start, end, source, source_rows }
-            });
             told(&args, loaded);
             Exit::Interrupted.because("interrupted")
         }
@@ -136,46 +131,6 @@ fn asked() -> io::Result<Arc<AtomicBool>> {
         std::process::exit(Exit::Interrupted.code().into());
     })?;
     Ok(asked)
-}
-
-fn end_of(root: &Root, stream: &str) -> Option<i64> {
-    root.report(stream).ok().map(|report| report.end_offset)
-}
-
-/// Which rows came from which file, as far as they were read.
-struct Sources {
-    /// Bytes up to the end of each file, and rows that were read up to there.
-    ends: Vec<(u64, u64)>,
-    /// Bytes that were read.
-    bytes: u64,
-}
-
-impl Sources {
-    fn new(files: &[PathBuf]) -> Self {
-        let size = |path: &PathBuf| std::fs::metadata(path).map_or(0, |file| file.len());
-        let ends = files.iter().scan(0, |end, path| {
-            *end += size(path);
-            Some((*end, 0))
-        });
-        Self { ends: ends.collect(), bytes: 0 }
-    }
-
-    fn read(&mut self, loading: Loading) {
-        self.bytes = loading.bytes;
-        for (_, rows) in self.ends.iter_mut().filter(|(bytes, _)| loading.bytes <= *bytes) {
-            *rows = loading.rows;
-        }
-    }
-
-    /// The first file that is not loaded to its end when `rows` are loaded, and how many of its own are, those included that
-    /// were passed over in the first.
-    fn place(&self, rows: u64, skipped: u64) -> (usize, u64) {
-        let source = self.ends.iter().take_while(|(bytes, end)| *end <= rows && *bytes <= self.bytes).count();
-        match source.checked_sub(1) {
-            None => (0, rows + skipped),
-            Some(before) => (source, rows - self.ends[before].1),
-        }
-    }
 }
 
 /// What was loaded, in words; files may be without a row.
@@ -244,19 +199,7 @@ impl Bar {
 
 #[cfg(test)]
 mod tests {
-    use super::{Loading, Sources, loaded_text};
-
-    #[test]
-    fn what_is_loaded_is_found_in_the_files() {
-        let mut sources = Sources { ends: vec![(10, 0), (30, 0), (60, 0)], bytes: 0 };
-        // Two chunks of each, and the end of each.
-        for (bytes, rows) in [(6, 4), (10, 8), (10, 8), (20, 12), (30, 15), (30, 15), (40, 20)] {
-            sources.read(Loading { rows, bytes, bytes_total: 60 });
-        }
-        for (rows, place) in [(0, (0, 3)), (4, (0, 7)), (8, (1, 0)), (12, (1, 4)), (15, (2, 0)), (19, (2, 4))] {
-            assert_eq!(sources.place(rows, 3), place, "{rows} rows");
-        }
-    }
+    use super::loaded_text;
 
     #[test]
     fn what_was_loaded_is_told_by_its_offsets_where_there_are_any() {

@@ -98,6 +98,19 @@ class Commands(unittest.TestCase):
             call("ingest", "t", good, bad, "--skip-rows", "1", "--root", broker.root)
             self.assertEqual(broker.published(), list(range(1, 5)))
 
+    def test_more_files_than_descriptors_are_loaded_and_rows_are_passed_over_across_them(self):
+        with Served() as broker:
+            broker.stop()
+            files = [broker.home / f"{number}.csv" for number in range(300)]
+            for number, file in enumerate(files):
+                file.write_text(f"id,note\n{2 * number},n{2 * number}\n{2 * number + 1},n{2 * number + 1}\n")
+            os.mkfifo(broker.home / "pipe.csv")
+            call("ingest", "t", *files, broker.home / "pipe.csv", "--root", broker.root, fine=4)
+            command = [BINARY, "ingest", "t", *files, "--skip-rows", "5", "--root", broker.root, "--quiet"]
+            subprocess.run(["sh", "-c", 'ulimit -n 128 && exec "$@"', "sh", *command], check=True, timeout=120)
+            broker.start()
+            self.assertEqual([each for _, each in asyncio.run(broker.replay())], list(range(5, 600)))
+
 
 if __name__ == "__main__":
     unittest.main()

@@ -26,7 +26,7 @@ pub struct Load<'a> {
     pub sources: &'a [PathBuf],
     /// Their format; `None` to recognise it.
     pub format: Option<Format>,
-    /// Rows of the first file that are passed over, because they are loaded already.
+    /// Rows that are passed over, from the first file on, because they are loaded already.
     pub skip_rows: u64,
 }
 
@@ -39,6 +39,8 @@ pub struct Loading {
     pub bytes: u64,
     /// Bytes of all sources.
     pub bytes_total: u64,
+    /// What stays if it ends here.
+    pub loaded: Option<Loaded>,
 }
 
 /// What is loaded for good.
@@ -144,10 +146,10 @@ impl Loader<'_> {
         progress: &mut dyn FnMut(Loading),
     ) -> Result<(), LifeError> {
         let mut loading = Loading { bytes_total, ..Loading::default() };
+        let mut skip = load.skip_rows;
         for (place, path) in load.sources.iter().enumerate() {
             let source = Source::open(path, load.format, self.target.layout)?;
             let (before, size, read) = (loading.bytes, source.bytes_total(), source.bytes_read());
-            let mut skip = if place == 0 { load.skip_rows } else { 0 };
             let mut rows = 0;
             let reader = ReadAhead::start(source)
                 .map_err(|error| LifeError::Moving { stream: load.stream.to_owned(), why: error.to_string() })?;
@@ -168,6 +170,7 @@ impl Loader<'_> {
                 progress(loading);
                 if self.writer.as_ref().is_some_and(|writer| writer.written_bytes() >= FILE_BYTES) {
                     self.commit((place, rows), committed)?;
+                    loading.loaded = Some(self.loaded);
                 }
             }
             loading.bytes = before + size;
