@@ -205,8 +205,8 @@ struct Read {
 #[derive(Default)]
 struct Lines {
     bytes: Vec<u8>,
-    /// Of each row, where it ends and its stamp.
-    rows: Vec<(usize, i64)>,
+    /// Of each row, where it ends, its offset and its stamp.
+    rows: Vec<(usize, i64, i64)>,
 }
 
 impl Lines {
@@ -216,20 +216,18 @@ impl Lines {
     }
 
     /// Takes a row; returns how many bytes there are now.
-    fn push(&mut self, ts_us: i64, line: &[u8]) -> usize {
+    fn push(&mut self, offset: i64, ts_us: i64, line: &[u8]) -> usize {
         self.bytes.extend_from_slice(line);
-        self.rows.push((self.bytes.len(), ts_us));
+        self.rows.push((self.bytes.len(), offset, ts_us));
         self.bytes.len()
     }
 
-    fn count(&self) -> usize {
-        self.rows.len()
-    }
-
-    /// The stamps and rows, in order.
-    fn iter(&self) -> impl Iterator<Item = (i64, &[u8])> {
+    /// The offsets, stamps and rows, in order.
+    fn iter(&self) -> impl Iterator<Item = (i64, i64, &[u8])> {
         let mut start = 0;
-        self.rows.iter().map(move |&(end, ts_us)| (ts_us, &self.bytes[std::mem::replace(&mut start, end)..end]))
+        self.rows
+            .iter()
+            .map(move |&(end, offset, ts_us)| (offset, ts_us, &self.bytes[std::mem::replace(&mut start, end)..end]))
     }
 }
 
@@ -243,34 +241,22 @@ fn fill(shared: &Shared, stream: &Moved, sealer: &mut Sealer, range: (i64, i64))
     let mut lines = Lines::default();
     shared.read(|reader| {
         loop {
-            let mut hole = None;
             lines.clear();
             // Nothing else is done meanwhile: as long as somebody reads, the log cannot start over.
-            reader.rows(stream.id, next, until, |offset, ts_us, line| {
-                if offset != next + lines.count() as i64 {
-                    hole = Some(offset);
-                    return false;
-                }
-                lines.push(ts_us, line) < READ_BYTES
-            })?;
-            for (ts_us, line) in lines.iter() {
-                if sealer.bytes() >= max_bytes || sealer.rows() >= max_rows {
-                    break;
-                }
-                sealer.push(next, ts_us, line)?;
-                next += 1;
-                total_bytes += line.len();
+            reader.rows(stream.id, next, until, |offset, ts_us, line| lines.push(offset, ts_us, line) < READ_BYTES)?;
+            if lines.rows.is_empty() {
+                return Ok(Read { bytes: total_bytes, full: false });
             }
-            if sealer.bytes() >= max_bytes || sealer.rows() >= max_rows {
-                return Ok(Read { bytes: total_bytes, full: true });
-            }
-            if let Some(offset) = hole {
-                if reader.skipped_between(stream.id, next, offset)? != offset.abs_diff(next) {
+            for (offset, ts_us, line) in lines.iter() {
+                if offset != next && reader.skipped_between(stream.id, next, offset)? != offset.abs_diff(next) {
                     return Err(MoverError::RowsMissing { stream: stream.name.clone(), from: next, to: offset });
                 }
-                next = offset;
-            } else if lines.count() == 0 {
-                return Ok(Read { bytes: total_bytes, full: false });
+                sealer.push(offset, ts_us, line)?;
+                next = offset + 1;
+                total_bytes += line.len();
+                if sealer.bytes() >= max_bytes || sealer.rows() >= max_rows {
+                    return Ok(Read { bytes: total_bytes, full: true });
+                }
             }
         }
     })
