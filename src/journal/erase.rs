@@ -105,12 +105,11 @@ impl Office<'_> {
         state.end.settle(&proof);
         state.last_ts_us = ts_us;
         if let Some(counters) = &state.counters {
-            // From where it was known to be, so that many erasures do not walk over each other. Only readers who wait for the
-            // last rows need it, and the erasure is made.
-            let known = counters.rows_end(marker.get());
-            let rows_end = holes::rows_end(self.connection, stream, known).unwrap_or(known);
-            counters.note_erased_tail(rows_end, state.end.durable());
-            counters.end_offset.store(state.end.durable(), std::sync::atomic::Ordering::Release);
+            let end = state.end.durable();
+            // Only readers who wait for the last rows need it, and the erasure is made.
+            let rows_end = state.tails.rows_end(self.connection, stream, end).unwrap_or(marker.get());
+            counters.note_erased_tail(rows_end, end);
+            counters.end_offset.store(end, std::sync::atomic::Ordering::Release);
         }
         // Without frames: nobody gets anything, and everybody knows where the stream ends.
         let taken_back = if records > 0 { offsets.to_vec() } else { Vec::new() };

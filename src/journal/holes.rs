@@ -1,5 +1,7 @@
 //! Offsets that hold no row: skipped when a log was taken up again elsewhere, or erased (docs/storage.md).
 
+use std::ops::Range;
+
 use rusqlite::{Connection, OptionalExtension as _, params};
 
 use crate::stream::holes::Hole;
@@ -84,22 +86,38 @@ pub(super) fn is_erased(connection: &Connection, stream: u32, offset: i64) -> ru
     Ok(statement.query_row(params![stream, offset], |row| row.get(0)).optional()?.unwrap_or(false))
 }
 
-/// Holes that are looked at for the end of a stream's rows, at most.
-const MAX_TAIL: usize = 10_000;
+/// Holes in a row from which it is worth remembering where they begin.
+const LONG_TAIL_HOLES: usize = 64;
 
-/// The offset after the last row of a stream that ends at `end`, if only erasures follow that row.
-pub(super) fn rows_end(connection: &Connection, stream: u32, mut end: i64) -> rusqlite::Result<i64> {
-    let mut statement = connection.prepare_cached(
-        "SELECT first_offset FROM skipped WHERE stream = ?1 AND end_offset = ?2 AND marker IS NOT NULL AND first_offset =
-         (SELECT max(first_offset) FROM skipped WHERE stream = ?1 AND first_offset < ?2)",
-    )?;
-    for _ in 0..MAX_TAIL {
-        match statement.query_row(params![stream, end], |row| row.get(0)).optional()? {
-            Some(first) => end = first,
-            None => break,
+/// Long stretches of erased offsets that a stream has ended with, ascending. Without them one that is used as a queue would go through
+/// all its holes whenever it is emptied.
+#[derive(Default)]
+pub(super) struct Tails(Vec<Range<i64>>);
+
+impl Tails {
+    /// The offset after the last row of a stream that ends at `end`, if only erasures follow that row. `end` never falls.
+    pub(super) fn rows_end(&mut self, connection: &Connection, stream: u32, end: i64) -> rusqlite::Result<i64> {
+        let mut statement = connection.prepare_cached(
+            "SELECT first_offset, iif(marker IS NULL, NULL, end_offset) FROM skipped
+             WHERE stream = ?1 AND first_offset >= ?2 AND first_offset < ?3 ORDER BY first_offset DESC",
+        )?;
+        let (mut start, mut passed) = (end, 0);
+        loop {
+            let known_end = self.0.last().map_or(i64::MIN, |known| known.end);
+            let mut holes = statement.query(params![stream, known_end, start])?;
+            while let Some(hole) = holes.next()?
+                && hole.get::<_, Option<i64>>(1)? == Some(start)
+            {
+                (start, passed) = (hole.get(0)?, passed + 1);
+            }
+            let Some(known) = self.0.pop_if(|known| known.end == start) else { break };
+            (start, passed) = (known.start, LONG_TAIL_HOLES);
         }
+        if passed >= LONG_TAIL_HOLES {
+            self.0.push(start..end);
+        }
+        Ok(start)
     }
-    Ok(end)
 }
 
 /// All holes of a stream, in order.

@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use super::holes::Tails;
 use super::job::{Append, ClaimRef, Outcome};
 use super::receipts::PendingReceipts;
 use super::stamps::{Run, push_run};
@@ -26,6 +27,7 @@ pub(super) struct StreamState {
     /// The stamp of the last durable row; no later row gets a lower one.
     pub last_ts_us: i64,
     pub marks: Marks,
+    pub tails: Tails,
     pub claims: HashMap<ClaimRef, u64>,
     pub counters: Option<Arc<StreamCounters>>,
     pub insert_sql: String,
@@ -50,6 +52,7 @@ impl StreamState {
             end: EndOffset::new(record.end_offset),
             last_ts_us: last_ts_us.unwrap_or(i64::MIN),
             marks: Marks::default(),
+            tails: Tails::default(),
             claims: HashMap::new(),
             counters,
             insert_sql: format!(

@@ -113,7 +113,7 @@ impl Journal {
     /// The offset after the last row of a stream, if only erasures follow it, else its end.
     #[must_use]
     pub fn rows_end(&self, stream: &StreamRecord) -> i64 {
-        holes::rows_end(&self.connection, stream.id, stream.end_offset).unwrap_or(stream.end_offset)
+        holes::Tails::default().rows_end(&self.connection, stream.id, stream.end_offset).unwrap_or(stream.end_offset)
     }
 
     /// What is recorded of a stream.
@@ -303,7 +303,7 @@ pub(super) fn note_rows(
 ) -> rusqlite::Result<()> {
     let first = evict::first_kept(connection, record.id)?;
     counters.lake.evicted(first.unwrap_or(record.end_offset));
-    let rows_end = holes::rows_end(connection, record.id, record.end_offset)?;
+    let rows_end = holes::Tails::default().rows_end(connection, record.id, record.end_offset)?;
     counters.note_erased_tail(rows_end, record.end_offset);
     Ok(())
 }

@@ -80,6 +80,25 @@ fn the_rows_end_before_whatever_was_erased_behind_them() {
 }
 
 #[test]
+fn the_rows_end_before_any_number_of_holes() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let rig = Rig::start(dir.path(), &[spec("a")]);
+    let rows_end_without = |offsets: &[i64]| rig.counters[0].rows_end(erase(&rig, offsets, None).offset + 1);
+    // Twice, of 12,000 rows the first stays and each of the others becomes a hole of its own.
+    for first in [1, 12_003] {
+        publish(&rig, &mut { first }, &[12_000]);
+        let every_other = |from: i64| (first + from..first + 12_000).step_by(2).collect::<Vec<_>>();
+        assert_eq!(rows_end_without(&every_other(2)), first + 12_000);
+        assert_eq!(rows_end_without(&every_other(1)), first + 1);
+    }
+    assert_eq!(rows_end_without(&[12_003]), 2);
+    rig.stop();
+    let rig = Rig::start(dir.path(), &[spec("a")]);
+    assert_eq!(rig.counters[0].rows_end(24_006), 2, "after a start");
+    rig.stop();
+}
+
+#[test]
 fn whoever_was_to_go_on_at_an_erased_row_goes_on_behind_it() {
     let dir = tempfile::tempdir().expect("a directory");
     let rig = Rig::start(dir.path(), &[spec("a")]);
