@@ -63,6 +63,8 @@ impl Scrubs {
 
 /// How far the journal is purged of a stream's erased rows, by the latest erasure.
 struct Journal {
+    /// Those before this one are purged everywhere.
+    oldest: i64,
     /// Batches have none of them.
     rewritten: i64,
     /// Since when.
@@ -99,7 +101,7 @@ impl Service {
         let Some(more) = self.purges.begin(stream) else { return };
         let service = Arc::clone(self);
         tokio::spawn(async move {
-            let mut journal = Journal { rewritten: i64::MIN, at: Instant::now(), scrubbed: i64::MIN };
+            let mut journal = Journal { oldest: i64::MIN, rewritten: i64::MIN, at: Instant::now(), scrubbed: i64::MIN };
             let mut wait = FIRST_WAIT;
             loop {
                 match service.purge_pass(stream, &mut journal).await {
@@ -118,13 +120,14 @@ impl Service {
 
     /// Does what can be done now. Returns whether anything is left to do.
     async fn purge_pass(&self, stream: u32, journal: &mut Journal) -> Result<bool, ApiError> {
-        let unpurged = self.errand(move |office| office.unpurged(stream)).await?;
-        let (Some(first), Some(newest)) = (unpurged.first().copied(), unpurged.last().copied()) else {
+        let oldest = journal.oldest;
+        let Some((first, newest)) = self.errand(move |office| office.unpurged(stream, oldest)).await? else {
             return Ok(false);
         };
+        journal.oldest = first;
         if newest > journal.rewritten {
             self.directory().purge_soon(stream);
-            let mut from = Some(PurgeAt::default());
+            let mut from = Some(PurgeAt::since(first.max(journal.rewritten + 1)));
             while let Some(at) = from {
                 from = self.errand(move |office| office.purge_step(stream, at)).await?;
                 tokio::task::yield_now().await;

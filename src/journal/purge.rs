@@ -31,16 +31,23 @@ const STEP_ZEROS: i64 = 4;
 /// How long readers may keep the write-ahead log from beginning anew.
 const PATIENCE: Duration = Duration::from_millis(50);
 
-/// Erasures that are listed at a time.
-const MAX_LISTED: i64 = 10_000;
-
-/// Where the purge of a stream's batches goes on. It begins with the default.
+/// Where the purge of a stream's batches goes on. The default is the beginning, for all erasures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct PurgeAt {
+    /// The marker of the first erasure whose rows may be there still.
+    since: i64,
     /// Whether all erased rows are overwritten, and batches are deleted that have no others.
     deletes: bool,
     /// The offset to go on from.
     from: i64,
+}
+
+impl PurgeAt {
+    /// The beginning, for the erasures from `marker` on.
+    #[must_use]
+    pub fn since(marker: i64) -> Self {
+        Self { since: marker, ..Self::default() }
+    }
 }
 
 /// Whether the write-ahead log began anew.
@@ -55,18 +62,16 @@ pub enum Renewal {
 }
 
 impl Office<'_> {
-    /// The erasures of a stream that are not purged, the oldest first; of many the oldest only.
+    /// The markers of the oldest and the newest erasure of a stream that are not purged, of those `from` one on.
     ///
     /// # Errors
     /// When SQLite refuses.
-    pub fn unpurged(&self, stream: u32) -> Result<Vec<i64>, JournalError> {
-        let read = || -> rusqlite::Result<Vec<i64>> {
-            let sql = "SELECT marker FROM erasures WHERE stream = ?1 AND purged_us IS NULL ORDER BY marker LIMIT ?2";
-            let mut statement = self.connection.prepare_cached(sql)?;
-            let rows = statement.query_map(params![stream, MAX_LISTED], |row| row.get(0))?;
-            rows.collect()
-        };
-        read().map_err(self.refused("read erasures"))
+    pub fn unpurged(&self, stream: u32, from: i64) -> Result<Option<(i64, i64)>, JournalError> {
+        // They are purged in their order.
+        let sql = "SELECT marker, (SELECT max(marker) FROM erasures WHERE stream = ?1) FROM erasures
+                   WHERE stream = ?1 AND marker >= ?2 AND purged_us IS NULL ORDER BY marker LIMIT 1";
+        let read = || self.connection.prepare_cached(sql)?.query_row(params![stream, from], |row| row.try_into());
+        read().optional().map_err(self.refused("read erasures"))
     }
 
     /// Overwrites erased rows of a stream; gives where to go on, or none at the end.
@@ -144,15 +149,14 @@ fn is_busy(error: &rusqlite::Error) -> bool {
 
 /// Overwrites rows in holes, or deletes batches that are nothing else, from `at` on, up to [`STEP_BYTES`].
 fn purge(connection: &mut Connection, stream: u32, mut at: PurgeAt) -> Result<Option<PurgeAt>, Failed> {
-    let after_all = if at.deletes { None } else { Some(PurgeAt { deletes: true, from: 0 }) };
+    let after_all = if at.deletes { None } else { Some(PurgeAt { deletes: true, from: 0, ..at }) };
     in_transaction(connection, |connection| {
-        let sql = "SELECT min(marker) FROM erasures WHERE stream = ?1 AND purged_us IS NULL";
-        let since: Option<i64> = connection.prepare_cached(sql)?.query_row([stream], |row| row.get(0))?;
-        let Some(since) = since else { return Ok(None) };
         let mut bytes = 0;
         for _ in 0..STEP_LOOKS {
             let Some((first, end)) = extent(connection, stream, at.from)? else { return Ok(after_all) };
-            let Some(hole) = next_erased(connection, stream, first.max(at.from), since)? else { return Ok(after_all) };
+            let Some(hole) = next_erased(connection, stream, first.max(at.from), at.since)? else {
+                return Ok(after_all);
+            };
             if hole >= end {
                 at.from = hole;
                 continue;

@@ -19,8 +19,9 @@ fn erase(rig: &Rig, offsets: &[i64], key: Option<(&str, u8)>) -> Marker {
     }
 }
 
-fn purge(rig: &Rig) {
-    let mut from = Some(PurgeAt::default());
+/// Purges the batches of what one erasure and those after it took.
+fn purge(rig: &Rig, since: Marker) {
+    let mut from = Some(PurgeAt::since(since.offset));
     while let Some(at) = from {
         from = errand(rig, move |office| office.purge_step(1, at)).expect("purged");
     }
@@ -103,7 +104,7 @@ fn whoever_was_to_go_on_at_an_erased_row_goes_on_behind_it() {
     let dir = tempfile::tempdir().expect("a directory");
     let rig = Rig::start(dir.path(), &[spec("a")]);
     publish(&rig, &mut 1, &[5]);
-    erase(&rig, &[1, 3], None);
+    let marker = erase(&rig, &[1, 3], None);
     for step in 0..2 {
         let ask = |offset, max_replay| rig.resolve(1, ResolveRequest { offset, frontier: 7, floor: None, max_replay });
         for offset in [3, 6, 7] {
@@ -114,7 +115,7 @@ fn whoever_was_to_go_on_at_an_erased_row_goes_on_behind_it() {
         assert!(matches!(ask(Requested::At(2), Some(2)), Resolution::Refuse(NotReplayable::TooOld { .. })));
         assert_eq!(texts(&rig.replay(1, 3, 7, 1 << 20).0), [row(4), row(5)]);
         if step == 0 {
-            purge(&rig);
+            purge(&rig, marker);
         }
     }
     rig.stop();
@@ -182,8 +183,7 @@ fn neighbours_of_what_was_erased_leave_no_copies_behind() {
     let mut erased = Vec::new();
     for round in 0..4 {
         let offsets: Vec<i64> = (1..2401).filter(|offset| offset * 7 % 10 == round).collect();
-        erase(&rig, &offsets, None);
-        purge(&rig);
+        purge(&rig, erase(&rig, &offsets, None));
         erased.extend(offsets);
     }
     let mut first = true;
@@ -230,7 +230,7 @@ proptest! {
             }
             let want: Vec<String> = left.iter().map(|offset| row(*offset)).collect();
             prop_assert_eq!(texts(&rig.replay(1, 1, next, 512).0), want.clone());
-            purge(&rig);
+            purge(&rig, marker);
             prop_assert_eq!(texts(&rig.replay(1, 1, next, 512).0), want);
             publish(&rig, &mut next, &[2]);
             left.extend([next - 2, next - 1]);
