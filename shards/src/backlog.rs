@@ -7,7 +7,7 @@
 
 use std::collections::VecDeque;
 
-use crate::conn::{Chunk, ConnId, Phase};
+use crate::conn::{Conn, ConnId};
 use crate::engine::{BLOCKED, Engine, FeedId, HELD, Lagging, OWN_BYTES, Slot};
 use crate::pace::Feed;
 
@@ -37,12 +37,12 @@ impl Feed {
             return Vec::new();
         }
         let too_far = self.slots.iter().filter(|slot| self.is_too_far(slot, offered));
-        too_far
-            .map(|slot| {
-                let accepted = self.ring.advance(slot.position, limits.max_backlog_frames);
-                Lagging { conn: slot.conn, held: slot.flags & HELD != 0, accepted }
-            })
-            .collect()
+        too_far.map(|slot| slot.lagging(limits.max_backlog_frames)).collect()
+    }
+
+    /// How many bytes the slowest subscriber is behind.
+    pub(crate) fn farthest_bytes(&self) -> u64 {
+        self.slots.iter().map(|slot| self.ring.end() - slot.position).max().unwrap_or(0)
     }
 
     fn is_too_far(&self, slot: &Slot, offered: u64) -> bool {
@@ -68,7 +68,7 @@ impl Feed {
 
     /// Frees what no subscriber needs any more.
     pub(crate) fn trim(&mut self) {
-        let lowest = self.slots.iter().map(|slot| slot.position).min().unwrap_or_else(|| self.ring.end());
+        let lowest = self.ring.end() - self.farthest_bytes();
         self.ring.trim(lowest);
         if let Some(deflated) = &mut self.deflated {
             deflated.retain_last(self.ring.retained_frames());
@@ -139,17 +139,8 @@ impl<S> Engine<S> {
 
     /// Takes back what was accepted for subscribers that were dropped and has not begun; they get their close.
     pub fn take_back_accepted(&mut self, mut of: impl FnMut(&S) -> bool) {
-        for (_, conn) in &mut self.conns {
-            if !conn.session.as_ref().is_some_and(&mut of) {
-                continue;
-            }
-            if let Some(tail) = conn.tail.take() {
-                let close = tail.into_iter().filter(|chunk| matches!(chunk, Chunk::Own(_)));
-                conn.tail = Some(close.collect());
-            } else if conn.phase == Phase::Closing {
-                conn.discard_queued(true);
-            }
-        }
+        let conns = self.conns.iter_mut().map(|(_, conn)| conn);
+        conns.filter(|conn| conn.session.as_ref().is_some_and(&mut of)).for_each(Conn::take_back_accepted);
     }
 
     /// Subscribers of a feed who have not been sent a frame that it has, by the beginning of the first of these.
@@ -172,6 +163,7 @@ mod tests {
     use crate::conn::{ConnId, Phase};
     use crate::engine::{Engine, FeedId, FeedLimits, Settings};
     use crate::shared::SharedCore;
+    use crate::shedding::Shedding;
 
     const LIMITS: FeedLimits = FeedLimits { max_backlog_frames: 20, max_backlog_bytes: 16 << 20 };
 
@@ -264,6 +256,65 @@ mod tests {
         let peer = Peer::subscribed(&mut engine, feed);
         assert_eq!(append(&mut engine, feed, 1, 20_000), [], "it had everything before");
         assert_eq!(append(&mut engine, feed, 1, 10), [peer.id]);
+    }
+
+    /// Makes room as an application does, and gives who was dropped for it.
+    fn make_room(engine: &mut Engine<()>) -> Vec<ConnId> {
+        let (mut shedding, mut dropped) = (Shedding::default(), Vec::new());
+        while let Some(lagging) = engine.shed(&mut shedding) {
+            for lagging in lagging {
+                engine.drop_lagging(lagging, 4429, "");
+                dropped.push(lagging.conn);
+            }
+        }
+        dropped
+    }
+
+    /// A peer that has a feed of its own with so many frames of 100,000 bytes, and a full socket.
+    fn behind(engine: &mut Engine<()>, frames: usize) -> Peer {
+        let feed = engine.create_feed(FeedLimits { max_backlog_frames: 1_000, ..LIMITS });
+        let peer = Peer::subscribed(engine, feed);
+        assert_eq!(append(engine, feed, frames, 100_000), []);
+        flush(engine);
+        peer
+    }
+
+    fn with_room(max_shard_backlog_bytes: u64) -> Engine<()> {
+        Engine::new(Settings { max_shard_backlog_bytes, ..Settings::default() }).unwrap()
+    }
+
+    #[test]
+    fn the_farthest_go_when_all_feeds_together_keep_too_much() {
+        let mut engine = with_room(16_000_000);
+        let mut peers = Vec::from([100, 40, 15].map(|frames| behind(&mut engine, frames)));
+        assert_eq!(make_room(&mut engine), []);
+        peers.push(behind(&mut engine, 15));
+        assert_eq!(make_room(&mut engine), [peers[0].id]);
+        assert!(engine.backlog_bytes() < 7_500_000, "{}", engine.backlog_bytes());
+        let mut taken = 0;
+        while let more @ 1.. = peers[0].read(&mut engine, 1 << 20) {
+            taken += more;
+            flush(&mut engine);
+        }
+        assert_eq!(taken % 100_000, 4, "whole frames, and a close");
+    }
+
+    #[test]
+    fn what_was_accepted_for_dropped_subscribers_counts_and_is_cut_short() {
+        let mut engine = with_room(16_000_000);
+        let dropped = behind(&mut engine, 100);
+        engine.close_behind_feed(dropped.id, 4429, "");
+        let _stays = behind(&mut engine, 35);
+        assert!(make_room(&mut engine).is_empty() && engine.backlog_bytes() > 12_000_000);
+        let _stays = behind(&mut engine, 35);
+        assert!(make_room(&mut engine).is_empty() && engine.backlog_bytes() < 7_500_000);
+    }
+
+    #[test]
+    fn nobody_goes_for_being_a_little_behind() {
+        let mut engine = with_room(1_000_000);
+        let _peers: Vec<_> = (0..20).map(|_| behind(&mut engine, 5)).collect();
+        assert!(make_room(&mut engine).is_empty() && engine.backlog_bytes() > 1_000_000);
     }
 
     #[test]

@@ -330,6 +330,22 @@ impl<S> Conn<S> {
         self.tail = None;
     }
 
+    /// Bytes of a feed that were accepted for it when it was dropped, and have not begun.
+    pub(crate) fn accepted_bytes(&self) -> u64 {
+        let queued = (self.phase == Phase::Closing).then(|| self.out.iter().skip(self.begun()));
+        let chunks = queued.into_iter().flatten().chain(self.tail.iter().flatten());
+        chunks.filter(|chunk| matches!(chunk, Chunk::Shared(_))).map(|chunk| chunk.len() as u64).sum()
+    }
+
+    /// Takes these back; it still gets its close.
+    pub(crate) fn take_back_accepted(&mut self) {
+        if let Some(tail) = self.tail.take() {
+            self.tail = Some(tail.into_iter().filter(|chunk| matches!(chunk, Chunk::Own(_))).collect());
+        } else if self.phase == Phase::Closing {
+            self.discard_queued(true);
+        }
+    }
+
     /// Takes back rows that have not begun, pages of a replay or what is left of another feed, if the first of them are wanted
     /// back by their first bytes, which are given.
     pub(crate) fn take_back_pages(&mut self, is_wanted: impl FnOnce(&[u8]) -> bool) -> Option<Vec<u8>> {

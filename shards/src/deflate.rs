@@ -233,7 +233,7 @@ impl<S> Engine<S> {
             None if self.deflating.feeds >= MAX_DEFLATED_FEEDS => return None,
             None => {
                 let deflated = Deflated { compressor: Compressor::new(now), beginnings: VecDeque::new() };
-                let mut made = Feed::new(found.limits);
+                let mut made = Feed::new(found.limits, self.meter.clone());
                 made.deflated = Some(Box::new(deflated));
                 let beside = self.feeds.insert(made) as u32;
                 self.feeds[feed as usize].beside = Some(beside);

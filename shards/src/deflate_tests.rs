@@ -140,7 +140,7 @@ fn everybody_gets_every_row_whenever_they_join() {
     assert_eq!(engine.feeds(), 2);
     peers.iter().for_each(|(_, peer)| engine.unsubscribe(peer.id));
     assert!(engine.remove_feed(feed));
-    assert_eq!((engine.feeds(), engine.deflating.feeds, engine.counts.feed_bytes), (0, 0, 0));
+    assert_eq!((engine.feeds(), engine.deflating.feeds, engine.backlog_bytes()), (0, 0, 0));
 }
 
 #[test]

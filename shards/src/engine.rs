@@ -11,6 +11,7 @@ use slab::Slab;
 
 use crate::conn::{Chunk, Conn, ConnId, Ended, MAX_GENERATION, Phase};
 use crate::deflate::Deflating;
+use crate::feed::Meter;
 use crate::frame;
 use crate::linger::Lingering;
 use crate::pace::{Feed, Pace};
@@ -30,6 +31,8 @@ pub struct Settings {
     pub close_timeout_s: u32,
     /// Connections this shard holds at once; more wait in the kernel's queue.
     pub max_connections: usize,
+    /// Bytes that all its feeds may keep together; see [`Engine::shed`].
+    pub max_shard_backlog_bytes: u64,
     /// Connections begin encrypted: the HTTP plane makes the handshake and gives upgraded ones back.
     pub secure: bool,
 }
@@ -42,6 +45,7 @@ impl Default for Settings {
             head_timeout_s: 10,
             close_timeout_s: 10,
             max_connections: 1 << 20,
+            max_shard_backlog_bytes: 1 << 30,
             secure: false,
         }
     }
@@ -67,8 +71,8 @@ pub struct Lagging {
     pub conn: ConnId,
     /// Whether it is held, that is, still replaying.
     pub held: bool,
-    /// The feed position up to which frames were accepted for it.
-    pub(crate) accepted: u64,
+    /// How many more whole frames are accepted for it at most. No position: it may change feeds before it is dropped.
+    pub(crate) accepted_frames: usize,
 }
 
 /// Reasons for which a slot is passed over by the flush.
@@ -93,6 +97,13 @@ pub(crate) struct Slot {
     pub(crate) counted_frames: u64,
 }
 
+impl Slot {
+    /// The subscriber as one that is too far behind.
+    pub(crate) fn lagging(&self, accepted_frames: usize) -> Lagging {
+        Lagging { conn: self.conn, held: self.flags & HELD != 0, accepted_frames }
+    }
+}
+
 /// What a shard has done and holds; the application publishes it.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct Counts {
@@ -108,8 +119,6 @@ pub struct Counts {
     pub sends_total: u64,
     /// Bytes read.
     pub received_bytes_total: u64,
-    /// Bytes retained in feeds.
-    pub feed_bytes: u64,
     /// Bytes of frames for compressed feeds, as they were.
     pub deflate_read_bytes_total: u64,
     /// The same frames' bytes in these feeds.
@@ -129,6 +138,10 @@ pub struct Engine<S> {
     pub(crate) conns: Slab<Conn<S>>,
     generation: u32,
     pub(crate) feeds: Slab<Feed>,
+    /// Of all feeds.
+    pub(crate) meter: Meter,
+    /// What they have kept at least since the last search for room found none.
+    pub(crate) unsheddable_bytes: u64,
     pub(crate) sender: Sender,
     /// What was sealed for the batch that is being filled.
     pub(crate) sealed: Vec<u8>,
@@ -166,6 +179,8 @@ impl<S> Engine<S> {
             conns: Slab::new(),
             generation: 0,
             feeds: Slab::new(),
+            meter: Meter::default(),
+            unsheddable_bytes: 0,
             sender: Sender::new()?,
             sealed: Vec::new(),
             settings,
@@ -384,8 +399,8 @@ impl<S> Engine<S> {
     pub fn close_behind_feed(&mut self, id: ConnId, code: u16, reason: &str) {
         match self.conn(id).and_then(|conn| conn.sub).map(|(feed, slot)| (&self.feeds[feed as usize], slot)) {
             Some((found, slot)) if found.slots[slot as usize].flags & HELD == 0 => {
-                let accepted = found.ring.end();
-                self.drop_lagging(Lagging { conn: id, held: false, accepted }, code, reason);
+                let accepted_frames = found.ring.retained_frames();
+                self.drop_lagging(Lagging { conn: id, held: false, accepted_frames }, code, reason);
             }
             _ => self.close(id, code, reason),
         }
@@ -399,7 +414,7 @@ impl<S> Engine<S> {
         let Some((feed, slot)) = self.conn(id).and_then(|conn| conn.sub) else { return };
         let feed = &self.feeds[feed as usize];
         let position = feed.slots[slot as usize].position;
-        let runs = feed.ring.runs(position, lagging.accepted);
+        let runs = feed.ring.runs(position, feed.ring.advance(position, lagging.accepted_frames));
         self.unsubscribe(id);
         let Some(conn) = self.conn_mut(id) else { return };
         if lagging.held {

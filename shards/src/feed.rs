@@ -3,12 +3,24 @@
 //! Frames lie contiguously in segments; a subscriber is a position. Nothing is copied or queued per
 //! subscriber, and what everybody has taken is freed.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::rc::Rc;
 
 /// A segment grows to this many bytes before a new one is begun. A larger frame has one of its own.
 pub const SEGMENT_BYTES: usize = 256 * 1024;
+
+/// Counts the bytes in the segments of some rings for as long as these are there, in a ring or in a [`Run`].
+#[derive(Debug, Default, Clone)]
+pub struct Meter(Rc<Cell<u64>>);
+
+impl Meter {
+    /// How many there are.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.0.get()
+    }
+}
 
 /// Contiguous bytes of whole frames.
 #[derive(Debug)]
@@ -16,9 +28,27 @@ pub struct Segment {
     /// The feed position of the first byte.
     start: u64,
     bytes: RefCell<Vec<u8>>,
+    meter: Meter,
+}
+
+impl Drop for Segment {
+    fn drop(&mut self) {
+        self.clear();
+    }
 }
 
 impl Segment {
+    fn extend(&self, frames: &[u8]) {
+        self.bytes.borrow_mut().extend_from_slice(frames);
+        self.meter.0.update(|bytes| bytes + frames.len() as u64);
+    }
+
+    fn clear(&mut self) {
+        let frames = self.bytes.get_mut();
+        self.meter.0.update(|bytes| bytes - frames.len() as u64);
+        frames.clear();
+    }
+
     fn end(&self) -> u64 {
         self.start + self.bytes.borrow().len() as u64
     }
@@ -52,9 +82,16 @@ pub struct Ring {
     dropped_frames: u64,
     start: u64,
     end: u64,
+    meter: Meter,
 }
 
 impl Ring {
+    /// An empty ring whose bytes `meter` counts.
+    #[must_use]
+    pub fn new(meter: Meter) -> Self {
+        Self { meter, ..Self::default() }
+    }
+
     /// The position after the last frame.
     #[must_use]
     pub fn end(&self) -> u64 {
@@ -107,17 +144,12 @@ impl Ring {
                 self.ends.push_back(base + take as u64);
             }
             if take > room {
-                self.segments.push_back(Rc::new(Segment {
-                    start: self.end,
-                    bytes: RefCell::new(Vec::with_capacity(take.max(if self.segments.is_empty() {
-                        0
-                    } else {
-                        SEGMENT_BYTES / 4
-                    }))),
-                }));
+                let least_bytes = if self.segments.is_empty() { 0 } else { SEGMENT_BYTES / 4 };
+                let bytes = RefCell::new(Vec::with_capacity(take.max(least_bytes)));
+                self.segments.push_back(Rc::new(Segment { start: self.end, bytes, meter: self.meter.clone() }));
             }
             if let Some(segment) = self.segments.back() {
-                segment.bytes.borrow_mut().extend_from_slice(&bytes[done..done + take]);
+                segment.extend(&bytes[done..done + take]);
             }
             done += take;
             base += take as u64;
@@ -227,14 +259,13 @@ impl Ring {
 
     /// Everything was taken: the last segment's memory is reused if nobody else holds it.
     fn forget_last(&mut self) {
-        if let Some(last) = self.segments.pop_back()
-            && let Ok(segment) = Rc::try_unwrap(last)
+        if let Some(mut last) = self.segments.pop_back()
+            && let Some(segment) = Rc::get_mut(&mut last)
+            && segment.bytes.get_mut().capacity() <= 2 * SEGMENT_BYTES
         {
-            let mut bytes = segment.bytes.into_inner();
-            if bytes.capacity() <= 2 * SEGMENT_BYTES {
-                bytes.clear();
-                self.segments.push_back(Rc::new(Segment { start: self.end, bytes: RefCell::new(bytes) }));
-            }
+            segment.clear();
+            segment.start = self.end;
+            self.segments.push_back(last);
         }
     }
 }

@@ -326,7 +326,7 @@ impl<S> Engine<S> {
             }
         };
         self.feeds[feed as usize].cursor = if finished { 0 } else { index };
-        self.trim(feed);
+        self.feeds[feed as usize].trim();
         if more || first > 0 {
             self.list_feed(feed);
         }
@@ -396,14 +396,6 @@ impl<S> Engine<S> {
             self.remove(id, Ended::Peer);
         }
         more
-    }
-
-    /// Frees what no subscriber of a feed needs any more.
-    fn trim(&mut self, feed: u32) {
-        let found = &mut self.feeds[feed as usize];
-        let before = found.ring.retained_bytes();
-        found.trim();
-        self.counts.feed_bytes -= before - found.ring.retained_bytes();
     }
 
     /// Calls `send` with the next bytes of a connection whose socket was full; `None` if there are none.

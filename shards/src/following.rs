@@ -12,7 +12,7 @@ const SHALLOW_BYTES: u32 = 256 * 1024;
 impl<S> Engine<S> {
     /// A new feed without frames or subscribers.
     pub fn create_feed(&mut self, limits: FeedLimits) -> FeedId {
-        FeedId(self.feeds.insert(Feed::new(limits)) as u32)
+        FeedId(self.feeds.insert(Feed::new(limits, self.meter.clone())) as u32)
     }
 
     /// Ends a feed that has no subscriber left; false if it has.
@@ -26,7 +26,6 @@ impl<S> Engine<S> {
             Some(found) if found.slots.is_empty() && found.beside.is_none() => {
                 self.listed_feeds.retain(|listed| *listed != feed);
                 self.resting.retain(|resting| *resting != feed);
-                self.counts.feed_bytes -= found.ring.retained_bytes();
                 self.feeds.remove(feed as usize);
                 true
             }
@@ -171,21 +170,15 @@ impl<S> Engine<S> {
             return Vec::new();
         }
         let offered = found.offered(&self.pace);
-        let retained_before = found.ring.retained_bytes();
         let lagging = found.append(bytes, ends, offered);
-        self.counts.feed_bytes += found.ring.retained_bytes() - retained_before;
         self.list_feed(feed);
         lagging
     }
 
-    /// The feed has lost frames (its shard was overrun): every subscriber is lagging.
+    /// The feed has lost frames (its shard was overrun, or has no room for them): every subscriber is lagging.
     #[must_use]
     pub fn overrun(&self, feed: FeedId) -> Vec<Lagging> {
-        let lagging = |found: &Feed, slot: &Slot| Lagging {
-            conn: slot.conn,
-            held: slot.flags & HELD != 0,
-            accepted: found.ring.advance(slot.position, found.limits.max_backlog_frames),
-        };
+        let lagging = |found: &Feed, slot: &Slot| slot.lagging(found.limits.max_backlog_frames);
         self.with_beside(feed).flat_map(|found| found.slots.iter().map(move |slot| lagging(found, slot))).collect()
     }
 }

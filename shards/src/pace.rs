@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use crate::backlog::LargeBatches;
 use crate::deflate::Deflated;
 use crate::engine::{FeedLimits, Slot};
-use crate::feed::Ring;
+use crate::feed::{Meter, Ring};
 
 /// Between the beginnings of two passes over one feed, when the shard is saturated. A row waits for half of it, which is
 /// about as long as the passes take that it saves.
@@ -123,8 +123,8 @@ struct LastPass {
 }
 
 impl Feed {
-    pub(crate) fn new(limits: FeedLimits) -> Self {
-        let (ring, large, pass) = (Ring::default(), LargeBatches::default(), LastPass::default());
+    pub(crate) fn new(limits: FeedLimits, meter: Meter) -> Self {
+        let (ring, large, pass) = (Ring::new(meter), LargeBatches::default(), LastPass::default());
         Self {
             ring,
             slots: Vec::new(),

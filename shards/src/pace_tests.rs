@@ -92,7 +92,7 @@ fn a_shard_that_sends_nothing_is_not_saturated_however_busy() {
 
 /// A feed whose last pass carried `frames` of 100 bytes, and a saturated shard.
 fn passed(frames: usize, limits: FeedLimits) -> (Feed, Pace, Instant) {
-    let mut feed = Feed::new(limits);
+    let mut feed = Feed::new(limits, Meter::default());
     let now = Instant::now();
     append(&mut feed, frames);
     feed.begin_pass(now);
@@ -122,7 +122,7 @@ fn a_feed_rests_when_its_passes_carry_something_and_the_shard_is_saturated() {
     assert_eq!(feed.rests_until(&pace), None, "with time left");
     let (feed, pace, _) = passed(2, LIMITS);
     assert_eq!(feed.rests_until(&pace), None, "with small sends");
-    assert_eq!(Feed::new(LIMITS).rests_until(&pace), None, "before the first pass");
+    assert_eq!(Feed::new(LIMITS, Meter::default()).rests_until(&pace), None, "before the first pass");
 }
 
 #[test]

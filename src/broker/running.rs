@@ -270,6 +270,7 @@ impl Broker {
                 ping_s: seconds(config.keepalive.ping),
                 pong_timeout_s: seconds(config.keepalive.timeout),
                 max_connections: (config.max_connections as usize).div_ceil(shards),
+                max_shard_backlog_bytes: config.max_shard_backlog_bytes,
                 secure: self.certificates.is_some(),
                 ..Settings::default()
             },

@@ -33,6 +33,8 @@ pub struct Config {
     pub max_connections: u32,
     /// Most memory one feed may hold for subscribers that lag, in bytes.
     pub max_backlog_bytes: u64,
+    /// Most memory all feeds of one shard may hold together, in bytes.
+    pub max_shard_backlog_bytes: u64,
     /// Most row bytes that may wait for the writer, over all streams. Sockets of publishers are not read meanwhile.
     pub max_inbound_bytes: u64,
     /// Threads that read the journal for replays. `None`: two, or one where background work has a single core.
@@ -73,6 +75,7 @@ impl Default for Config {
             compression: false,
             max_connections: 65_536,
             max_backlog_bytes: 256 << 20,
+            max_shard_backlog_bytes: 1 << 30,
             max_inbound_bytes: 64 << 20,
             reader_threads: None,
             stop_timeout: Duration::from_secs(10),

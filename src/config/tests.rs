@@ -30,6 +30,12 @@ fn an_empty_file_is_the_default() {
 }
 
 #[test]
+fn a_shard_has_room_for_some_full_feeds_unless_told() {
+    assert_eq!(parsed("max_backlog_bytes = 2_000_000").max_shard_backlog_bytes, 1 << 30);
+    assert_eq!(parsed("max_backlog_bytes = 2_000_000_000").max_shard_backlog_bytes, 8_000_000_000);
+}
+
+#[test]
 fn every_key_arrives() {
     let config = parsed(
         r#"
@@ -47,6 +53,7 @@ fn every_key_arrives() {
         compression = true
         max_connections = 10
         max_backlog_bytes = 2_000_000
+        max_shard_backlog_bytes = 5_000_000
         max_inbound_bytes = 3_000_000
         reader_threads = 4
         stop_timeout_s = 1
@@ -97,6 +104,7 @@ fn every_key_arrives() {
         compression: true,
         max_connections: 10,
         max_backlog_bytes: 2_000_000,
+        max_shard_backlog_bytes: 5_000_000,
         max_inbound_bytes: 3_000_000,
         reader_threads: Some(4),
         stop_timeout: Duration::from_secs(1),

@@ -213,7 +213,7 @@ type EachStream<'a> = dyn Fn(&dyn Fn(Labels, &StreamCounters) -> Option<Metric>)
 
 type Read<T, C> = (&'static str, &'static str, fn(&T) -> &C);
 
-const SHARD_COUNTERS: [Read<ShardCounters, AtomicU64>; 12] = [
+const SHARD_COUNTERS: [Read<ShardCounters, AtomicU64>; 13] = [
     ("streamcast_connections_accepted_total", "Connections accepted.", |shard| &shard.accepted_total),
     ("streamcast_accept_errors_total", "Accepts that failed.", |shard| &shard.accept_errors_total),
     ("streamcast_delivered_frames_total", "Row frames handed to sockets.", |shard| &shard.delivered_frames_total),
@@ -232,6 +232,7 @@ const SHARD_COUNTERS: [Read<ShardCounters, AtomicU64>; 12] = [
     ("streamcast_turns_total", "Turns of a shard's loop.", |shard| &shard.turns_total),
     ("streamcast_stalls_total", "Turns that took longer than 10 ms.", |shard| &shard.stalls_total),
     ("streamcast_demoted_subscribers_total", "Subscribers sent back to the log.", |shard| &shard.demoted_total),
+    ("streamcast_shed_subscribers_total", "Subscribers that a shard had no room for.", |shard| &shard.shed_total),
 ];
 
 const SHARD_GAUGES: [Read<ShardCounters, AtomicI64>; 7] = [

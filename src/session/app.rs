@@ -409,10 +409,11 @@ impl App for SessionApp {
         match message {
             Remote::Commit { blocks, outcomes } => {
                 for (stream, block) in blocks {
-                    let Some(hub) = self.hubs.get_mut(stream as usize) else { continue };
-                    let lagging = hub.append(engine, &block, &mut self.index);
-                    self.lagging(engine, lagging);
-                    if !self.hubs[stream as usize].stream.durable() {
+                    let Some(is_durable) = self.hubs.get(stream as usize).map(|hub| hub.stream.durable()) else {
+                        continue;
+                    };
+                    self.append(engine, stream, &block);
+                    if !is_durable {
                         self.note_arrears(engine, stream, block.frames.len());
                         self.pay(stream, block.frames.len());
                     }
@@ -499,7 +500,7 @@ impl App for SessionApp {
         counters.deflate_made_bytes_total.store(counts.deflate_made_bytes_total, Relaxed);
         counters.undeflated_frames_total.store(counts.undeflated_frames_total, Relaxed);
         counters.received_bytes_total.store(counts.received_bytes_total, Relaxed);
-        counters.feed_bytes.store((counts.feed_bytes + self.conflated_bytes) as i64, Relaxed);
+        counters.feed_bytes.store((engine.backlog_bytes() + self.conflated_bytes) as i64, Relaxed);
         counters.feeds.store(engine.feeds() as i64, Relaxed);
         counters.turns_total.store(counts.turns_total, Relaxed);
         counters.tls_shard_connections.store(counts.tls_shard_connections as i64, Relaxed);

@@ -41,6 +41,26 @@ struct FilteredFeed {
     /// The matching frames of the block that is being appended.
     bytes: Vec<u8>,
     ends: Vec<u32>,
+    /// What it has of that block, if anything was for it.
+    part: Option<Part>,
+}
+
+/// What a filter has of the block that is being appended.
+#[derive(Default)]
+struct Part {
+    /// By how much it has grown. A conflated row that takes the place of another adds nothing for long.
+    bytes: isize,
+    /// Whether there was no room for a frame.
+    is_overrun: bool,
+}
+
+/// The subscribers that a block has put too far behind.
+#[derive(Default)]
+pub(super) struct Behind {
+    /// Those whose feeds have it.
+    pub(super) lagging: Vec<Lagging>,
+    /// Those whose feeds had no room for it.
+    pub(super) overrun: Vec<Lagging>,
 }
 
 /// What a feed of a stream has.
@@ -154,7 +174,8 @@ impl Hub {
                 self.by_key.insert(key, at as u32);
                 self.dispatch.insert(at as u32, predicate);
                 let predicate = Arc::clone(predicate);
-                self.filtered[at] = Some(FilteredFeed { feed, predicate, latest, bytes: Vec::new(), ends: Vec::new() });
+                let (bytes, ends) = (Vec::new(), Vec::new());
+                self.filtered[at] = Some(FilteredFeed { feed, predicate, latest, bytes, ends, part: None });
                 feed
             }
         }
@@ -192,17 +213,21 @@ impl Hub {
         self.filtered.get(place as usize)?.as_ref()
     }
 
-    /// Appends a block to every feed and moves the frontier; returned are the subscribers that lag too far.
-    pub(super) fn append(&mut self, engine: &mut Engine<Session>, block: &Block, index: &mut RowIndex) -> Vec<Lagging> {
-        self.frontier = block.end_offset;
-        let mut lagging = Vec::new();
+    /// Appends a block to every feed. The frontier is the caller's to move.
+    ///
+    /// Every filter has a copy of what it lets through. Once these are half of what the shard may keep, a feed with more than its
+    /// equal part of that goes without the rest of the block.
+    pub(super) fn append(&mut self, engine: &mut Engine<Session>, block: &Block, index: &mut RowIndex) -> Behind {
+        let mut behind = Behind::default();
         if let Some(feed) = self.feed {
             self.stream.counters.peak_lag_frames.fetch_max(engine.lag_frames(feed) as i64, Relaxed);
-            lagging = engine.append(feed, &block.frames, &block.ends);
+            behind.lagging = engine.append(feed, &block.frames, &block.ends);
         }
         if self.by_key.is_empty() {
-            return lagging;
+            return behind;
         }
+        let mut room_bytes = (engine.max_shard_backlog_bytes() / 2) as isize;
+        let equal_bytes = room_bytes / self.by_key.len() as isize;
         let schema = self.stream.schema.as_ref();
         let Self { filtered, dispatch, touched, .. } = self;
         for number in 0..block.count() {
@@ -211,28 +236,45 @@ impl Hub {
             index.scan(schema, row);
             dispatch.candidates(row, index, |place| {
                 let Some(Some(filtered)) = filtered.get_mut(place as usize) else { return };
-                if filtered.predicate.matches_indexed(row, index) {
-                    if let Some(latest) = &mut filtered.latest {
-                        return latest.take(frame, row, index);
-                    }
-                    if filtered.ends.is_empty() {
-                        touched.push(place);
-                    }
+                if !filtered.predicate.matches_indexed(row, index) {
+                    return;
+                }
+                let part = filtered.part.get_or_insert_with(|| {
+                    touched.push(place);
+                    Part::default()
+                });
+                part.is_overrun |= room_bytes <= 0 && part.bytes + frame.len() as isize > equal_bytes;
+                if part.is_overrun {
+                    return;
+                }
+                let grown_bytes = if let Some(latest) = &mut filtered.latest {
+                    let before = latest.held_bytes();
+                    latest.take(frame, row, index);
+                    latest.held_bytes() as isize - before as isize
+                } else {
                     filtered.bytes.extend_from_slice(frame);
                     filtered.ends.push(filtered.bytes.len() as u32);
-                }
+                    frame.len() as isize
+                };
+                part.bytes += grown_bytes;
+                room_bytes -= grown_bytes;
             });
         }
         for place in touched.drain(..) {
             let Some(Some(filtered)) = filtered.get_mut(place as usize) else { continue };
-            lagging.append(&mut engine.append(filtered.feed, &filtered.bytes, &filtered.ends));
+            if filtered.part.take().is_some_and(|part| part.is_overrun) {
+                // Who leaves a feed counts on what is in it. Whoever lags by that is overrun as well.
+                filtered.send_conflated(engine, Instant::now(), true);
+                behind.overrun.append(&mut engine.overrun(filtered.feed));
+            } else if filtered.latest.is_none() {
+                behind.lagging.append(&mut engine.append(filtered.feed, &filtered.bytes, &filtered.ends));
+            }
             filtered.bytes.clear();
             filtered.ends.clear();
             // A filter that let a large block through once should not hold its memory for ever.
             filtered.bytes.shrink_to(64 * 1024);
         }
-        lagging.append(&mut self.send_conflated(engine, false));
-        lagging
+        behind
     }
 
     /// A block was lost on the way here: everybody lags.

@@ -4,6 +4,7 @@
 //! the writer, pages from the readers. Nothing here waits.
 
 mod app;
+mod append;
 mod arrears;
 mod conflated;
 mod hub;

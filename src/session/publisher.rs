@@ -428,7 +428,7 @@ impl SessionApp {
 
     /// Puts rows of a live-only stream in order: its home shard is where they all come together.
     pub(super) fn order_live(&mut self, engine: &mut Engine<Session>, live: LiveRows) {
-        let hub = &mut self.hubs[live.stream as usize];
+        let hub = &self.hubs[live.stream as usize];
         let count = live.rows.count() as u32;
         let counters = &hub.stream.counters;
         // Publishers on other shards may have a stamp that is a little older.
@@ -439,10 +439,9 @@ impl SessionApp {
         counters.last_send_us.store(ts_us, Relaxed);
         counters.last_send_after_us.store(counters.started.1.elapsed().as_micros() as i64, Relaxed);
         let block = Arc::new(block);
-        let lagging = match hub.interest {
-            Interest::On => hub.append(engine, &block, &mut self.index),
-            Interest::Off | Interest::Asked => Vec::new(),
-        };
+        if hub.interest == Interest::On {
+            self.append(engine, live.stream, &block);
+        }
         let origin = (live.origin != LIVE_ORIGIN_NONE).then(|| Token::from_word(live.origin));
         let mut shards = self.hubs[live.stream as usize].interested_shards.clone();
         if let Some(origin) = origin
@@ -463,7 +462,6 @@ impl SessionApp {
             self.hubs[live.stream as usize].stream.owe(bytes);
             self.tell(shard, Remote::Commit { blocks, outcomes }, bytes);
         }
-        self.lagging(engine, lagging);
         self.note_arrears(engine, live.stream, block.frames.len());
         if let Some(origin) = origin
             && origin.shard == self.links.shard

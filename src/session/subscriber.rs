@@ -491,7 +491,7 @@ impl SessionApp {
 
     /// Takes a subscriber out of its feed; it goes on from the log, `from` an offset or from the first row that it has not been
     /// sent.
-    fn demote(&mut self, engine: &mut Engine<Session>, id: ConnId, from: Option<i64>) {
+    pub(super) fn demote(&mut self, engine: &mut Engine<Session>, id: ConnId, from: Option<i64>) {
         self.settle_conflated(engine, id);
         let Some(Session::Subscriber(session)) = engine.session(id) else { return };
         let replaying = matches!(session.phase, Phase::Replay(_));
@@ -508,7 +508,8 @@ impl SessionApp {
             return;
         }
         let next = from.or_else(|| frame.as_deref().and_then(offset_of_frame)).unwrap_or(frontier);
-        session.phase = Phase::Replay(Replay::new(next, frontier));
+        // A feed of conflated rows has some of a block that it had no room for.
+        session.phase = Phase::Replay(Replay::new(next, frontier.max(next)));
         self.next_page(engine, id);
     }
 }

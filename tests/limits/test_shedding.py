@@ -1,0 +1,85 @@
+"""What all feeds of a shard may keep together: `max_shard_backlog_bytes` (docs/wire.md section 8)."""
+
+import asyncio
+import json
+import os
+import unittest
+from pathlib import Path
+from urllib.parse import quote
+
+from broker import A, PATIENCE_S, Broker, Case, row, rows, stream
+from test_backlog import Stalled, drain
+
+ONE_SHARD = ["--cores", min(os.sched_getaffinity(0))]
+WIDE = "x" * 100_000
+
+
+def own_filter(number: int, price: float = 0.5) -> str:
+    """A query that lets rows with this price through, and that nobody else has."""
+    return "where=" + quote(json.dumps({"price": [price, -1.5 - number]}))
+
+
+def named(name: str) -> str:
+    return row(0, name)
+
+
+def peak_bytes(broker: Broker) -> int:
+    status = Path(f"/proc/{broker.process.pid}/status").read_text()
+    return int(status.split("VmHWM:")[1].split()[0]) << 10
+
+
+async def shed(broker: Broker) -> float:
+    return (await broker.metrics())['streamcast_shed_subscribers_total{shard="0"}']
+
+
+class Shedding(Case):
+    def broker(self, **declared) -> Broker:
+        return Broker(stream("r", A, **declared), args=ONE_SHARD, max_shard_backlog_bytes=32 << 20, keepalive_ping_s=600)
+
+    async def stall(self, broker: Broker) -> list:
+        """40 feeds of 20 MB each that nobody takes, beside a subscriber that has to get everything."""
+        stalled = [(await Stalled.open(broker, f"r?{own_filter(number)}"))[0] for number in range(40)]
+        quick, _ = await broker.attach("r")
+        publisher, _ = await broker.attach("r", "?publish")
+        before = peak_bytes(broker)
+        for _ in range(200):
+            publisher.send(named(WIDE).encode())
+            await asyncio.wait_for(asyncio.gather(publisher.first(), quick.first()), PATIENCE_S)
+        self.assertLess(peak_bytes(broker) - before, 200 << 20)
+        self.assertEqual(await shed(broker), len(stalled))
+        return stalled
+
+    async def test_stalled_subscribers_with_filters_of_their_own_get_a_prefix_and_4429(self):
+        for durable in (True, False):
+            with self.subTest(durable=durable):
+                async with self.broker(durable=durable) as broker:
+                    for peer in (await self.stall(broker))[::13]:
+                        Stalled.wake(peer)
+                        offsets, end = await drain(peer)
+                        self.assertEqual(offsets, [1 + at if durable else None for at in range(len(offsets))])
+                        self.assertEqual(end.code, 4429)
+
+    async def test_with_slow_replay_they_go_on_from_the_log(self):
+        async with self.broker(slow="replay") as broker:
+            peer = (await self.stall(broker))[0]
+            Stalled.wake(peer)
+            self.assertEqual(await drain(peer, 200), (list(range(1, 201)), None))
+
+    async def test_a_batch_that_too_many_filters_let_through_comes_from_the_log(self):
+        """Or with `conflate=`, to which all these rows are different. Who wants little of it stays in the feed."""
+        batch = "[" + ",".join([*(named(f"{number}{WIDE}") for number in range(9)), row(1)]) + "]"
+        for more in ("", "&conflate=name"):
+            with self.subTest(more):
+                async with self.broker() as broker:
+                    peers = [(await broker.attach("r", f"?{own_filter(number)}{more}"))[0] for number in range(60)]
+                    modest, _ = await broker.attach("r", f"?{own_filter(0, 1.5)}{more}")
+                    await broker.publish("r", batch)
+                    self.assertEqual(await drain(modest, 10), ([10], None))
+                    self.assertEqual(await shed(broker), len(peers))
+                    await broker.publish("r", rows(0, 1))
+                    for got in await asyncio.gather(*(drain(peer, 11) for peer in peers)):
+                        self.assertEqual(got, ([*range(1, 10), 11], None))
+
+
+if __name__ == "__main__":
+    unittest.main()
