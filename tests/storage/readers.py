@@ -1,21 +1,21 @@
 """Other programs that read a table: DuckDB by its metadata file and by its directory, and PyIceberg."""
 
-from importlib.util import find_spec
+import sys
 from pathlib import Path
 
 import duckdb
+
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "conformance"))
+
+from harness.lake import load_iceberg  # noqa: E402
 
 # DuckDB's C++ Avro reader ends the whole process on what it does not like, so a failure here may be an abort.
 
 
 def connect(s3: dict | None = None) -> duckdb.DuckDBPyConnection:
-    """A connection with the iceberg extension, the copy inside the litelink package."""
+    """A connection that reads tables, in this bucket too."""
     db = duckdb.connect()
-    package = find_spec("litelink")
-    for folder in Path(package.origin).parent.glob(".bin/*/*"):
-        if (folder / "iceberg.duckdb_extension").exists():
-            for name in ["avro", "iceberg"] + (["httpfs"] if s3 else []):
-                db.execute(f"LOAD '{folder}/{name}.duckdb_extension'")
+    load_iceberg(db, *(["httpfs"] if s3 else []))
     if s3:
         db.execute(f"""CREATE SECRET (TYPE s3, KEY_ID '{s3["access_key"]}', SECRET '{s3["secret_key"]}',
             ENDPOINT '{s3["endpoint"].removeprefix("http://")}', URL_STYLE 'path', USE_SSL false,

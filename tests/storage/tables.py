@@ -110,7 +110,7 @@ class Committer:
         binary = os.environ.get("LAKE_TABLE")
         if not binary:
             target = Path(os.environ.get("CARGO_TARGET_DIR", REPOSITORY / "target"))
-            found = [target / profile / "examples" / "lake_table" for profile in ("release", "debug")]
+            found = [target / profile / "examples" / "lake_table" for profile in ("checked/release", "release", "debug")]
             binary = next((path for path in found if path.exists()), None)
             if not binary:
                 raise FileNotFoundError("no examples/lake_table; cargo build --release --example lake_table")
