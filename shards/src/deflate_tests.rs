@@ -207,6 +207,23 @@ fn who_is_too_far_behind_is_found_among_compressed_frames_too() {
 }
 
 #[test]
+fn who_changes_over_after_it_was_found_lagging_gets_whole_frames() {
+    let (mut engine, feed) = engine();
+    let _other = Peer::subscribed(&mut engine, feed, true);
+    append(&mut engine, feed, 0..200);
+    let mut late = Peer::subscribed(&mut engine, feed, true);
+    append(&mut engine, feed, 200..300);
+    let lagging = engine.overrun(feed).into_iter().find(|lagging| lagging.conn == late.id).unwrap();
+    // The compressor forgets here, and it goes on in the other ring, where its position means something else.
+    append(&mut engine, feed, 300..900);
+    engine.drop_lagging(lagging, 4429, "");
+    flush(&mut engine);
+    late.read(&mut engine);
+    assert_eq!(late.taken.split_off(late.taken.len() - 4), [0x88, 2, 0x11, 0x4d]);
+    assert_eq!(late.messages(), rows(200..900));
+}
+
+#[test]
 fn frames_go_as_they_are_when_compressing_has_had_its_time() {
     let (mut engine, feed) = engine();
     let mut peer = Peer::subscribed(&mut engine, feed, true);

@@ -178,7 +178,7 @@ impl<S> Engine<S> {
     /// The feed has lost frames (its shard was overrun, or has no room for them): every subscriber is lagging.
     #[must_use]
     pub fn overrun(&self, feed: FeedId) -> Vec<Lagging> {
-        let lagging = |found: &Feed, slot: &Slot| slot.lagging(found.limits.max_backlog_frames);
-        self.with_beside(feed).flat_map(|found| found.slots.iter().map(move |slot| lagging(found, slot))).collect()
+        let feeds = self.with_beside(feed);
+        feeds.flat_map(|found| found.slots.iter().map(|slot| slot.lagging(found.limits.max_backlog_frames))).collect()
     }
 }

@@ -80,6 +80,15 @@ class Shedding(Case):
                     for got in await asyncio.gather(*(drain(peer, 11) for peer in peers)):
                         self.assertEqual(got, ([*range(1, 10), 11], None))
 
+    async def test_conflated_rows_that_replace_each_other_take_no_room(self):
+        batch = "[" + ",".join([named(WIDE)] * 9) + "]"
+        async with self.broker() as broker:
+            peers = [(await broker.attach("r", f"?{own_filter(number)}&conflate=id"))[0] for number in range(60)]
+            await broker.publish("r", batch)
+            for got in await asyncio.gather(*(drain(peer, 9) for peer in peers)):
+                self.assertEqual(got, ([9], None))
+            self.assertEqual(await shed(broker), 0)
+
 
 if __name__ == "__main__":
     unittest.main()
