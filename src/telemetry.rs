@@ -253,11 +253,13 @@ pub enum CloseCause {
     Superseded,
     /// 1001.
     Stopping,
+    /// 1013.
+    Unfinished,
 }
 
 impl CloseCause {
     /// Every cause with its label in metrics.
-    pub const ALL: [(CloseCause, &'static str); 7] = [
+    pub const ALL: [(CloseCause, &'static str); 8] = [
         (CloseCause::Peer, "peer"),
         (CloseCause::TooSlow, "too_slow"),
         (CloseCause::Keepalive, "keepalive"),
@@ -265,6 +267,7 @@ impl CloseCause {
         (CloseCause::Refused, "refused"),
         (CloseCause::Superseded, "superseded"),
         (CloseCause::Stopping, "stopping"),
+        (CloseCause::Unfinished, "unfinished"),
     ];
 }
 
@@ -295,6 +298,12 @@ pub struct ShardCounters {
     pub undeflated_frames_total: AtomicU64,
     /// Bytes read from sockets.
     pub received_bytes_total: AtomicU64,
+    /// Times that a connection had to wait for its turn in the middle of a message.
+    pub read_waits_total: AtomicU64,
+    /// Bytes that were read and are not passed on yet.
+    pub incoming_bytes: AtomicI64,
+    /// Bytes that are queued for single connections: pages of replays, replies.
+    pub outgoing_bytes: AtomicI64,
     /// Bytes held in feeds for subscribers that have not taken them.
     pub feed_bytes: AtomicI64,
     /// Bytes of frames that wait for room in the writer's queue, one a publisher, at the last look.

@@ -33,6 +33,7 @@ impl App for Echo {
             Violation::Protocol(_) => 1002,
             Violation::NotUtf8 => 1007,
             Violation::TooBig { .. } => 1009,
+            Violation::Unfinished => 1013,
         };
         engine.close(id, code, "");
     }

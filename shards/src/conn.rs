@@ -5,10 +5,12 @@ use std::ops::Range;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::time::Duration;
 
+use crate::buffers::{Buffers, Intake};
 use crate::cipher::Secured;
 use crate::feed::Run;
 use crate::inbound::Inbound;
 use crate::kernel::Keys;
+use crate::meter::Charge;
 
 /// Names a connection of one shard; never reused for another within a process's life.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -57,6 +59,11 @@ impl Chunk {
             Chunk::Own(bytes) | Chunk::Page(bytes) => bytes.len(),
             Chunk::Shared(run) => (run.end - run.start) as usize,
         }
+    }
+
+    /// Its bytes, unless a feed counts them.
+    fn own_bytes(&self) -> usize {
+        if matches!(self, Chunk::Shared(_)) { 0 } else { self.len() }
     }
 
     pub(crate) fn with<R>(&self, from: usize, limit_bytes: usize, read: impl FnOnce(&[u8]) -> R) -> R {
@@ -157,6 +164,7 @@ pub(crate) struct Conn<S> {
     pub(crate) limit_bytes: u32,
     pub(crate) session: Option<S>,
     pub(crate) inbound: Inbound,
+    pub(crate) intake: Intake,
     /// How it is encrypted, if the shard does it.
     pub(crate) secured: Option<Box<Secured>>,
     /// What its keys are good for, if the kernel encrypts it.
@@ -165,6 +173,8 @@ pub(crate) struct Conn<S> {
     /// Bytes of the first chunk that are sent.
     pub(crate) out_sent: usize,
     pub(crate) out_bytes: usize,
+    /// Its part in [`Buffers::outgoing`].
+    queued: Charge,
     /// Chunks at the front that complete a frame of which the peer has a part.
     pub(crate) owed: usize,
     /// What follows the replay when the feed has dropped this connection meanwhile.
@@ -176,7 +186,7 @@ pub(crate) struct Conn<S> {
 }
 
 impl<S> Conn<S> {
-    pub(crate) fn new(socket: OwnedFd, generation: u32, deadline_s: u32) -> Self {
+    pub(crate) fn new(socket: OwnedFd, generation: u32, deadline_s: u32, buffers: &Buffers) -> Self {
         Self {
             generation,
             socket,
@@ -209,11 +219,13 @@ impl<S> Conn<S> {
             limit_bytes: u32::MAX,
             session: None,
             inbound: Inbound::default(),
+            intake: buffers.intake(),
             secured: None,
             kernel: None,
             out: VecDeque::new(),
             out_sent: 0,
             out_bytes: 0,
+            queued: buffers.outgoing.charge(0),
             owed: 0,
             tail: None,
             sub: None,
@@ -224,6 +236,11 @@ impl<S> Conn<S> {
     /// Whether nothing of its own waits to be sent.
     pub(crate) fn is_idle(&self) -> bool {
         self.out.is_empty() && self.secured.as_ref().is_none_or(|secured| secured.pending().is_empty())
+    }
+
+    /// Whether the shard does not read what the peer says, by no fault of the peer.
+    pub(crate) fn is_unheard(&self) -> bool {
+        self.paused || self.intake.waits
     }
 
     /// Whether the peer has closed and not had everything that it is to get before the end.
@@ -300,6 +317,7 @@ impl<S> Conn<S> {
             return;
         }
         self.out_bytes += length;
+        self.queued.add(chunk.own_bytes());
         let begun = self.out_sent > 0 && self.out.len() == 1;
         match (self.out.back_mut(), chunk) {
             // What is queued together goes out with one send: the answer to the upgrade and the greeting, say.
@@ -314,6 +332,7 @@ impl<S> Conn<S> {
     /// the time and does not read would have hundreds of thousands of them, each to be passed by the next.
     pub(crate) fn push_control(&mut self, bytes: Vec<u8>) {
         self.out_bytes += bytes.len();
+        self.queued.add(bytes.len());
         let begun = self.begun();
         let page = self.out.iter().skip(begun).position(|chunk| matches!(chunk, Chunk::Page(_)));
         let index = page.map_or(self.out.len(), |index| begun + index);
@@ -372,6 +391,7 @@ impl<S> Conn<S> {
             index <= begun || keep(chunk)
         });
         self.out_bytes = self.out.iter().map(Chunk::len).sum::<usize>() - self.out_sent;
+        self.queued.set(self.out.iter().map(Chunk::own_bytes).sum());
     }
 
     /// Counts `sent` bytes of the queue as taken by the socket.
@@ -385,6 +405,7 @@ impl<S> Conn<S> {
                 return;
             }
             sent -= left;
+            self.queued.set(self.queued.bytes() - first.own_bytes());
             self.out_sent = 0;
             self.owed = self.owed.saturating_sub(1);
             self.out.pop_front();
@@ -400,7 +421,7 @@ mod tests {
     use super::*;
 
     fn conn() -> Conn<()> {
-        Conn::new(std::os::unix::net::UnixStream::pair().unwrap().0.into(), 1, 0)
+        Conn::new(std::os::unix::net::UnixStream::pair().unwrap().0.into(), 1, 0, &Buffers::default())
     }
 
     fn queued(conn: &Conn<()>) -> Vec<u8> {

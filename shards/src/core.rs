@@ -9,10 +9,9 @@ use std::time::{Duration, Instant};
 use crate::cipher::Encryption;
 use crate::conn::{Conn, ConnId, Ended, Phase};
 use crate::engine::Engine;
-use crate::flush::HIGH_BYTES;
 use crate::frame::opcode;
 use crate::head::{self, Head, UpgradeHead};
-use crate::inbound::{Flow, Message, Violation};
+use crate::inbound::{Flow, Inbound, Message, Violation};
 use crate::inbox::{Inbox, InboxSender};
 use crate::shared::SharedCore;
 
@@ -50,7 +49,7 @@ pub trait App: Sized + 'static {
     fn resumed(&mut self, engine: &mut Engine<Self::Session>, id: ConnId) {
         let _ = (engine, id);
     }
-    /// See [`Engine::notify_drained`].
+    /// See [`Engine::reserve_page`].
     fn drained(&mut self, engine: &mut Engine<Self::Session>, id: ConnId);
     /// A message from another thread.
     fn remote(&mut self, engine: &mut Engine<Self::Session>, message: Self::Remote);
@@ -177,6 +176,7 @@ impl<A: App> Core<A> {
             Some(Phase::Open | Phase::Closing) => self.on_frames(id, bytes),
             None => {}
         }
+        self.engine.count_incoming(id);
     }
 
     fn on_head(&mut self, id: ConnId, bytes: &mut [u8]) {
@@ -256,23 +256,29 @@ impl<A: App> Core<A> {
         conn.stopped = false;
         let limit_bytes = conn.limit_bytes as usize;
         let decoded = inbound.decode(bytes, limit_bytes, |message| self.on_message(id, message));
+        let high_bytes = self.engine.marks().high_bytes;
         let Some(conn) = self.engine.conn_mut(id) else { return };
         conn.heard_bytes = conn.heard_bytes.saturating_add(bytes.len() as u32);
         conn.inbound = inbound;
         match decoded {
             Ok(flow) => {
                 conn.stopped = flow == Flow::Stop && conn.inbound.has_pending();
-                conn.choked = conn.out_bytes > HIGH_BYTES;
+                conn.choked = conn.out_bytes > high_bytes;
             }
-            Err(violation) => {
-                conn.inbound = crate::inbound::Inbound::default();
-                conn.deaf = true;
-                if conn.phase == Phase::Open {
-                    conn.paused = true;
-                    self.app.violation(&mut self.engine, id, violation);
-                }
-            }
+            Err(violation) => self.on_violation(id, violation),
         }
+    }
+
+    fn on_violation(&mut self, id: ConnId, violation: Violation) {
+        let Some(conn) = self.engine.conn_mut(id) else { return };
+        conn.inbound = Inbound::default();
+        (conn.deaf, conn.stopped) = (true, false);
+        if conn.phase == Phase::Open {
+            conn.paused = true;
+            self.app.violation(&mut self.engine, id, violation);
+        }
+        self.engine.passed_on(id, 0);
+        self.engine.count_incoming(id);
     }
 
     fn on_message(&mut self, id: ConnId, message: Message<'_>) -> Flow {
@@ -285,14 +291,20 @@ impl<A: App> Core<A> {
             return Flow::Continue;
         }
         match message {
-            Message::Text(payload) => self.app.message(&mut self.engine, id, payload, true),
-            Message::Binary(payload) => self.app.message(&mut self.engine, id, payload, false),
+            Message::Text(payload) => self.on_data(id, payload, true),
+            Message::Binary(payload) => self.on_data(id, payload, false),
             Message::Ping(payload) => self.engine.push_control(id, opcode::PONG, payload),
             Message::Pong(payload) => self.engine.pong(id, payload),
             Message::Close(_) => {}
         }
-        let stop = self.engine.conn(id).is_none_or(|conn| conn.paused || conn.out_bytes > HIGH_BYTES);
+        let high_bytes = self.engine.marks().high_bytes;
+        let stop = self.engine.conn(id).is_none_or(|conn| conn.paused || conn.out_bytes > high_bytes);
         if stop { Flow::Stop } else { Flow::Continue }
+    }
+
+    fn on_data(&mut self, id: ConnId, payload: &mut [u8], text: bool) {
+        self.engine.passed_on(id, payload.len());
+        self.app.message(&mut self.engine, id, payload, text);
     }
 
     fn on_close(&mut self, id: ConnId, close: Option<(u16, &str)>) {
@@ -387,6 +399,9 @@ impl<A: App> Core<A> {
         }
         if now_s > self.engine.now_s() {
             self.engine.tick(now_s);
+            for id in self.engine.unfinished() {
+                self.on_violation(id, Violation::Unfinished);
+            }
             self.app.tick(&mut self.engine);
             self.dispatch();
         }

@@ -9,11 +9,12 @@ use std::time::Instant;
 
 use slab::Slab;
 
+use crate::buffers::Buffers;
 use crate::conn::{Chunk, Conn, ConnId, Ended, MAX_GENERATION, Phase};
 use crate::deflate::Deflating;
-use crate::feed::Meter;
 use crate::frame;
 use crate::linger::Lingering;
+use crate::meter::Meter;
 use crate::pace::{Feed, Pace};
 use crate::sender::Sender;
 use crate::wheel::Wheel;
@@ -25,7 +26,7 @@ pub struct Settings {
     pub ping_s: u32,
     /// Time a peer has for its pong, in seconds.
     pub pong_timeout_s: u32,
-    /// Time a peer has for a complete request head, in seconds.
+    /// Time a peer has for a complete request head, and for a large message while others wait for room, in seconds.
     pub head_timeout_s: u32,
     /// Time a closing handshake may take, in seconds.
     pub close_timeout_s: u32,
@@ -33,6 +34,9 @@ pub struct Settings {
     pub max_connections: usize,
     /// Bytes that all its feeds may keep together; see [`Engine::shed`].
     pub max_shard_backlog_bytes: u64,
+    /// Bytes that all its connections may hold together of what they have read, and again of what is queued for each alone.
+    /// Beyond them, connections go on in small portions and take turns with large messages.
+    pub max_shard_buffer_bytes: u64,
     /// Connections begin encrypted: the HTTP plane makes the handshake and gives upgraded ones back.
     pub secure: bool,
 }
@@ -45,7 +49,8 @@ impl Default for Settings {
             head_timeout_s: 10,
             close_timeout_s: 10,
             max_connections: 1 << 20,
-            max_shard_backlog_bytes: 1 << 30,
+            max_shard_backlog_bytes: u64::MAX,
+            max_shard_buffer_bytes: u64::MAX,
             secure: false,
         }
     }
@@ -119,6 +124,8 @@ pub struct Counts {
     pub sends_total: u64,
     /// Bytes read.
     pub received_bytes_total: u64,
+    /// Times that a connection had to wait for its turn in the middle of a message.
+    pub read_waits_total: u64,
     /// Bytes of frames for compressed feeds, as they were.
     pub deflate_read_bytes_total: u64,
     /// The same frames' bytes in these feeds.
@@ -142,6 +149,7 @@ pub struct Engine<S> {
     pub(crate) meter: Meter,
     /// What they have kept at least since the last search for room found none.
     pub(crate) unsheddable_bytes: u64,
+    pub(crate) buffers: Buffers,
     pub(crate) sender: Sender,
     /// What was sealed for the batch that is being filled.
     pub(crate) sealed: Vec<u8>,
@@ -181,6 +189,7 @@ impl<S> Engine<S> {
             feeds: Slab::new(),
             meter: Meter::default(),
             unsheddable_bytes: 0,
+            buffers: Buffers::default(),
             sender: Sender::new()?,
             sealed: Vec::new(),
             settings,
@@ -205,7 +214,7 @@ impl<S> Engine<S> {
     pub(crate) fn insert(&mut self, socket: OwnedFd) -> ConnId {
         self.generation = (self.generation + 1) & MAX_GENERATION;
         let deadline_s = self.wheel.now_s() + self.settings.head_timeout_s;
-        let index = self.conns.insert(Conn::new(socket, self.generation, deadline_s)) as u32;
+        let index = self.conns.insert(Conn::new(socket, self.generation, deadline_s, &self.buffers)) as u32;
         let id = ConnId { index, generation: self.generation };
         // The first look also serves the first ping, which may come sooner.
         self.wheel.set(id, self.wheel.now_s() + self.settings.head_timeout_s.min(self.settings.ping_s));
@@ -259,26 +268,12 @@ impl<S> Engine<S> {
     }
 
     /// Queues a page of a replay.
-    pub fn queue_page(&mut self, id: ConnId, frames: Vec<u8>) {
-        self.push(id, Chunk::Page(frames));
-    }
-
-    /// Bytes queued for this connection alone.
-    #[must_use]
-    pub fn queued_bytes(&self, id: ConnId) -> usize {
-        self.conn(id).map_or(0, |conn| conn.out_bytes)
-    }
-
-    /// Asks for [`crate::App::drained`] once fewer than [`crate::flush::LOW_BYTES`] are queued.
-    pub fn notify_drained(&mut self, id: ConnId) {
-        if let Some(conn) = self.conn_mut(id) {
-            conn.want_drained = true;
-            if conn.out_bytes < crate::flush::LOW_BYTES {
-                conn.want_drained = false;
-                self.drained.push(id);
-                self.wake_flush();
-            }
+    pub fn queue_page(&mut self, id: ConnId, mut frames: Vec<u8>) {
+        // It counts by its length, and dozens of compressed or filtered ones may wait.
+        if frames.capacity() > 2 * frames.len() {
+            frames.shrink_to_fit();
         }
+        self.push(id, Chunk::Page(frames));
     }
 
     fn push(&mut self, id: ConnId, chunk: Chunk) {
@@ -380,10 +375,12 @@ impl<S> Engine<S> {
 
     /// Reads on, first what was kept.
     pub fn resume_reading(&mut self, id: ConnId) {
+        let now_s = self.now_s();
         if let Some(conn) = self.conn_mut(id)
             && conn.paused
         {
             (conn.paused, conn.resumed) = (false, true);
+            conn.intake.since_s = now_s;
             self.wake(id);
         }
     }

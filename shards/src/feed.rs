@@ -3,24 +3,14 @@
 //! Frames lie contiguously in segments; a subscriber is a position. Nothing is copied or queued per
 //! subscriber, and what everybody has taken is freed.
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
 
+use crate::meter::{Charge, Meter};
+
 /// A segment grows to this many bytes before a new one is begun. A larger frame has one of its own.
 pub const SEGMENT_BYTES: usize = 256 * 1024;
-
-/// Counts the bytes in the segments of some rings for as long as these are there, in a ring or in a [`Run`].
-#[derive(Debug, Default, Clone)]
-pub struct Meter(Rc<Cell<u64>>);
-
-impl Meter {
-    /// How many there are.
-    #[must_use]
-    pub fn bytes(&self) -> u64 {
-        self.0.get()
-    }
-}
 
 /// Contiguous bytes of whole frames.
 #[derive(Debug)]
@@ -28,25 +18,19 @@ pub struct Segment {
     /// The feed position of the first byte.
     start: u64,
     bytes: RefCell<Vec<u8>>,
-    meter: Meter,
-}
-
-impl Drop for Segment {
-    fn drop(&mut self) {
-        self.clear();
-    }
+    /// They count for as long as the segment is there, in a ring or in a [`Run`].
+    charge: Charge,
 }
 
 impl Segment {
     fn extend(&self, frames: &[u8]) {
         self.bytes.borrow_mut().extend_from_slice(frames);
-        self.meter.0.update(|bytes| bytes + frames.len() as u64);
+        self.charge.add(frames.len());
     }
 
     fn clear(&mut self) {
-        let frames = self.bytes.get_mut();
-        self.meter.0.update(|bytes| bytes - frames.len() as u64);
-        frames.clear();
+        self.bytes.get_mut().clear();
+        self.charge.set(0);
     }
 
     fn end(&self) -> u64 {
@@ -146,7 +130,7 @@ impl Ring {
             if take > room {
                 let least_bytes = if self.segments.is_empty() { 0 } else { SEGMENT_BYTES / 4 };
                 let bytes = RefCell::new(Vec::with_capacity(take.max(least_bytes)));
-                self.segments.push_back(Rc::new(Segment { start: self.end, bytes, meter: self.meter.clone() }));
+                self.segments.push_back(Rc::new(Segment { start: self.end, bytes, charge: self.meter.charge(0) }));
             }
             if let Some(segment) = self.segments.back() {
                 segment.extend(&bytes[done..done + take]);

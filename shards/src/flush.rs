@@ -18,12 +18,6 @@ pub(crate) const SEND_BYTES: usize = 64 * 1024;
 const PAGES_A_TURN: usize = 2;
 const PAGE_SEND_BYTES: usize = 32 * 1024;
 
-/// Above this many queued bytes nothing more is read from the peer.
-pub(crate) const HIGH_BYTES: usize = 1024 * 1024;
-
-/// Below this many queued bytes a connection counts as drained.
-pub(crate) const LOW_BYTES: usize = 128 * 1024;
-
 /// A send of a connection's own bytes: how many there were, and where they are if they were sealed for the batch.
 struct OwnSend {
     id: ConnId,
@@ -213,13 +207,14 @@ impl<S> Engine<S> {
 
     /// What follows when a connection's own bytes have moved.
     fn after_own(&mut self, id: ConnId) {
+        let low_bytes = self.marks().low_bytes;
         let Some(conn) = self.conn_mut(id) else { return };
-        if conn.want_drained && conn.out_bytes < LOW_BYTES {
+        if conn.want_drained && conn.out_bytes < low_bytes {
             conn.want_drained = false;
             self.drained.push(id);
         }
         let Some(conn) = self.conn_mut(id) else { return };
-        if conn.choked && conn.out_bytes < LOW_BYTES {
+        if conn.choked && conn.out_bytes < low_bytes {
             conn.choked = false;
             self.wake(id);
         }

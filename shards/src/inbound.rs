@@ -38,6 +38,9 @@ pub enum Violation {
         /// What was announced or has come so far, in bytes.
         size_bytes: u64,
     },
+    /// 1013: the shard needs the room that a message takes whose rest does not come.
+    #[error("a message has been unfinished for too long")]
+    Unfinished,
 }
 
 /// The decoder of one connection: what is left of an incomplete frame or message. Empty between messages.
@@ -82,6 +85,14 @@ impl Inbound {
     #[must_use]
     pub fn kept_bytes(&self) -> usize {
         self.pending.capacity() + self.fragments.capacity()
+    }
+
+    /// Gives back the memory of a large message that is over, if no more than `bytes` are kept.
+    pub(crate) fn shrink_below(&mut self, bytes: usize) {
+        if self.pending.len() + self.fragments.len() <= bytes {
+            self.pending.shrink_to_fit();
+            self.fragments.shrink_to_fit();
+        }
     }
 
     /// Keeps bytes that came before the decoder was asked to decode. Returns how many there were before.

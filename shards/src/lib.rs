@@ -7,6 +7,7 @@
 
 mod backlog;
 mod block;
+mod buffers;
 mod cipher;
 #[cfg(test)]
 mod closing_tests;
@@ -28,6 +29,7 @@ mod kernel;
 mod linger;
 pub mod listen;
 pub mod manner;
+mod meter;
 mod pace;
 pub mod probe;
 pub mod quota;
@@ -41,11 +43,13 @@ mod wheel;
 pub mod writeback;
 
 pub use block::Block;
+pub use buffers::PAGE_BYTES;
 pub use cipher::{Cipher, Encryption};
 pub use conn::{ConnId, Ended};
 pub use core::{Admission, App, Command, Handoff, Peer};
 pub use engine::{Counts, Engine, FeedId, FeedLimits, Lagging, Settings};
 pub use head::{Pass, UpgradeHead};
+pub use meter::Charge;
 pub use sender::{BATCH_SENDS, Sender, Sent};
 pub use shared::SharedCore;
 pub use shedding::Shedding;

@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 use crate::backlog::LargeBatches;
 use crate::deflate::Deflated;
 use crate::engine::{FeedLimits, Slot};
-use crate::feed::{Meter, Ring};
+use crate::feed::Ring;
+use crate::meter::Meter;
 
 /// Between the beginnings of two passes over one feed, when the shard is saturated. A row waits for half of it, which is
 /// about as long as the passes take that it saves.

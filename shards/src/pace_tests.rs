@@ -308,7 +308,7 @@ fn pages_of_replays_stand_behind_what_came_live() {
     }
     frames(&mut engine, feed, 1);
     let sent = |engine: &Engine<()>| {
-        let left: Vec<usize> = replays.iter().map(|(id, _)| 40 - engine.queued_bytes(*id) / 1024).collect();
+        let left: Vec<usize> = replays.iter().map(|(id, _)| 40 - engine.conn(*id).unwrap().out_bytes / 1024).collect();
         left
     };
     // What is live is over when the loop of the flush comes to its end for the first time.

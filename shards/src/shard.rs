@@ -175,6 +175,7 @@ impl<A: App> Shard<A> {
                 return Ok(());
             }
             self.look_after();
+            self.core.engine.give_turns();
             let patience = self.patience();
             let before = Instant::now();
             self.reactor.wait(patience, &mut self.events)?;
@@ -378,6 +379,7 @@ impl<A: App> Shard<A> {
             }
             if std::mem::take(&mut conn.resumed) {
                 self.core.app.resumed(&mut self.core.engine, id);
+                self.core.engine.count_incoming(id);
                 continue;
             }
             if conn.stopped {
@@ -387,17 +389,19 @@ impl<A: App> Shard<A> {
             if !conn.readable {
                 return;
             }
+            let Some(most) = self.core.engine.may_read(id, READ_BYTES) else { return };
+            let Some(conn) = self.core.engine.conn_mut(id) else { return };
             let mut scratch = std::mem::take(&mut self.core.scratch);
             let recorded = conn.kernel.is_some();
             let received = match recorded {
-                true => kernel::receive(conn.fd(), &mut scratch),
-                false => receive(conn.fd(), &mut scratch).map(Received::Data),
+                true => kernel::receive(conn.fd(), &mut scratch[..most]),
+                false => receive(conn.fd(), &mut scratch[..most]).map(Received::Data),
             };
             match received {
                 Ok(Received::Data(count)) if count > 0 => {
                     // A short read has taken everything; only the end can follow without being reported. But a record
                     // that is no data makes a read short as well.
-                    conn.readable = recorded || count == scratch.len() || conn.hung_up;
+                    conn.readable = recorded || count == most || conn.hung_up;
                     self.core.on_bytes(id, &mut scratch[..count]);
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => conn.readable = false,

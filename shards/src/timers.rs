@@ -39,7 +39,8 @@ impl<S> Engine<S> {
             return self.wheel.set(id, deadline_s);
         }
         let uploading = std::mem::take(&mut conn.heard_bytes) >= UPLOAD_BYTES;
-        let late = conn.phase == Phase::Open && conn.awaiting_pong && !conn.paused && (ping_is_late(conn) || uploading);
+        let late =
+            conn.phase == Phase::Open && conn.awaiting_pong && !conn.is_unheard() && (ping_is_late(conn) || uploading);
         match conn.phase {
             // It has said everything, and nobody has decided about it yet.
             Phase::Head if conn.paused => self.undecided.push(id),
@@ -54,7 +55,7 @@ impl<S> Engine<S> {
                 self.wheel.set(id, now_s + close_timeout_s);
             }
             Phase::Closing => self.abort(id),
-            Phase::Open if conn.awaiting_pong && conn.paused => {
+            Phase::Open if conn.awaiting_pong && conn.is_unheard() => {
                 // Nobody reads what it says, so its pong may be there. It has its time again once it is read.
                 conn.deadline_s = now_s + timeout_s;
                 self.wheel.set(id, now_s + timeout_s);

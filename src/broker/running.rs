@@ -271,6 +271,7 @@ impl Broker {
                 pong_timeout_s: seconds(config.keepalive.timeout),
                 max_connections: (config.max_connections as usize).div_ceil(shards),
                 max_shard_backlog_bytes: config.max_shard_backlog_bytes,
+                max_shard_buffer_bytes: config.max_shard_buffer_bytes,
                 secure: self.certificates.is_some(),
                 ..Settings::default()
             },

@@ -35,6 +35,8 @@ pub struct Config {
     pub max_backlog_bytes: u64,
     /// Most memory all feeds of one shard may hold together, in bytes.
     pub max_shard_backlog_bytes: u64,
+    /// Memory for what the connections of one shard have read and not passed on, and again for their replays and replies, in bytes.
+    pub max_shard_buffer_bytes: u64,
     /// Most row bytes that may wait for the writer, over all streams. Sockets of publishers are not read meanwhile.
     pub max_inbound_bytes: u64,
     /// Threads that read the journal for replays. `None`: two, or one where background work has a single core.
@@ -76,6 +78,7 @@ impl Default for Config {
             max_connections: 65_536,
             max_backlog_bytes: 256 << 20,
             max_shard_backlog_bytes: 1 << 30,
+            max_shard_buffer_bytes: 512 << 20,
             max_inbound_bytes: 64 << 20,
             reader_threads: None,
             stop_timeout: Duration::from_secs(10),

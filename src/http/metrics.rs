@@ -213,7 +213,7 @@ type EachStream<'a> = dyn Fn(&dyn Fn(Labels, &StreamCounters) -> Option<Metric>)
 
 type Read<T, C> = (&'static str, &'static str, fn(&T) -> &C);
 
-const SHARD_COUNTERS: [Read<ShardCounters, AtomicU64>; 13] = [
+const SHARD_COUNTERS: [Read<ShardCounters, AtomicU64>; 14] = [
     ("streamcast_connections_accepted_total", "Connections accepted.", |shard| &shard.accepted_total),
     ("streamcast_accept_errors_total", "Accepts that failed.", |shard| &shard.accept_errors_total),
     ("streamcast_delivered_frames_total", "Row frames handed to sockets.", |shard| &shard.delivered_frames_total),
@@ -233,9 +233,10 @@ const SHARD_COUNTERS: [Read<ShardCounters, AtomicU64>; 13] = [
     ("streamcast_stalls_total", "Turns that took longer than 10 ms.", |shard| &shard.stalls_total),
     ("streamcast_demoted_subscribers_total", "Subscribers sent back to the log.", |shard| &shard.demoted_total),
     ("streamcast_shed_subscribers_total", "Subscribers that a shard had no room for.", |shard| &shard.shed_total),
+    ("streamcast_read_waits_total", "Large messages that waited for their turn.", |shard| &shard.read_waits_total),
 ];
 
-const SHARD_GAUGES: [Read<ShardCounters, AtomicI64>; 7] = [
+const SHARD_GAUGES: [Read<ShardCounters, AtomicI64>; 9] = [
     ("streamcast_connections", "Connections open.", |shard| &shard.connections),
     ("streamcast_tls_shard_connections", "Connections whose TLS the shard does.", |shard| &shard.tls_shard_connections),
     ("streamcast_tls_kernel_connections", "Connections whose TLS the kernel does.", |shard| {
@@ -243,6 +244,8 @@ const SHARD_GAUGES: [Read<ShardCounters, AtomicI64>; 7] = [
     }),
     ("streamcast_feeds", "Feeds that exist.", |shard| &shard.feeds),
     ("streamcast_feed_bytes", "Bytes held for subscribers that have not taken them.", |shard| &shard.feed_bytes),
+    ("streamcast_incoming_bytes", "Bytes read from peers and not passed on yet.", |shard| &shard.incoming_bytes),
+    ("streamcast_outgoing_bytes", "Bytes of replays and replies that wait for peers.", |shard| &shard.outgoing_bytes),
     ("streamcast_held_bytes", "Bytes of publish frames waiting for room in the queue.", |shard| &shard.held_bytes),
     ("streamcast_feed_max_lag_frames", "Frames the slowest subscriber is behind.", |shard| &shard.max_lag_frames),
 ];

@@ -353,6 +353,7 @@ impl App for SessionApp {
                 CloseReason::ProtocolError
             }
             Violation::NotUtf8 => CloseReason::InvalidUtf8,
+            Violation::Unfinished => CloseReason::Unfinished,
             Violation::TooBig { size_bytes } => match engine.session(id) {
                 Some(Session::Publisher(publisher)) => CloseReason::TooBig {
                     size: size_bytes,
@@ -383,6 +384,7 @@ impl App for SessionApp {
             Ended::Peer | Ended::HandedOver => CloseCause::Peer,
             Ended::TimedOut | Ended::Closed(1011) => CloseCause::Keepalive,
             Ended::Closed(1001) => CloseCause::Stopping,
+            Ended::Closed(1013) => CloseCause::Unfinished,
             Ended::Closed(4409) => CloseCause::Superseded,
             Ended::Closed(4429) => CloseCause::TooSlow,
             Ended::Closed(1002 | 1007 | 1009) => CloseCause::Protocol,
@@ -500,6 +502,9 @@ impl App for SessionApp {
         counters.deflate_made_bytes_total.store(counts.deflate_made_bytes_total, Relaxed);
         counters.undeflated_frames_total.store(counts.undeflated_frames_total, Relaxed);
         counters.received_bytes_total.store(counts.received_bytes_total, Relaxed);
+        counters.read_waits_total.store(counts.read_waits_total, Relaxed);
+        counters.incoming_bytes.store(engine.incoming_bytes() as i64, Relaxed);
+        counters.outgoing_bytes.store(engine.outgoing_bytes() as i64, Relaxed);
         counters.feed_bytes.store((engine.backlog_bytes() + self.conflated_bytes) as i64, Relaxed);
         counters.feeds.store(engine.feeds() as i64, Relaxed);
         counters.turns_total.store(counts.turns_total, Relaxed);

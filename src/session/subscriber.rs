@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use streamcast_shards::deflate::deflate_page;
-use streamcast_shards::{Command, ConnId, Engine, Lagging};
+use streamcast_shards::{Charge, Command, ConnId, Engine, Lagging, PAGE_BYTES};
 
 use super::app::{Session, SessionApp, text_frame};
 use super::conflated::{Conflation, conflate_page};
@@ -17,12 +17,6 @@ use crate::schema::{Filter, KeyColumns, Predicate, Schema};
 use crate::stream::replay::{NotReplayable, Requested, Resolution, ResolveRequest};
 use crate::wire::row::{bytes_below, offset_of_frame};
 use crate::wire::{CloseReason, Conflate, Greeting, OffsetParam, Target};
-
-/// Bytes of one page of a replay.
-const PAGE_BYTES: usize = 256 * 1024;
-
-/// Queued bytes above which the next page is not read yet.
-const PAGES_AHEAD_BYTES: usize = 512 * 1024;
 
 /// A replay of more than a socket holds by default waits in the log, not in the socket: a slow reader's pong would come too late.
 const LONG_REPLAY_BYTES: i64 = 4 << 20;
@@ -72,8 +66,8 @@ struct Replay {
     until: i64,
     /// Whether the feed keeps what comes from `until` on.
     attached: bool,
-    /// Whether a page is being read.
-    reading: bool,
+    /// The room for the page that is being read, if one is.
+    reading: Option<Charge>,
     /// Where to read on once that page is there, which is not wanted any more.
     reread: Option<i64>,
     /// The lowest offset that was erased while that page was read: it may have the row.
@@ -91,7 +85,7 @@ impl Replay {
             next,
             until,
             attached: false,
-            reading: false,
+            reading: None,
             reread: None,
             erased: i64::MAX,
             plain: false,
@@ -288,19 +282,17 @@ impl SessionApp {
 
     /// Reads the next page unless enough is queued.
     pub(super) fn next_page(&mut self, engine: &mut Engine<Session>, id: ConnId) {
-        let (queued_bytes, is_closing) = (engine.queued_bytes(id), engine.is_closing(id));
+        let is_due = |phase: &Phase| matches!(phase, Phase::Replay(replay) if replay.reading.is_none());
+        if engine.is_closing(id) || !matches!(engine.session(id), Some(Session::Subscriber(it)) if is_due(&it.phase)) {
+            return;
+        }
+        let Some((max_bytes, room)) = engine.reserve_page(id) else { return };
         let inflates = engine.inflates(id);
         let Some(Session::Subscriber(session)) = engine.session(id) else { return };
         let filter = session.row_filter();
         let Some(stream) = session.stream.journal_id else { return };
         let Phase::Replay(replay) = &mut session.phase else { return };
-        if replay.reading || is_closing {
-            return;
-        }
-        if queued_bytes >= PAGES_AHEAD_BYTES {
-            return engine.notify_drained(id);
-        }
-        replay.reading = true;
+        replay.reading = Some(room);
         // Compressing takes some times as long as reading. Where the stream runs away, that is worth it only on a slow way.
         let deflates = inflates && !replay.plain && (replay.attached || !replay.awaited);
         let conflates = session.wanted.conflation.clone().map(|conflation| (conflation, Arc::clone(&session.stream)));
@@ -309,7 +301,7 @@ impl SessionApp {
             stream,
             from: replay.next,
             until: replay.until,
-            max_bytes: PAGE_BYTES,
+            max_bytes,
             allowance: None,
             filter,
             reply: Box::new(move |page| {
@@ -331,7 +323,7 @@ impl SessionApp {
         let awaited = inflates && engine.untaken_bytes(id) < PAGE_BYTES / 4;
         let Some(Session::Subscriber(session)) = engine.session(id) else { return };
         let Phase::Replay(replay) = &mut session.phase else { return };
-        replay.reading = false;
+        replay.reading = None;
         replay.awaited = awaited;
         let erased = std::mem::replace(&mut replay.erased, i64::MAX);
         if let Some(next) = replay.reread.take() {
@@ -429,7 +421,7 @@ impl SessionApp {
             if let Some(Session::Subscriber(session)) = engine.session(id)
                 && session.stream.index == stream
                 && let Phase::Replay(replay) = &mut session.phase
-                && replay.reading
+                && replay.reading.is_some()
                 && let Some(first) = first_from(replay.next)
             {
                 replay.erased = replay.erased.min(first);
@@ -464,7 +456,7 @@ impl SessionApp {
             match engine.session(id) {
                 Some(Session::Subscriber(session)) if matches!(session.phase, Phase::Replay(_)) => {
                     if let Phase::Replay(replay) = &mut session.phase {
-                        if replay.reading {
+                        if replay.reading.is_some() {
                             replay.reread = Some(from);
                         } else {
                             replay.next = from;

@@ -84,6 +84,8 @@ pub enum CloseReason {
     FrameTooLarge,
     /// 1011: something failed that should not have.
     Unexpected,
+    /// 1013: the rest of a large message does not come, and others wait for the room that it takes.
+    Unfinished,
 }
 
 impl CloseReason {
@@ -96,6 +98,7 @@ impl CloseReason {
             CloseReason::InvalidUtf8 => 1007,
             CloseReason::TooBig { .. } | CloseReason::FrameTooLarge => 1009,
             CloseReason::Unexpected => 1011,
+            CloseReason::Unfinished => 1013,
             CloseReason::BadRequest { .. } => 4400,
             CloseReason::CredentialsExpired => 4401,
             CloseReason::NoSuchStream { .. } => 4404,
@@ -160,6 +163,7 @@ impl CloseReason {
                 &[("size", Member::Size(*size)), ("limit", Member::Size(*limit)), ("stream", Member::Text(stream))],
             ),
             CloseReason::Unexpected => "stream unavailable".to_owned(),
+            CloseReason::Unfinished => "a message was left unfinished while memory is short".to_owned(),
             CloseReason::StreamStopping => "stream stopping".to_owned(),
             CloseReason::ProtocolError => "protocol error".to_owned(),
             CloseReason::InvalidUtf8 => String::new(),

@@ -275,6 +275,54 @@ class Commands(Secured):
             self.assertEqual((done.returncode, "does not speak TLS" in done.stderr), (3, True), done.stderr)
 
 
+@unittest.skipUnless(shutil.which("openssl"), "makes its certificates with openssl")
+class Bounds(Secured):
+    """The bounds of a shard, where bytes are counted after they were opened and before they are sealed."""
+
+    settings = dict(max_shard_backlog_bytes=8 << 20, max_shard_buffer_bytes=2 << 20, compression=True, keepalive_ping_s=600)
+
+    async def greeted(self, name: str, **how):
+        socket = await self.connect(name, **how)
+        self.addCleanup(socket.transport.abort)
+        await socket.recv()
+        return socket
+
+    async def test_large_messages_take_turns(self):
+        publishers = [await self.greeted("r?publish") for _ in range(20)]
+        text = row(0, "x" * 900_000)
+
+        async def pieces():
+            yield text[:800_000]
+            await asyncio.sleep(0.5)
+            yield text[800_000:]
+
+        async def publish(socket) -> list[int]:
+            await socket.send(pieces())
+            await socket.send(text)
+            return [json.loads(await socket.recv())["ok"][0] for _ in range(2)]
+
+        offsets = await asyncio.wait_for(asyncio.gather(*map(publish, publishers)), 2 * PATIENCE_S)
+        self.assertEqual(sorted(sum(offsets, [])), list(range(1, 41)))
+
+    async def test_who_is_shed_gets_whole_frames_compressed_or_not(self):
+        stalled = [await self.greeted("r", compression=how) for how in (None, "deflate")]
+        for socket in stalled:
+            socket.transport.pause_reading()
+        publisher = await self.greeted("r?publish")
+        names = [os.urandom(50_000).hex() for _ in range(400)]
+        for name in names:
+            await publisher.send(row(0, name))
+            await publisher.recv()
+        for socket in stalled:
+            socket.transport.resume_reading()
+            got = []
+            with self.assertRaises(websockets.ConnectionClosed) as closed:
+                while True:
+                    got.append(json.loads(await asyncio.wait_for(socket.recv(), PATIENCE_S))[2]["name"])
+            self.assertEqual(closed.exception.rcvd.code, 4429)
+            self.assertTrue(got and got == names[: len(got)], len(got))
+
+
 class Table(dict):
     """A TOML table on one line."""
 

@@ -104,6 +104,7 @@ const CAUSES = {
   refused: ["refused (44xx)", "The request could not be served", "warn"],
   superseded: ["superseded (4409)", "A newer publisher took the id over", ""],
   stopping: ["stopping (1001)", "The stream or the broker stopped", ""],
+  unfinished: ["unfinished message (1013)", "A peer sat on half a message while others waited for room", "warn"],
 };
 
 function dropsGrid() {

@@ -1,0 +1,98 @@
+"""What the connections of a shard may hold together: `max_shard_buffer_bytes` (docs/wire.md section 8)."""
+
+import asyncio
+import json
+import unittest
+
+from broker import A, PATIENCE_S, Broker, Case, row, rows, stream
+from harness.ws import PING, TEXT, frame
+from test_backlog import TINY, Stalled, drain
+from test_shedding import ONE_SHARD, peak_bytes
+
+BOUND = 8 << 20
+LARGE = frame(TEXT, row(0, "x" * 1_000_000).encode())
+
+
+async def figure(broker: Broker, name: str) -> float:
+    return (await broker.metrics())[f'streamcast_{name}{{shard="0"}}']
+
+
+async def settled(broker: Broker, name: str) -> float:
+    """A figure, once it is not zero and has not changed for a second."""
+    async with asyncio.timeout(PATIENCE_S):
+        before = 0
+        while (now := await figure(broker, name)) != before or not now:
+            before = now
+            await asyncio.sleep(1)
+    return now
+
+
+class Buffers(Case):
+    def broker(self, **declared) -> Broker:
+        settings = dict(max_shard_buffer_bytes=BOUND, max_inbound_bytes=4 << 20, keepalive_ping_s=600)
+        return Broker(stream("r", A, **declared), args=ONE_SHARD, **settings)
+
+    async def test_large_messages_of_many_take_turns_and_nothing_is_refused(self):
+        async with self.broker(durable=False) as broker:
+            peers = [(await broker.attach("r", "?publish"))[0] for _ in range(200)]
+            before = peak_bytes(broker)
+            for peer in peers:
+                peer.transport.write(LARGE[:900_000])
+            await settled(broker, "incoming_bytes")
+            for peer in peers:
+                peer.transport.write(LARGE[900_000:] + LARGE)
+            for peer in peers * 2:
+                self.assertIn("ok", json.loads(await asyncio.wait_for(peer.first(), PATIENCE_S)))
+            self.assertLess(peak_bytes(broker) - before, 100 << 20)
+            self.assertGreater(await figure(broker, "read_waits_total"), 0)
+            self.assertEqual(await figure(broker, "incoming_bytes"), 0)
+
+    async def test_messages_that_wait_for_the_writer_count(self):
+        async with self.broker(max_inbound=1) as broker:
+            peers = [(await broker.attach("r", "?publish"))[0] for _ in range(150)]
+            for peer in peers:
+                peer.transport.write(LARGE)
+            replies = asyncio.gather(*(peer.first() for peer in peers))
+            async with asyncio.timeout(2 * PATIENCE_S):
+                while not replies.done():
+                    self.assertLess(await figure(broker, "incoming_bytes"), 2 * BOUND + len(peers) * (32 << 10))
+                    await asyncio.sleep(0.05)
+            self.assertEqual(sorted(json.loads(reply)["ok"][0] for reply in await replies), list(range(1, 151)))
+
+    async def test_who_sits_on_half_a_message_goes_when_others_need_the_room(self):
+        async with self.broker() as broker:
+            sitters = [(await broker.attach("r", query))[0] for query in ["?publish", "?where=%7B%22id%22:7%7D"] * 6]
+            for sitter in sitters:
+                sitter.transport.write(LARGE[:-1])
+                await figure(broker, "incoming_bytes")
+            self.assertGreater(await settled(broker, "incoming_bytes"), BOUND)
+            self.assertEqual(await broker.publish("r", rows(0, 2)), [{"ok": [1, 2]}])
+            publisher, _ = await broker.attach("r", "?publish")
+            publisher.transport.write(LARGE)
+            self.assertEqual(json.loads(await asyncio.wait_for(publisher.first(), PATIENCE_S)), {"ok": [3]})
+            offsets, end = await drain(sitters[0])
+            self.assertEqual((offsets, end.code), ([], 1013))
+
+    async def test_stalled_replays_keep_little_and_miss_nothing(self):
+        async with self.broker() as broker:
+            await broker.publish("r", *(rows(0, 400, "x" * 2000) for _ in range(10)))
+            peers = [(await Stalled.open(broker, "r?offset=0"))[0] for _ in range(100)]
+            self.assertLess(await settled(broker, "outgoing_bytes"), BOUND + len(peers) * (48 << 10))
+            quick, _ = await broker.attach("r", "?offset=0")
+            Stalled.wake(peers[-1])
+            for peer in (quick, peers[-1]):
+                self.assertEqual(await drain(peer, 4000), (list(range(1, 4001)), None))
+
+    async def test_pongs_that_nobody_reads_count(self):
+        pings = frame(PING, b"x" * 125) * 50_000
+        async with self.broker() as broker:
+            peers = [(await broker.attach("r", receive_buffer=TINY))[0] for _ in range(30)]
+            for peer in peers:
+                peer.transport.pause_reading()
+                peer.transport.write(pings)
+            self.assertLess(await settled(broker, "outgoing_bytes"), BOUND + len(peers) * (64 << 10))
+            self.assertEqual(await broker.publish("r", row(0)), [{"ok": [1]}])
+
+
+if __name__ == "__main__":
+    unittest.main()
