@@ -150,7 +150,10 @@ impl Marks {
         self.uses += 1;
         self.by_use.insert(self.uses, Arc::clone(&publisher));
         self.entries.insert(publisher, Entry { mark, ranges: VecDeque::new(), used: self.uses, tentative: None });
-        self.forget_surplus();
+        // Those that move stay, and each newcomer would look at all of them. The end of the transaction makes up for it.
+        if self.moving.is_empty() {
+            self.forget_surplus();
+        }
     }
 
     /// Judges a frame of `rows` rows that starts at `first_seq`, on top of what the open transaction has

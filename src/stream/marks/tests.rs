@@ -204,6 +204,21 @@ fn the_longest_unused_publisher_is_forgotten_first_and_none_that_moves() {
     assert!(rig.marks.settled("c").is_none() && rig.marks.settled("b").is_some());
 }
 
+#[test]
+fn room_is_made_once_for_all_newcomers_of_a_transaction() {
+    let mut rig = Rig::new(2);
+    let names: Vec<Arc<str>> = ["a", "b", "c", "d", "e"].map(Arc::from).into();
+    for batch in [&names[..2], &names[2..]] {
+        rig.commit();
+        for name in batch {
+            rig.frame(name, 1, 1);
+        }
+    }
+    assert_eq!(rig.marks.entries.len(), 4, "only the first made room");
+    rig.commit();
+    assert_eq!(rig.marks.entries.len(), 2);
+}
+
 #[derive(Debug, Clone)]
 enum Step {
     /// A frame of a publisher that starts so far from its next number.
