@@ -111,7 +111,7 @@ fn undeclared(config: &Config, managed: &[String], journal: &Journal) -> Result<
     let is_sound = |record: &StreamRecord| {
         let is_sound = check_durable_name(&record.name).is_ok();
         if !is_sound {
-            tracing::warn!(stream = record.name, "a stream is not served: its name is that of a file of the broker");
+            tracing::warn!(stream = record.name, "a stream is not served: its name is the broker's own");
         }
         is_sound
     };

@@ -3,8 +3,9 @@
 /// The longest name, in bytes of UTF-8.
 pub const MAX_NAME_BYTES: usize = 128;
 
-/// Files of the journal, the registry and the lake, which lie beside the directories of the streams.
-const RESERVED: [&str; 13] = [
+/// Files of the journal, the registry and the lake, which lie beside the directories of the streams; and the console's stream.
+const RESERVED: [&str; 14] = [
+    "_console",
     "journal.db",
     "journal.db-wal",
     "journal.db-shm",
@@ -40,8 +41,8 @@ pub enum NameError {
         /// The name.
         name: String,
     },
-    /// The name of a file that the broker keeps in the same directory.
-    #[error("the stream name {name:?} is taken by a file of the broker; call the stream something else")]
+    /// The name of a file that the broker keeps in the same directory, or of a stream of its own.
+    #[error("the stream name {name:?} is the broker's own; call the stream something else")]
     Reserved {
         /// The name.
         name: String,
@@ -94,7 +95,7 @@ mod tests {
         for dotted in [".", "..", ".hidden"] {
             assert!(matches!(check_durable_name(dotted), Err(NameError::LeadingDot { .. })), "{dotted}");
         }
-        for file in ["journal.db", "lake.db", "lake.db-wal", "lake.db-shm"] {
+        for file in ["journal.db", "lake.db", "lake.db-wal", "lake.db-shm", "_console"] {
             assert!(matches!(check_durable_name(file), Err(NameError::Reserved { .. })), "{file}");
         }
         for (bad, refused) in
