@@ -360,6 +360,18 @@ fn files_that_fail_end_with_4() {
         "",
         "f:1:",
     );
+    check(&[("s.json", SCHEMA)], &["create", "_console", "--schema", "s.json"], 2, "", "the broker's own");
     check(&[("data", "")], &["create", "a", "--schema", "none", "--root", "data"], 2, "", "none");
     check(&[("data", ""), ("s.json", SCHEMA)], &["create", "a", "--schema", "s.json", "--root", "data"], 4, "", "data");
+}
+
+#[test]
+fn a_key_that_cannot_be_shown_is_not_kept() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let mut add = Command::new(env!("CARGO_BIN_EXE_streamcast-uring"));
+    add.current_dir(directory.path()).args(["keys", "add", "lost", "--file", "keys.json"]);
+    let added = add.stdout(OpenOptions::new().write(true).open("/dev/full").expect("a full disk")).output();
+    assert_eq!(added.expect("the program runs").status.code(), Some(4));
+    let listed = run(directory.path(), &["keys", "list", "--file", "keys.json"]);
+    assert!(listed.status.success() && !text(&listed.stdout).contains("lost"));
 }

@@ -173,7 +173,8 @@ impl StreamRuntime for Managed {
         match &record {
             None if !stream.create => {
                 return Err(RuntimeError(format!(
-                    "there is no stream {:?} to open; declare it with initialization create_if_absent",
+                    "there is no stream {:?} to open, and its declaration does not say create_if_absent; stop the broker, \
+                     `create` or `restore` the stream, then ask for it to be served again",
                     stream.name
                 )));
             }

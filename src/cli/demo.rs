@@ -54,6 +54,12 @@ pub fn run(args: Args) -> Exit {
         ..DemoOptions::default()
     };
     args.cores.apply(&mut options.cores);
+    if !options.listen.ip().is_loopback() && !options.insecure {
+        return Exit::Usage.because(format_args!(
+            "not listening on {}: the demo asks nobody for a password; listen on 127.0.0.1, or accept that with --insecure",
+            options.listen
+        ));
+    }
     let checked = Config { listen: options.listen, insecure: options.insecure, ..Config::default() };
     let root = options.root.clone().unwrap_or_default();
     if let Err(error) = (Config { root, ..checked }).check() {

@@ -120,12 +120,17 @@ fn add(name: &str, grants: Vec<Grant>, expires: Option<Duration>, path: &Path) -
     let id = kept.id.clone();
     file.keys.push(kept);
     file.save(path)?;
-    let told = tell(key);
+    // Here a pipe without a reader is a failure, too.
+    if let Err(error) = writeln!(std::io::stdout(), "{key}") {
+        file.keys.pop();
+        file.save(path)?;
+        return Ok(Exit::File.because(format_args!("the output cannot be written, so no key was added: {error}")));
+    }
     note(format_args!(
         "key {id} for {name}, in {}; it is not shown again. Send SIGHUP to a running broker.",
         path.display()
     ));
-    Ok(told)
+    Ok(Exit::Done)
 }
 
 fn list(path: &Path, json: bool) -> Result<Exit, AuthError> {

@@ -217,8 +217,12 @@ impl Session {
             match self.status_of(&id, name, began.elapsed()).await {
                 Some("succeeded") => return say(&format!("{done}, revision {revision}")),
                 Some("failed") => {
-                    let why =
-                        format!("operation {id} failed; the broker's log says why. The same command again repeats it");
+                    let again = match body["state"].as_str() {
+                        // Also where `create` asked for it, which cannot be given twice.
+                        Some("serving") => "`remote serve NAME`",
+                        _ => "The same command again",
+                    };
+                    let why = format!("operation {id} failed; the broker's log says why. {again} repeats it");
                     return Err(Trouble::Refused(why));
                 }
                 _ if self.wait.is_zero() => {
@@ -303,6 +307,21 @@ fn hint(code: &str) -> &'static str {
         "precondition_failed" => "; somebody else has changed it meanwhile, try again",
         "transition_pending" => "; an operation is under way, or has failed and waits for the same command again",
         "must_be_stopped" => "; stop it first",
+        "unknown_stream" => {
+            "; `remote streams` lists those that are declared this way. Streams of the configuration, of `create` and of the \
+             batch API are not among them until `remote create --open-existing` takes them up"
+        }
+        "static_stream" => "; the broker's configuration declares this stream: change it there",
+        "migration_required" => {
+            "; the stream is there with other columns or another order: give these, then `remote migrate`"
+        }
+        "invalid_name" => {
+            "; a name is up to 128 letters, digits, `_`, `.` and `-`, begins with a letter or a digit, and is none of the broker's own"
+        }
+        "retired_stream" => {
+            "; a retired stream can only be read, until `revive` takes it up while the broker is stopped"
+        }
+        "unbound_stream" => "; it has never been served, so there is nothing to end",
         _ => "",
     }
 }

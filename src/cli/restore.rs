@@ -64,12 +64,14 @@ pub fn run(args: Args) -> Exit {
             let told = tell(format_args!(
                 "{} is restored: its present log {} has {} and ends before offset {}, older logs are where they were; the \
                  next row gets offset {}\nvalidators and idempotency keys of the batch API were in the lost journal: set a \
-                 validator again",
+                 validator again\nso were the marks of exactly-once publishers: they begin at 1, and rows that they send again \
+                 are stored again{}",
                 args.name,
                 restored.log,
                 counted(restored.rows, "row"),
                 restored.published_end,
-                restored.next_offset
+                restored.next_offset,
+                if args.exactly_once { "" } else { ". Without --exactly-once, only the configuration lets them in" }
             ));
             bound.map_or_else(|error| Exit::File.because(error), |()| told)
         }

@@ -8,9 +8,9 @@ use crate::lake::life::Passed;
 
 /// Set how long the rows of a stream are kept
 ///
-/// The broker cuts off what is older when it starts, when this changes, and once an hour: who reads the tables stops seeing
-/// it, and an hour later its files are deleted. Only whole files are deleted, and the broker
-/// itself replays what it still has.
+/// The broker cuts off what is older when it starts, when this changes, and once an hour: snapshots of the official client
+/// stop showing it, and an hour later its files are deleted. Only whole files are deleted. Until then the broker replays it, and
+/// programs that read the Iceberg table itself, such as DuckDB, see it.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// Name of the stream

@@ -129,7 +129,7 @@ fn parse(uri: &str) -> Result<Address, String> {
         }
     };
     if uri.contains('#') {
-        return Err("a `#` cannot stand in an address; in a stream name it is written %23".to_owned());
+        return Err("a `#` cannot stand in an address; in a password or a stream name it is written %23".to_owned());
     }
     let end = rest.find(['/', '?']).unwrap_or(rest.len());
     let (authority, rest) = rest.split_at(end);

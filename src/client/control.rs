@@ -174,7 +174,10 @@ impl Control {
 
     async fn call(&self, request: Request<Full<Bytes>>) -> Result<Answer, ClientError> {
         let socket = in_time(Transport::open(&self.address, &self.trust)).await??;
-        let lost = |error: hyper::Error| ClientError::Lost(error.to_string());
+        let lost = |error: hyper::Error| {
+            let is_mute = !self.is_secure() && (error.is_incomplete_message() || error.is_parse());
+            ClientError::Lost(format!("{error}{}", if is_mute { " (a broker with TLS wants https://)" } else { "" }))
+        };
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(socket)).await.map_err(lost)?;
         let driver = tokio::spawn(connection);

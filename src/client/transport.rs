@@ -104,6 +104,13 @@ fn explained(error: &rustls::Error) -> String {
              with -addext basicConstraints=critical,CA:FALSE"
                 .to_owned()
         }
+        // Another certificate of the same name is trusted, as Debian's for `localhost` is.
+        rustls::Error::InvalidCertificate(
+            rustls::CertificateError::BadSignature
+            | rustls::CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. },
+        ) => "the broker's certificate is not signed by the authority of that name which this host trusts; name its own \
+              with --ca FILE"
+            .to_owned(),
         other => other.to_string(),
     }
 }

@@ -317,7 +317,10 @@ fn divide(
         divide(batch, digits, most_bytes, pieces, refused);
         divide(rest, digits, most_bytes, pieces, refused);
     } else if let Some(line) = batch.pop() {
-        let detail = format!("a row of {} bytes is larger than a frame may be", line.text.len());
+        let detail = format!(
+            "a row of {} bytes is larger than a frame may be, by the broker's max_message_bytes or transport_max_bytes",
+            line.text.len()
+        );
         refused.push(Refused { line, detail });
     }
 }
