@@ -106,8 +106,9 @@ impl Office<'_> {
     /// # Errors
     /// When SQLite refuses. The step may be repeated.
     pub fn purge_deleted(&mut self, stream: u32) -> Result<bool, JournalError> {
-        self.change("purge a deleted stream", |connection| {
-            let receipts = connection.execute(
+        let mut receipts = 0;
+        let has_more = self.change("purge a deleted stream", |connection| {
+            receipts = connection.execute(
                 "DELETE FROM receipts WHERE (stream, operation, key) IN
                  (SELECT stream, operation, key FROM receipts WHERE stream = ?1 LIMIT ?2)",
                 params![stream, STEP_BATCHES],
@@ -127,7 +128,9 @@ impl Office<'_> {
             }
             connection.execute_batch(&format!("DROP TABLE batches_{stream}"))?;
             Ok(false)
-        })
+        })?;
+        *self.receipts = self.receipts.saturating_sub(receipts as u64);
+        Ok(has_more)
     }
 
     /// Notes that nothing of a deleted stream is left.

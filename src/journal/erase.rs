@@ -94,13 +94,14 @@ impl Office<'_> {
         let Some(marker) = state.end.assign(1) else { return Ok(Erased::Exhausted) };
         let ts_us = now_us.max(state.last_ts_us);
         let written = write(self.connection, state, (marker.get(), ts_us), offsets, keyed, now_us);
-        let records = match written {
-            Ok(records) => records,
+        let (records, forgotten) = match written {
+            Ok(written) => written,
             Err(error) => {
                 state.end.abandon();
                 return Err(self.undone("erase rows", error));
             }
         };
+        *self.receipts = (*self.receipts + u64::from(keyed.is_some())).saturating_sub(forgotten);
         let proof = CommitProof::after_commit();
         state.end.settle(&proof);
         state.last_ts_us = ts_us;
@@ -151,7 +152,7 @@ impl Office<'_> {
     }
 }
 
-/// Records an erasure. Returns how many rows it erased.
+/// Records an erasure. Returns how many rows it erased, and how many old receipts were forgotten for its own.
 fn write(
     connection: &mut Connection,
     state: &StreamState,
@@ -159,7 +160,7 @@ fn write(
     offsets: &[i64],
     keyed: Option<&Keyed>,
     now_us: i64,
-) -> Result<u32, Failed> {
+) -> Result<(u32, u64), Failed> {
     let stream = state.id;
     in_transaction(connection, |connection| {
         let mut holes = holes::Holes::new(connection, stream);
@@ -187,12 +188,10 @@ fn write(
         connection
             .prepare_cached("UPDATE streams SET end_offset = ?2, last_ts_us = ?3 WHERE id = ?1")?
             .execute(params![stream, marker + 1, ts_us])?;
-        if let Some(Keyed { operation, key, body_hash }) = keyed {
-            let receipt = Receipt { body_hash: *body_hash, first_offset: marker, count: records, ts_us };
-            receipts::write(connection, (stream, *operation, key), &receipt, now_us)?;
-            receipts::forget(connection, 1, now_us)?;
-        }
-        Ok(records)
+        let Some(Keyed { operation, key, body_hash }) = keyed else { return Ok((records, 0)) };
+        let receipt = Receipt { body_hash: *body_hash, first_offset: marker, count: records, ts_us };
+        receipts::write(connection, (stream, *operation, key), &receipt, now_us)?;
+        Ok((records, receipts::forget(connection, 1, now_us)?))
     })
 }
 

@@ -41,8 +41,8 @@ pub(super) struct Store {
     unsure: bool,
     /// Whether one was made void since somebody asked.
     pub made_good: bool,
-    /// How many receipts there are, and when they were last counted because there seemed to be no room: deletions take
-    /// some away.
+    /// How many receipts there are, and when they were last counted because there seemed to be no room: one that takes the
+    /// place of another is counted twice.
     receipts: Cell<u64>,
     counted: Cell<Instant>,
 }
@@ -186,13 +186,13 @@ impl Store {
     /// Lends the connection between two transactions.
     ///
     /// What a COMMIT of the borrower's that failed has left is made void before the next one, as if it were our own.
-    pub(super) fn lend(&mut self, borrower: impl FnOnce(&mut Connection, &Path, &mut bool)) {
+    pub(super) fn lend(&mut self, borrower: impl FnOnce(&mut Connection, &Path, &mut bool, &mut u64)) {
         if self.unsure
             && let Err(error) = self.make_void()
         {
             tracing::error!(%error, "the failed commit cannot be undone yet");
         }
-        borrower(&mut self.connection, &self.path, &mut self.unsure);
+        borrower(&mut self.connection, &self.path, &mut self.unsure, self.receipts.get_mut());
         self.roll_back();
     }
 

@@ -398,7 +398,7 @@ impl Worker {
             Some(After::Errand(errand)) => {
                 let mut moved = Vec::new();
                 let settings = self.store.settings.clone();
-                self.store.lend(|connection, path, commit_failed| {
+                self.store.lend(|connection, path, commit_failed, receipts| {
                     let (streams, index, checkpointer) = (&mut self.streams, &mut self.index, &mut self.checkpointer);
                     let (settings, moved) = (&settings, &mut moved);
                     errand.run(&mut Office {
@@ -410,6 +410,7 @@ impl Worker {
                         reserve: &mut self.reserve,
                         settings,
                         commit_failed,
+                        receipts,
                         moved,
                     });
                 });

@@ -3,7 +3,7 @@
 use rusqlite::Connection;
 
 use super::fault::{Call, arm};
-use super::support::{Event, Rig, ok, rows, settings, spec};
+use super::support::{Event, Rig, errand, ok, rows, settings, spec};
 use crate::journal::{Append, Errand, Insert, JOURNAL_FILE, Job, Keyed, Operation, Outcome, open};
 
 fn insert(rig: &Rig, token: u64, key: Option<(&str, u8)>, count: usize, validator_version: u64) {
@@ -81,6 +81,22 @@ fn a_key_belongs_to_nobody_when_its_transaction_fails() {
     assert_eq!(outcomes[2].1, Outcome::KeyReused);
     insert(&rig, 5, Some(("new", 2)), 1, 0);
     assert!(!done(&rig.outcomes(1)[0].1).2);
+    rig.stop();
+}
+
+#[test]
+fn receipts_of_erasures_are_counted_and_those_of_a_purged_stream_no_more() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let rig = Rig::start(dir.path(), &[spec("a")]);
+    insert(&rig, 1, Some(("k", 1)), 1, 0);
+    let counts = errand(&rig, |office| {
+        let keyed = Keyed { operation: Operation::Erase, key: "k".to_owned(), body_hash: [0; 32] };
+        office.erase(1, &[1], Some(&keyed), 0).expect("erased");
+        let before = *office.receipts;
+        office.purge_deleted(1).expect("a step");
+        (before, *office.receipts)
+    });
+    assert_eq!(counts, (2, 0));
     rig.stop();
 }
 
