@@ -251,6 +251,7 @@ impl Service {
         let reply = Box::new(move |page| {
             let _ = reply.send(page);
         });
+        let asker = Arc::new(());
         self.readers.page(PageRequest {
             stream: stream.journal_id,
             from,
@@ -258,6 +259,7 @@ impl Service {
             max_bytes,
             allowance: Some(left),
             filter,
+            asker: Some(Arc::downgrade(&asker)),
             reply,
         });
         match answer.await {

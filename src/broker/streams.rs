@@ -162,6 +162,7 @@ impl Streams {
             max_bytes: usize::MAX,
             allowance: None,
             filter: None,
+            asker: None,
             reply: Box::new(move |page| {
                 // Nobody waits any more after the time-out.
                 let _ = answer.send(page);

@@ -12,7 +12,8 @@ use crate::wire::publish::Seq;
 /// The publisher id of an exactly-once connection; the claim is held by the connection's token.
 pub type ClaimRef = Arc<str>;
 
-/// One thing for the writer to do. Jobs are done in the order they were sent.
+/// One thing for the writer to do. Jobs are done in the order they were sent, except that those of a stream without group commit
+/// may be overtaken by anything but an errand and others of their stream.
 #[derive(Debug)]
 pub enum Job {
     /// Rows to commit.
@@ -44,11 +45,23 @@ pub enum Job {
         /// The offset.
         below: i64,
     },
-    /// Comes back as [`CommitSink::note`] once everything sent before it is committed and delivered, and
-    /// before anything sent after it is.
+    /// Comes back as [`CommitSink::note`] between two transactions, when all that is committed is delivered, and before
+    /// anything sent after it is.
     Note(u64, u64, u64),
     /// Called once everything sent before it is committed and delivered, and before anything sent after it is.
     Errand(Errand),
+}
+
+impl Job {
+    /// The stream among whose frames it has its place.
+    pub(super) fn stream(&self) -> Option<u32> {
+        match self {
+            Self::Append(Append { stream, .. }) | Self::Claim { stream, .. } | Self::Release { stream, .. } => {
+                Some(*stream)
+            }
+            Self::Evict { .. } | Self::Note(..) | Self::Errand(_) => None,
+        }
+    }
 }
 
 /// One publish frame, or several of a connection that were read together: the rows are committed together, next to each

@@ -20,6 +20,7 @@ mod error;
 mod evict;
 mod forget;
 mod gather;
+mod group;
 mod holes;
 mod insert;
 mod job;

@@ -7,7 +7,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -76,6 +76,8 @@ pub struct PageRequest {
     pub allowance: Option<Allowance>,
     /// Which rows to give; all if absent.
     pub filter: Option<RowFilter>,
+    /// Lives as long as somebody wants the page, if that can end: peers come and go faster than pages are read.
+    pub asker: Option<Weak<()>>,
     /// Called once, on a reader thread.
     pub reply: Box<dyn FnOnce(Page) + Send>,
 }
@@ -116,6 +118,10 @@ enum Request {
 }
 
 impl Request {
+    fn is_abandoned(&self) -> bool {
+        matches!(self, Self::Page(PageRequest { asker: Some(asker), .. }) if asker.strong_count() == 0)
+    }
+
     fn lane(&self) -> Lane {
         let Self::Page(page) = self else { return Lane::Short };
         let is_short = page.until.abs_diff(page.from) <= SHORT_ROWS as u64
@@ -310,6 +316,7 @@ impl Reader {
             match request {
                 Request::Stop => break,
                 request if self.closing.load(Relaxed) => refuse(request, CLOSED),
+                request if request.is_abandoned() => refuse(request, "nobody wants it any more"),
                 Request::Resolve { stream, request, reply } => {
                     let archive = Arc::clone(&self.archive);
                     let resolution =

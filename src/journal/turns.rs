@@ -31,6 +31,10 @@ impl<T> Turns<T> {
         Self { short: VecDeque::new(), long: HashMap::new(), order: VecDeque::new(), short_took, long_took }
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.short.is_empty() && self.order.is_empty()
+    }
+
     pub(super) fn push(&mut self, lane: Lane, request: T) {
         let Lane::Long(stream) = lane else { return self.short.push_back(request) };
         let waiting = self.long.entry(stream).or_default();

@@ -15,10 +15,11 @@ use super::encode;
 use super::error::JournalError;
 use super::evict::{Evictions, pause};
 use super::gather::Gathering;
+use super::group::{After, Alone, Group, Weight};
 use super::insert::Desk;
 use super::job::{Append, ClaimRef, CommitSink, GroupCommit, Job};
 use super::lock::RootLock;
-use super::office::{Errand, Office};
+use super::office::Office;
 use super::plan::{Batch, Plan, StreamState};
 use super::reserve::Reserve;
 use super::sender::{Command, JobSender};
@@ -26,9 +27,6 @@ use super::store::Store;
 use super::thread::{WRITER_SLICE_NS, pin_to, prefer_latency};
 use crate::stream::offsets::CommitProof;
 use crate::telemetry::{Telemetry, now_us};
-
-/// Frames with a transaction of their own that one turn takes at most, so that others get their turn.
-const MAX_ALONE_FRAMES: usize = 16;
 
 /// Quiet time after which the write-ahead log is moved into the file although it is short.
 const IDLE: Duration = Duration::from_millis(200);
@@ -84,6 +82,7 @@ impl Writer {
             telemetry,
             queue,
             backlog,
+            alone: Alone::new(),
             evictions,
             gathering,
             awake,
@@ -147,40 +146,6 @@ impl Writer {
     }
 }
 
-/// Frames that one turn commits, and what ended the taking.
-#[derive(Default)]
-struct Group {
-    jobs: Vec<Job>,
-    frames: usize,
-    rows: usize,
-    bytes: usize,
-    alone: usize,
-    /// What is to be done after the frames; it ends the taking.
-    after: Option<After>,
-    stop: bool,
-}
-
-/// What is done between two transactions.
-enum After {
-    Note(u64, u64, u64),
-    Errand(Errand),
-}
-
-/// What a frame counts for while it is queued.
-struct Weight {
-    stream: usize,
-    frames: usize,
-    rows: usize,
-    bytes: usize,
-}
-
-impl Weight {
-    fn new(stream: usize, append: &Append) -> Self {
-        let (rows, bytes) = (append.rows.ends.len(), append.rows.body.len());
-        Self { stream, frames: append.frames as usize, rows, bytes }
-    }
-}
-
 struct Worker {
     store: Store,
     checkpointer: Checkpointer,
@@ -192,6 +157,7 @@ struct Worker {
     queue: Receiver<Command>,
     /// Jobs of the last [`Command::Jobs`] that are still to be taken.
     backlog: VecDeque<Job>,
+    alone: Alone,
     evictions: Evictions,
     gathering: Gathering,
     awake: Awake,
@@ -205,8 +171,10 @@ impl Worker {
     fn run(mut self) {
         let mut stopping = false;
         loop {
-            let first = if stopping { self.next_now() } else { self.wait() };
-            let Some(first) = first else { break };
+            let first = if stopping || !self.alone.is_empty() { self.next_now() } else { self.wait() };
+            if first.is_none() && self.alone.is_empty() {
+                break;
+            }
             let group = self.collect(first);
             stopping |= group.stop;
             let begun = Instant::now();
@@ -298,20 +266,18 @@ impl Worker {
     }
 
     /// Takes everything that is queued, up to the bounds of one transaction.
-    fn collect(&mut self, first: Next) -> Group {
+    fn collect(&mut self, first: Option<Next>) -> Group {
         let mut group = Group::default();
-        self.take(&mut group, first);
+        if let Some(first) = first {
+            self.take(&mut group, first);
+        }
         let (max_rows, max_bytes) = (self.store.settings.max_group_rows as usize, self.store.settings.max_group_bytes);
-        while !group.stop
-            && group.after.is_none()
-            && group.rows < max_rows
-            && group.bytes < max_bytes
-            && group.alone < MAX_ALONE_FRAMES
-        {
+        while !group.stop && group.after.is_none() && group.rows < max_rows && group.bytes < max_bytes {
             let Some(next) = self.next_now().or_else(|| self.next_returning(group.frames)) else { break };
             self.take(&mut group, next);
         }
         self.gathering.closed(group.frames, Instant::now);
+        self.alone.complete(&mut group);
         group
     }
 
@@ -321,15 +287,16 @@ impl Worker {
             Next::Job(Job::Note(a, b, c)) => group.after = Some(After::Note(a, b, c)),
             Next::Job(Job::Errand(errand)) => group.after = Some(After::Errand(errand)),
             Next::Job(job) => {
+                let state = job.stream().and_then(|stream| self.index.get(&stream)).map(|index| &self.streams[*index]);
+                if let Some(state) = state.filter(|state| !state.group_commit) {
+                    return self.alone.push(state.id, job);
+                }
                 if let Job::Append(append) = &job {
                     group.frames += append.frames as usize;
                     group.rows += append.rows.ends.len();
                     group.bytes += append.rows.body.len();
-                    let state = self.index.get(&append.stream).map(|index| &self.streams[*index]);
-                    let alone = state.is_some_and(|state| !state.group_commit);
-                    group.alone += usize::from(alone);
-                    // A request of the batch API comes once, and a frame that is committed alone wins nothing by others.
-                    if !alone && append.insert.is_none() {
+                    // A request of the batch API comes once.
+                    if append.insert.is_none() {
                         self.gathering.took(append.token);
                     }
                 }
@@ -458,7 +425,7 @@ impl Worker {
             self.store.commit(&plan, &self.streams, now_us())
         };
         let elapsed = started.elapsed();
-        self.everyone_waits = self.backlog.is_empty() && self.queue.is_empty();
+        self.everyone_waits = self.backlog.is_empty() && self.queue.is_empty() && self.alone.is_empty();
         self.take_off(weights);
         let counters = &self.telemetry.writer;
         match committed {

@@ -66,8 +66,8 @@ struct Replay {
     until: i64,
     /// Whether the feed keeps what comes from `until` on.
     attached: bool,
-    /// The room for the page that is being read, if one is.
-    reading: Option<Charge>,
+    /// If a page is being read: the room for it, and what tells the readers that it is still wanted.
+    reading: Option<(Charge, Arc<()>)>,
     /// Where to read on once that page is there, which is not wanted any more.
     reread: Option<i64>,
     /// The lowest offset that was erased while that page was read: it may have the row.
@@ -292,7 +292,8 @@ impl SessionApp {
         let filter = session.row_filter();
         let Some(stream) = session.stream.journal_id else { return };
         let Phase::Replay(replay) = &mut session.phase else { return };
-        replay.reading = Some(room);
+        let (_, asker) = replay.reading.insert((room, Arc::new(())));
+        let asker = Some(Arc::downgrade(asker));
         // Compressing takes some times as long as reading. Where the stream runs away, that is worth it only on a slow way.
         let deflates = inflates && !replay.plain && (replay.attached || !replay.awaited);
         let conflates = session.wanted.conflation.clone().map(|conflation| (conflation, Arc::clone(&session.stream)));
@@ -304,6 +305,7 @@ impl SessionApp {
             max_bytes,
             allowance: None,
             filter,
+            asker,
             reply: Box::new(move |page| {
                 let page = match conflates {
                     Some((conflation, served)) => {

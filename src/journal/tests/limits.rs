@@ -1,15 +1,16 @@
 //! Every bound, reached.
 
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use crossbeam_channel::{bounded, unbounded};
 use rusqlite::Connection;
 
-use super::support::{Event, PATIENCE, Recorder, Rig, ok, settings, spec, texts};
+use super::support::{Event, PATIENCE, Recorder, Rig, errand, ok, settings, spec, texts};
 use crate::journal::reader::{MAX_WAITING_REQUESTS, Page, PageRequest};
 use crate::journal::{
-    Append, CommitSink, GroupCommit, JOURNAL_FILE, Job, JournalError, JournalSettings, StreamSpec, open,
+    Append, CommitSink, Errand, GroupCommit, JOURNAL_FILE, Job, JournalError, JournalSettings, StreamSpec, open,
 };
 use crate::telemetry::Telemetry;
 
@@ -101,16 +102,56 @@ fn a_large_batch_is_spread_over_rows_of_bounded_size() {
 #[test]
 fn frames_with_a_transaction_of_their_own_let_others_through() {
     let dir = tempfile::tempdir().expect("a directory");
-    let rig = Rig::start(dir.path(), &[spec("a"), StreamSpec { group_commit: false, ..spec("b") }]);
-    rig.append(1, 999, 0, &vec!["{}"; 20_000]);
+    let alone = |name| StreamSpec { group_commit: false, ..spec(name) };
+    let rig = Rig::start(dir.path(), &[spec("a"), alone("b"), alone("c")]);
+    let (release, held) = bounded::<()>(0);
+    rig.send(Job::Errand(Errand::new(move |_| held.recv().unwrap_or_default())));
     for token in 0..100 {
         rig.append(2, token, 0, &["{}"]);
     }
+    rig.append(3, 300, 0, &["{}"]);
     rig.append(1, 500, 0, &["{}"]);
+    drop(release);
     let order: Vec<u64> = rig.outcomes(102).into_iter().map(|(token, _)| token).collect();
-    assert_eq!(order[0], 999);
-    let at = order.iter().position(|token| *token == 500).expect("answered");
-    assert!(at >= 80, "a turn takes few of them: {at}");
+    assert_eq!(order, [500, 0, 300].into_iter().chain(1..100).collect::<Vec<_>>());
+    rig.stop();
+}
+
+#[test]
+fn errands_and_the_stop_wait_for_frames_with_a_transaction_of_their_own() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let rig = Rig::start(dir.path(), &[StreamSpec { group_commit: false, ..spec("a") }]);
+    let counters = Arc::clone(&rig.counters[0]);
+    (0..100).for_each(|token| rig.append(1, token, 0, &["{}"]));
+    assert_eq!(errand(&rig, move |_| counters.rows_total.load(Relaxed)), 100);
+    let counters = Arc::clone(&rig.counters[0]);
+    (0..100).for_each(|token| rig.append(1, token, 0, &["{}"]));
+    rig.stop();
+    assert_eq!(counters.rows_total.load(Relaxed), 200);
+}
+
+#[test]
+fn a_page_is_not_read_for_somebody_who_has_gone() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let rig = Rig::start(dir.path(), &[spec("a")]);
+    let present = Arc::new(());
+    for (asker, pages) in [(Weak::new(), 0), (Arc::downgrade(&present), 1)] {
+        let (sender, answer) = bounded(1);
+        let reply = Box::new(move |page| sender.send(page).unwrap_or_default());
+        let (from, until, asker) = (1, 1, Some(asker));
+        rig.reader.page(PageRequest {
+            stream: 1,
+            from,
+            until,
+            max_bytes: 1,
+            allowance: None,
+            filter: None,
+            asker,
+            reply,
+        });
+        answer.recv_timeout(PATIENCE).expect("answered either way");
+        assert_eq!(rig.telemetry.writer.replay_pages_total.load(Relaxed), pages);
+    }
     rig.stop();
 }
 
@@ -128,6 +169,7 @@ fn more_requests_than_may_wait_are_refused_at_once() {
             max_bytes: 1,
             allowance: None,
             filter: None,
+            asker: None,
             reply,
         })
     };
@@ -151,7 +193,16 @@ fn more_requests_than_may_wait_are_refused_at_once() {
     rig.stop();
     let (sender, closed) = bounded(1);
     let reply = Box::new(move |page| sender.send(page).unwrap_or_default());
-    reader.page(PageRequest { stream: 1, from: 1, until: 1, max_bytes: 1, allowance: None, filter: None, reply });
+    reader.page(PageRequest {
+        stream: 1,
+        from: 1,
+        until: 1,
+        max_bytes: 1,
+        allowance: None,
+        filter: None,
+        asker: None,
+        reply,
+    });
     assert_eq!(closed.recv_timeout(PATIENCE), Ok(Page::Failed("the journal is closed".to_owned())));
 }
 

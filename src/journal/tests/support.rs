@@ -219,8 +219,16 @@ impl Rig {
     pub fn ask_page(&self, stream: u32) -> crossbeam_channel::Receiver<Page> {
         let (answer, answered) = bounded(1);
         let reply = Box::new(move |page| answer.send(page).unwrap_or_default());
-        let request =
-            PageRequest { stream, from: 1, until: 100, max_bytes: 1 << 20, allowance: None, filter: None, reply };
+        let request = PageRequest {
+            stream,
+            from: 1,
+            until: 100,
+            max_bytes: 1 << 20,
+            allowance: None,
+            filter: None,
+            asker: None,
+            reply,
+        };
         self.readers.handle().page(request);
         answered
     }
@@ -228,7 +236,7 @@ impl Rig {
     pub fn page(&self, stream: u32, from: i64, until: i64, max_bytes: usize, filter: Option<RowFilter>) -> Page {
         let (reply, answer) = bounded(1);
         let reply = Box::new(move |page| reply.send(page).unwrap_or_default());
-        self.reader.page(PageRequest { stream, from, until, max_bytes, allowance: None, filter, reply });
+        self.reader.page(PageRequest { stream, from, until, max_bytes, allowance: None, filter, asker: None, reply });
         answer.recv_timeout(PATIENCE).expect("the reader answers")
     }
 

@@ -172,6 +172,7 @@ impl Rig {
                 max_bytes,
                 allowance: None,
                 filter: None,
+                asker: None,
                 reply: Box::new(move |page| reply.send(page).unwrap_or_default()),
             });
             let page = answer.recv_timeout(std::time::Duration::from_secs(60)).expect("answered");

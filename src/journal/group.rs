@@ -1,0 +1,72 @@
+//! What one turn of the writer takes, and what it leaves for later ones.
+
+use super::job::{Append, Job};
+use super::office::Errand;
+use super::turns::{Lane, Turns};
+
+/// Frames with a transaction of their own that one turn commits at most, so that others get their turn.
+const MAX_ALONE_FRAMES: usize = 16;
+
+/// Frames that one turn commits, and what ended the taking.
+#[derive(Default)]
+pub(super) struct Group {
+    pub jobs: Vec<Job>,
+    /// Of those that share a transaction.
+    pub frames: usize,
+    pub rows: usize,
+    pub bytes: usize,
+    /// What is to be done after the frames; it ends the taking.
+    pub after: Option<After>,
+    pub stop: bool,
+}
+
+/// What is done between two transactions.
+pub(super) enum After {
+    Note(u64, u64, u64),
+    Errand(Errand),
+}
+
+/// The jobs of streams without group commit. Each of their frames takes a sync, so other streams do not queue behind them: they
+/// wait here, those of a stream in order and the streams in turns.
+pub(super) struct Alone(Turns<Job>);
+
+impl Alone {
+    pub(super) fn new() -> Self {
+        Self(Turns::new())
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(super) fn push(&mut self, stream: u32, job: Job) {
+        self.0.push(Lane::Long(stream), job);
+    }
+
+    /// Gives a group its part: all, if what ends it counts on everything before.
+    pub(super) fn complete(&mut self, group: &mut Group) {
+        let takes_all = group.stop || matches!(group.after, Some(After::Errand(_)));
+        let mut frames = 0;
+        while (takes_all || frames < MAX_ALONE_FRAMES)
+            && let Some(job) = self.0.pop()
+        {
+            frames += usize::from(matches!(job, Job::Append(_)));
+            group.jobs.push(job);
+        }
+    }
+}
+
+/// What a frame counts for while it is queued.
+pub(super) struct Weight {
+    pub stream: usize,
+    pub frames: usize,
+    pub rows: usize,
+    pub bytes: usize,
+}
+
+impl Weight {
+    pub(super) fn new(stream: usize, append: &Append) -> Self {
+        let (rows, bytes) = (append.rows.ends.len(), append.rows.body.len());
+        Self { stream, frames: append.frames as usize, rows, bytes }
+    }
+}
