@@ -73,7 +73,7 @@ impl Ledger for WritersLedger<'_> {
 
 /// Ends a stream that is not served for good.
 pub(super) fn retire(streams: &Arc<Streams>, name: &str) -> Result<(), BrokerError> {
-    with(streams, name, async |estate| life::retire(estate, name).await.map(drop))
+    with(streams, name, async |estate| life::retire(estate, name).await.map(|_| true))
 }
 
 /// Begins a new log for a stream that is not served.
@@ -83,7 +83,7 @@ pub(super) fn migrate(
     schema: &Schema,
     sort_by: Option<&[String]>,
 ) -> Result<(), BrokerError> {
-    with(streams, name, async |estate| life::migrate(estate, name, schema, sort_by).await.map(drop))
+    with(streams, name, async |estate| Ok(life::migrate(estate, name, schema, sort_by).await?.changed))
 }
 
 /// The stored text of a row of a stream that is not served, wherever the row is.
@@ -100,10 +100,11 @@ pub(super) fn row(
     row
 }
 
+/// Does `work` on a stream, which says whether the stream's present log is over by that: its rows are in its table alone then.
 fn with(
     streams: &Arc<Streams>,
     name: &str,
-    work: impl AsyncFnOnce(&mut Estate<'_>) -> Result<(), LifeError>,
+    work: impl AsyncFnOnce(&mut Estate<'_>) -> Result<bool, LifeError>,
 ) -> Result<(), BrokerError> {
     let lake = Arc::clone(streams.lake());
     let missing = || LifeError::NoStream { stream: name.to_owned() };
@@ -123,7 +124,7 @@ fn with(
         moving: &moving,
     };
     let outcome = lake.block_on(work(&mut estate));
-    let evicted = outcome.is_ok().then(|| lake.evict(name));
+    let evicted = matches!(outcome, Ok(true)).then(|| lake.evict(name));
     lake.remove(record.id);
     outcome?;
     evicted.transpose()?;

@@ -482,7 +482,7 @@ impl ServedStream {
         Greeting {
             stream: &self.name,
             durable: self.durable(),
-            group_commit: self.durable() && self.settings.group_commit,
+            group_commit: self.durable() && (self.settings.group_commit || self.retired.is_some()),
             schema: self.schema.as_ref().map(|schema| schema.canonical()),
             metadata: self.metadata.as_ref().map(|(plain, _)| plain.as_str()),
             metadata_hint: self.metadata.as_ref().map(|(_, hint)| hint.as_str()),
