@@ -457,7 +457,12 @@ impl App for SessionApp {
                 self.close(engine, conn, &CloseReason::Unexpected);
             }
             Remote::Checked { conn } => engine.look_again(conn),
-            Remote::Superseded { conn } => self.close(engine, conn, &CloseReason::Superseded),
+            Remote::Superseded { conn } => {
+                if let Some(Session::Publisher(publisher)) = engine.session(conn) {
+                    publisher.leaves_stream();
+                }
+                self.close(engine, conn, &CloseReason::Superseded);
+            }
             Remote::Room { stream } => self.room(engine, stream),
             Remote::Resolved { conn, resolution } => self.resolved(engine, conn, resolution),
             Remote::Page { conn, page } => self.page(engine, conn, page),

@@ -71,9 +71,17 @@ pub struct Publisher {
     /// Whether it is among its hub's `waiting_publishers`.
     waits_for_room: bool,
     ending: Option<Ending>,
+    counted: bool,
 }
 
 impl Publisher {
+    /// It will be told nothing more. However long its peer takes to close: a stream that stops need not wait for that.
+    pub(super) fn leaves_stream(&mut self) {
+        if std::mem::take(&mut self.counted) {
+            self.stream.counters.publishers.fetch_sub(1, Relaxed);
+        }
+    }
+
     /// The reply to a frame that is not (or not alone) the writer's to answer.
     fn reply(&mut self, payload: &[u8]) {
         if self.owed.is_empty() {
@@ -141,6 +149,7 @@ impl SessionApp {
             stashed: None,
             waits_for_room: false,
             ending: None,
+            counted: true,
         };
         if let Some(slot) = engine.session(id) {
             *slot = Session::Publisher(Box::new(session));
@@ -389,6 +398,9 @@ impl SessionApp {
         let Some(Session::Publisher(session)) = engine.session(id) else { return };
         let replies = std::mem::take(&mut session.replies);
         let ending = if session.owed.is_empty() { session.ending.take() } else { None };
+        if ending.is_some() {
+            session.leaves_stream();
+        }
         if !replies.is_empty() {
             engine.queue(id, replies);
         }
@@ -417,8 +429,8 @@ impl SessionApp {
         self.after_replies(engine, id);
     }
 
-    pub(super) fn publisher_gone(&mut self, engine: &mut Engine<Session>, id: ConnId, publisher: Publisher) {
-        publisher.stream.counters.publishers.fetch_sub(1, Relaxed);
+    pub(super) fn publisher_gone(&mut self, engine: &mut Engine<Session>, id: ConnId, mut publisher: Publisher) {
+        publisher.leaves_stream();
         if let (Some(claim), Some(stream)) = (publisher.publisher, publisher.stream.journal_id) {
             let token = self.token(id);
             self.job(engine, Job::Release { stream, publisher: claim, token });

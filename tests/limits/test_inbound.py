@@ -103,6 +103,15 @@ class Inbound(Case):
             self.assertEqual((end.code, json.loads(end.reason)), (1009, want))
             self.assertEqual(len(await broker.log_of("r")), 3)
 
+    async def test_a_publisher_that_is_closed_holds_its_stream_no_longer(self):
+        """A stream that is stopped waits for its publishers, and this one does not hang up."""
+        async with Broker(stream("r", A, max_message_bytes=200)) as broker:
+            peer = await Conn.open(broker.port, "/r?publish")
+            await peer.recv()
+            peer.send_frame(1, b" " * 201)
+            self.assertEqual((await peer.recv()).code, 1009)
+            self.assertEqual((await broker.metrics())['streamcast_stream_publishers{stream="r"}'], 0)
+
     async def test_the_ceiling_counts_a_message_and_not_its_fragments(self):
         async with Broker(stream("r", A), transport_max_bytes=4096) as broker:
             for query in ("?publish", ""):
