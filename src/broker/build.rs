@@ -48,7 +48,7 @@ pub(super) fn build(
         console::is_internal,
     );
     bounds.tells_names = managed.is_none();
-    let mut catalog = Catalog::new(bounds);
+    let mut streams = Vec::new();
     let undeclared = undeclared(config, managed.unwrap_or_default(), journal)?;
     let completed = config.streams.iter().map(|declared| completed(declared, journal));
     let completed = completed.collect::<Result<Vec<_>, _>>()?;
@@ -81,11 +81,11 @@ pub(super) fn build(
         telemetry.add_stream(Arc::clone(&counters));
         let parts = Parts { schema, record, documents, counters };
         let settings = settings(config, declared);
-        catalog = catalog.with(Arc::new(served(declared, settings, catalog.next_place(), shards, parts)));
+        streams.push(Arc::new(served(declared, settings, streams.len() as u32, shards, parts)));
     }
-    let console = catalog.next_place();
-    let catalog = catalog.with(Arc::new(console_stream(console, config)));
-    Ok(Built { catalog, console })
+    let console = streams.len() as u32;
+    streams.push(Arc::new(console_stream(console, config)));
+    Ok(Built { catalog: Catalog::new(bounds).with(streams), console })
 }
 
 /// Creates a stream or opens it. Whether its rows may be numbered is chosen at every start.

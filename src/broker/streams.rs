@@ -298,7 +298,7 @@ impl Streams {
         let settings = build::settings(&self.config, declared);
         let catalog = self.catalog.change(|catalog| {
             let place = catalog.next_place();
-            catalog.with(Arc::new(build::served(declared, settings, place, self.inboxes.len(), parts)))
+            catalog.with([Arc::new(build::served(declared, settings, place, self.inboxes.len(), parts))])
         });
         self.telemetry.add_stream(counters);
         self.started.fetch_add(1, Relaxed);

@@ -170,17 +170,19 @@ impl Catalog {
         self.streams.len() as u32
     }
 
-    /// This catalog and one stream more, whose index must be [`Catalog::next_place`]. It takes the name over.
+    /// This catalog and more streams, whose indexes must count on from [`Catalog::next_place`]. They take their names over.
     #[must_use]
-    pub fn with(&self, stream: Arc<ServedStream>) -> Self {
-        debug_assert_eq!(stream.index, self.next_place(), "a stream is at its index");
+    pub fn with(&self, streams: impl IntoIterator<Item = Arc<ServedStream>>) -> Self {
         let mut next = self.clone();
-        next.held.remove(&stream.name);
-        next.by_name.insert(stream.name.clone(), stream.index);
-        if let Some(journal_id) = stream.journal_id {
-            next.by_journal_id.insert(journal_id, stream.index);
+        for stream in streams {
+            debug_assert_eq!(stream.index, next.next_place(), "a stream is at its index");
+            next.held.remove(&stream.name);
+            next.by_name.insert(stream.name.clone(), stream.index);
+            if let Some(journal_id) = stream.journal_id {
+                next.by_journal_id.insert(journal_id, stream.index);
+            }
+            next.streams.push(stream);
         }
-        next.streams.push(stream);
         next.list();
         next
     }
