@@ -1,6 +1,11 @@
 //! Where the top-level values of a canonical row are, found once and used by every predicate.
 
+use std::cell::{Cell, OnceCell};
+
 use super::columns::Schema;
+
+/// In a row with more keys than this, so many searches go through all of them; sorting them pays for the next.
+const FEW: usize = 32;
 
 /// A span of bytes in a row.
 type Span = (u32, u32);
@@ -13,6 +18,9 @@ pub struct RowIndex {
     values: Vec<Span>,
     /// The keys' spans with their quotes; empty if the row has exactly the declared columns.
     keys: Vec<Span>,
+    searches: Cell<usize>,
+    /// Their places, in the order of their texts.
+    sorted: OnceCell<Vec<u32>>,
 }
 
 impl RowIndex {
@@ -51,6 +59,7 @@ impl RowIndex {
     fn scan_keys(&mut self, row: &[u8]) {
         self.keys.clear();
         self.values.clear();
+        (self.searches, self.sorted) = Default::default();
         let mut at = 1;
         while row.get(at) == Some(&b'"') {
             let key_end = string_end(row, at);
@@ -69,9 +78,22 @@ impl RowIndex {
     pub(super) fn value<'r>(&self, row: &'r [u8], place: Option<usize>, key: &[u8]) -> Option<&'r [u8]> {
         let place = match place {
             Some(place) if self.keys.is_empty() => place,
-            _ => self.keys.iter().position(|&span| slice(row, span) == key)?,
+            _ => self.find(row, key)?,
         };
         self.values.get(place).map(|&span| slice(row, span))
+    }
+
+    fn find(&self, row: &[u8], key: &[u8]) -> Option<usize> {
+        if self.keys.len() <= FEW || self.searches.replace(self.searches.get() + 1) < FEW {
+            return self.keys.iter().position(|&span| slice(row, span) == key);
+        }
+        let text = |place: &u32| slice(row, self.keys[*place as usize]);
+        let sorted = self.sorted.get_or_init(|| {
+            let mut places: Vec<u32> = (0..self.keys.len() as u32).collect();
+            places.sort_unstable_by_key(text);
+            places
+        });
+        sorted.binary_search_by_key(&key, text).ok().map(|at| sorted[at] as usize)
     }
 }
 

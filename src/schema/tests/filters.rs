@@ -259,6 +259,23 @@ fn a_row_of_another_schema_is_found_by_its_keys() {
 }
 
 #[test]
+fn many_terms_are_found_among_many_keys_row_after_row() {
+    let object = |keys: &mut dyn Iterator<Item = usize>| {
+        format!("{{{}}}", keys.map(|key| format!(r#""k{key}":{key}"#)).collect::<Vec<_>>().join(","))
+    };
+    let predicate = compile(&object(&mut (0..100)), None).unwrap();
+    let mut index = RowIndex::new();
+    for (row, expected) in [
+        (object(&mut (0..300).rev()), true),
+        (object(&mut (0..99).chain(100..200)), false),
+        (object(&mut (0..100)), true),
+    ] {
+        index.scan(None, row.as_bytes());
+        assert_eq!(predicate.matches_indexed(row.as_bytes(), &index), expected, "{row}");
+    }
+}
+
+#[test]
 fn torn_rows_do_not_panic() {
     let schema = Schema::compile_text(r#"{"properties":{"a":{"type":["string","null"]}}}"#, true).unwrap();
     let predicate = compile(r#"{"a":"x"}"#, Some(&schema)).unwrap();
