@@ -131,6 +131,8 @@ pub(crate) struct Conn<S> {
     pub(crate) paused: bool,
     /// It wants to again, and is to be told when that begins.
     pub(crate) resumed: bool,
+    /// Others are to be read before its next message.
+    pub(crate) yields: bool,
     /// The decoder stopped early and may hold whole messages.
     pub(crate) stopped: bool,
     /// The peer broke the protocol: what it goes on to send is thrown away.
@@ -200,6 +202,7 @@ impl<S> Conn<S> {
             woken: false,
             paused: false,
             resumed: false,
+            yields: false,
             stopped: false,
             deaf: false,
             listed: false,

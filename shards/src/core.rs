@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicIsize, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::cipher::Encryption;
-use crate::conn::{Conn, ConnId, Ended, Phase};
+use crate::conn::{ConnId, Ended, Phase};
 use crate::engine::Engine;
 use crate::frame::opcode;
 use crate::head::{self, Head, UpgradeHead};
@@ -163,8 +163,8 @@ impl<A: App> Core<A> {
         self.opened = plain;
         match opened {
             Ok(false) => {}
-            // As in the clear: it may still have its answer.
-            Ok(true) if self.engine.conn(id).is_some_and(Conn::is_answering_close) => {}
+            // As in the clear: it may still have its answer, and what it has said before is heard.
+            Ok(true) if self.engine.conn(id).is_some_and(|conn| conn.is_answering_close() || conn.stopped) => {}
             Ok(true) | Err(_) => self.engine.remove(id, Ended::Peer),
         }
     }
@@ -298,7 +298,7 @@ impl<A: App> Core<A> {
             Message::Close(_) => {}
         }
         let high_bytes = self.engine.marks().high_bytes;
-        let stop = self.engine.conn(id).is_none_or(|conn| conn.paused || conn.out_bytes > high_bytes);
+        let stop = self.engine.conn(id).is_none_or(|conn| conn.paused || conn.yields || conn.out_bytes > high_bytes);
         if stop { Flow::Stop } else { Flow::Continue }
     }
 

@@ -373,6 +373,14 @@ impl<S> Engine<S> {
         }
     }
 
+    /// Has others read before the next message of this peer: its last one took much longer than its size lets expect.
+    pub fn yield_reading(&mut self, id: ConnId) {
+        if let Some(conn) = self.conn_mut(id) {
+            conn.yields = true;
+            self.wake(id);
+        }
+    }
+
     /// Reads on, first what was kept.
     pub fn resume_reading(&mut self, id: ConnId) {
         let now_s = self.now_s();

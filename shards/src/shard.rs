@@ -377,6 +377,9 @@ impl<A: App> Shard<A> {
             if conn.paused || conn.choked {
                 return;
             }
+            if std::mem::take(&mut conn.yields) {
+                break;
+            }
             if std::mem::take(&mut conn.resumed) {
                 self.core.app.resumed(&mut self.core.engine, id);
                 self.core.engine.count_incoming(id);

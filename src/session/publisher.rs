@@ -16,6 +16,9 @@ use crate::telemetry::now_us;
 use crate::wire::row::build_block;
 use crate::wire::{CloseReason, Greeting, Numbering, PublishFrame, PublisherMark, Refusal, reply};
 
+/// A short frame whose rows come to more than this with all their columns has had its turn.
+const GROWN_BYTES: usize = 256 * 1024;
+
 /// What ends a publisher once its replies are queued.
 enum Ending {
     /// Close with a reason.
@@ -202,11 +205,14 @@ impl SessionApp {
         match self.parser.parse(session.stream.schema.as_ref(), session.numbering(), payload) {
             Ok(frame) => {
                 let size = Size { rows: frame.rows.count(), bytes: frame.rows.body.len() };
+                let has_grown = size.bytes > 4 * payload.len();
                 if self.take_room(session, id, size) {
+                    if has_grown && size.bytes > GROWN_BYTES {
+                        engine.yield_reading(id);
+                    }
                     return self.submit(engine, id, frame);
                 }
-                let kept =
-                    if size.bytes > 4 * payload.len() { Kept::Text(payload.into()) } else { Kept::Parsed(frame) };
+                let kept = if has_grown { Kept::Text(payload.into()) } else { Kept::Parsed(frame) };
                 session.stashed = Some(Stashed { size, kept });
                 engine.pause_reading(id);
             }
@@ -222,6 +228,8 @@ impl SessionApp {
                 if !session.may_read() {
                     engine.pause_reading(id);
                 }
+                // Megabytes may have been written out for it, and no queue holds its publisher back for them.
+                engine.yield_reading(id);
                 self.after_replies(engine, id);
             }
         }

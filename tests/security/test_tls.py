@@ -15,6 +15,7 @@ import websockets
 
 from broker import A, ADAPTER, PATIENCE_S, Broker, eventually, metrics, row, rows, stream
 from guarded import GREETING, PASSWORD, Guarded, answers, basic, certificate, codes, greeting, request, tool, upgrade
+from harness.ws import CLOSE, TEXT, frame
 
 ROWS = 30_000
 
@@ -120,12 +121,41 @@ class Tls(Secured):
         writer.write(upgrade("/r?publish", basic("ops")))
         await reader.readuntil(b'"stream_id"')
         text = row(1).encode()
-        frame = bytes([0x81, 0x80 | len(text), 0, 0, 0, 0]) + text
-        for byte in frame:
+        for byte in frame(TEXT, text):
             writer.write(bytes([byte]))
             await writer.drain()
         await asyncio.wait_for(reader.readuntil(b'{"ok":[1]}'), PATIENCE_S)
         writer.close()
+
+    async def test_what_comes_together_with_the_end_of_the_records_is_answered(self):
+        """Although the broker turns to others after a refused frame."""
+        reader, writer = await asyncio.open_connection("127.0.0.1", self.port)
+        self.addCleanup(writer.close)
+        incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        records = self.context.wrap_bio(incoming, outgoing, server_hostname="localhost")
+
+        async def step(operation):
+            while True:
+                try:
+                    return operation()
+                except ssl.SSLWantReadError:
+                    writer.write(outgoing.read())
+                    self.assertTrue(incoming.write(await asyncio.wait_for(reader.read(65_536), PATIENCE_S)), "it has ended")
+
+        async def until(end: bytes) -> bytes:
+            said = b""
+            while end not in said:
+                said += (more := await step(records.read))
+                self.assertTrue(more, said)
+            return said
+
+        await step(records.do_handshake)
+        records.write(upgrade("/r?publish", basic("ops")))
+        await until(b'"stream_id"')
+        records.write(frame(TEXT, b"{}") + frame(TEXT, row(1).encode()) + frame(CLOSE, b"\x03\xe8"))
+        with contextlib.suppress(ssl.SSLWantReadError):
+            records.unwrap()
+        self.assertIn(b'{"ok":[1]}', await until(b"\x88\x02\x03\xe8"))
 
     async def test_a_close_under_encryption_says_that_it_is_one(self):
         async with self.connect("nope") as socket:
