@@ -24,8 +24,10 @@ impl<S> Engine<S> {
     pub(crate) fn drop_feed(&mut self, feed: u32) -> bool {
         match self.feeds.get(feed as usize) {
             Some(found) if found.slots.is_empty() && found.beside.is_none() => {
-                self.listed_feeds.retain(|listed| *listed != feed);
-                self.resting.retain(|resting| *resting != feed);
+                if found.listed {
+                    self.listed_feeds.retain(|listed| *listed != feed);
+                    self.resting.retain(|resting| *resting != feed);
+                }
                 self.feeds.remove(feed as usize);
                 true
             }

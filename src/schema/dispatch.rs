@@ -1,10 +1,10 @@
 //! Finding the filters that a row matches among many, by looking its values up instead of asking every filter.
 //!
 //! All terms of a filter have to hold, so one of them is enough to rule it out: each filter is listed under the
-//! texts of its narrowest term, and only those listed under the row's own value are asked for the rest.
+//! texts of one term, and only those listed under the row's own value are asked for the rest. That is the term it has least in
+//! common with others: of `{"account":7,"region":"eu"}` the account, once somebody else is listed under the region.
 
-use std::collections::{HashMap, HashSet};
-use std::sync::Arc;
+use std::collections::HashMap;
 
 use super::index::RowIndex;
 use super::predicate::{Predicate, Term};
@@ -15,9 +15,11 @@ pub struct Dispatch {
     columns: Vec<Column>,
     /// Filters without a term: every row matches.
     always: Vec<u32>,
+    /// The place among its terms of the one that a filter is listed under.
+    terms: HashMap<u32, usize>,
 }
 
-/// The filters whose narrowest term is about one column.
+/// The filters that are listed under a term about one column. All lists of numbers ascend.
 #[derive(Debug)]
 struct Column {
     name: Box<[u8]>,
@@ -36,7 +38,9 @@ impl Dispatch {
 
     /// Adds a filter under a number of the caller's.
     pub fn insert(&mut self, number: u32, predicate: &Predicate) {
-        let Some(term) = narrowest(predicate) else { return self.always.push(number) };
+        let Some(at) = self.rarest(predicate) else { return enlist(&mut self.always, number) };
+        self.terms.insert(number, at);
+        let term = &predicate.terms()[at];
         let known = self.columns.iter().position(|column| column.name == term.name);
         let place = known.unwrap_or_else(|| {
             let column =
@@ -46,32 +50,47 @@ impl Dispatch {
         });
         let column = &mut self.columns[place];
         for text in &term.texts {
-            column.by_text.entry(text.clone()).or_default().push(number);
+            enlist(column.by_text.entry(text.clone()).or_default(), number);
         }
         if term.null {
-            column.null.push(number);
+            enlist(&mut column.null, number);
         }
     }
 
-    /// Takes filters out again, with the numbers they were added under, which ascend. Only their own texts are looked at, each once.
-    pub fn remove(&mut self, gone: &[(u32, Arc<Predicate>)]) {
-        let stays = |number: &u32| gone.binary_search_by_key(number, |(number, _)| *number).is_err();
-        let mut texts: HashMap<&[u8], HashSet<&[u8]>> = HashMap::new();
-        for term in gone.iter().filter_map(|(_, predicate)| narrowest(predicate)) {
-            texts.entry(&term.name).or_default().extend(term.texts.iter().map(|text| &**text));
+    /// The place of the term under whose values the fewest filters are listed on average, and of those the narrowest.
+    fn rarest(&self, predicate: &Predicate) -> Option<usize> {
+        let terms = predicate.terms();
+        if terms.len() == 1 {
+            return Some(0);
         }
-        self.always.retain(stays);
-        for column in &mut self.columns {
-            column.null.retain(stays);
-            for text in texts.remove(&*column.name).into_iter().flatten() {
-                let Some(numbers) = column.by_text.get_mut(text) else { continue };
-                numbers.retain(stays);
-                if numbers.is_empty() {
-                    column.by_text.remove(text);
-                }
+        let company = |term: &Term| {
+            let values = term.texts.len() + usize::from(term.null);
+            let listed = self.columns.iter().find(|column| column.name == term.name).map_or(0, |column| {
+                let by_text = term.texts.iter().filter_map(|text| column.by_text.get(text)).map(Vec::len);
+                by_text.sum::<usize>() + if term.null { column.null.len() } else { 0 }
+            });
+            (listed / values.max(1), values)
+        };
+        (0..terms.len()).min_by_key(|at| company(&terms[*at]))
+    }
+
+    /// Takes a filter out again, with the number it was added under.
+    pub fn remove(&mut self, number: u32, predicate: &Predicate) {
+        let Some(at) = self.terms.remove(&number) else { return delist(&mut self.always, number) };
+        let term = &predicate.terms()[at];
+        let Some(place) = self.columns.iter().position(|column| column.name == term.name) else { return };
+        let column = &mut self.columns[place];
+        delist(&mut column.null, number);
+        for text in &term.texts {
+            let Some(numbers) = column.by_text.get_mut(text) else { continue };
+            delist(numbers, number);
+            if numbers.is_empty() {
+                column.by_text.remove(text);
             }
         }
-        self.columns.retain(|column| !column.by_text.is_empty() || !column.null.is_empty());
+        if column.by_text.is_empty() && column.null.is_empty() {
+            self.columns.swap_remove(place);
+        }
     }
 
     /// Calls `candidate` with the number of every filter that the row may match. All that it does match are among
@@ -89,8 +108,14 @@ impl Dispatch {
     }
 }
 
-fn narrowest(predicate: &Predicate) -> Option<&Term> {
-    predicate.terms().iter().min_by_key(|term| term.texts.len() + usize::from(term.null))
+fn enlist(numbers: &mut Vec<u32>, number: u32) {
+    numbers.insert(numbers.partition_point(|other| *other < number), number);
+}
+
+fn delist(numbers: &mut Vec<u32>, number: u32) {
+    if let Ok(at) = numbers.binary_search(&number) {
+        numbers.remove(at);
+    }
 }
 
 #[cfg(test)]
@@ -106,6 +131,24 @@ mod tests {
             "a": {"type": ["integer", "null"]}, "b": {"type": "string"}, "c": {"type": "boolean"},
         }, "required": ["b", "c"]});
         Schema::compile(&document, true).expect("a schema")
+    }
+
+    #[test]
+    fn a_term_that_all_filters_share_does_not_have_them_all_asked() {
+        let schema = schema();
+        for form in [r#"{"a":N,"b":"eu"}"#, r#"{"b":"eu","a":[N,-N]}"#, r#"{"a":null,"c":true,"b":"N"}"#] {
+            let (mut dispatch, mut index) = (Dispatch::new(), RowIndex::new());
+            for number in 2..1_000 {
+                let filter = Filter::parse(&form.replace('N', &number.to_string())).expect("a filter");
+                dispatch.insert(number, &Predicate::compile(&filter, Some(&schema)).expect("it compiles"));
+            }
+            for row in [&br#"{"a":7,"b":"eu","c":true}"#[..], br#"{"a":null,"b":"7","c":true}"#] {
+                index.scan(Some(&schema), row);
+                let mut asked = 0;
+                dispatch.candidates(row, &index, |_| asked += 1);
+                assert!(asked <= 3, "{asked} of {form}");
+            }
+        }
     }
 
     proptest! {
@@ -132,9 +175,11 @@ mod tests {
             for (number, text) in filters.iter().enumerate() {
                 let predicate = Predicate::compile(&Filter::parse(text).expect("a filter"), schema).expect("it compiles");
                 dispatch.insert(number as u32, &predicate);
-                predicates.push((number as u32, Arc::new(predicate)));
+                predicates.push((number as u32, predicate));
             }
-            dispatch.remove(&predicates.extract_if(.., |(number, _)| gone.contains(number)).collect::<Vec<_>>());
+            for (number, predicate) in predicates.extract_if(.., |(number, _)| gone.contains(number)) {
+                dispatch.remove(number, &predicate);
+            }
             let mut index = RowIndex::new();
             for (a, b, c) in rows {
                 let a = if a == 4 { "null".to_owned() } else { a.to_string() };
@@ -154,8 +199,10 @@ mod tests {
                 prop_assert!(matching.iter().all(|number| found.contains(number)));
                 prop_assert!(!gone.iter().any(|number| found.contains(number)));
             }
-            dispatch.remove(&predicates);
-            prop_assert!(dispatch.columns.is_empty() && dispatch.always.is_empty());
+            for (number, predicate) in &predicates {
+                dispatch.remove(*number, predicate);
+            }
+            prop_assert!(dispatch.columns.is_empty() && dispatch.always.is_empty() && dispatch.terms.is_empty());
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use streamcast_shards::inbound::Violation;
 use streamcast_shards::inbox::InboxSender;
@@ -25,6 +25,9 @@ use crate::wire::{BadTarget, CloseReason, FrameParser, Target, target};
 
 /// A turn longer than this is counted as a stall.
 const STALL: Duration = Duration::from_millis(10);
+
+/// How long one turn forgets filters that nobody has any more.
+const FORGETTING: Duration = Duration::from_micros(200);
 
 /// The most of its feed that a subscriber still gets when its stream stops: a full transaction. Its close has to arrive in time.
 const LAST_BYTES: u64 = 8 << 20;
@@ -235,6 +238,8 @@ impl SessionApp {
     fn tidy(&mut self, engine: &mut Engine<Session>) {
         let shard = self.links.shard;
         for place in 0..self.hubs.len() {
+            let lagging = self.hubs[place].send_conflated(engine, false);
+            self.lagging(engine, lagging);
             if !self.hubs[place].tidy(engine) {
                 continue;
             }
@@ -246,6 +251,18 @@ impl SessionApp {
             } else if hub.stream.home_shard != shard {
                 let home = hub.stream.home_shard;
                 self.tell(home, Remote::Interest { stream, shard, on: false }, 0);
+            }
+        }
+    }
+
+    /// Does a part of it, and has the next turn go on.
+    fn forget_filters(&mut self, engine: &mut Engine<Session>) {
+        let until = Instant::now() + FORGETTING;
+        for hub in &mut self.hubs {
+            while hub.forget_filter() {
+                if Instant::now() >= until {
+                    return engine.wake_at(until);
+                }
             }
         }
     }
@@ -475,10 +492,12 @@ impl App for SessionApp {
     }
 
     fn alarm(&mut self, engine: &mut Engine<Session>) {
+        let now = Instant::now();
         for place in 0..self.hubs.len() {
-            let lagging = self.hubs[place].send_conflated(engine, false);
+            let lagging = self.hubs[place].send_due(engine, now);
             self.lagging(engine, lagging);
         }
+        self.forget_filters(engine);
     }
 
     fn heard(&mut self) {
@@ -487,6 +506,7 @@ impl App for SessionApp {
 
     fn tick(&mut self, engine: &mut Engine<Session>) {
         self.tidy(engine);
+        self.forget_filters(engine);
         self.count_held(engine);
         self.counters().max_lag_frames.store(engine.max_lag_frames() as i64, Relaxed);
         self.end_passes(engine);

@@ -22,8 +22,6 @@ impl SessionApp {
         }
         self.hubs[stream as usize].frontier = block.end_offset;
         self.lagging(engine, behind.lagging);
-        let lagging = self.hubs[stream as usize].send_conflated(engine, false);
-        self.lagging(engine, lagging);
     }
 
     fn make_room(&mut self, engine: &mut Engine<Session>) {

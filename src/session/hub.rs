@@ -1,6 +1,7 @@
 //! A stream on one shard: its feeds, its frontier, and whether the shard gets its blocks.
 
-use std::collections::HashMap;
+use std::cmp::Reverse;
+use std::collections::{BinaryHeap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
@@ -38,6 +39,8 @@ struct FilteredFeed {
     predicate: Arc<Predicate>,
     /// Of conflated rows, those that wait.
     latest: Option<Latest>,
+    /// The time under which it is among the hub's `timers`.
+    timer: Option<Instant>,
     /// The matching frames of the block that is being appended.
     bytes: Vec<u8>,
     ends: Vec<u32>,
@@ -78,17 +81,36 @@ impl Wanted {
     }
 }
 
+/// When conflated rows are to go out, and the places of their feeds; the next first.
+type Timers = BinaryHeap<Reverse<(Instant, u32)>>;
+
 impl FilteredFeed {
-    /// Sends the conflated rows that wait, if their time has come or `early`.
-    fn send_conflated(&mut self, engine: &mut Engine<Session>, now: Instant, early: bool) -> Vec<Lagging> {
-        let Some(latest) = &mut self.latest else { return Vec::new() };
-        let Some(due) = latest.due(now) else { return Vec::new() };
-        if !early && due > now {
-            engine.wake_at(due);
-            return Vec::new();
-        }
+    /// Sends the conflated rows that wait, if any do.
+    fn send_conflated(&mut self, engine: &mut Engine<Session>, now: Instant) -> Vec<Lagging> {
+        let Some(latest) = self.latest.as_mut().filter(|latest| latest.due(now).is_some()) else { return Vec::new() };
         let (frames, ends) = latest.send(now);
         engine.append(self.feed, &frames, &ends)
+    }
+
+    /// Sends them if their time has come or they are over `most_bytes`, and sees to a timer otherwise.
+    fn send_or_time(
+        &mut self,
+        engine: &mut Engine<Session>,
+        (timers, place): (&mut Timers, u32),
+        most_bytes: usize,
+    ) -> Vec<Lagging> {
+        let Some(latest) = &self.latest else { return Vec::new() };
+        let now = Instant::now();
+        let Some(due) = latest.due(now).filter(|due| *due > now && latest.held_bytes() <= most_bytes) else {
+            return self.send_conflated(engine, now);
+        };
+        // One that is there is no later, and is set anew when it comes.
+        if self.timer.is_none() {
+            self.timer = Some(due);
+            timers.push(Reverse((due, place)));
+            engine.wake_at(due);
+        }
+        Vec::new()
     }
 }
 
@@ -112,10 +134,13 @@ pub(super) struct Hub {
     filtered: Vec<Option<FilteredFeed>>,
     /// Places without one.
     free: Vec<u32>,
+    /// Such places whose filters are still in `dispatch`: a thousand long lists take seconds to get out of it.
+    gone: Vec<(u32, Arc<Predicate>)>,
     /// Where the feed of a filter is.
     by_key: HashMap<Key, u32>,
     /// How many of them are of conflated rows.
     conflated: usize,
+    timers: Timers,
     dispatch: Dispatch,
     /// Feeds that the block being appended has rows for.
     touched: Vec<u32>,
@@ -137,8 +162,10 @@ impl Hub {
             feed: None,
             filtered: Vec::new(),
             free: Vec::new(),
+            gone: Vec::new(),
             by_key: HashMap::new(),
             conflated: 0,
+            timers: Timers::new(),
             dispatch: Dispatch::new(),
             touched: Vec::new(),
             interested_shards: Vec::new(),
@@ -167,6 +194,8 @@ impl Hub {
                 let feed = engine.create_feed(limits);
                 let latest = conflation.clone().map(Latest::new);
                 self.conflated += usize::from(latest.is_some());
+                // However fast they come and go, no more are kept than there have been at once.
+                self.forget_filter();
                 let at = self.free.pop().map_or(self.filtered.len(), |place| place as usize);
                 if at == self.filtered.len() {
                     self.filtered.push(None);
@@ -175,30 +204,53 @@ impl Hub {
                 self.dispatch.insert(at as u32, predicate);
                 let predicate = Arc::clone(predicate);
                 let (bytes, ends) = (Vec::new(), Vec::new());
-                self.filtered[at] = Some(FilteredFeed { feed, predicate, latest, bytes, ends, part: None });
+                self.filtered[at] =
+                    Some(FilteredFeed { feed, predicate, latest, timer: None, bytes, ends, part: None });
                 feed
             }
         }
     }
 
-    /// Sends the conflated rows whose time has come, or `all` that wait; returned are the subscribers that lag too far.
+    /// What one feed may hold of conflated rows that wait.
+    fn conflated_part_bytes(&self) -> usize {
+        CONFLATED_BYTES / self.conflated.max(1)
+    }
+
+    /// Sends all conflated rows that wait, or only those of feeds that have more than their part, which shrinks as others come.
+    /// Returned are the subscribers that lag too far.
     pub(super) fn send_conflated(&mut self, engine: &mut Engine<Session>, all: bool) -> Vec<Lagging> {
         if self.conflated == 0 {
             return Vec::new();
         }
-        let (now, part_bytes) = (Instant::now(), CONFLATED_BYTES / self.conflated);
-        let send = |filtered: &mut FilteredFeed| {
-            let is_over = filtered.latest.as_ref().is_some_and(|latest| latest.held_bytes() > part_bytes);
-            filtered.send_conflated(engine, now, all || is_over)
-        };
-        self.filtered.iter_mut().flatten().flat_map(send).collect()
+        let (now, most_bytes) = (Instant::now(), if all { 0 } else { self.conflated_part_bytes() });
+        let is_over =
+            |it: &&mut FilteredFeed| it.latest.as_ref().is_some_and(|latest| latest.held_bytes() > most_bytes);
+        self.filtered.iter_mut().flatten().filter(is_over).flat_map(|it| it.send_conflated(engine, now)).collect()
+    }
+
+    /// Sends the conflated rows whose time has come, and asks for the next alarm.
+    pub(super) fn send_due(&mut self, engine: &mut Engine<Session>, now: Instant) -> Vec<Lagging> {
+        let (mut lagging, most_bytes) = (Vec::new(), self.conflated_part_bytes());
+        while let Some(&Reverse((due, place))) = self.timers.peek() {
+            if due > now {
+                engine.wake_at(due);
+                break;
+            }
+            self.timers.pop();
+            // The place may be another feed's by now.
+            if let Some(filtered) = self.filtered[place as usize].as_mut().filter(|it| it.timer == Some(due)) {
+                filtered.timer = None;
+                lagging.append(&mut filtered.send_or_time(engine, (&mut self.timers, place), most_bytes));
+            }
+        }
+        lagging
     }
 
     /// Sends the conflated rows that wait in the feed of what is `wanted`, and in no other.
     pub(super) fn settle(&mut self, engine: &mut Engine<Session>, wanted: &Wanted) -> Vec<Lagging> {
         let place = wanted.key().and_then(|key| self.by_key.get(&key));
         let filtered = place.and_then(|place| self.filtered.get_mut(*place as usize)?.as_mut());
-        filtered.map_or_else(Vec::new, |filtered| filtered.send_conflated(engine, Instant::now(), true))
+        filtered.map_or_else(Vec::new, |filtered| filtered.send_conflated(engine, Instant::now()))
     }
 
     /// Bytes of conflated rows that wait.
@@ -229,7 +281,8 @@ impl Hub {
         let mut room_bytes = (engine.max_shard_backlog_bytes() / 2) as isize;
         let equal_bytes = room_bytes / self.by_key.len() as isize;
         let schema = self.stream.schema.as_ref();
-        let Self { filtered, dispatch, touched, .. } = self;
+        let conflated_bytes = self.conflated_part_bytes();
+        let Self { filtered, dispatch, touched, timers, .. } = self;
         for number in 0..block.count() {
             let frame = block.frame(number);
             let row = row_of_frame(frame);
@@ -264,9 +317,11 @@ impl Hub {
             let Some(Some(filtered)) = filtered.get_mut(place as usize) else { continue };
             if filtered.part.take().is_some_and(|part| part.is_overrun) {
                 // Who leaves a feed counts on what is in it. Whoever lags by that is overrun as well.
-                filtered.send_conflated(engine, Instant::now(), true);
+                filtered.send_conflated(engine, Instant::now());
                 behind.overrun.append(&mut engine.overrun(filtered.feed));
-            } else if filtered.latest.is_none() {
+            } else if filtered.latest.is_some() {
+                behind.lagging.append(&mut filtered.send_or_time(engine, (timers, place), conflated_bytes));
+            } else {
                 behind.lagging.append(&mut engine.append(filtered.feed, &filtered.bytes, &filtered.ends));
             }
             filtered.bytes.clear();
@@ -287,20 +342,26 @@ impl Hub {
         self.feed.iter().copied().chain(self.filtered.iter().flatten().map(|filtered| filtered.feed))
     }
 
+    /// Forgets one filter whose feed has gone; false if there is none.
+    pub(super) fn forget_filter(&mut self) -> bool {
+        let Some((place, predicate)) = self.gone.pop() else { return false };
+        self.dispatch.remove(place, &predicate);
+        self.free.push(place);
+        true
+    }
+
     /// Forgets feeds without subscribers. True when the stream has had none for a while and the shard can do
     /// without its blocks.
     pub(super) fn tidy(&mut self, engine: &mut Engine<Session>) -> bool {
-        let mut gone = Vec::new();
+        let gone_before = self.gone.len();
         for (place, slot) in self.filtered.iter_mut().enumerate() {
             if let Some(filtered) = slot.take_if(|filtered| engine.remove_feed(filtered.feed)) {
                 self.conflated -= usize::from(filtered.latest.is_some());
-                self.free.push(place as u32);
-                gone.push((place as u32, filtered.predicate));
+                self.gone.push((place as u32, filtered.predicate));
             }
         }
-        if !gone.is_empty() {
+        if self.gone.len() > gone_before {
             self.by_key.retain(|_, place| self.filtered[*place as usize].is_some());
-            self.dispatch.remove(&gone);
         }
         if self.feed.is_some_and(|feed| engine.remove_feed(feed)) {
             self.feed = None;
