@@ -379,6 +379,7 @@ impl Streams {
     pub(super) fn let_go(&self, stream: &ServedStream) {
         if let Some(id) = stream.journal_id {
             self.lake.remove(id);
+            self.catalog.change(|catalog| catalog.emptied(stream));
         }
         self.telemetry.remove_stream(&stream.counters);
     }

@@ -355,3 +355,21 @@ fn only_one_deletes_a_stream() {
     assert_eq!(delete(streams, &first).expect_err("it is gone").status, 404);
     assert_eq!(running.publish("x", 1), 1);
 }
+
+#[test]
+fn a_deleted_stream_is_freed() {
+    let running = Running::start();
+    running.streams().start(&declared("a")).expect("served");
+    running.publish("a", 1);
+    let served = running.streams().find("a").expect("found");
+    let remains = Arc::downgrade(&served);
+    delete(running.streams(), &served).expect("deleted");
+    drop(served);
+    // Shards and the writer see the new catalog with their next message.
+    running.streams().start(&declared("b")).expect("served");
+    let deadline = std::time::Instant::now() + PATIENCE;
+    while remains.strong_count() > 0 {
+        assert!(std::time::Instant::now() < deadline, "it is still held");
+        running.publish("b", 1);
+    }
+}

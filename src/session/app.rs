@@ -110,7 +110,10 @@ impl SessionApp {
     /// Sees streams that have come or gone.
     fn look_up(&mut self) {
         if self.links.catalog.refresh(&mut self.catalog_version, &mut self.catalog) {
-            let new = &self.catalog.places()[self.hubs.len()..];
+            let (known, new) = self.catalog.places().split_at(self.hubs.len());
+            for (hub, stream) in self.hubs.iter_mut().zip(known).filter(|(hub, it)| !Arc::ptr_eq(&hub.stream, it)) {
+                hub.stream = Arc::clone(stream);
+            }
             self.hubs.extend(new.iter().map(|stream| Hub::new(Arc::clone(stream))));
         }
     }

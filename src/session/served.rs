@@ -196,6 +196,27 @@ impl Catalog {
         next
     }
 
+    /// This catalog with nothing but name, ids and counters at the place of a stream with a log that is over. Its columns may be
+    /// hundreds of kilobytes, and streams come and go for as long as the broker runs.
+    #[must_use]
+    pub fn emptied(&self, over: &ServedStream) -> Self {
+        let mut next = self.clone();
+        next.streams[over.index as usize] = Arc::new(ServedStream {
+            name: over.name.clone(),
+            schema: None,
+            stream_id: over.stream_id.clone(),
+            metadata: None,
+            settings: over.settings.clone(),
+            counters: Arc::clone(&over.counters),
+            waiting_shards: Default::default(),
+            arrears_bytes: AtomicUsize::new(0),
+            sleepers: AtomicUsize::new(0),
+            is_over: AtomicBool::new(true),
+            ..*over
+        });
+        next
+    }
+
     /// This catalog with `names` held: they are not unknown, they are about to be served or have just been.
     #[must_use]
     pub fn holding(&self, names: &[String]) -> Self {
