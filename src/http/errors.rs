@@ -1,7 +1,9 @@
 //! Answers that say no, in the two forms of wire.md section 11.2, and the one error of the start.
 
-use axum::body::Body;
-use axum::http::header::{ALLOW, CONTENT_TYPE, WWW_AUTHENTICATE};
+use std::convert::Infallible;
+
+use axum::body::{Body, Bytes};
+use axum::http::header::{ALLOW, CONTENT_LENGTH, CONTENT_TYPE, WWW_AUTHENTICATE};
 use axum::http::{HeaderName, HeaderValue, Response, StatusCode};
 
 /// Why the HTTP side did not start, or did not end in order.
@@ -70,6 +72,13 @@ pub fn method_not_allowed(allow: &'static str) -> Response<Body> {
 /// A JSON body.
 pub fn json(status: StatusCode, body: impl Into<Body>) -> Response<Body> {
     typed(status, "application/json", body)
+}
+
+/// 200 with a JSON body whose pieces are not copied together.
+pub fn json_in_pieces(pieces: Vec<Bytes>) -> Response<Body> {
+    let length = HeaderValue::from(pieces.iter().map(Bytes::len).sum::<usize>());
+    let body = Body::from_stream(futures_util::stream::iter(pieces.into_iter().map(Ok::<_, Infallible>)));
+    with_header(json(StatusCode::OK, body), CONTENT_LENGTH, length)
 }
 
 /// A plain text body.

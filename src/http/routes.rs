@@ -20,8 +20,8 @@ use super::activity::Activity;
 use super::caller::Caller;
 use super::connection::ByControlAddress;
 use super::errors::{
-    HttpError, authentication_required, envelope, internal, json, method_not_allowed, not_found, text, typed,
-    with_header,
+    HttpError, authentication_required, envelope, internal, json, json_in_pieces, method_not_allowed, not_found, text,
+    typed, with_header,
 };
 use super::health::{Health, Readiness};
 use super::lent::Lent;
@@ -328,7 +328,7 @@ fn router(settings: &HttpSettings) -> Router<Shared> {
             console::HISTORY_PATH,
             get(|State(app): State<Shared>, caller: Caller| async move {
                 match caller.require_all(Action::StatsRead) {
-                    Ok(()) => app.answer(|app| no_store(json(StatusCode::OK, app.history.document()))),
+                    Ok(()) => app.answer(|app| no_store(json_in_pieces(app.history.document()))),
                     Err(refused) => refused,
                 }
             }),

@@ -3,6 +3,8 @@
 use std::collections::VecDeque;
 use std::sync::Mutex;
 
+use bytes::Bytes;
+
 /// Where the page asks for them.
 pub const HISTORY_PATH: &str = "/console/history";
 
@@ -17,7 +19,7 @@ pub struct History(Mutex<Kept>);
 
 #[derive(Default)]
 struct Kept {
-    samples: VecDeque<String>,
+    samples: VecDeque<Bytes>,
     size_bytes: usize,
 }
 
@@ -26,7 +28,7 @@ impl History {
     pub fn push(&self, sample: String) {
         let mut kept = self.0.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
         kept.size_bytes += sample.len();
-        kept.samples.push_back(sample);
+        kept.samples.push_back(sample.into());
         while kept.samples.len() > MAX_SAMPLES || kept.size_bytes > MAX_BYTES {
             match kept.samples.pop_front() {
                 Some(oldest) => kept.size_bytes -= oldest.len(),
@@ -35,19 +37,11 @@ impl History {
         }
     }
 
-    /// All of them as one JSON array.
-    pub fn document(&self) -> String {
+    /// All of them as the pieces of one JSON array. They are shared: hundreds may ask and not read.
+    pub fn document(&self) -> Vec<Bytes> {
         let kept = self.0.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
-        let mut document = String::with_capacity(kept.size_bytes + kept.samples.len() + 2);
-        document.push('[');
-        for (index, sample) in kept.samples.iter().enumerate() {
-            if index > 0 {
-                document.push(',');
-            }
-            document.push_str(sample);
-        }
-        document.push(']');
-        document
+        let samples = kept.samples.iter().flat_map(|sample| [Bytes::from_static(b","), sample.clone()]).skip(1);
+        [Bytes::from_static(b"[")].into_iter().chain(samples).chain([Bytes::from_static(b"]")]).collect()
     }
 }
 
@@ -58,11 +52,11 @@ mod tests {
     #[test]
     fn only_the_last_samples_are_kept() {
         let history = History::default();
-        assert_eq!(history.document(), "[]");
+        assert_eq!(history.document().concat(), b"[]");
         for number in 0..MAX_SAMPLES + 20 {
             history.push(number.to_string());
         }
-        let kept: Vec<usize> = serde_json::from_str(&history.document()).expect("json");
+        let kept: Vec<usize> = serde_json::from_slice(&history.document().concat()).expect("json");
         assert_eq!(kept, (20..MAX_SAMPLES + 20).collect::<Vec<_>>());
     }
 
@@ -73,8 +67,8 @@ mod tests {
         for _ in 0..10 {
             history.push(large.clone());
         }
-        assert!(history.document().len() <= MAX_BYTES);
+        assert!(history.document().concat().len() <= MAX_BYTES);
         history.push("7".to_owned());
-        assert!(history.document().ends_with(",7]"));
+        assert!(history.document().concat().ends_with(b",7]"));
     }
 }
