@@ -140,6 +140,8 @@ async fn converse<S>(
             }
             activity.requested(Instant::now());
             activity.becomes_endless(false);
+            // A peer that pipelines never has to wait, and sockets would be looked at once in a thousand of its requests.
+            tokio::task::yield_now().await;
             request.extensions_mut().insert(Arc::clone(&activity));
             let (head, body) = request.into_parts();
             let (lent, lender) = lend(&head.headers, body);

@@ -71,6 +71,16 @@ class Http(Case):
         answer = await asyncio.wait_for(reader.read(), PATIENCE_S)
         self.assertEqual(answer.count(b"HTTP/1.1 200"), 51)
 
+    async def test_who_pipelines_is_not_answered_thousands_of_times_before_somebody_else(self):
+        reader, writer = await asyncio.open_connection("127.0.0.1", self.broker.port, limit=1 << 30)
+        self.addCleanup(writer.transport.abort)
+        writer.write(b"GET /stats HTTP/1.1\r\nHost: x\r\n\r\n" * 300_000)
+        await reader.readline()
+        counts = []
+        for _ in range(20):
+            counts.append((await self.broker.metrics())['streamcast_http_answers_total{route="stats",status="200"}'])
+        self.assertLess(min(after - before for before, after in zip(counts, counts[1:])), 800, counts)
+
     async def test_idle_connections_end(self):
         reader, writer = await asyncio.open_connection("127.0.0.1", self.broker.port)
         writer.write(b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n")
