@@ -100,9 +100,15 @@ pub(super) async fn install(
 }
 
 pub(super) fn encode(uri: &str, metadata: &TableMetadata) -> Result<Bytes, TableError> {
-    serde_json::to_vec(metadata)
-        .map(Bytes::from)
-        .map_err(|error| TableError::Damaged { uri: uri.to_owned(), what: format!("it cannot be written ({error})") })
+    let damaged = |error| TableError::Damaged { uri: uri.to_owned(), what: format!("it cannot be written ({error})") };
+    let mut document = serde_json::to_value(metadata).map_err(damaged)?;
+    // The library keeps these in hash maps, and readers take the last snapshot for the newest.
+    for (list, key) in [("snapshots", "sequence-number"), ("sort-orders", "order-id")] {
+        if let Some(items) = document.get_mut(list).and_then(serde_json::Value::as_array_mut) {
+            items.sort_by_key(|item| item[key].as_i64());
+        }
+    }
+    serde_json::to_vec(&document).map(Bytes::from).map_err(damaged)
 }
 
 /// Reads a version. What this program cannot work with is refused here, once.

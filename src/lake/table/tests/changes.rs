@@ -36,6 +36,19 @@ async fn a_new_table_is_empty_and_made_once() {
 }
 
 #[tokio::test]
+async fn snapshots_are_written_oldest_first() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut table = table(dir.path()).await;
+    for start in 1..=8 {
+        table.append(&[file(&table, start, start + 1)], &Commit::default()).await.expect("added");
+    }
+    let text = std::fs::read(table.metadata_uri().trim_start_matches("file://")).expect("read");
+    let written: serde_json::Value = serde_json::from_slice(&text).expect("JSON");
+    let numbers = written["snapshots"].as_array().expect("a list").iter().map(|it| it["sequence-number"].as_i64());
+    assert!(numbers.eq((1..=8).map(Some)), "{written}");
+}
+
+#[tokio::test]
 async fn descriptions_that_readers_could_not_follow_are_refused() {
     let dir = tempfile::tempdir().expect("a directory");
     let good = spec(dir.path());
