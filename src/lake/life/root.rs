@@ -229,9 +229,9 @@ impl Root {
         let journal = &mut self.journal;
         let mut committed = |end, ts_us| Ok(journal.advance(record.id, end, ts_us).map(|_| ())?);
         let loaded = ingest::run(&target, load, bytes_total, &mut committed, progress)?;
-        self.lake
-            .publish(load.stream)
-            .map_err(|error| LoadError { loaded: Some(loaded), cause: Box::new(error.into()) })?;
+        // Anew, with the end as it is now: the table records what is given out.
+        let published = self.add(load.stream).and_then(|_| Ok(self.lake.publish(load.stream)?));
+        published.map_err(|error| LoadError { loaded: Some(loaded), cause: Box::new(error) })?;
         Ok(loaded)
     }
 
