@@ -25,22 +25,22 @@ pub(super) fn migration(
     start: i64,
 ) -> Result<Option<Migration>, LifeError> {
     let stream = document.stream.clone();
-    if document.retirement.is_some() {
-        return Err(LifeError::Retired { stream });
-    }
     let wanted: Value = serde_json::from_str(schema.canonical())
         .map_err(|error| LifeError::Schema { stream: stream.clone(), why: error.to_string() })?;
-    check_types(document, &wanted)?;
     let live = &document.live_log;
     let present = live.sort_by.clone().unwrap_or_default();
     let sort_by = sort_by.map_or_else(|| present.clone(), <[String]>::to_vec);
-    if let Some((column, why)) = schema.sort_problem(&sort_by) {
-        return Err(LifeError::SortBy { stream, column: column.to_owned(), why });
-    }
     // As texts, because the order of columns is part of a schema.
     let (before, after) = (live.schema.to_string(), wanted.to_string());
     if before == after && sort_by == present {
         return Ok(None);
+    }
+    if document.retirement.is_some() {
+        return Err(LifeError::Retired { stream });
+    }
+    check_types(document, &wanted)?;
+    if let Some((column, why)) = schema.sort_problem(&sort_by) {
+        return Err(LifeError::SortBy { stream, column: column.to_owned(), why });
     }
     let live_log = LiveLog {
         name: document.next_log_name(),

@@ -88,6 +88,7 @@ fn a_stream_is_loaded_migrated_retired_and_revived() {
     let retirement = root.retire("r").expect("retired");
     assert_eq!((retirement.end_offset, root.retire("r").expect("still").at), (14, retirement.at));
     assert!(matches!(root.migrate("r", &first(), None), Err(LifeError::Retired { .. })));
+    assert!(!root.migrate("r", &second(), None).expect("it is like that").changed);
     let refused = load(&mut root, &file, 14..15).expect_err("retired");
     assert!(refused.loaded.is_none());
     for evict in [false, true] {
