@@ -55,7 +55,7 @@ impl Buffers {
 
 /// How much may be queued for one connection alone.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Marks {
+pub(crate) struct Watermarks {
     /// Above this nothing more is read from the peer.
     pub(crate) high_bytes: usize,
     /// From this on no further page is read for it.
@@ -65,10 +65,18 @@ pub(crate) struct Marks {
     page_bytes: usize,
 }
 
-const ROOMY: Marks =
-    Marks { high_bytes: 1024 * 1024, ahead_bytes: 2 * PAGE_BYTES, low_bytes: PAGE_BYTES / 2, page_bytes: PAGE_BYTES };
-const CRAMPED: Marks =
-    Marks { high_bytes: 2 * SMALL_BYTES, ahead_bytes: SMALL_BYTES, low_bytes: SMALL_BYTES, page_bytes: SMALL_BYTES };
+const ROOMY: Watermarks = Watermarks {
+    high_bytes: 1024 * 1024,
+    ahead_bytes: 2 * PAGE_BYTES,
+    low_bytes: PAGE_BYTES / 2,
+    page_bytes: PAGE_BYTES,
+};
+const CRAMPED: Watermarks = Watermarks {
+    high_bytes: 2 * SMALL_BYTES,
+    ahead_bytes: SMALL_BYTES,
+    low_bytes: SMALL_BYTES,
+    page_bytes: SMALL_BYTES,
+};
 
 impl<S> Engine<S> {
     /// Bytes that were read from peers and are not passed on yet.
@@ -83,14 +91,14 @@ impl<S> Engine<S> {
         self.buffers.outgoing.bytes()
     }
 
-    pub(crate) fn marks(&self) -> Marks {
+    pub(crate) fn watermarks(&self) -> Watermarks {
         if self.outgoing_bytes() > self.settings.max_shard_buffer_bytes { CRAMPED } else { ROOMY }
     }
 
     /// How large the next page of a replay may be, and the room for it, to be kept until it is queued. `None` if enough is
     /// queued: [`crate::App::drained`] tells when to ask again.
     pub fn reserve_page(&mut self, id: ConnId) -> Option<(usize, Charge)> {
-        let marks = self.marks();
+        let marks = self.watermarks();
         let conn = self.conn_mut(id)?;
         conn.want_drained = conn.out_bytes >= marks.ahead_bytes;
         (!conn.want_drained).then(|| (marks.page_bytes, self.buffers.outgoing.charge(marks.page_bytes)))

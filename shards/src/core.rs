@@ -256,7 +256,7 @@ impl<A: App> Core<A> {
         conn.stopped = false;
         let limit_bytes = conn.limit_bytes as usize;
         let decoded = inbound.decode(bytes, limit_bytes, |message| self.on_message(id, message));
-        let high_bytes = self.engine.marks().high_bytes;
+        let high_bytes = self.engine.watermarks().high_bytes;
         let Some(conn) = self.engine.conn_mut(id) else { return };
         conn.heard_bytes = conn.heard_bytes.saturating_add(bytes.len() as u32);
         conn.inbound = inbound;
@@ -297,7 +297,7 @@ impl<A: App> Core<A> {
             Message::Pong(payload) => self.engine.pong(id, payload),
             Message::Close(_) => {}
         }
-        let high_bytes = self.engine.marks().high_bytes;
+        let high_bytes = self.engine.watermarks().high_bytes;
         let stop = self.engine.conn(id).is_none_or(|conn| conn.paused || conn.yields || conn.out_bytes > high_bytes);
         if stop { Flow::Stop } else { Flow::Continue }
     }
