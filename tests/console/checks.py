@@ -292,6 +292,8 @@ class Console(Page):
                 self.assertTrue(ahead, f"{step} is not reached after {order[:at]} in {order}")
                 at = ahead[0] + 1
             page.reload()
+            # Until then the streams are hidden, and the link leads nowhere.
+            expect(page.locator("#link")).to_have_text("live", timeout=WAIT_MS)
             # A browser may drop keys until it has drawn a page for the first time.
             deadline = time.monotonic() + WAIT_MS / 1_000
             while page.evaluate(FOCUSED) == "end" and time.monotonic() < deadline:
