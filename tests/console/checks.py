@@ -50,6 +50,18 @@ FOCUSED = """() => {
 }"""
 
 
+class Samples:
+    """What the broker tells a page of itself every second, held back while `held`."""
+
+    held = False
+
+    def watch(self, page):
+        page.route_web_socket(re.compile("/_console"), self.connected)
+
+    def connected(self, socket):
+        socket.connect_to_server().on_message(lambda message: self.held or socket.send(message))
+
+
 class Page(unittest.TestCase):
     """A browser, and the page of the broker at `address`."""
 
@@ -61,15 +73,16 @@ class Page(unittest.TestCase):
         cls.addClassCleanup(cls.browser.close)
 
     @contextmanager
-    def page(self, *, width=1440, height=900, scheme="light", calm=True, prepare=None, **context):
-        """The page, live. With `calm`, anything it says to the console or asks elsewhere for fails the test.
+    def page(self, *, width=1440, height=900, scheme="light", calm=True, prepare=None, going=None, **context):
+        """The page, live. With `calm`, anything it says to the console or asks elsewhere for fails the test; but the stream
+        `going` may be asked for in vain, because the page hears only with the next sample that it has gone.
         `prepare` is given the page before it asks for anything."""
         said, asked = [], []
         context = self.browser.new_context(viewport={"width": width, "height": height}, color_scheme=scheme, **context)
         try:
             page = context.new_page()
             page.set_default_timeout(WAIT_MS)
-            page.on("console", lambda message: said.append(f"{message.type}: {message.text}"))
+            page.on("console", lambda message: said.append(f"{message.type}: {message.text} at {message.location['url']}"))
             page.on("pageerror", lambda error: said.append(f"error: {error}"))
             page.on("request", lambda request: asked.append(request.url))
             if prepare:
@@ -80,7 +93,7 @@ class Page(unittest.TestCase):
         finally:
             context.close()
         if calm:
-            self.assertEqual(said, [])
+            self.assertEqual([line for line in said if not (going and re.search(rf" 404 .* at \S+/v1/streams/{going}\b", line))], [])
             self.assertEqual([url for url in asked if not url.startswith((f"http://{self.address}/", "data:"))], [])
 
     def rows(self, page, least=1):

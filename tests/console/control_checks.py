@@ -33,7 +33,8 @@ class Control(checks.Page):
         return page.locator("#control-table tbody tr", has=page.get_by_role("cell", name=name, exact=True))
 
     def test_a_stream_is_declared_served_written_to_and_stopped(self):
-        with self.page() as page:
+        samples = checks.Samples()
+        with self.page(prepare=samples.watch, going="orders") as page:
             expect(page.locator("#control-body")).to_be_visible()
             self.declare(page, "orders")
             expect(page.locator("#operations")).to_contain_text("Declare orders")
@@ -52,8 +53,13 @@ class Control(checks.Page):
                 made = re.search(r"^streamcast_deflate_made_bytes_total\S* (\d+)", answer.read().decode(), re.MULTILINE)
             self.assertGreater(int(made[1]), 0, "the browser gets compressed rows")
             self.picture(page, "control-light")
+            # The page asks every ten seconds how long rows are kept, and may do so before it has heard that the stream has stopped.
+            samples.held = True
             page.get_by_role("button", name="Stop orders").click()
             expect(row.locator("td").nth(1)).to_have_text("stopped")
+            expect(page.locator("#retain-facts")).to_contain_text("there is no stream")
+            samples.held = False
+            expect(page.locator("#retain-stream")).not_to_have_text("orders")
             expect(page.get_by_role("button", name="Stop orders")).to_be_disabled()
             page.get_by_role("button", name="Serve orders").click()
             expect(row.locator("td").nth(1)).to_have_text("serving")

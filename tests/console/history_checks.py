@@ -21,18 +21,6 @@ NESTED = {"type": "object", "required": ["leg", "key", "days"], "properties": {
 COLUMNS = {"type": "object", "properties": {"id": {"type": "integer"}, "kind": {"type": "string"}}, "required": ["id", "kind"]}
 
 
-class Samples:
-    """What the broker tells a page of itself every second, held back while `held`."""
-
-    held = False
-
-    def watch(self, page):
-        page.route_web_socket(re.compile("/_console"), self.connected)
-
-    def connected(self, socket):
-        socket.connect_to_server().on_message(lambda message: self.held or socket.send(message))
-
-
 class History(checks.Page):
     @classmethod
     def setUpClass(cls):
@@ -217,7 +205,7 @@ class History(checks.Page):
 
     def test_a_deleted_stream_is_told(self):
         self.broker.call("POST", "/v1/streams", {"name": "shortlived"})
-        samples = Samples()
+        samples = checks.Samples()
         with self.page(calm=False, prepare=samples.watch) as page:
             self.choose(page, "shortlived")
             expect(page.locator("#browse-table")).to_contain_text("No row here")
