@@ -361,6 +361,10 @@ pub struct WriterCounters {
     pub replay_pages_total: AtomicU64,
     /// Rows read for replays.
     pub replay_rows_total: AtomicU64,
+    /// Those of them that came from a page that was read for another replay.
+    pub replay_shared_rows_total: AtomicU64,
+    /// Bytes of the pages that are kept for that.
+    pub replay_kept_bytes: AtomicU64,
 }
 
 /// A histogram of powers of two with one writer: bucket `i` counts values below `2^i`.

@@ -95,11 +95,13 @@ impl Families {
             ("streamcast_evicted_bytes_total", "Bytes of rows in them.", &writer.evicted_bytes_total),
             ("streamcast_replay_pages_total", "Pages read for replays.", &writer.replay_pages_total),
             ("streamcast_replay_rows_total", "Rows read for replays.", &writer.replay_rows_total),
+            ("streamcast_replay_shared_rows_total", "Those out of kept pages.", &writer.replay_shared_rows_total),
         ] {
             self.counter(name, help, total(value));
         }
         self.gauge("streamcast_journal_bytes", "Size of the journal's file.", total(&writer.journal_bytes));
         self.gauge("streamcast_wal_bytes", "Size of the write-ahead log.", total(&writer.wal_bytes));
+        self.gauge("streamcast_replay_kept_bytes", "Pages kept for other replays.", total(&writer.replay_kept_bytes));
         self.gauge("streamcast_queued_bytes", "Bytes of rows waiting to be committed.", level(&writer.queued_bytes));
         let overdue = level(&writer.overdue_bytes);
         self.gauge("streamcast_overdue_bytes", "Bytes beyond those that may be unsealed.", overdue);

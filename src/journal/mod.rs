@@ -34,6 +34,7 @@ mod plan;
 mod purge;
 pub mod reader;
 mod receipts;
+mod recent;
 mod records;
 mod registry;
 mod reserve;

@@ -11,12 +11,13 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::{Receiver, Sender, unbounded};
+use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, unbounded};
 use rusqlite::Connection;
 
 use super::archive::Archive;
 use super::error::JournalError;
 use super::page::{self, PageError};
+use super::recent::{KEPT_FOR, Recent};
 use super::sql;
 use super::turns::{Lane, Turns};
 use crate::stream::replay::{Resolution, ResolveRequest};
@@ -143,11 +144,18 @@ impl Queue {
     }
 
     /// Waits for the request whose turn it is, after one of `lane` that `took` so long; `None` when nobody can ask any more.
-    fn next(queue: &Mutex<Self>, (lane, took): (Lane, Duration)) -> Option<Request> {
+    /// What is `recent` expires meanwhile.
+    fn next(queue: &Mutex<Self>, (lane, took): (Lane, Duration), recent: &Recent) -> Option<Request> {
         let Self { coming, turns } = &mut *queue.lock().unwrap_or_else(PoisonError::into_inner);
         turns.charge(lane, took);
         coming.try_iter().for_each(|request| turns.push(request.lane(), request));
-        turns.pop().or_else(|| coming.recv().ok())
+        loop {
+            recent.expire(Instant::now());
+            match turns.pop().map_or_else(|| coming.recv_timeout(KEPT_FOR), Ok) {
+                Err(RecvTimeoutError::Timeout) => {}
+                request => return request.ok(),
+            }
+        }
     }
 }
 
@@ -202,12 +210,14 @@ impl Readers {
         let (waiting, closing) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
         let handle = ReaderHandle { requests, waiting: Arc::clone(&waiting) };
         let mut readers = Self { handle, threads: Vec::new(), far: Vec::new(), closing: Arc::clone(&closing) };
+        let recent = Arc::new(Recent::new(Arc::clone(&telemetry)));
         let reader = |connection, queue: &Arc<Mutex<Queue>>, far| Reader {
             path: path.to_owned(),
             archive: Arc::clone(archive),
             connection,
             queue: Arc::clone(queue),
             far,
+            recent: Arc::clone(&recent),
             closing: Arc::clone(&closing),
             waiting: Arc::clone(&waiting),
             telemetry: Arc::clone(&telemetry),
@@ -302,6 +312,7 @@ struct Reader {
     queue: Arc<Mutex<Queue>>,
     /// Who reads what is far; nobody else if that is this one.
     far: Option<Sender<Request>>,
+    recent: Arc<Recent>,
     closing: Arc<AtomicBool>,
     waiting: Arc<AtomicUsize>,
     telemetry: Arc<Telemetry>,
@@ -310,7 +321,7 @@ struct Reader {
 impl Reader {
     fn run(mut self) {
         let mut last = (Lane::Short, Duration::ZERO);
-        while let Some(request) = Queue::next(&self.queue, last) {
+        while let Some(request) = Queue::next(&self.queue, last, &self.recent) {
             self.waiting.fetch_sub(1, Relaxed);
             let (lane, begun) = (request.lane(), Instant::now());
             match request {
@@ -333,9 +344,20 @@ impl Reader {
     fn read_page(&mut self, request: PageRequest) {
         let PageRequest { stream, from, until, max_bytes, allowance, .. } = request;
         let wanted = page::Wanted { stream, from, until, max_bytes, allowance, filter: request.filter.as_ref() };
-        let archive = Arc::clone(&self.archive);
+        let (archive, recent, waiting) =
+            (Arc::clone(&self.archive), Arc::clone(&self.recent), Arc::clone(&self.waiting));
         let only_near = self.far.is_some();
-        let page = self.ask(stream, |connection| page::read(connection, &*archive, &wanted, only_near));
+        let page = self.ask(stream, |connection| {
+            if let Some(page) = recent.page(connection, &wanted)? {
+                return Ok(Some(page));
+            }
+            let page = page::read(connection, &*archive, &wanted, only_near)?;
+            // A replay that is alone is spared the copy.
+            if let Some(page) = page.as_ref().filter(|_| waiting.load(Relaxed) > 0) {
+                recent.keep(&wanted, page);
+            }
+            Ok(page)
+        });
         let page = match (page, &self.far) {
             (Ok(None), Some(far)) => {
                 self.waiting.fetch_add(1, Relaxed);

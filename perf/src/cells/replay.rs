@@ -28,7 +28,10 @@ pub(super) fn measure(bench: &Bench<'_>, case: &Replay, peer: &str) -> Result<Ou
     let wanted = case.rows * case.subscribers as u64;
     let (mut rates, mut costs, mut firsts) = (Vec::new(), Vec::new(), Vec::new());
     load.groups.push(Group::new(1_000_003, Order::Dense));
-    for _ in 0..case.rounds {
+    for round in 0..case.rounds {
+        if round > 0 {
+            std::thread::sleep(std::time::Duration::from_secs_f64(case.rest_s));
+        }
         let begin = clock::now_ns();
         let (before, usage) = (load.groups[0].messages, server.usage());
         load.open(std::iter::repeat_n(from_the_start(0), case.subscribers), OPEN_S)?;

@@ -180,6 +180,9 @@ pub struct Replay {
     /// How often the rows are read.
     #[serde(default = "five")]
     pub rounds: u32,
+    /// Seconds between two rounds, so that one finds nothing that a server has kept for the one before.
+    #[serde(default)]
+    pub rest_s: f64,
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -349,7 +352,8 @@ impl Work {
                 .or(seconds(&[case.warm_s, case.measure_s])),
             Self::Replay(case) => count("rows", case.rows, 100_000_000)
                 .or(count("subscribers", case.subscribers as u64, 1_000))
-                .or(count("rounds", case.rounds.into(), 1_000)),
+                .or(count("rounds", case.rounds.into(), 1_000))
+                .or(seconds(&[case.rest_s])),
             Self::Idle(case) => rate(case.rate)
                 .or(count("idle", case.idle as u64, 60_000))
                 .or(count("starts", case.starts.into(), 100))

@@ -7,7 +7,7 @@ use std::time::Duration;
 use crossbeam_channel::{bounded, unbounded};
 use rusqlite::Connection;
 
-use super::support::{Event, PATIENCE, Recorder, Rig, errand, ok, settings, spec, texts};
+use super::support::{Event, PATIENCE, Recorder, Rig, errand, ok, request, settings, spec, texts};
 use crate::journal::reader::{MAX_WAITING_REQUESTS, Page, PageRequest};
 use crate::journal::{
     Append, CommitSink, Errand, GroupCommit, JOURNAL_FILE, Job, JournalError, JournalSettings, StreamSpec, open,
@@ -138,17 +138,7 @@ fn a_page_is_not_read_for_somebody_who_has_gone() {
     for (asker, pages) in [(Weak::new(), 0), (Arc::downgrade(&present), 1)] {
         let (sender, answer) = bounded(1);
         let reply = Box::new(move |page| sender.send(page).unwrap_or_default());
-        let (from, until, asker) = (1, 1, Some(asker));
-        rig.reader.page(PageRequest {
-            stream: 1,
-            from,
-            until,
-            max_bytes: 1,
-            allowance: None,
-            filter: None,
-            asker,
-            reply,
-        });
+        rig.reader.page(PageRequest { asker: Some(asker), ..request(1, 1..1, reply) });
         answer.recv_timeout(PATIENCE).expect("answered either way");
         assert_eq!(rig.telemetry.writer.replay_pages_total.load(Relaxed), pages);
     }
@@ -161,18 +151,7 @@ fn more_requests_than_may_wait_are_refused_at_once() {
     let rig = Rig::start(dir.path(), &[spec("a")]);
     let (started, starts) = bounded(1);
     let (release, held) = bounded::<()>(1);
-    let ask = |reply| {
-        rig.reader.page(PageRequest {
-            stream: 1,
-            from: 1,
-            until: 1,
-            max_bytes: 1,
-            allowance: None,
-            filter: None,
-            asker: None,
-            reply,
-        })
-    };
+    let ask = |reply| rig.reader.page(request(1, 1..1, reply));
     ask(Box::new(move |_| {
         started.send(()).expect("the test waits");
         held.recv().unwrap_or_default();
@@ -193,16 +172,7 @@ fn more_requests_than_may_wait_are_refused_at_once() {
     rig.stop();
     let (sender, closed) = bounded(1);
     let reply = Box::new(move |page| sender.send(page).unwrap_or_default());
-    reader.page(PageRequest {
-        stream: 1,
-        from: 1,
-        until: 1,
-        max_bytes: 1,
-        allowance: None,
-        filter: None,
-        asker: None,
-        reply,
-    });
+    reader.page(request(1, 1..1, reply));
     assert_eq!(closed.recv_timeout(PATIENCE), Ok(Page::Failed("the journal is closed".to_owned())));
 }
 

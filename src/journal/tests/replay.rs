@@ -1,8 +1,11 @@
 //! Reading back: the same bytes, whatever the pages.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
-use super::support::{Event, Rig, settings, spec, texts};
+use crossbeam_channel::{bounded, unbounded};
+
+use super::support::{Event, PATIENCE, Rig, request, settings, spec, texts};
 use crate::journal::reader::Page;
 use crate::journal::{JournalSettings, open};
 use crate::stream::replay::{NotReplayable, Requested, Resolution, ResolveRequest};
@@ -44,6 +47,27 @@ fn a_replay_is_the_live_bytes_for_every_page_size() {
     }
     let (middle, _) = rig.replay(1, 5, 9, 500);
     assert_eq!(texts(&middle), texts(&live)[4..8]);
+    rig.stop();
+}
+
+#[test]
+fn replays_that_wait_at_the_same_time_share_what_is_read() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let rig = Rig::start(dir.path(), &[spec("a")]);
+    let live = texts(&publish(&rig));
+    let ((release, held), (sender, pages)) = (bounded::<()>(0), unbounded());
+    rig.reader.page(request(1, 1..1, Box::new(move |_| held.recv().unwrap_or_default())));
+    for from in 1..=20 {
+        let sender = sender.clone();
+        rig.reader.page(request(1, from..200, Box::new(move |page| sender.send(page).unwrap_or_default())));
+    }
+    drop(release);
+    for from in 1..=20 {
+        let Ok(Page::Rows { frames, done: true, .. }) = pages.recv_timeout(PATIENCE) else { panic!("no page") };
+        assert_eq!(texts(&frames), live[from - 1..199]);
+    }
+    let counters = &rig.telemetry.writer;
+    assert!(counters.replay_shared_rows_total.load(Relaxed) > counters.replay_rows_total.load(Relaxed) / 2);
     rig.stop();
 }
 

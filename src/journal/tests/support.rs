@@ -84,6 +84,12 @@ pub fn settings() -> JournalSettings {
     JournalSettings { wal_reserve_bytes: 1 << 20, ..JournalSettings::default() }
 }
 
+/// Asks for all rows with these offsets.
+pub fn request(stream: u32, offsets: std::ops::Range<i64>, reply: Box<dyn FnOnce(Page) + Send>) -> PageRequest {
+    let (from, until) = (offsets.start, offsets.end);
+    PageRequest { stream, from, until, max_bytes: 1 << 20, allowance: None, filter: None, asker: None, reply }
+}
+
 pub fn rows<T: AsRef<str>>(rows: &[T]) -> RowBatch {
     let mut batch = RowBatch::default();
     for row in rows {
@@ -219,24 +225,14 @@ impl Rig {
     pub fn ask_page(&self, stream: u32) -> crossbeam_channel::Receiver<Page> {
         let (answer, answered) = bounded(1);
         let reply = Box::new(move |page| answer.send(page).unwrap_or_default());
-        let request = PageRequest {
-            stream,
-            from: 1,
-            until: 100,
-            max_bytes: 1 << 20,
-            allowance: None,
-            filter: None,
-            asker: None,
-            reply,
-        };
-        self.readers.handle().page(request);
+        self.reader.page(request(stream, 1..100, reply));
         answered
     }
 
     pub fn page(&self, stream: u32, from: i64, until: i64, max_bytes: usize, filter: Option<RowFilter>) -> Page {
         let (reply, answer) = bounded(1);
         let reply = Box::new(move |page| reply.send(page).unwrap_or_default());
-        self.reader.page(PageRequest { stream, from, until, max_bytes, allowance: None, filter, asker: None, reply });
+        self.reader.page(PageRequest { max_bytes, filter, ..request(stream, from..until, reply) });
         answer.recv_timeout(PATIENCE).expect("the reader answers")
     }
 
