@@ -15,6 +15,9 @@ pub(super) type WriteCall = unsafe extern "C" fn(*mut ffi::sqlite3_file, *const 
 /// How SQLite tells a file of something, or asks it.
 pub(super) type ControlCall = unsafe extern "C" fn(*mut ffi::sqlite3_file, c_int, *mut c_void) -> c_int;
 
+/// How SQLite closes a file.
+pub(super) type CloseCall = unsafe extern "C" fn(*mut ffi::sqlite3_file) -> c_int;
+
 /// Is told of a file that SQLite's own file system has just opened, with the name and the flags it was asked for.
 pub(super) type Opened = unsafe fn(*mut ffi::sqlite3_file, ffi::sqlite3_filename, c_int);
 

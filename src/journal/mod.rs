@@ -9,6 +9,7 @@
 //! The journal knows rows as lines of bytes; it does not look into them.
 
 mod adopt;
+mod ahead;
 mod archive;
 mod awake;
 mod by_pieces;

@@ -9,7 +9,7 @@ use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
 use super::error::JournalError;
 use super::layer::connect;
 use super::settings::JournalSettings;
-use super::{by_pieces, change, erase, receipts, reserve, together};
+use super::{ahead, by_pieces, change, erase, receipts, reserve, together};
 
 /// The journal's file below the data root.
 pub const JOURNAL_FILE: &str = "journal.db";
@@ -113,7 +113,7 @@ pub(super) fn has_batches(connection: &Connection, stream: u32) -> rusqlite::Res
 /// Opens the journal for reading.
 pub(super) fn open_reader(path: &Path) -> rusqlite::Result<Connection> {
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-    let connection = Connection::open_with_flags(path, flags)?;
+    let connection = connect(path, flags, ahead::vfs())?;
     keep_plans(&connection)?;
     connection.busy_timeout(Duration::from_secs(2))?;
     connection.pragma_update(None, "query_only", true)?;

@@ -14,7 +14,7 @@ use std::sync::OnceLock;
 
 use rusqlite::ffi;
 
-use super::layer::{self, ReadCall, WriteCall};
+use super::layer::{self, CloseCall, ReadCall, WriteCall};
 
 /// The file system's name for [`rusqlite::Connection::open_with_flags_and_vfs`].
 const NAME: &CStr = c"streamcast-journal";
@@ -25,7 +25,6 @@ const PIECE_BYTES: usize = 120 << 10;
 type TruncateCall = unsafe extern "C" fn(*mut ffi::sqlite3_file, i64) -> c_int;
 type SyncCall = unsafe extern "C" fn(*mut ffi::sqlite3_file, c_int) -> c_int;
 type FileSizeCall = unsafe extern "C" fn(*mut ffi::sqlite3_file, *mut i64) -> c_int;
-type CloseCall = unsafe extern "C" fn(*mut ffi::sqlite3_file) -> c_int;
 
 /// What SQLite's own file system does with a log.
 struct Calls {
