@@ -30,10 +30,15 @@ impl Limiter {
 
     /// Whether an address has failed so often that it is not listened to now.
     pub fn blocks(&self, address: IpAddr, pace: Pace, now: Instant) -> bool {
+        self.would_block(address, 0, pace, now)
+    }
+
+    /// The same after so many `more` failures.
+    pub fn would_block(&self, address: IpAddr, more: u32, pace: Pace, now: Instant) -> bool {
         let table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
         let counted = table.get(&network(address)).map_or(0.0, |(failures, at)| left(*failures, *at, pace, now));
         // Forgetting is gradual: an address that waited for one failure to be forgotten may try once.
-        counted + 1.0 > f64::from(pace.failures)
+        counted + f64::from(more) + 1.0 > f64::from(pace.failures)
     }
 
     /// Counts a wrong credential that an address has shown, and tells the log.

@@ -1,15 +1,16 @@
 //! The threads that check passwords and tokens: a few, with bounded queues, each credential once at a time.
 
+use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use crossbeam_channel::{Receiver, Sender, TrySendError, bounded, select_biased};
+use crossbeam_channel::{Receiver, Sender, bounded, select_biased};
 
 use super::credential::{Credential, Fingerprint};
 use super::error::AuthError;
-use super::limiter::Limiter;
+use super::limiter::{Limiter, network};
 use super::policy::Policy;
 use super::principal::Principal;
 use super::token::Unfit;
@@ -41,6 +42,8 @@ struct Job {
     credential: Credential,
     fingerprint: Fingerprint,
     peer: Option<IpAddr>,
+    /// Where it came from, if it is a password that was not known then.
+    guesser: Option<IpAddr>,
 }
 
 /// The threads. They end when this is dropped.
@@ -53,6 +56,8 @@ pub struct Pool {
 struct Shared {
     waiting: Mutex<HashMap<(Fingerprint, usize), Vec<Done>>>,
     limiter: Arc<Limiter>,
+    /// How many passwords of each [network] are not judged yet; only those that have some.
+    guesses: Mutex<HashMap<IpAddr, u32>>,
     /// Tokens whose issuer's keys are being fetched by another thread: this one goes on with passwords meanwhile.
     parked: Mutex<VecDeque<Job>>,
 }
@@ -69,7 +74,8 @@ impl Pool {
     ) -> Result<Self, AuthError> {
         let ((tokens, token_queue), (passwords, password_queue)) = (bounded(MAX_TOKENS), bounded(MAX_PASSWORDS));
         let queues = [token_queue, password_queue];
-        let shared = Arc::new(Shared { waiting: Mutex::default(), limiter, parked: Mutex::default() });
+        let (waiting, guesses, parked) = Default::default();
+        let shared = Arc::new(Shared { waiting, limiter, guesses, parked });
         for number in 0..threads {
             let (queues, shared, current) = (queues.clone(), Arc::clone(&shared), current.clone());
             let name = format!("auth-{number}");
@@ -98,15 +104,29 @@ impl Pool {
             others.push(done);
             return true;
         }
-        let queue = if matches!(credential, Credential::Password { .. }) { &self.passwords } else { &self.tokens };
-        let job = Job { policy: Arc::clone(policy), credential, fingerprint, peer };
-        match queue.try_send(Box::new(job)) {
-            Ok(()) => {
-                waiting.insert(name, vec![done]);
-                true
+        let (is_password, now) = (matches!(credential, Credential::Password { .. }), Instant::now());
+        let guesser = peer.filter(|_| is_password && policy.cache.get(&fingerprint, now).is_none()).map(network);
+        let queue = if is_password { &self.passwords } else { &self.tokens };
+        let job = Job { policy: Arc::clone(policy), credential, fingerprint, peer, guesser };
+        // Locked before a thread can be through with it.
+        let mut guesses = self.shared.guesses();
+        if queue.try_send(Box::new(job)).is_err() {
+            // That it was not let in at once says as much as that it is wrong.
+            if let Some(peer) = guesser.and(peer) {
+                self.shared.limiter.count(peer, policy.pace(), now);
             }
-            Err(TrySendError::Full(_) | TrySendError::Disconnected(_)) => false,
+            return false;
         }
+        if let Some(guesser) = guesser {
+            *guesses.entry(guesser).or_default() += 1;
+        }
+        waiting.insert(name, vec![done]);
+        true
+    }
+
+    /// How many passwords of an address wait or are being checked.
+    pub fn guesses(&self, peer: IpAddr) -> u32 {
+        self.shared.guesses().get(&network(peer)).copied().unwrap_or(0)
     }
 }
 
@@ -133,12 +153,24 @@ fn run([tokens, passwords]: &[Receiver<Box<Job>>; 2], shared: &Shared, current: 
 }
 
 impl Shared {
+    fn guesses(&self) -> MutexGuard<'_, HashMap<IpAddr, u32>> {
+        self.guesses.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Checks a credential and tells all who wait for it, unless it has to wait for keys.
     fn settle(&self, job: Job) {
         let Some(checked) = self.check(&job) else {
             self.parked.lock().unwrap_or_else(PoisonError::into_inner).push_back(job);
             return;
         };
+        if let Some(guesser) = job.guesser
+            && let Entry::Occupied(mut left) = self.guesses().entry(guesser)
+        {
+            *left.get_mut() -= 1;
+            if *left.get() == 0 {
+                left.remove();
+            }
+        }
         let name = (job.fingerprint, Arc::as_ptr(&job.policy) as usize);
         let told = self.waiting.lock().unwrap_or_else(PoisonError::into_inner).remove(&name).unwrap_or_default();
         told.into_iter().for_each(|done| done(&checked));
@@ -154,12 +186,14 @@ impl Shared {
     /// What a credential is worth; `None` if its issuer's keys have to come first.
     fn check(&self, job: &Job) -> Option<Checked> {
         let (policy, now) = (&job.policy, Instant::now());
-        if let Some(known) = policy.cache.get(&job.fingerprint, now) {
-            return Some(known.map_or(Checked::Wrong, Checked::Right));
-        }
         // While it waited, others of the same address may have failed.
-        if job.peer.is_some_and(|peer| self.limiter.blocks(peer, policy.pace(), now)) {
-            return Some(Checked::Blocked);
+        let is_blocked = job.peer.is_some_and(|peer| self.limiter.blocks(peer, policy.pace(), now));
+        let is_password = matches!(job.credential, Credential::Password { .. });
+        match policy.cache.get(&job.fingerprint, now) {
+            Some(None) => return Some(Checked::Wrong),
+            Some(Some(principal)) if !(is_blocked && is_password) => return Some(Checked::Right(principal)),
+            _ if is_blocked => return Some(Checked::Blocked),
+            _ => {}
         }
         let found = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| policy.check(&job.credential, now)));
         let found = found.unwrap_or(Err(Unfit::Wrong));

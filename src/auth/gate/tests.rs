@@ -342,6 +342,33 @@ fn tokens_wait_for_the_keys_that_another_has_asked_for_and_passwords_do_not() {
 }
 
 #[test]
+fn a_password_that_is_remembered_does_not_overtake_the_guesses_before_it() {
+    for (guesses, expected) in [(2, "ann"), (40, "blocked"), (600, "blocked")] {
+        let rig = rig("");
+        assert_eq!(rig.name(rig.show(&basic("ann", "pw"), "10.0.0.1")), "ann");
+        let glance = |password: &str, peer: &str| {
+            let shown = basic("ann", password);
+            let fields = [("authorization", shown.as_bytes())];
+            rig.gate.glance(&RequestHead::new("GET", b"/r", fields.into_iter(), peer.parse().ok()))
+        };
+        let busy = rig.keep_busy();
+        for number in 0..guesses {
+            if let Glance::Check(check) = glance(&number.to_string(), "10.0.0.9") {
+                let _ = rig.gate.check(check, || ());
+            }
+        }
+        assert!(matches!(glance("pw", "10.0.0.1"), Glance::Known(_)), "others do not wait");
+        assert_eq!(matches!(glance("pw", "10.0.0.9"), Glance::Known(_)), expected == "ann");
+        drop(busy);
+        let found = match rig.show(&basic("ann", "pw"), "10.0.0.9") {
+            Outcome::Refused(Refusal::TooManyFailures) => "blocked".to_owned(),
+            other => rig.name(other),
+        };
+        assert_eq!(found, expected);
+    }
+}
+
+#[test]
 fn keys_that_cannot_be_read_with_another_policy_stay() {
     let rig = rig("");
     let keys = rig.directory.path().join("jwks.json");
