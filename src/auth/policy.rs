@@ -220,8 +220,9 @@ impl Policy {
                 Some(renewed.from(Origin::Password(Arc::clone(hash))))
             }
             Origin::Key(id) => self.keys.get(id).map(|(_, renewed)| renewed.clone()),
-            Origin::Token { issuer, roles } => {
+            Origin::Token { issuer, audiences, roles } => {
                 let issuer = self.issuers.iter().find(|known| known.text.issuer == *issuer)?;
+                issuer.text.audience.texts().iter().find(|audience| audiences.contains(audience))?;
                 let has = |claim: &str, value: &str| {
                     roles.iter().any(|role| (role.0.as_str(), role.1.as_str()) == (claim, value))
                 };

@@ -34,6 +34,8 @@ pub enum Origin {
     Token {
         /// Of this issuer.
         issuer: String,
+        /// Those of the issuer's audiences that it was made for.
+        audiences: Vec<String>,
         /// The claims with their values that gave it more than others of that issuer have.
         roles: Vec<(String, String)>,
     },

@@ -110,20 +110,25 @@ impl Issuer {
         let sound = !subject.is_empty() && subject.len() <= MAX_NAME_BYTES && !subject.chars().any(char::is_control);
         let expires_s = claims.get("exp")?.as_f64().filter(|expires| (0.0..1e12).contains(expires))?;
         let expires = UNIX_EPOCH + Duration::from_secs_f64(expires_s) + Duration::from_secs(self.text.leeway_s);
-        let has = |claim: &str, value: &str| claims.get(claim).is_some_and(|found| holds(found, value));
+        let has = |claim: &str, value: &str| claims.get(claim).is_some_and(|found| holds(claim, found, value));
         let grants = self.grants(has);
         let roles = self.roles.iter().filter(|(claim, value, _)| has(claim, value));
         let roles = roles.map(|(claim, value, _)| (claim.clone(), value.clone())).collect();
         let name = format!("{}:{subject}", self.text.issuer);
-        let origin = Origin::Token { issuer: self.text.issuer.clone(), roles };
+        let audiences = self.text.audience.texts().iter().filter(|audience| has("aud", audience)).cloned().collect();
+        let origin = Origin::Token { issuer: self.text.issuer.clone(), audiences, roles };
         sound.then(|| Principal::new(name, grants, Some(expires)).from(origin))
     }
 }
 
-/// Whether a claim is a text, a text of words, or a list of texts that holds `value`.
-fn holds(claim: &Value, value: &str) -> bool {
+/// Whether a claim is the text `value` or a list with it. Scopes are words in one text (RFC 8693 section 4.2); other texts are not
+/// taken apart, or a group "former traders" would be among the "traders".
+fn holds(name: &str, claim: &Value, value: &str) -> bool {
     match claim {
-        Value::String(text) => text == value || text.split(' ').any(|word| word == value),
+        Value::String(text) if matches!(name, "scope" | "scp") => {
+            text == value || text.split(' ').any(|word| word == value)
+        }
+        Value::String(text) => text == value,
         Value::Array(items) => items.iter().any(|item| item.as_str() == Some(value)),
         _ => false,
     }

@@ -400,6 +400,10 @@ fn what_a_token_may_do_changes_with_the_policy() {
     assert_eq!(["r", "q", "p"].map(holds), [false, true, true]);
     rig.change(&with_issuer(&role("other", "*")));
     assert_eq!(["r", "q", "p"].map(holds), [false, false, false]);
+    for (audience, expected) in [(r#"["new", "streamcast"]"#, true), (r#""new""#, false)] {
+        rig.change(&with_issuer("grants = \"*\"").replace(r#""streamcast""#, audience));
+        assert_eq!(holds("r"), expected, "{audience}");
+    }
 }
 
 #[test]

@@ -96,6 +96,7 @@ fn claims_give_roles() {
         ("groups", json!(["a", "desk"]), true, false),
         ("groups", json!("desk"), true, false),
         ("groups", json!("desktop"), false, false),
+        ("groups", json!("former desk"), false, false),
         ("groups", json!({"desk": true}), false, false),
         ("scope", json!("read ops"), true, true),
     ] {
