@@ -194,6 +194,10 @@ impl GrantsText {
                 let known = Action::ALL.map(Action::as_str).join(", ");
                 return Err(format!("{word:?} is no action; there are {known}"));
             }
+            // More slashes lead to the same streams, so `/*` would be all of them.
+            if let Some(text) = patterns.texts().iter().find(|text| text.starts_with('/') && *text != "/") {
+                return Err(format!("{text:?} is no resource; streams are named without a slash in front"));
+            }
             for action in actions {
                 patterns.texts().iter().for_each(|text| grants.add(action, Pattern::parse(text)));
             }
@@ -253,8 +257,8 @@ impl PolicyFile {
             return Err(format!("more than {MAX_PRINCIPALS} principals"));
         }
         let limits = self.limits;
-        if limits.failures == 0 || limits.failure_s == 0 || !(1..=64).contains(&limits.threads) {
-            return Err("limits: failures and failure_s are at least 1, threads 1 to 64".to_owned());
+        if [limits.failures, limits.failure_s, limits.remember_s].contains(&0) || !(1..=64).contains(&limits.threads) {
+            return Err("limits: failures, failure_s and remember_s are at least 1, threads 1 to 64".to_owned());
         }
         if let Some(anonymous) = &self.anonymous {
             anonymous.grants.grants().map_err(|detail| format!("anonymous: {detail}"))?;
@@ -397,6 +401,8 @@ mod tests {
             ("origins = [\"https://app.example/\"]", "no origin"),
             ("origins = [\"*\"]", "no origin"),
             ("\n[limits]\nfailures = 0", "at least 1"),
+            ("[limits]\nremember_s = 0", "at least 1"),
+            ("[anonymous.grants]\n\"data.read\" = [\"/\", \"/*\"]", "\"/*\" is no resource"),
             ("[[principal]]\nname = \"a:b\"", "no colon"),
             ("[[principal]]\nname = \"a\"\n[[principal]]\nname = \"a\"", "twice"),
             ("[[principal]]\nname = \"a\"\npassword = \"hunter2\"", "argon2"),

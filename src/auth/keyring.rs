@@ -113,7 +113,7 @@ impl Keyring {
         self.state.lock().unwrap_or_else(PoisonError::into_inner).looked = Some(now);
         let found = match &self.source {
             Source::File(path) => read(path).map_err(|error| error.to_string()),
-            Source::Url(url) => fetch(url).map_err(|error| format!("{url}: {error}")),
+            Source::Url(url) => fetch(url).map_err(|error| format!("{}: {error}", without_secrets(url))),
         };
         match found.and_then(|text| parse(&text)) {
             Ok(keys) => self.state.lock().unwrap_or_else(PoisonError::into_inner).keys = Arc::new(keys),
@@ -161,6 +161,12 @@ fn fetch(url: &str) -> Result<String, String> {
     })
 }
 
+/// A URL as it may stand in the log: without user, password and query.
+fn without_secrets(url: &str) -> String {
+    let shown = |url: reqwest::Url| format!("{}{}", url.origin().ascii_serialization(), url.path());
+    reqwest::Url::parse(url).map_or_else(|_| "jwks_url".to_owned(), shown)
+}
+
 async fn get(url: &str) -> Result<String, String> {
     let client = reqwest::Client::builder()
         .use_preconfigured_tls(crate::tls::client_config(None).map_err(|error| error.to_string())?)
@@ -180,4 +186,12 @@ async fn get(url: &str) -> Result<String, String> {
         }
     }
     String::from_utf8(body).map_err(|_| "the key set is not UTF-8".to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_url_is_told_without_its_secrets() {
+        assert_eq!(super::without_secrets("https://me:pw@id.example:8443/keys?key=k"), "https://id.example:8443/keys");
+    }
 }
