@@ -187,6 +187,12 @@ impl Gate {
         renewed.filter(|renewed| renewed.allows(pass.action, Resource::Stream(&pass.stream)))
     }
 
+    /// Whether the policy lists an origin among those whose pages may call.
+    #[must_use]
+    pub fn lists_origin(&self, origin: &[u8]) -> bool {
+        self.0.policy().is_some_and(|policy| origin::is_listed(origin, &policy.origins))
+    }
+
     /// Where a request came from: the peer, or what a proxy that is believed says of its own.
     #[must_use]
     pub fn client(&self, head: &RequestHead<'_>) -> Option<IpAddr> {

@@ -8,11 +8,17 @@ use super::head::RequestHead;
 #[must_use]
 pub fn is_allowed(head: &RequestHead<'_>, allowed: &[String]) -> bool {
     let Some(origin) = head.origin else { return true };
-    if allowed.iter().any(|allowed| allowed.as_bytes().eq_ignore_ascii_case(origin)) {
+    if is_listed(origin, allowed) {
         return true;
     }
     let rest = origin.strip_prefix(b"https://").or_else(|| origin.strip_prefix(b"http://"));
     matches!((rest, head.host), (Some(rest), Some(host)) if !rest.is_empty() && rest.eq_ignore_ascii_case(host))
+}
+
+/// Whether an origin is one of a list.
+#[must_use]
+pub fn is_listed(origin: &[u8], list: &[String]) -> bool {
+    list.iter().any(|listed| listed.as_bytes().eq_ignore_ascii_case(origin))
 }
 
 /// Whether a request that came over loopback really is this host's own: no proxy sent it on, and no page of another

@@ -12,6 +12,7 @@ mod coding;
 mod connection;
 pub mod console;
 mod control;
+mod cors;
 mod errors;
 mod handed;
 mod health;

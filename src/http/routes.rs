@@ -27,7 +27,7 @@ use super::health::{Health, Readiness};
 use super::lent::Lent;
 use super::places::Places;
 use super::settings::HttpSettings;
-use super::{audit, batches, console, control, metrics, openapi, page, plain, stats, upgrade};
+use super::{audit, batches, console, control, cors, metrics, openapi, page, plain, stats, upgrade};
 use crate::auth::{Action, Resource, TICKET_LIFETIME};
 use crate::batches::ApiError;
 use crate::telemetry::Telemetry;
@@ -84,7 +84,14 @@ impl App {
     pub async fn respond(&self, mut request: Request<Lent>) -> Response<Body> {
         plain::make_plain(request.uri_mut());
         let route = self.route(&request);
-        let response = self.answer(request).await;
+        let page = cors::Page::of(&request, &self.settings.gate);
+        let mut response = match page.as_ref().and_then(|_| cors::preflight(&request)) {
+            Some(permission) => permission,
+            None => self.answer(request).await,
+        };
+        if let Some(page) = page {
+            page.let_read(&mut response);
+        }
         self.answers.with_label_values(&[route, response.status().as_str()]).inc();
         response
     }

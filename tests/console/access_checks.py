@@ -1,8 +1,10 @@
 """Signing in, and what is offered to whom, with a broker that has a policy."""
 
 import re
+import threading
 import time
 import urllib.error
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import checks
 from broker import Broker
@@ -39,19 +41,36 @@ password = "{hash}"
 REFUSED = "Failed to load resource: the server responded with a status of 401"
 
 
+class BlankPages(BaseHTTPRequestHandler):
+    def do_GET(self):
+        self.send_response_only(200)
+        self.send_header("Content-Type", "text/html")
+        self.end_headers()
+
+
 class Access(checks.Page):
     @classmethod
     def setUpClass(cls):
         cls.broker = Broker(checks.BINARY, CONFIG)
         cls.addClassCleanup(cls.broker.folder.cleanup)
         hashed = cls.broker.command("keys", "password", given=PASSWORD)
-        cls.broker.path("policy.toml").write_text(POLICY.format(hash=hashed))
+        origins = f'origins = ["http://localhost:{cls.elsewhere()}"]'
+        cls.broker.path("policy.toml").write_text(origins + POLICY.format(hash=hashed))
         cls.keys = str(cls.broker.path("keys.json"))
         cls.key = cls.new_key("reader", "--grant", "data.read=trades", "--grant", "data.read=_console", "--grant", "stats.read=*")
         cls.broker.start()
         cls.addClassCleanup(cls.broker.kill)
         cls.address = cls.broker.address
         cls.open_browser()
+
+    @classmethod
+    def elsewhere(cls):
+        """Serves pages that are not the broker's; the port."""
+        cls.site = ThreadingHTTPServer(("127.0.0.1", 0), BlankPages)
+        threading.Thread(target=cls.site.serve_forever, daemon=True).start()
+        cls.addClassCleanup(cls.site.server_close)
+        cls.addClassCleanup(cls.site.shutdown)
+        return cls.site.server_port
 
     @classmethod
     def new_key(cls, *words):
@@ -100,6 +119,20 @@ class Access(checks.Page):
         self.assertEqual({re.sub(r"^\w+://[^/]+", "", url) for url in page.asked} - {""}, {"/", "/v1/access"} | {url for url in page.asked if url.startswith("data:")})
         self.calm(page)
         self.picture(page, "signin-light")
+
+    def test_a_page_of_a_listed_origin_gets_a_ticket_and_rows_and_no_other_does(self):
+        subscribe = """async ([address, key]) => {
+            const asked = { method: "POST", headers: { Authorization: `Bearer ${key}` } };
+            const answer = await fetch(`http://${address}/v1/tickets`, asked).catch(() => null);
+            if (!answer) return "blocked";
+            const socket = new WebSocket(`ws://${address}/trades?ticket=${(await answer.json()).ticket}`);
+            return new Promise((done) => { socket.onmessage = ({ data }) => done(JSON.parse(data).stream); socket.onclose = () => done("closed"); });
+        }"""
+        for host, expected in [("localhost", "trades"), ("127.0.0.1", "blocked")]:
+            with self.browser.new_context() as context:
+                page = context.new_page()
+                page.goto(f"http://{host}:{self.site.server_port}/", timeout=checks.WAIT_MS)
+                self.assertEqual(page.evaluate(subscribe, [self.address, self.key]), expected)
 
     def test_a_password_opens_everything_and_stays_in_memory(self):
         page = self.opened()
