@@ -1,6 +1,6 @@
 //! The audit log: who changed what, and who tried to. Target `audit` of the log; never a query or a body.
 
-use axum::http::{Method, Request, StatusCode};
+use axum::http::{Method, Request, Response};
 
 use super::caller::{Caller, head};
 use crate::auth::Gate;
@@ -24,18 +24,24 @@ pub struct Pending<'a> {
     record: Record,
     caller: &'a Caller,
     status: u16,
+    created: Option<Created>,
 }
+
+/// The name of the stream that a request has made, with its answer: it is not in the path.
+#[derive(Clone)]
+pub struct Created(pub String);
 
 impl Pending<'_> {
     /// Writes the line with what came of it.
-    pub fn answered(mut self, status: StatusCode) {
-        self.status = status.as_u16();
+    pub fn answered<B>(mut self, response: &Response<B>) {
+        self.status = response.status().as_u16();
+        self.created = response.extensions().get().cloned();
     }
 }
 
 impl Drop for Pending<'_> {
     fn drop(&mut self) {
-        self.record.write(self.caller, self.status);
+        self.record.write(self.caller, self.status, self.created.as_ref());
     }
 }
 
@@ -52,17 +58,17 @@ impl Record {
         };
         (ours && changes).then(|| Self {
             method: request.method().clone(),
-            path: path.get(..MAX_PATH_BYTES).unwrap_or(path).to_owned(),
+            path: path[..path.floor_char_boundary(MAX_PATH_BYTES)].to_owned(),
             peer: gate.client(&head(request)),
         })
     }
 
     /// The request of `caller` is taken up.
     pub fn begin(self, caller: &Caller) -> Pending<'_> {
-        Pending { record: self, caller, status: UNANSWERED }
+        Pending { record: self, caller, status: UNANSWERED, created: None }
     }
 
-    fn write(&self, caller: &Caller, status: u16) {
+    fn write(&self, caller: &Caller, status: u16, created: Option<&Created>) {
         let principal = if caller.name().is_empty() { "-" } else { caller.name() };
         let peer = self.peer.map_or_else(|| "-".to_owned(), |peer| peer.to_string());
         tracing::info!(
@@ -72,6 +78,7 @@ impl Record {
             method = self.method.as_str(),
             path = self.path,
             status,
+            created = created.map(|created| created.0.as_str()),
             "control"
         );
     }
@@ -95,6 +102,12 @@ mod tests {
             let record = Record::of(&request.body(()).expect("a request"), &gate).expect("a record");
             assert_eq!(record.peer.map(|peer| peer.to_string()).as_deref(), Some(logged));
         }
+    }
+
+    #[test]
+    fn a_long_path_is_cut_between_characters() {
+        let request = Request::delete(format!("/v1/a{}", "é".repeat(10_000))).body(()).expect("a request");
+        assert_eq!(Record::of(&request, &Gate::public()).expect("a record").path.len(), MAX_PATH_BYTES - 1);
     }
 
     #[test]

@@ -127,7 +127,7 @@ impl App {
             _ => self.serve(request, caller.clone()).await,
         };
         if let Some(pending) = pending {
-            pending.answered(response.status());
+            pending.answered(&response);
         }
         response
     }

@@ -173,7 +173,7 @@ impl SessionApp {
     }
 
     /// Finds the stream a target names, in the order of wire.md section 1.2.
-    fn route(&self, target: &Target) -> Result<Arc<ServedStream>, CloseReason> {
+    fn route(&self, id: ConnId, target: &Target) -> Result<Arc<ServedStream>, CloseReason> {
         if let Some(stream) = self.catalog.find(&target.name) {
             return Ok(Arc::clone(stream));
         }
@@ -185,7 +185,8 @@ impl SessionApp {
                 if target.name.is_empty() { "the address names no stream" } else { "this is not a stream's name" };
             return Err(CloseReason::BadRequest { detail: detail.to_owned() });
         }
-        let serves = self.catalog.bounds.tells_names.then(|| self.catalog.listed_names.clone());
+        let names = self.catalog.listed_names.iter().filter(|name| self.passes.covers(id, name));
+        let serves = self.catalog.bounds.tells_names.then(|| names.cloned().collect());
         Err(CloseReason::NoSuchStream { serves })
     }
 
@@ -199,7 +200,7 @@ impl SessionApp {
             return Err(CloseReason::StreamStopping);
         }
         let target = parsed.map_err(|bad| CloseReason::BadRequest { detail: bad.detail })?;
-        let stream = self.route(&target)?;
+        let stream = self.route(id, &target)?;
         if target.publish {
             if let Some((at_us, end_offset)) = stream.retired {
                 return Err(CloseReason::StreamRetired { at_us, end_offset });

@@ -40,6 +40,11 @@ impl Passes {
         self.new.push(id);
     }
 
+    /// Whether a connection could have been let in for this stream as well, and so may hear of it.
+    pub(super) fn covers(&self, id: ConnId, stream: &str) -> bool {
+        self.held.get(&id).is_none_or(|Held { pass, .. }| pass.principal.allows(pass.action, Resource::Stream(stream)))
+    }
+
     /// Forgets the pass of a connection that is gone.
     pub(super) fn forget(&mut self, id: ConnId) {
         if let Some(ends) = self.held.remove(&id).and_then(|held| held.ends) {

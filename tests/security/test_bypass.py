@@ -107,6 +107,17 @@ class Bypass(Guarded):
             self.assertEqual(await self.codes(sent), [403])
         self.assertEqual(await self.codes(upgrade("/r", basic() | {"Origin": "http://localhost"})), [101])
 
+    async def test_who_asks_for_a_stream_that_is_not_there_hears_only_of_those_it_may_have(self):
+        self.policy = '[anonymous.grants]\n"data.read" = "r*"'
+        self.write_policy()
+        await self.broker.restart()
+        for fields, names in [({}, b'["r"]'), (basic("ops"), b'["r","secret"]')]:
+            self.assertIn(b'"serves":' + names, await answers(self.broker.port, upgrade("/rr", fields), until=b"serves"))
+
+    async def test_the_audit_log_names_a_stream_that_was_created(self):
+        await http(self.port, "POST", "/v1/streams", headers=basic("ops"), body=b'{"name":"fresh"}')
+        self.assertTrue([line for line in self.log().splitlines() if "audit" in line and "fresh" in line])
+
     async def test_tickets(self):
         answer = await http(self.port, "POST", "/v1/tickets", headers=basic(), body=b"")
         self.assertEqual(answer.code, 201)

@@ -17,6 +17,7 @@ use crate::batches::body::object;
 use crate::batches::limits::MAX_LISTED;
 use crate::batches::time::iso_millis;
 use crate::batches::{ApiError, Stream};
+use crate::http::audit::Created;
 use crate::http::errors;
 use crate::http::lookout::Lookout;
 
@@ -70,7 +71,8 @@ pub async fn create(call: Call, body: Body) -> Answer {
     let stream = call.service.create(&name, validator.clone(), schema).await?;
     let location = HeaderValue::from_str(&format!("{PREFIX}/{}", stream.id));
     let view = view_with(&stream, validator.as_deref(), u64::from(validator.is_some()));
-    let response = errors::json(StatusCode::CREATED, view.to_string());
+    let mut response = errors::json(StatusCode::CREATED, view.to_string());
+    response.extensions_mut().insert(Created(name));
     Ok(match location {
         Ok(location) => errors::with_header(response, LOCATION, location),
         Err(_) => response,
