@@ -83,6 +83,7 @@ impl Service {
         source: Option<String>,
         validator: Option<Validator>,
     ) -> Result<Arc<Check>, ApiError> {
+        self.still_served(stream)?;
         let (id, recorded) = (stream.journal_id, source.clone());
         let version = self.errand(move |office| office.set_validator(id, recorded.as_deref())).await?;
         let check = Arc::new(Check::new(version, source, validator));

@@ -149,13 +149,14 @@ impl Service {
                 Ok(marker)
             }
             Erased::KeyReused => Err(ApiError::key_reused()),
-            Erased::NotServed => Err(ApiError::unavailable("the stream is not served any more")),
+            Erased::NotServed => self.still_served(stream).and_then(|()| Err(ApiError::out_of_service())),
             Erased::Exhausted => Err(ApiError::unavailable("the stream has no offsets left")),
         }
     }
 
     /// The offsets of all entries that match, up to the present head, wherever they are.
     async fn matching(self: &Arc<Self>, stream: &Arc<Stream>, filter: RowFilter) -> Result<Vec<i64>, ApiError> {
+        self.still_served(stream)?;
         let mut offsets = self.matching_replayed(stream, Arc::clone(&filter)).await?;
         // Afterwards: what leaves this machine meanwhile is then there.
         let (directory, id) = (self.directory(), stream.journal_id);

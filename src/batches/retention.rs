@@ -25,7 +25,9 @@ impl Service {
     pub async fn retention(&self, stream: &Arc<Stream>) -> Result<Retention, ApiError> {
         let (directory, served) = (self.directory(), Arc::clone(&stream.served));
         let read = move || directory.retention(&served);
-        if stream.is_local() { self.apart(read).await } else { self.in_store_of(stream, read).await }
+        let kept = if stream.is_local() { self.apart(read).await } else { self.in_store_of(stream, read).await };
+        // It was read by the name, which may be another stream's by now.
+        self.still_served(stream).and(kept)
     }
 
     /// Sets how long the rows of a stream are kept; for ever with `None`. What is too old is cut off soon.
@@ -35,10 +37,8 @@ impl Service {
     pub async fn retain(&self, stream: &Arc<Stream>, max_age: Option<Duration>) -> Result<Retention, ApiError> {
         let max_age_us = max_age.map(|age| i64::try_from(age.as_micros()).unwrap_or(i64::MAX));
         let (directory, served) = (self.directory(), Arc::clone(&stream.served));
-        self.in_store_of(stream, move || {
-            directory.retain(&served, max_age_us)?;
-            directory.retention(&served)
-        })
-        .await
+        let set = move || directory.retain(&served, max_age_us).and_then(|()| directory.retention(&served));
+        let kept = self.in_store_of(stream, set).await;
+        self.still_served(stream).and(kept)
     }
 }

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use futures_util::future::{BoxFuture, FutureExt as _, TryFutureExt as _};
 use serde_json::Value;
 
+use super::claims::Claim;
 use super::error::BrokerError;
 use super::streams::{Streams, all_left};
 use super::{build, remains};
@@ -94,11 +95,7 @@ impl Directory for Streams {
         let (Some(journal_id), Some(stream_id)) = (stream.journal_id, stream.stream_id.clone()) else {
             return Err(ApiError::new(409, "stream_not_durable", "the stream has no log"));
         };
-        let _claim = self.claim(name);
-        if !self.find(name).is_some_and(|served| std::ptr::eq(Arc::as_ptr(&served), stream)) {
-            // Somebody else was faster.
-            return Err(ApiError::no_stream(name));
-        }
+        let _claim = self.claim_of(stream)?;
         // Who waits for rows is told by the caller, once it is recorded what became of the stream.
         self.send_home(stream);
         all_left(stream, STOP_PATIENCE);
@@ -183,6 +180,7 @@ impl Directory for Streams {
 
     fn retain(&self, stream: &ServedStream, max_age_us: Option<i64>) -> Result<(), ApiError> {
         self.check_unguarded(&stream.name)?;
+        let _claim = self.claim_of(stream)?;
         let documents = self.documents(&stream.name);
         self.lake().block_on(life::retain(&documents, &stream.name, max_age_us)).map_err(|error| unkept(&error))?;
         if let Some(journal_id) = stream.journal_id {
@@ -211,6 +209,13 @@ impl Directory for Streams {
 }
 
 impl Streams {
+    /// The claim of a stream's name, unless somebody else was faster: the name may be another stream's by now.
+    fn claim_of(&self, stream: &ServedStream) -> Result<Claim<'_>, ApiError> {
+        let claim = self.claim(&stream.name);
+        let is_it = self.find(&stream.name).is_some_and(|served| std::ptr::eq(Arc::as_ptr(&served), stream));
+        if is_it { Ok(claim) } else { Err(ApiError::no_stream(&stream.name)) }
+    }
+
     fn documents(&self, stream: &str) -> Documents {
         Documents::new(self.lake().root(), stream, Some(Arc::new(self.lake().store().clone())))
     }

@@ -109,3 +109,21 @@ class Gone(ApiCase):
                 return "active"
             case 410 if answer.json["error"]["details"]["state"] == "deleted":
                 return "deleted"
+
+    async def test_what_is_asked_of_a_deleted_stream_does_not_reach_the_next_of_its_name(self):
+        for method, path, body in [("PUT", "/retention", b'{"maxAgeS":1}'), ("PATCH", "", b'{"validator":"false"}'),
+                                   ("POST", "/erasures", b'{"where":{"a":1}}'), ("POST", "/entries", b'{"entries":[{"a":9}]}')]:
+            old = self.api.create("again").json["id"]
+            with socket.create_connection(("127.0.0.1", self.broker.port), PATIENCE_S) as peer:
+                head = f"{method} /v1/streams/{old}{path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n"
+                peer.sendall(head.encode() + b"Expect: 100-continue\r\n\r\n")
+                self.assertIn(b" 100 ", peer.recv(4096), "the stream is looked up")
+                self.api.call("DELETE", f"/v1/streams/{old}")
+                until(lambda: self.api.create("again").status == 201)
+                self.api.insert("again", [{"a": 1}])
+                peer.sendall(body)
+                self.assertEqual(peer.recv(4096)[9:12], b"410", path)
+            new = self.api.get("/v1/streams/again").json
+            self.assertEqual((new["validator"], new["entryCount"], self.api.get("/v1/streams/again/retention").json["maxAgeS"]), (None, 1, None))
+            self.api.call("DELETE", "/v1/streams/again")
+            until(lambda: self.api.get(f"/v1/streams/{new['id']}").json["error"]["details"]["state"] == "deleted")
