@@ -130,17 +130,6 @@ impl RowReader {
         Ok(last.filter(|(_, unpurged)| *unpurged).map(|(marker, _)| marker))
     }
 
-    /// The earliest erasure of a stream that is not purged and took rows from before `end`.
-    ///
-    /// # Errors
-    /// When SQLite refuses.
-    pub fn first_unpurged(&self, stream: u32, end: i64) -> Result<Option<i64>, JournalError> {
-        let sql = "SELECT min(marker) FROM skipped WHERE stream = ?1 AND first_offset < ?2 AND marker >=
-                   (SELECT min(marker) FROM erasures WHERE stream = ?1 AND purged_us IS NULL)";
-        let first = self.connection.query_row(sql, [i64::from(stream), end], |row| row.get(0));
-        first.map_err(|source| self.failed(source))
-    }
-
     /// All holes of a stream, in order, and its erasures, as they were at one moment.
     ///
     /// # Errors

@@ -110,7 +110,10 @@ pub fn resolve<F: LogFacts>(request: &ResolveRequest, facts: &mut F) -> Result<R
         Requested::At(offset) | Requested::After(offset) => *offset,
         Requested::Beyond(digits) => return Ok(refuse_ahead(digits.clone(), frontier)),
     };
-    if let Some(floor) = request.floor.filter(|floor| offset < *floor) {
+    // Whoever has had the last row before a migration has missed nothing, also where erasures came after it.
+    if let Some(floor) = request.floor.filter(|floor| offset < *floor)
+        && !(facts.is_erased(offset)? && facts.skipped_between(offset, floor)? == floor.abs_diff(offset))
+    {
         return Ok(Resolution::Refuse(NotReplayable::Evicted { offset, earliest: floor }));
     }
     if offset > frontier {

@@ -22,8 +22,8 @@ pub(super) struct Finished {
     pub logs: Vec<Arc<Moved>>,
     /// Whether the stream's last log is over as well.
     pub is_retired: bool,
-    /// Retention has dropped logs whose files are still there; all their rows are before this offset.
-    pub dropped_end: Option<i64>,
+    /// Whether retention has dropped logs whose files are still there.
+    pub has_dropped: bool,
 }
 
 /// What is over of a stream, but for logs that are purged of what erasures up to `newest` took.
@@ -39,9 +39,8 @@ pub(super) async fn find(shared: &Arc<Shared>, stream: &Arc<Moved>, newest: i64)
             logs.push(finished(shared, stream, log).await?);
         }
     }
-    let dropped = document.pending.filter(|pending| !pending.dropped.is_empty());
-    let dropped_end = dropped.map(|pending| pending.floor);
-    Ok(Finished { logs, is_retired: document.retirement.is_some(), dropped_end })
+    let has_dropped = document.pending.is_some_and(|pending| !pending.dropped.is_empty());
+    Ok(Finished { logs, is_retired: document.retirement.is_some(), has_dropped })
 }
 
 fn is_purged(shared: &Shared, stream: &str, log: &str, newest: i64) -> Result<bool, MoverError> {

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 
-use super::clean::{empty_trash, expire, list};
+use super::clean::{empty_trash, expire, list, sweep_here};
 use super::error::MoverError;
 use super::finished::{self, Finished};
 use super::publish::{commit, open, publish};
@@ -34,7 +34,7 @@ use crate::lake::table::Table;
 pub(super) async fn purge(shared: &Arc<Shared>, stream: &Arc<Moved>, look: bool) -> Result<bool, MoverError> {
     let id = stream.id;
     let Some(newest) = shared.read(|reader| Ok(reader.last_unpurged(id)?))? else { return Ok(false) };
-    let Finished { logs, is_retired, dropped_end } = finished::find(shared, stream, newest).await?;
+    let Finished { logs, is_retired, has_dropped } = finished::find(shared, stream, newest).await?;
     let mut through = newest;
     let over = logs.into_iter().map(|log| (log, true));
     for (log, is_over) in [(Arc::clone(stream), is_retired)].into_iter().chain(over) {
@@ -42,11 +42,9 @@ pub(super) async fn purge(shared: &Arc<Shared>, stream: &Arc<Moved>, look: bool)
         stream.cleared().remove(&log.log_name);
         through = through.min(purge_log(shared, &log, newest, (look, is_over)).await?);
     }
-    // Logs that retention has dropped are not written anew: what they have goes when they are deleted.
-    if let Some(end) = dropped_end
-        && let Some(first) = shared.read(|reader| Ok(reader.first_unpurged(id, end)?))?
-    {
-        through = through.min(first - 1);
+    // Logs that retention has dropped are neither searched nor written anew: what they have goes when they are deleted.
+    if has_dropped {
+        return Ok(true);
     }
     if through >= newest {
         shared.cursors.close(id);
@@ -73,6 +71,10 @@ async fn purge_log(
         }
         rewrite_all(shared, stream).await?;
         if is_over {
+            // What a crash left half written. A start looks only after the log that takes rows.
+            let rewriting = stream.rewriting.lock().await;
+            sweep_here(shared, stream, Duration::ZERO, false).await?;
+            drop(rewriting);
             finished::after(shared, stream, changes).await?;
         }
         condemn(shared, stream, newest).await?;

@@ -268,7 +268,7 @@ fn rows_of_a_log_that_retention_has_dropped_are_purged_when_its_files_are_delete
         assert!(here.lake.purge("t").expect("purged"), "the dropped log has row 7");
         std::thread::sleep(Duration::from_millis(3));
     }
-    assert_eq!(here.lake.purged_through(here.record.id), Some(311));
+    assert_eq!(here.lake.purged_through(here.record.id), None, "a filter of the first may match a row there, too");
     let shared = here.lake.shared();
     let in_two_hours_us = now_us() + 7_200_000_000;
     let passed = here.lake.block_on(retention_pass(shared.grounds(), "t", in_two_hours_us)).expect("deleted");

@@ -1,0 +1,52 @@
+"""Erasures where a migration has finished a log."""
+
+import json
+import time
+
+from api import until
+from api_case import ApiCase
+from broker import A
+
+WIDER = A | {"properties": A["properties"] | {"more": {"type": ["string", "null"]}}}
+
+
+class Finished(ApiCase):
+    config = {"maintenance": {"clean_every": 0.2, "flush_every": 0.5, "publish_every": 0.2}}
+
+    async def asyncSetUp(self):
+        await super().asyncSetUp()
+        self.api.create("t", schema=A)
+        self.made = self.api.insert("t", [{"id": number, "price": 1} for number in (1, 2)]).json
+
+    async def migrate(self) -> None:
+        schema = self.broker.home / "wider.json"
+        schema.write_text(json.dumps(WIDER))
+        await self.offline("migrate", "t", "--schema", schema)
+
+    def purged(self) -> bool:
+        return all(erasure["purgedAt"] for erasure in self.api.get("/v1/streams/t/erasures").json["erasures"])
+
+    async def test_who_has_had_the_last_row_goes_on_although_an_erasure_came_after_it(self):
+        self.api.erase("t", where={"id": 1})
+        await self.migrate()
+        self.api.insert("t", [{"id": 3, "price": 1}])
+        self.assertEqual([entry["offset"] for entry in self.api.everything("t", after=self.made["committedCursor"])], [4])
+        self.assertEqual(self.api.read("t", after=self.made["startCursor"]).code, (410, "cursor_expired"))
+
+    async def test_a_file_that_a_crash_left_half_written_goes_with_the_purge(self):
+        await self.migrate()
+        [sealed] = (self.broker.root / "t/t").rglob("data/sealed/*.parquet")
+        left = sealed.parent.with_name("compacted") / ".left.parquet.tmp"
+        left.parent.mkdir(exist_ok=True)
+        left.write_bytes(sealed.read_bytes())
+        self.assertEqual(self.api.erase("t", where={"id": 1}).json["erased"], 1)
+        until(lambda: not left.exists())
+
+    async def test_nothing_counts_as_purged_while_a_dropped_log_is_there(self):
+        await self.migrate()
+        time.sleep(1)
+        self.api.call("PUT", "/v1/streams/t/retention", {"maxAgeS": 1})
+        until(lambda: self.api.get("/v1/streams/t/retention").json["pendingFloor"])
+        self.assertEqual(self.api.erase("t", where={"id": 1}).json["erased"], 0)
+        time.sleep(2)
+        self.assertFalse(self.purged())
