@@ -17,7 +17,8 @@ pub struct Args {
     /// Name of the stream
     name: String,
     /// Where its metadata documents are, with the stream's name at the end or without: s3://BUCKET/PREFIX where it was
-    /// published, or file:///DIR for those on disk, which are in the old data root and not beside the tables
+    /// published, or file:///DIR for those on disk, which are in the old data root and not beside the tables. Where that is lost:
+    /// file:///DIR of the table
     #[arg(long, value_name = "URI", required = true)]
     published: String,
     /// Take up a stream that was retired, at exactly the offset where it ended
@@ -60,6 +61,12 @@ pub fn run(args: Args) -> Exit {
                      the tables are deleted in time: copy it now if they matter",
                     former.display()
                 ));
+            }
+            if restored.is_of_table_alone {
+                note(
+                    "there was only the table, and no document: the stream has another stream_id, keeps its rows for ever, and \
+                     has those again that were erased and not purged yet",
+                );
             }
             let told = tell(format_args!(
                 "{} is restored: its present log {} has {} and ends before offset {}, older logs are where they were; the \

@@ -116,13 +116,25 @@ pub enum LifeError {
     /// Nothing can be restored from there.
     #[error(
         "there is no metadata document of stream {stream:?} at {published} or below it; nothing was restored. Those of \
-         tables on disk are in the data root that wrote them: name that one"
+         tables on disk are in the data root that wrote them: name that one. A table alone does only for a stream that was never \
+         migrated or retired"
     )]
     NothingThere {
         /// The stream.
         stream: String,
         /// Where it was looked for.
         published: String,
+    },
+    /// Its document was moved away from where it says that the table is.
+    #[error(
+        "the document at {published} says that the table is at {table}, and there is none; tables name their files by absolute \
+         paths: put it back, or a link in its old place, and restore from there"
+    )]
+    TableElsewhere {
+        /// Where the document was found.
+        published: String,
+        /// Where the table should be.
+        table: String,
     },
     /// The stream is here.
     #[error("stream {stream:?} is in the data root already; a stream is restored where nothing of it is left")]

@@ -18,7 +18,7 @@ use crate::journal::{Adopted, RootLock};
 use crate::lake::Owner;
 use crate::lake::catalog::NewLog;
 use crate::lake::columns::Layout;
-use crate::lake::documents::{Change, Current, Document, Documents, LiveLog, has_stream, is_same};
+use crate::lake::documents::{Change, Current, Document, Documents, LiveLog, has_stream, is_same, system_schema};
 use crate::lake::steps::step;
 use crate::lake::store::Store;
 use crate::lake::table::{Commit, Table};
@@ -56,6 +56,8 @@ pub struct Restored {
     pub next_offset: i64,
     /// The data root that it was taken from, if that is still there.
     pub former: Option<PathBuf>,
+    /// Whether there was no document, and one was made of what the table says.
+    pub is_of_table_alone: bool,
 }
 
 /// Restores a stream. Nothing of it may be in the data root, but for what an interrupted restore left there.
@@ -69,8 +71,12 @@ pub struct Restored {
 pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Restored, LifeError> {
     let stream = wanted.stream;
     let documents = estate.grounds.documents(stream);
-    let found = find(&documents, wanted).await?;
+    let (found, is_of_table_alone) = match find(&documents, wanted).await? {
+        Some(found) => (found, false),
+        None => (of_table(estate.grounds.store, wanted).await?, true),
+    };
     let former = former(estate.grounds.root, wanted, &found.document)?;
+    check_place(estate.grounds.store, wanted, &found.document).await?;
     // A stream of that name that never had a row was created by mistake, before it was known to be lost.
     if estate.ledger.record(stream)?.is_some_and(|record| record.end_offset > record.first_offset) {
         return Err(LifeError::Exists { stream: stream.to_owned() });
@@ -165,7 +171,7 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     // Last: what the catalog takes for sealed may be deleted from the journal, and until now the journal could go on at another
     // offset if the broker was started in place of this being repeated.
     estate.grounds.catalog.leave_out(log.id, next_offset)?;
-    Ok(Restored { log: live.name.clone(), rows, published_end, next_offset, former })
+    Ok(Restored { log: live.name.clone(), rows, published_end, next_offset, former, is_of_table_alone })
 }
 
 /// The data root that has written the stream so far, if it is on this machine. Nothing is taken from one that somebody uses.
@@ -181,16 +187,60 @@ fn former(own: &Path, wanted: &Wanted<'_>, document: &Document) -> Result<Option
     Ok(there.first().map(|root| root.to_path_buf()))
 }
 
-/// The document below the prefix: in the stream's directory, or right there.
-async fn find(documents: &Documents, wanted: &Wanted<'_>) -> Result<Current, LifeError> {
+/// Where the stream may be below the prefix: in its own directory, or right there.
+fn places(wanted: &Wanted<'_>) -> [String; 2] {
     let prefix = wanted.published.trim_end_matches('/');
-    let below = format!("{prefix}/{}", wanted.stream);
-    for place in [below.as_str(), prefix] {
-        if let Some(found) = documents.current_below(place).await? {
-            return Ok(found);
+    [format!("{prefix}/{}", wanted.stream), prefix.to_owned()]
+}
+
+async fn find(documents: &Documents, wanted: &Wanted<'_>) -> Result<Option<Current>, LifeError> {
+    for place in places(wanted) {
+        if let Some(found) = documents.current_below(&place).await? {
+            return Ok(Some(found));
         }
     }
-    Err(LifeError::NothingThere { stream: wanted.stream.to_owned(), published: wanted.published.to_owned() })
+    Ok(None)
+}
+
+/// A document for a table on disk, which has none beside it, if that is of a stream's first log and still takes rows. The table's
+/// UUID becomes the stream's: a restore that is made again comes to the same.
+async fn of_table(store: &Store, wanted: &Wanted<'_>) -> Result<Current, LifeError> {
+    let stream = wanted.stream;
+    for place in places(wanted) {
+        let Some(directory) = place.strip_prefix("file://") else { break };
+        let table = Table::open(store, &format!("{place}/{stream}")).await?;
+        let Some(mut table) = table.filter(|table| table.retired().is_none()) else { continue };
+        let layout = match table.arrow_schema() {
+            Some(hex) => Layout::from_arrow_schema_hex(hex)?,
+            None => Layout::from_iceberg_schema(table.schema())?,
+        };
+        let refused =
+            |error: serde_json::Error| LifeError::Schema { stream: stream.to_owned(), why: error.to_string() };
+        let live = LiveLog {
+            name: stream.to_owned(),
+            published: Some(place.clone()),
+            start_offset: table.extent().await?.map_or(1, |(start, _)| start),
+            start_ts: None,
+            schema: serde_json::from_str(layout.schema().canonical()).map_err(refused)?,
+            system_schema: system_schema(),
+            sort_by: Some(table.sort_by().unwrap_or_else(|| table.sort_order())),
+        };
+        let (document, source) = (Document::new(stream, &table.uuid(), live), format!("{directory}/{stream}"));
+        return Ok(Current { version: None, document, source });
+    }
+    Err(LifeError::NothingThere { stream: stream.to_owned(), published: wanted.published.to_owned() })
+}
+
+/// A table that is missing is taken for one that was never made, but not that of a data root whose document was found in another
+/// place: then both were moved, and the stream would begin again without its rows.
+async fn check_place(store: &Store, wanted: &Wanted<'_>, document: &Document) -> Result<(), LifeError> {
+    let table = document.live_log.table();
+    let is_below = |place: &str| table.starts_with(&format!("{}/", place.trim_end_matches('/')));
+    let is_in_root = document.data_root.as_ref().is_some_and(|root| is_below(&format!("file://{root}")));
+    if !is_in_root || is_below(wanted.published) || Table::open(store, &table).await?.is_some() {
+        return Ok(());
+    }
+    Err(LifeError::TableElsewhere { published: wanted.published.to_owned(), table })
 }
 
 /// The table has to have the columns that the document says, exactly.

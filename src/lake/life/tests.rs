@@ -289,6 +289,51 @@ fn a_lost_stream_comes_back_behind_a_fence() {
 }
 
 #[test]
+fn a_stream_comes_back_from_its_table_alone_unless_that_is_finished() {
+    for is_migrated in [false, true] {
+        let (dir, path, record) = declared();
+        let published = format!("file://{}/tables", dir.path().display());
+        ensure(&path, &record, &Declared { published: Some(&published), ..Declared::default() }).expect("documents");
+        let mut root = open(&path);
+        load(&mut root, &dir.path().join("rows.ndjson"), 1..6).expect("loaded");
+        if is_migrated {
+            root.migrate("r", &second(), None).expect("migrated");
+        }
+        drop(root);
+        fs::remove_dir_all(&path).expect("lost");
+        let wanted =
+            Wanted { stream: "r", published: &published, revive: false, exactly_once: false, ignore_replica: false };
+        let mut root = open(&path);
+        match root.restore(&wanted) {
+            Ok(found) => {
+                assert!(!is_migrated && found.is_of_table_alone && (found.rows, found.next_offset) == (5, 6 + FENCE))
+            }
+            Err(error) => assert!(is_migrated && matches!(error, LifeError::NothingThere { .. }), "{error}"),
+        }
+        if !is_migrated {
+            assert_eq!(root.find("r").expect("there").0.schema_canonical, first().canonical());
+            load(&mut root, &dir.path().join("more.ndjson"), 6..8).expect("loaded");
+            assert_eq!(root.flush("r", false).expect("flushed").rows, 7);
+        }
+    }
+}
+
+#[test]
+fn a_stream_whose_table_was_moved_is_not_restored_without_its_rows() {
+    let (dir, path) = made();
+    load(&mut open(&path), &dir.path().join("rows.ndjson"), 1..6).expect("loaded");
+    let moved = dir.path().join("moved");
+    fs::rename(&path, &moved).expect("moved");
+    let published = format!("file://{}", moved.display());
+    let wanted =
+        Wanted { stream: "r", published: &published, revive: false, exactly_once: true, ignore_replica: false };
+    let mut root = open(&dir.path().join("other"));
+    assert!(matches!(root.restore(&wanted), Err(LifeError::TableElsewhere { .. })));
+    std::os::unix::fs::symlink(&moved, &path).expect("linked");
+    assert_eq!(root.restore(&wanted).expect("restored").rows, 5);
+}
+
+#[test]
 fn a_file_that_retention_cuts_through_is_restored_whole() {
     let (dir, path) = made();
     let mut root = open(&path);

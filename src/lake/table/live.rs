@@ -153,6 +153,12 @@ impl Table {
         self.version.metadata.current_schema()
     }
 
+    /// The UUID that the table got when it was made.
+    #[must_use]
+    pub fn uuid(&self) -> String {
+        self.version.metadata.uuid().to_string()
+    }
+
     /// All properties of the table.
     #[must_use]
     pub fn properties(&self) -> &HashMap<String, String> {
