@@ -1,4 +1,4 @@
-//! Rows that were refused, set aside in a file: one JSON object a line, with the place in the input and the publisher.
+//! Rows that were refused, set aside in a file: one JSON object a line, with the place in the input, the stream and the publisher.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Write};
@@ -15,6 +15,7 @@ pub struct Aside {
     /// Whether that is one on a disk, and no device or pipe.
     is_file: bool,
     path: PathBuf,
+    stream: String,
     publisher: Option<String>,
     continued: bool,
     /// Lines of this input that were set aside before.
@@ -24,9 +25,9 @@ pub struct Aside {
 }
 
 impl Aside {
-    /// Opens the file. Its lines of this publisher's input are left out of it, because they have no number. An input that
-    /// is `continued` has other lines than those before.
-    pub fn open(path: Option<&Path>, publisher: Option<&str>, continued: bool) -> Result<Self, String> {
+    /// Opens the file. Its lines of this publisher's input to this stream are left out of it, because they have no number. An
+    /// input that is `continued` has other lines than those before.
+    pub fn open(path: Option<&Path>, stream: &str, publisher: Option<&str>, continued: bool) -> Result<Self, String> {
         let Some(path) = path else { return Ok(Self::default()) };
         let told = |error: io::Error| format!("{}: {error}", path.display());
         let mut file = OpenOptions::new().read(true).append(true).create(true).open(path).map_err(told)?;
@@ -39,17 +40,17 @@ impl Aside {
                 let Some(line) = entry.get("line").and_then(Value::as_u64) else {
                     return Err(format!("{}:{number}: no refused row; name another file", path.display()));
                 };
-                // Without the key it was written by a version that kept no publishers, and may be anybody's.
-                let is_ours =
-                    entry.get("publisher").is_none_or(|by| by == publisher) && entry.get("continued").is_none();
+                // Without a key it was written by a version that did not keep it, and may be anybody's.
+                let has = |key: &str, ours: &str| entry.get(key).is_none_or(|value| value == ours);
+                let is_ours = has("stream", stream) && has("publisher", publisher) && entry.get("continued").is_none();
                 if is_ours && !continued {
                     let row = entry.get("row").and_then(Value::as_str).unwrap_or_default();
                     before.entry(line).or_default().push(row.to_owned());
                 }
             }
         }
-        let publisher = publisher.map(str::to_owned);
-        Ok(Self { file: Some(file), is_file, path: path.to_owned(), publisher, continued, before, added: 0 })
+        let (path, stream, publisher) = (path.to_owned(), stream.to_owned(), publisher.map(str::to_owned));
+        Ok(Self { file: Some(file), is_file, path, stream, publisher, continued, before, added: 0 })
     }
 
     /// Whether there is a file.
@@ -62,6 +63,7 @@ impl Aside {
         let Some(file) = &mut self.file else { return Ok(()) };
         let Refused { line, detail } = refused;
         let mut entry = json!({ "line": line.number, "detail": detail, "row": line.text, "publisher": self.publisher });
+        entry["stream"] = self.stream.as_str().into();
         if self.continued {
             entry["continued"] = Value::Bool(true);
         }
@@ -122,7 +124,7 @@ mod tests {
     }
 
     fn before(path: &Path, publisher: &str, continued: bool) -> Vec<(u64, Vec<String>)> {
-        let aside = Aside::open(Some(path), Some(publisher), continued).expect("opened");
+        let aside = Aside::open(Some(path), "s", Some(publisher), continued).expect("opened");
         let mut before: Vec<_> = aside.before.into_iter().collect();
         before.sort();
         before
@@ -135,7 +137,7 @@ mod tests {
         for (publisher, continued, line) in
             [(Some("p"), false, 2), (Some("p"), true, 3), (Some("q"), false, 4), (None, false, 5)]
         {
-            let mut aside = Aside::open(Some(&path), publisher, continued).expect("opened");
+            let mut aside = Aside::open(Some(&path), "s", publisher, continued).expect("opened");
             aside.add(&refused(line, "x")).expect("added");
             assert_eq!(aside.reminder().is_some(), publisher.is_some() && !continued);
         }
@@ -143,6 +145,7 @@ mod tests {
         assert_eq!(before(&path, "p", false), [ours(2)]);
         assert_eq!(before(&path, "q", false), [ours(4)]);
         assert_eq!(before(&path, "p", true), []);
+        assert!(Aside::open(Some(&path), "other", Some("p"), false).expect("opened").before.is_empty());
         // What earlier versions wrote may be of anybody.
         std::fs::write(&path, "{\"line\":7,\"detail\":\"bad\",\"row\":\"x\"}\n").expect("written");
         assert_eq!(before(&path, "p", false), [ours(7)]);
@@ -152,7 +155,7 @@ mod tests {
     fn a_last_line_without_an_end_is_completed_or_cut_off() {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("r");
-        let mut aside = Aside::open(Some(&path), Some("p"), false).expect("opened");
+        let mut aside = Aside::open(Some(&path), "s", Some("p"), false).expect("opened");
         aside.add(&refused(2, "é\n")).expect("added");
         aside.add(&refused(3, "é\n")).expect("added");
         let whole = std::fs::read(&path).expect("read");
@@ -165,8 +168,10 @@ mod tests {
         }
         // Something else is not touched by anybody who numbers rows, and keeps its lines for the others.
         std::fs::write(&path, "notes\n{\"a\":1}\nmore").expect("written");
-        assert!(Aside::open(Some(&path), Some("p"), false).is_err_and(|error| error.contains("r:1: no refused row")));
-        Aside::open(Some(&path), None, false).expect("opened").add(&refused(1, "x")).expect("added");
+        assert!(
+            Aside::open(Some(&path), "s", Some("p"), false).is_err_and(|error| error.contains("r:1: no refused row"))
+        );
+        Aside::open(Some(&path), "s", None, false).expect("opened").add(&refused(1, "x")).expect("added");
         assert!(std::fs::read_to_string(&path).expect("read").starts_with("notes\n{\"a\":1}\nmore\n{\"line\":1,"));
     }
 }

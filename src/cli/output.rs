@@ -162,6 +162,11 @@ impl Target {
                     continue;
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+                // Whoever shares the pipe or terminal may have made it non-blocking.
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                    std::thread::sleep(std::time::Duration::from_millis(1));
+                    continue;
+                }
                 Err(error) => error,
             };
             // Half a line that stays nevertheless is ended by the next run.

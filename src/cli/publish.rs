@@ -22,7 +22,7 @@ use crate::client::{Address, BatchLimits, Batches, ClientError, Feed, FeedError,
 /// Without --publisher rows that were not acknowledged are sent again and may be stored twice. With --publisher every
 /// row is numbered and stored exactly once: run the same input again after any failure, and the rows the broker has are
 /// skipped. Another input needs another id, or --continue. Numbers have no holes, so a refused row stops the run; put it
-/// right and run again, or let --refused set such rows aside.
+/// right and run again (with --continue: from that line on), or let --refused set such rows aside.
 #[derive(Debug, clap::Args)]
 #[command(after_help = EXIT_CODES)]
 pub struct Args {
@@ -50,8 +50,8 @@ pub struct Args {
     /// With --publisher: the input goes on after the rows the broker has, instead of beginning with the first of them
     #[arg(long = "continue", requires = "publisher")]
     continued: bool,
-    /// File that refused rows are added to, one JSON object a line with line, detail, row and publisher. With --publisher the
-    /// lines that it lists for this publisher are left out of the input: name it in every later run [default: none]
+    /// File that refused rows are added to, one JSON object a line with line, detail, row, stream and publisher. With --publisher
+    /// the lines that it lists for this stream and publisher are left out of the input: name it in every later run [default: none]
     #[arg(long, value_name = "FILE")]
     refused: Option<PathBuf>,
     /// Seconds to try for the first connection; 0 tries once
@@ -81,7 +81,8 @@ pub fn run(args: Args) -> Exit {
     if publisher.as_ref().is_some_and(|id| id.is_empty() || id.len() > 128) {
         return Exit::Usage.because("a publisher id has 1 to 128 bytes");
     }
-    let mut aside = match Aside::open(args.refused.as_deref(), publisher.as_deref(), args.continued) {
+    let mut aside = match Aside::open(args.refused.as_deref(), &address.stream(), publisher.as_deref(), args.continued)
+    {
         Ok(aside) => aside,
         Err(error) => return Exit::File.because(error),
     };
@@ -180,6 +181,11 @@ fn conclude(
     not_skipped: u64,
 ) -> Exit {
     match result {
+        None if plan.continued => Exit::Interrupted.because(format_args!(
+            "interrupted after {} of this input, and those that were on their way may be stored as well; with --continue the \
+             same input would store them twice",
+            counted(progress.stored, "row")
+        )),
         None => Exit::Interrupted.because(if plan.publisher.is_some() {
             "interrupted; run the same input again to go on"
         } else {
@@ -187,6 +193,10 @@ fn conclude(
         }),
         Some(Err(FeedError::Stopped)) => match trouble {
             Some(error) => Exit::File.because(format_args!("the file for refused rows cannot be written: {error}")),
+            None if plan.continued => Exit::Failed.because(
+                "stopped at the refused row, because numbered rows have no holes; put it right and go on with the input from \
+                 that line: with --continue the lines before it would be stored twice. --refused FILE sets such rows aside",
+            ),
             None => Exit::Failed.because(
                 "stopped at the refused row, because numbered rows have no holes; put it right and run the same input \
                  again, or set such rows aside with --refused FILE",

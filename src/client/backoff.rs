@@ -39,6 +39,11 @@ impl Backoff {
         Some(pause)
     }
 
+    /// It seemed to work for so long, which is no time of failing.
+    pub fn held(&mut self, time: Duration) {
+        self.failing_since = self.failing_since.map(|since| since + time);
+    }
+
     /// What was tried works again.
     pub fn succeeded(&mut self) {
         self.next = FIRST;
@@ -49,6 +54,15 @@ impl Backoff {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn time_with_a_connection_is_not_spent_of_that_for_attempts() {
+        let (now, seconds) = (Instant::now(), Duration::from_secs);
+        let mut backoff = Backoff::new(Some(seconds(4)), 7);
+        backoff.failed(now);
+        backoff.held(seconds(6));
+        assert!(backoff.failed(now + seconds(7)).is_some() && backoff.failed(now + seconds(10)).is_none());
+    }
 
     #[test]
     fn grows_to_a_bound_and_starts_over() {

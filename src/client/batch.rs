@@ -26,7 +26,8 @@ pub type SetAside = HashMap<u64, Vec<String>>;
 
 /// Why a line is refused that was set aside as another row.
 const ANOTHER_ROW: &str = "it was another row when it was set aside, and rows behind it may be stored: the numbers leave no \
-                           place for it; publish it apart, without this publisher id";
+                           place for it; publish it apart, without this publisher id. But if lines were added or taken out, \
+                           the input is another one: rows are skipped or stored twice";
 
 /// What the input has next.
 #[derive(Debug, PartialEq, Eq)]
@@ -104,6 +105,15 @@ impl Batches {
                 None => self.ended = true,
             }
         }
+    }
+
+    /// Returns when the input has ended and nothing of it is left; never if more comes. Cancel-safe.
+    pub async fn exhausted(&mut self) {
+        while self.waiting.is_empty() && self.batch.is_empty() {
+            let Some(chunk) = self.input.recv().await else { return };
+            self.waiting.extend(chunk);
+        }
+        std::future::pending().await
     }
 
     /// Goes through what was received, up to the end of a batch.

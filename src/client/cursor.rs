@@ -10,6 +10,9 @@ use serde::{Deserialize, Serialize};
 /// Largest cursor file that is read, in bytes.
 const MAX_FILE_BYTES: u64 = 4_096;
 
+/// Links that are followed, as many as Linux does.
+const MAX_LINKS: usize = 40;
+
 /// What a cursor file holds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Position {
@@ -77,15 +80,17 @@ impl Drop for CursorLock {
 }
 
 impl Cursor {
-    /// A cursor kept in this file; nothing is read or written yet.
+    /// A cursor kept in this file, or where this link leads; nothing is read or written yet.
     #[must_use]
     pub fn new(path: &Path) -> Self {
+        let followed = |link: &PathBuf| Some(link.parent()?.join(fs::read_link(link).ok()?));
+        let path = std::iter::successors(Some(path.to_owned()), followed).take(MAX_LINKS).last().unwrap_or_default();
         let beside = |end: &str| {
             let mut name = path.as_os_str().to_owned();
             name.push(end);
             name.into()
         };
-        Self { path: path.to_owned(), temporary: beside(".new"), lock: beside(".lock") }
+        Self { temporary: beside(".new"), lock: beside(".lock"), path }
     }
 
     /// Keeps others from using the cursor: each of two would set it back or ahead to where it is itself. The cursor's own
@@ -152,6 +157,16 @@ impl Cursor {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_link_stays_one() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let (link, position) = (directory.path().join("link"), Position { offset: 7, stream_id: None });
+        std::os::unix::fs::symlink("c", &link).expect("linked");
+        Cursor::new(&link).save(&position).expect("saved");
+        assert!(link.is_symlink());
+        assert_eq!(Cursor::new(&directory.path().join("c")).load().expect("read"), Some(position));
+    }
 
     #[test]
     fn what_is_saved_is_loaded() {

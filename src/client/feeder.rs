@@ -3,6 +3,7 @@
 use std::ops::ControlFlow;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::time::{Instant, sleep_until};
 
 use super::address::Address;
@@ -117,7 +118,9 @@ where
             },
             Err(error) => error,
         };
-        feeder.recover(error).await?;
+        if feeder.recover(error).await?.is_break() {
+            return Ok(());
+        }
     }
 }
 
@@ -234,15 +237,19 @@ where
         Ok(())
     }
 
-    /// After a lost connection: waits until it is time to try again, or gives up.
-    async fn recover(&mut self, error: ClientError) -> Result<(), FeedError> {
+    /// After a lost connection: waits until it is time to try again, or gives up. Break if there is nothing more to store.
+    async fn recover(&mut self, error: ClientError) -> Result<ControlFlow<()>, FeedError> {
         let unsure = self.window.disconnected();
+        let is_settled = self.begun && !self.stopped && self.window.is_settled();
+        if is_settled && self.batches.exhausted().now_or_never().is_some() {
+            return Ok(ControlFlow::Break(()));
+        }
         if let ClientError::Closed(Closed { kind: CloseKind::TooBig { limit, .. }, .. }) = &error {
             if self.window.is_settled() {
                 return Err(error.into());
             }
             let refused = self.window.shrink(*limit);
-            return self.refuse(&refused);
+            return self.refuse(&refused).map(ControlFlow::Continue);
         }
         if !(error.is_retryable() || self.begun && error.is_retryable_later()) {
             return Err(error.into());
@@ -251,7 +258,9 @@ where
         let Some(pause) = self.backoff.failed(now.into_std()) else { return Err(error.into()) };
         let unsure = if self.feed.publisher.is_none() { unsure } else { 0 };
         let _ = (self.report)(FeedEvent::Retrying { error: &error.to_string(), pause, unsure });
-        sleep_until(now + pause).await;
-        Ok(())
+        tokio::select! {
+            () = sleep_until(now + pause) => Ok(ControlFlow::Continue(())),
+            () = self.batches.exhausted(), if is_settled => Ok(ControlFlow::Break(())),
+        }
     }
 }

@@ -110,7 +110,13 @@ impl Follower {
                     }
                     Err(error) => {
                         self.pages = None;
-                        return self.failed(error);
+                        return self.failed(match error {
+                            // Stopped, migrated or cut meanwhile: a subscription is told which.
+                            ClientError::Http { status: status @ (404 | 410) } => {
+                                ClientError::Lost(format!("no further rows come over HTTP (status {status})"))
+                            }
+                            other => other,
+                        });
                     }
                 }
             }
@@ -134,10 +140,10 @@ impl Follower {
         }
     }
 
-    /// The first offset that has not been handed out, once it is known.
+    /// The first offset that has not been handed out, once the broker has agreed to it.
     #[must_use]
     pub fn position(&self) -> Option<u64> {
-        self.next
+        self.next.filter(|_| self.started)
     }
 
     /// `stream_id` of the stream, once it is known.
@@ -241,8 +247,10 @@ impl Follower {
 
     fn failed(&mut self, error: ClientError) -> Result<Event, ClientError> {
         // A broker that greets and closes at once works no better than one that cannot be reached.
-        if self.connected_at.take().is_some_and(|at| at.elapsed() >= SETTLED) {
-            self.backoff.succeeded();
+        match self.connected_at.take().map(|at| at.elapsed()) {
+            Some(time) if time >= SETTLED => self.backoff.succeeded(),
+            Some(time) => self.backoff.held(time),
+            None => {}
         }
         if !(error.is_retryable() || self.started && error.is_retryable_later()) {
             return Err(error);

@@ -170,3 +170,33 @@ fn a_stream_that_is_stopped_for_a_while_is_waited_for() {
     // Whoever was never connected may have the wrong name.
     assert_eq!(broker.subscribe("nope", &[]).0, 3);
 }
+
+#[test]
+fn a_publisher_whose_rows_are_all_stored_needs_no_broker_to_end() {
+    let mut broker = Broker::start();
+    let mut publisher = broker.command("publish", "r", &[]).spawn().expect("it runs");
+    let (mut said, mut input) = (notes(&mut publisher), publisher.stdin.take().expect("an input"));
+    // The answer to the second row tells that the first is through.
+    input.write_all(format!("{}{{\"id\":\"x\"}}\n", rows(1..=1)).as_bytes()).expect("taken");
+    wait_for(&mut said, "line 2: refused");
+    broker.child.kill().expect("killed");
+    wait_for(&mut said, "trying again");
+    drop(input);
+    assert_eq!(ended(&mut publisher).code(), Some(1));
+}
+
+#[test]
+fn who_continues_is_not_told_to_publish_the_same_input_again() {
+    let broker = Broker::start();
+    let (code, told) = broker.publish("once", &["--publisher", "p", "--continue"], &(rows(1..=2) + "{\"id\":\"x\"}\n"));
+    assert!(code == 1 && told.contains("from that line") && !told.contains("same input again"), "{told}");
+}
+
+#[test]
+fn an_offset_that_no_broker_has_agreed_to_is_not_kept() {
+    let mut broker = Broker::start();
+    broker.child.kill().expect("killed");
+    broker.child.wait().expect("ended");
+    assert_eq!(broker.subscribe("r", &["--offset", "99", "--wait", "0.3", "--cursor", "c"]).0, 3);
+    assert!(!broker.directory.path().join("c").exists());
+}
