@@ -256,10 +256,20 @@ fn declared(stream: &Serve) -> StreamConfig {
 /// Whether two rows have the same values in the same columns, in any order. A column that is left out is null, for which a
 /// configuration has no word.
 fn same_row(a: &Json, b: &Json) -> bool {
-    let (Json::Object(a), Json::Object(b)) = (a, b) else { return a == b };
-    let mut values = a.iter().filter(|(_, value)| *value != Json::Null);
-    let known = b.iter().filter(|(_, value)| *value != Json::Null).count();
-    values.clone().count() == known && values.all(|column| b.contains(column))
+    match (a, b) {
+        (Json::Object(a), Json::Object(b)) => {
+            let mut values = a.iter().filter(|(_, value)| *value != Json::Null);
+            let known = b.iter().filter(|(_, value)| *value != Json::Null).count();
+            values.clone().count() == known
+                && values.all(|(name, value)| b.iter().any(|(other, known)| other == name && same_row(value, known)))
+        }
+        (Json::Array(a), Json::Array(b)) => a.len() == b.len() && a.iter().zip(b).all(|(a, b)| same_row(a, b)),
+        // 2 is stored as 2.0 in a column of numbers.
+        (Json::Int(whole), Json::Float(real)) | (Json::Float(real), Json::Int(whole)) => {
+            real.fract() == 0.0 && *real as i128 == i128::from(*whole)
+        }
+        _ => a == b,
+    }
 }
 
 #[cfg(test)]
@@ -273,6 +283,8 @@ mod tests {
         for (known, is_it) in [
             (r#"{"price":1.5,"id":2}"#, true),
             (r#"{"id":2,"price":1.5,"name":null}"#, true),
+            (r#"{"id":2.0,"price":1.5}"#, true),
+            (r#"{"id":2.5,"price":1.5}"#, false),
             (r#"{"id":2}"#, false),
             (r#"{"id":2,"price":1.5,"name":"a"}"#, false),
             (r#"{"id":2,"price":2.5}"#, false),
