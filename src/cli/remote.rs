@@ -308,8 +308,8 @@ fn hint(code: &str) -> &'static str {
         "transition_pending" => "; an operation is under way, or has failed and waits for the same command again",
         "must_be_stopped" => "; stop it first",
         "unknown_stream" => {
-            "; `remote streams` lists those that are declared this way. Streams of the configuration, of `create` and of the \
-             batch API are not among them until `remote create --open-existing` takes them up"
+            "; `remote streams` lists those that are declared this way. Streams of `create` and of the batch API are not \
+             among them until `remote create --open-existing` takes them up"
         }
         "static_stream" => "; the broker's configuration declares this stream: change it there",
         "migration_required" => {
