@@ -39,6 +39,9 @@ const READING: Duration = Duration::from_micros(500);
 const ACCEPTS_IN_A_ROW: usize = 64;
 /// How long accepting rests when there is no descriptor or no place for another connection.
 const ACCEPT_REST: Duration = Duration::from_millis(20);
+
+/// How often the log is told that this is so.
+const TELL_FULL_EVERY: Duration = Duration::from_secs(60);
 /// The longest wait: the clock is looked at as often.
 const TICK: Duration = Duration::from_millis(100);
 /// Entries of the executor's rings, which have next to nothing to do.
@@ -114,6 +117,8 @@ struct Shard<A: App> {
     doorbell: Doorbell,
     /// When accepting goes on after a rest.
     accept_at: Option<Instant>,
+    /// When the log was last told that it takes none.
+    told_full: Option<Instant>,
     /// Connections whose turn to be read comes: they have done enough in a row, or the time was over. Each is in it once.
     rested: Vec<ConnId>,
     events: Vec<Event>,
@@ -154,6 +159,7 @@ impl<A: App> Shard<A> {
             listeners: setup.listeners,
             doorbell: setup.doorbell,
             accept_at: None,
+            told_full: None,
             rested: Vec::new(),
             events: Vec::new(),
         })
@@ -314,7 +320,7 @@ impl<A: App> Shard<A> {
         for _ in 0..ACCEPTS_IN_A_ROW {
             let Some(listener) = self.listeners.get(place) else { return Ok(()) };
             if self.core.engine.connections() >= self.core.engine.settings.max_connections {
-                self.accept_at = Some(Instant::now() + ACCEPT_REST);
+                self.rest_from_accepting(&"it has its part of max_connections");
                 return Ok(());
             }
             match accept_one(listener) {
@@ -324,15 +330,25 @@ impl<A: App> Shard<A> {
                 }
                 // The peer gave up meanwhile.
                 Err(error) if matches!(error.raw_os_error(), Some(libc::ECONNABORTED | libc::EINTR)) => {}
-                Err(_) => {
+                Err(error) => {
                     self.core.engine.counts.accept_errors_total += 1;
-                    self.accept_at = Some(Instant::now() + ACCEPT_REST);
+                    self.rest_from_accepting(&error);
                     return Ok(());
                 }
             }
         }
         self.core.accept = true;
         Ok(())
+    }
+
+    fn rest_from_accepting(&mut self, why: &dyn std::fmt::Display) {
+        let now = Instant::now();
+        self.accept_at = Some(now + ACCEPT_REST);
+        if self.told_full.is_none_or(|told| now >= told + TELL_FULL_EVERY) {
+            self.told_full = Some(now);
+            let (shard, connections) = (self.core.index, self.core.engine.connections());
+            tracing::warn!(shard, connections, %why, "a shard takes no further connections; they wait, also those of HTTP");
+        }
     }
 
     fn admit(&mut self, fd: OwnedFd) {

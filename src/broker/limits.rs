@@ -28,6 +28,15 @@ pub(super) fn raise(shards: usize) -> Result<(), BrokerError> {
     }
 }
 
+/// How many connections leave descriptors for the journal, for files and for buckets; nothing if the system does not tell.
+pub(super) fn connections() -> Option<usize> {
+    raise_one(libc::RLIMIT_NOFILE).map(connections_within)
+}
+
+fn connections_within(descriptors: u64) -> usize {
+    descriptors.saturating_sub((descriptors / 8).clamp(64, 1_024)).max(1) as usize
+}
+
 /// Raises a limit as far as it goes; nothing if the system does not tell how far that is.
 fn raise_one(resource: libc::__rlimit_resource_t) -> Option<u64> {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
@@ -44,6 +53,11 @@ fn raise_one(resource: libc::__rlimit_resource_t) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn connections_do_not_get_the_last_descriptors() {
+        assert_eq!([50, 100, 1_024, 20_000].map(connections_within), [1, 36, 896, 18_976]);
+    }
 
     #[test]
     fn few_shards_need_what_one_does() {

@@ -97,6 +97,9 @@ impl Broker {
         let certificates = access::certificates(config, kernel.is_some())?;
         let shards = plan.shards.len();
         limits::raise(shards)?;
+        if let Some(most) = limits::connections().filter(|most| *most < config.max_connections as usize) {
+            tracing::info!(most, "the limit of open files leaves room for fewer connections than max_connections");
+        }
         probe::probe_io_uring()?;
         let sockets = Sockets::open(config, shards)?;
         let telemetry = Arc::new(Telemetry::new(shards));
@@ -260,6 +263,7 @@ impl Broker {
             telemetry: Arc::clone(&self.telemetry),
         };
         let shards = self.plan.shards.len();
+        let max_connections = limits::connections().unwrap_or(usize::MAX).min(config.max_connections as usize);
         let setup = shard::Setup {
             index,
             core: self.plan.shards[index],
@@ -269,7 +273,7 @@ impl Broker {
             settings: Settings {
                 ping_s: seconds(config.keepalive.ping),
                 pong_timeout_s: seconds(config.keepalive.timeout),
-                max_connections: (config.max_connections as usize).div_ceil(shards),
+                max_connections: max_connections.div_ceil(shards),
                 max_shard_backlog_bytes: config.max_shard_backlog_bytes,
                 max_shard_buffer_bytes: config.max_shard_buffer_bytes,
                 secure: self.certificates.is_some(),
