@@ -18,6 +18,9 @@ use crate::telemetry::StreamCounters;
 use crate::wire::batch::RowBatch;
 use crate::wire::publish::Seq;
 
+/// Stamps that are so far ahead of the clock are worth a warning: it was wrong, or is.
+const FAR_AHEAD_US: i64 = 300_000_000;
+
 /// What the writer knows of one stream.
 pub(super) struct StreamState {
     pub id: u32,
@@ -26,6 +29,8 @@ pub(super) struct StreamState {
     pub end: EndOffset,
     /// The stamp of the last durable row; no later row gets a lower one.
     pub last_ts_us: i64,
+    /// Whether the log was told that this is far ahead of the clock.
+    pub told_ahead: bool,
     pub marks: Marks,
     pub tails: Tails,
     pub claims: HashMap<ClaimRef, u64>,
@@ -51,6 +56,7 @@ impl StreamState {
             group_commit,
             end: EndOffset::new(record.end_offset),
             last_ts_us: last_ts_us.unwrap_or(i64::MIN),
+            told_ahead: false,
             marks: Marks::default(),
             tails: Tails::default(),
             claims: HashMap::new(),
@@ -275,6 +281,14 @@ impl Plan {
         let first = state.end.assign(count).ok_or_else(|| format!("stream {:?} has no offsets left", state.name))?;
         let slot = self.slots.get(&stream).copied();
         let floor = slot.map_or(state.last_ts_us, |slot| self.batches[slot].last_ts_us());
+        if floor.saturating_sub(ts_us) > FAR_AHEAD_US && !std::mem::replace(&mut state.told_ahead, true) {
+            let ahead_s = floor.saturating_sub(ts_us) / 1_000_000;
+            tracing::warn!(
+                stream = state.name,
+                ahead_s,
+                "the last stamp is ahead of the clock; rows get that one until then"
+            );
+        }
         let ts_us = ts_us.max(floor);
         match slot {
             Some(slot) => {
