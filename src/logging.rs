@@ -1,6 +1,7 @@
 //! Structured logs on standard error: text for a person at a terminal, one JSON object a line for everybody else.
 
 use std::io::{self, IsTerminal, Write};
+use std::os::fd::AsRawFd;
 use std::sync::Mutex;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -13,6 +14,18 @@ pub const FILTER_VARIABLE: &str = "STREAMCAST_LOG";
 
 /// How long a line waits for whoever reads standard error. The next ones do not wait, until there is room again.
 const PATIENCE_MS: i32 = 500;
+
+/// Whether a short line can be written to an output within the time that the log would wait for it.
+#[must_use]
+pub fn has_room(output: &impl AsRawFd) -> bool {
+    !stays_full(output, PATIENCE_MS)
+}
+
+fn stays_full(output: &impl AsRawFd, for_ms: i32) -> bool {
+    let mut wanted = libc::pollfd { fd: output.as_raw_fd(), events: libc::POLLOUT, revents: 0 };
+    // SAFETY: the one entry is valid for the call.
+    unsafe { libc::poll(&raw mut wanted, 1, for_ms) == 0 }
+}
 
 /// Standard error, whose reader cannot stop the process by not reading. There is no queue: what was logged survives a kill.
 #[derive(Default)]
@@ -27,10 +40,7 @@ impl Impatient {
         let end_of_last = self.is_torn.then_some(&b"\n"[..]);
         // A pipe with any room takes a piece of this size at once.
         for piece in end_of_last.into_iter().chain(line.chunks(libc::PIPE_BUF)) {
-            let mut wanted = libc::pollfd { fd: libc::STDERR_FILENO, events: libc::POLLOUT, revents: 0 };
-            // SAFETY: the one entry is valid for the call.
-            self.is_stalled =
-                unsafe { libc::poll(&raw mut wanted, 1, if self.is_stalled { 0 } else { PATIENCE_MS }) } == 0;
+            self.is_stalled = stays_full(&io::stderr(), if self.is_stalled { 0 } else { PATIENCE_MS });
             if self.is_stalled {
                 return Err(io::ErrorKind::WouldBlock.into());
             }

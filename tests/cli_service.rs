@@ -3,7 +3,7 @@
 use std::fs::OpenOptions;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::os::unix::net::UnixDatagram;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -21,7 +21,7 @@ const WITH_TWO: &str = r#"LISTEN_PID=$$ LISTEN_FDS=2 exec "$0" "$@" 3<&0 4<&2 </
 struct Service {
     broker: Child,
     told: UnixDatagram,
-    _directory: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 impl Service {
@@ -37,7 +37,7 @@ impl Service {
         command.current_dir(directory.path()).env("NOTIFY_SOCKET", directory.path().join("notify"));
         command.stdin(Stdio::from(OwnedFd::from(listener.try_clone().unwrap()))).stdout(Stdio::null());
         change(&mut command);
-        Self { broker: command.spawn().unwrap(), told, _directory: directory }
+        Self { broker: command.spawn().unwrap(), told, directory }
     }
 
     /// What it says next of how it stands.
@@ -160,5 +160,44 @@ fn a_broker_serves_whatever_becomes_of_what_it_says() {
     for _ in 0..3 {
         is_ready(ask_whether_ready(&listener));
     }
+    service.stop();
+}
+
+/// A pipe that is full, and its other end, which nobody reads.
+fn clogged() -> (std::io::PipeWriter, std::io::PipeReader) {
+    let (reader, mut writer) = std::io::pipe().unwrap();
+    // SAFETY: the descriptor is open, and the call takes nothing else.
+    let size = unsafe { libc::fcntl(writer.as_raw_fd(), libc::F_GETPIPE_SZ) };
+    writer.write_all(&vec![b'x'; size as usize]).unwrap();
+    (writer, reader)
+}
+
+#[test]
+fn outputs_that_nobody_reads_keep_a_broker_neither_from_telling_nor_from_ending() {
+    let ((out, _unread), listener) = (clogged(), TcpListener::bind("127.0.0.1:0").unwrap());
+    let mut service = Service::start(AS_SYSTEMD, &listener, |command| {
+        command.stdout(out.try_clone().unwrap()).stderr(out);
+    });
+    assert_eq!(service.state(), "READY=1");
+    let home = service.directory.path();
+    std::fs::rename(home.join("data"), home.join("moved")).unwrap();
+    assert_eq!(service.state(), "STOPPING=1");
+    let began = std::time::Instant::now();
+    while service.broker.try_wait().unwrap().is_none() {
+        assert!(began.elapsed() < PATIENCE, "it goes on without its data root");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+#[test]
+fn a_broker_under_nohup_outlives_a_hangup() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let mut service = Service::start(&format!("trap '' HUP; {AS_SYSTEMD}"), &listener, |_| ());
+    assert_eq!(service.state(), "READY=1");
+    // SAFETY: the child has not been waited for, so the id is still its own.
+    unsafe { libc::kill(service.broker.id() as libc::pid_t, libc::SIGHUP) };
+    std::thread::sleep(Duration::from_millis(500));
+    assert!(service.broker.try_wait().unwrap().is_none());
+    is_ready(ask_whether_ready(&listener));
     service.stop();
 }

@@ -28,5 +28,6 @@ pub use check::{check, check_without_sockets};
 pub use error::BrokerError;
 pub use limits::locked_bytes_needed;
 pub use running::{Broker, run};
+pub use signals::ignores_hangups;
 pub use streams::Streams;
 pub use tables::{mover_settings, open_root};

@@ -336,10 +336,16 @@ impl Broker {
         }
     }
 
-    /// Whether it may go on writing to its data root.
-    fn check_disk(&self) -> Result<(), BrokerError> {
-        self.ground.check()?;
-        if self.writer.has_lost_a_sync() { Err(BrokerError::Unsynced) } else { Ok(()) }
+    /// The broker, if it may go on writing to its data root.
+    ///
+    /// # Errors
+    /// When that is gone or has lost a sync. The process has to end then, and at once: the broker's threads are left as they are.
+    pub fn while_on_its_disk(self) -> Result<Self, BrokerError> {
+        let unsynced = || self.writer.has_lost_a_sync().then_some(BrokerError::Unsynced);
+        let Some(error) = self.ground.check().err().or_else(unsynced) else { return Ok(self) };
+        // An orderly end would write into whatever is there now. So would threads whose work is dropped.
+        std::mem::forget(self);
+        Err(error)
     }
 
     fn has_dead_shard(&self) -> bool {
@@ -347,37 +353,31 @@ impl Broker {
     }
 }
 
-/// Serves until SIGTERM or SIGINT. SIGHUP reads the policy again; where there is none, it ends the broker as well.
+/// Serves until SIGTERM or SIGINT. SIGHUP reads the policy again; where there is none, it ends the broker as well, but not
+/// under `nohup`.
 ///
 /// # Errors
 /// Whatever keeps the broker from starting, serving or stopping in order.
 pub fn run(config: Config) -> Result<(), BrokerError> {
     let serves = Arc::new(AtomicBool::new(false));
     let signals = signals::listen(&serves).map_err(BrokerError::Thread)?;
-    let broker = Broker::start(&config)?;
+    let mut broker = Broker::start(&config)?;
     serves.store(true, SeqCst);
     let scheme = if broker.certificates.is_some() { "https" } else { "http" };
     // Whoever started it may not care to read this, and serving goes on.
-    let mut out = std::io::stdout().lock();
-    for address in &broker.addresses {
-        let _ = writeln!(out, "streamcast-uring listens on {scheme}://{address}");
+    let lines = broker.addresses.iter().map(|address| format!("streamcast-uring listens on {scheme}://{address}\n"));
+    let control = broker.control_address().map(|address| format!("control API on {scheme}://{address}\n"));
+    if crate::logging::has_room(&std::io::stdout()) {
+        let _ = std::io::stdout().write_all(lines.chain(control).collect::<String>().as_bytes());
     }
-    if let Some(address) = broker.control_address() {
-        let _ = writeln!(out, "control API on {scheme}://{address}");
-    }
-    drop(out);
     notify::notify("READY=1");
     while broker.dead_part().is_none() {
-        if let Err(error) = broker.check_disk() {
-            notify::notify("STOPPING=1");
-            // An orderly end would write into whatever is there now. So would threads whose work is dropped.
-            std::mem::forget(broker);
-            return Err(error);
-        }
+        broker = broker.while_on_its_disk().inspect_err(|_| notify::notify("STOPPING=1"))?;
         match signals.recv_timeout(LOOK_EVERY) {
             Ok(signals::RELOAD) if access::can_reload(&broker.gate, &broker.certificates) => {
                 access::reload(&broker.gate, &broker.certificates);
             }
+            Ok(signals::RELOAD) if signals::ignores_hangups() => {}
             Ok(signal) => {
                 tracing::info!(signal, "stopping");
                 break;

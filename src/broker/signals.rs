@@ -68,6 +68,16 @@ pub(super) fn listen(serves: &Arc<AtomicBool>) -> std::io::Result<mpsc::Receiver
     Ok(receiver)
 }
 
+/// Whether the process was started to outlive its terminal, as `nohup` does it. Asked before anybody has a handler for SIGHUP.
+#[must_use]
+pub fn ignores_hangups() -> bool {
+    // SAFETY: the structure is plain data, which the call fills; nothing is changed.
+    unsafe {
+        let mut action: libc::sigaction = std::mem::zeroed();
+        libc::sigaction(libc::SIGHUP, std::ptr::null(), &mut action) == 0 && action.sa_sigaction == libc::SIG_IGN
+    }
+}
+
 /// Ends a process that does not come to serve. Nobody has been answered anything yet, and the next start repairs what this
 /// one leaves half, as after any crash.
 fn end_start(serves: &AtomicBool, signal: &str) {

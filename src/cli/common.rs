@@ -219,6 +219,15 @@ impl Signals {
         Self { signals: kinds.into_iter().filter_map(|kind| signal(kind).ok()).collect(), last: None }
     }
 
+    /// The end of the terminal is such a request as well, but not under `nohup`.
+    #[must_use]
+    pub fn with_hangup(mut self) -> Self {
+        if !crate::broker::ignores_hangups() {
+            self.signals.extend(signal(SignalKind::hangup()));
+        }
+        self
+    }
+
     /// Waits for the next request.
     pub async fn next(&mut self) {
         loop {

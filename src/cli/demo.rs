@@ -69,17 +69,18 @@ pub fn run(args: Args) -> Exit {
         return Exit::Usage.because(error);
     }
     let serve = |config: Config, ready: Box<dyn FnOnce(Serving) + Send>| {
-        let broker = Broker::start(&config)?;
+        let mut broker = Broker::start(&config)?;
         let runtime = broker.runtime().clone();
         // Whoever reads the address may ask for the end at once.
         let signals = {
             let _inside = runtime.enter();
-            Signals::listen()
+            Signals::listen().with_hangup()
         };
         ready(Serving { address: broker.address(), runtime: runtime.clone() });
         let asked = runtime.spawn(asked_to_stop(signals));
         while !asked.is_finished() && broker.dead_part().is_none() {
             std::thread::sleep(LOOK_EVERY);
+            broker = broker.while_on_its_disk()?;
         }
         broker.stop()
     };
@@ -91,7 +92,7 @@ pub fn run(args: Args) -> Exit {
     }
 }
 
-/// Waits for SIGTERM or SIGINT. From then on another one ends the process at once.
+/// Waits for SIGTERM, SIGINT or SIGHUP. From then on another one ends the process at once.
 async fn asked_to_stop(mut signals: Signals) {
     signals.next().await;
     tokio::spawn(async move {

@@ -67,6 +67,8 @@ impl Exit {
     #[must_use]
     pub fn broker(error: &BrokerError) -> Self {
         match error {
+            // Its threads may serve until the process ends, which no reader of this is to put off.
+            _ if !crate::logging::has_room(&std::io::stderr()) => Self::Failed,
             BrokerError::Cores(_)
             | BrokerError::TooManyShards { .. }
             | BrokerError::NotLoopback { .. }

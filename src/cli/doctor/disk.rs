@@ -32,7 +32,11 @@ pub fn check(root: &Path) -> Vec<Finding> {
         }
         Err(error) => {
             let found = format!("{} cannot be written: {error}", place.display());
-            let fix = format!("give the broker's user the directory: chown or mkdir -p {}", root.display());
+            let fix = match error.kind() {
+                io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => "make room on that disk".to_owned(),
+                io::ErrorKind::ReadOnlyFilesystem => "mount it for writing, or name another with --root".to_owned(),
+                _ => format!("give the broker's user the directory: chown or mkdir -p {}", root.display()),
+            };
             vec![Finding::fail("data root", found, fix)]
         }
     });
