@@ -86,7 +86,7 @@ impl Table {
     /// Looks for a later version; whether there was one.
     ///
     /// # Errors
-    /// As [`Table::open`]; [`TableError::Missing`] when the table is gone.
+    /// As [`Table::open`]; [`TableError::Missing`] when the table is gone, or the version that is known.
     pub async fn refresh(&mut self) -> Result<bool, TableError> {
         let missing = || TableError::Missing { location: self.location.clone() };
         let hinted = version::hinted(&self.store, &self.location).await?.ok_or_else(missing)?;
@@ -97,6 +97,10 @@ impl Table {
         if later.is_none() && hinted != self.version.stem && (names::number(&hinted) > known || !self.hint_is_behind) {
             let found = version::find(&self.store, &self.location).await?.ok_or_else(missing)?;
             let other = found.version.metadata.uuid() != table || names::number(&found.version.stem) > known;
+            if !other && names::number(&found.version.stem) < known {
+                // It was put back to an earlier state: what is known here names files that are no more.
+                return Err(missing());
+            }
             later = other.then_some(found.version);
         }
         self.hint_is_behind = hinted != later.as_ref().map_or(&self.version.stem, |later| &later.stem).as_str();

@@ -365,3 +365,18 @@ async fn manifests_stay_few_and_an_entry_is_seldom_written_again() {
     let mut other = Table::open(&Store::default(), table.location()).await.expect("read").expect("a table");
     assert_eq!(other.files().await.expect("read"), table.files().await.expect("read"));
 }
+
+#[tokio::test]
+async fn nothing_is_added_to_a_state_that_a_table_was_put_back_from() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut table = table(dir.path()).await;
+    table.append(&[file(&table, 1, 10)], &Commit::default()).await.expect("added");
+    let metadata = std::path::Path::new(table.location().trim_start_matches("file://")).join("metadata");
+    let paths = || std::fs::read_dir(&metadata).expect("listed").map(|entry| entry.expect("an entry").path());
+    let backup: Vec<_> = paths().map(|path| (std::fs::read(&path).expect("read"), path)).collect();
+    table.append(&[file(&table, 10, 20)], &Commit::default()).await.expect("added");
+    paths().for_each(|path| std::fs::remove_file(path).expect("removed"));
+    backup.iter().for_each(|(bytes, path)| std::fs::write(path, bytes).expect("written"));
+    let added = table.append(&[file(&table, 20, 30)], &Commit::default()).await;
+    assert!(matches!(added, Err(TableError::Missing { .. })), "{added:?}");
+}
