@@ -160,8 +160,8 @@ impl Service {
         let mut offsets = self.matching_replayed(stream, Arc::clone(&filter)).await?;
         // Afterwards: what leaves this machine meanwhile is then there.
         let (directory, id) = (self.directory(), stream.journal_id);
-        let others = self.in_store_of(stream, move || directory.find_unreplayed(id, filter, MAX_ERASED + 1)).await?;
-        offsets.extend(others);
+        let others = self.in_store_of(stream, move || directory.find_unreplayed(id, filter, MAX_ERASED + 1)).await;
+        offsets.extend(self.still_served(stream).and(others)?);
         offsets.sort_unstable();
         offsets.dedup();
         if offsets.len() > MAX_ERASED {

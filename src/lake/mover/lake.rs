@@ -357,7 +357,7 @@ impl Lake {
     /// # Errors
     /// As [`Lake::flush`], and when a file is damaged.
     pub fn find_unreplayed(&self, stream: u32, matches: RowFilter, most: usize) -> Result<Vec<i64>, MoverError> {
-        let Some(stream) = self.shared.stream(stream) else { return Ok(Vec::new()) };
+        let stream = self.shared.stream(stream).ok_or_else(|| MoverError::Unknown(format!("number {stream}")))?;
         self.block_on(find::find(&self.shared, &stream, matches, most))
     }
 

@@ -313,6 +313,15 @@ fn a_table_that_is_gone_is_made_again_of_files_that_are_here_and_of_no_fewer() {
 }
 
 #[test]
+fn a_stream_that_has_left_is_not_said_to_have_no_matching_row() {
+    let dir = tempfile::tempdir().expect("a directory");
+    append(dir.path(), &[], 1..11);
+    let here = rig(dir.path(), &[], None, false);
+    here.lake.remove(here.record.id);
+    assert!(here.lake.find_unreplayed(here.record.id, Arc::new(|_| true), 1).is_err());
+}
+
+#[test]
 fn a_stream_keeps_its_rows_where_another_had_its_name() {
     let dir = tempfile::tempdir().expect("a directory");
     append(dir.path(), &[], 1..801);
