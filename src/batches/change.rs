@@ -55,7 +55,12 @@ impl Service {
                 FirstValidator { source, recorded: Box::new(recorded) }
             });
             let served = service.changing(move || directory.create(&owned, schema.as_ref(), validator)).await?;
-            service.find(&served.name)
+            // Not by its name: it may have been deleted at once.
+            let stream = service.stream(&served)?;
+            if service.gone(&stream.id).is_some() {
+                service.forget(&stream);
+            }
+            Ok(stream)
         })
         .await
     }

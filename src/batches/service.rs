@@ -263,7 +263,7 @@ impl Service {
         names.filter_map(|served| self.stream(served).ok()).collect()
     }
 
-    fn stream(&self, served: &Arc<ServedStream>) -> Result<Arc<Stream>, ApiError> {
+    pub(super) fn stream(&self, served: &Arc<ServedStream>) -> Result<Arc<Stream>, ApiError> {
         let (Some(journal_id), Some(stream_id)) = (served.journal_id, &served.stream_id) else {
             let message =
                 format!("the stream {:?} is not durable: it has no history to insert into or read", served.name);

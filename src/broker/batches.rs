@@ -25,6 +25,9 @@ use crate::telemetry::now_us;
 /// still under way then are refused.
 const STOP_PATIENCE: Duration = Duration::from_millis(200);
 
+/// How long a request waits for another change of its stream, which may wait for a bucket. It has one of few threads meanwhile.
+const CLAIM_PATIENCE: Duration = Duration::from_secs(10);
+
 impl Directory for Streams {
     fn open_to_this_host(&self) -> bool {
         !self.config().auth.any() && self.config().listen.ip().is_loopback()
@@ -42,7 +45,7 @@ impl Directory for Streams {
     ) -> Result<Arc<ServedStream>, ApiError> {
         let taken = || ApiError::new(409, "stream_exists", format!("there is a stream {name:?} already"));
         // Whoever deletes a stream of this name frees it first.
-        let _claim = self.claim(name);
+        let _claim = self.claim_for_request(name)?;
         // Of a name that the registry has, only the registry brings a stream back after a start.
         if self.is_managed(name) || Streams::catalog(self).find(name).is_some() || Streams::catalog(self).holds(name) {
             return Err(taken());
@@ -127,8 +130,9 @@ impl Directory for Streams {
         if self.is_managed(name) {
             return Ok(());
         }
+        let _claim = self.claim_for_request(name)?;
         let Some(record) = self.record(name).map_err(|error| failed(&error))? else { return Ok(()) };
-        match build::as_recorded(record).and_then(|declared| self.start(&declared)) {
+        match build::as_recorded(record).and_then(|declared| self.start_claimed(&declared, None)) {
             Ok(_) | Err(BrokerError::Served { .. }) => Ok(()),
             Err(error) => Err(failed(&error)),
         }
@@ -209,9 +213,14 @@ impl Directory for Streams {
 }
 
 impl Streams {
+    fn claim_for_request(&self, name: &str) -> Result<Claim<'_>, ApiError> {
+        let busy = || ApiError::unavailable(format!("another change of the stream {name:?} is under way; try again"));
+        self.claim_within(name, CLAIM_PATIENCE).ok_or_else(busy)
+    }
+
     /// The claim of a stream's name, unless somebody else was faster: the name may be another stream's by now.
     fn claim_of(&self, stream: &ServedStream) -> Result<Claim<'_>, ApiError> {
-        let claim = self.claim(&stream.name);
+        let claim = self.claim_for_request(&stream.name)?;
         let is_it = self.find(&stream.name).is_some_and(|served| std::ptr::eq(Arc::as_ptr(&served), stream));
         if is_it { Ok(claim) } else { Err(ApiError::no_stream(&stream.name)) }
     }

@@ -3,6 +3,7 @@
 
 use std::collections::HashSet;
 use std::sync::{Condvar, Mutex, PoisonError};
+use std::time::Duration;
 
 /// The names that are taken.
 #[derive(Default)]
@@ -25,6 +26,14 @@ impl Claims {
         free.unwrap_or_else(PoisonError::into_inner).insert(name.to_owned());
         Claim { claims: self, name: name.to_owned() }
     }
+
+    /// The same, but for no longer than `patience`.
+    pub(super) fn take_within(&self, name: &str, patience: Duration) -> Option<Claim<'_>> {
+        let taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
+        let waited = self.given_back.wait_timeout_while(taken, patience, |taken| taken.contains(name));
+        let is_free = waited.unwrap_or_else(PoisonError::into_inner).0.insert(name.to_owned());
+        is_free.then(|| Claim { claims: self, name: name.to_owned() })
+    }
 }
 
 impl Drop for Claim<'_> {
@@ -46,6 +55,8 @@ mod tests {
             let next = scope.spawn(|| drop(claims.take("a")));
             std::thread::yield_now();
             assert!(!next.is_finished());
+            assert!(claims.take_within("a", Duration::from_millis(1)).is_none());
+            assert!(claims.take_within("c", Duration::ZERO).is_some());
             drop(first);
         });
         assert_eq!(claims.taken.lock().unwrap().len(), 1);

@@ -218,6 +218,11 @@ impl Streams {
         self.claims.take(name)
     }
 
+    /// The same for no longer than `patience`.
+    pub(super) fn claim_within(&self, name: &str, patience: Duration) -> Option<Claim<'_>> {
+        self.claims.take_within(name, patience)
+    }
+
     /// Waits until a change may have the writer and the disk.
     pub(super) fn begin_change(&self) -> Change<'_> {
         self.restraint.begin()
