@@ -326,13 +326,14 @@ impl Inner {
         // Passwords can be guessed: whoever has to wait does not learn whether this one is right.
         let is_password = matches!(credential, Credential::Password { .. });
         // Nor does one that is remembered overtake guesses that may block it. Read first: these are counted before they leave.
-        let guesses = peer.zip(self.pool.as_ref()).filter(|_| is_password).map_or(0, |(peer, pool)| pool.guesses(peer));
+        let pool = self.pool.as_ref().filter(|_| is_password && !head.has_waited);
+        let guesses = peer.zip(pool).map_or(0.0, |(peer, pool)| pool.guesses(peer, policy.pace(), now));
         let waits = known.is_none() || is_password;
         if waits && peer.is_some_and(|peer| self.limiter.blocks(peer, policy.pace(), now)) {
             return Look::Done(Outcome::Refused(Refusal::TooManyFailures));
         }
         let is_held =
-            guesses > 0 && peer.is_some_and(|peer| self.limiter.would_block(peer, guesses, policy.pace(), now));
+            guesses > 0.0 && peer.is_some_and(|peer| self.limiter.would_block(peer, guesses, policy.pace(), now));
         match known.flatten().filter(|_| !is_held) {
             Some(principal) => Look::Done(Outcome::Principal(principal)),
             None => Look::Check(Check { policy, credential, fingerprint, peer }),

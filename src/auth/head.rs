@@ -21,6 +21,8 @@ pub struct RequestHead<'a> {
     pub proxied: bool,
     /// Whether it asks for a WebSocket, and nothing else comes of it: what tickets are for. Whoever answers it says so.
     pub for_websocket: bool,
+    /// Whether it is looked at again because its credential has been checked: it does not wait once more.
+    pub has_waited: bool,
     /// Whether a field that must be there once at most is there twice.
     pub ambiguous: bool,
     /// Where the request came from, if that is known.

@@ -30,15 +30,19 @@ impl Limiter {
 
     /// Whether an address has failed so often that it is not listened to now.
     pub fn blocks(&self, address: IpAddr, pace: Pace, now: Instant) -> bool {
-        self.would_block(address, 0, pace, now)
+        self.would_block(address, 0.0, pace, now)
     }
 
     /// The same after so many `more` failures.
-    pub fn would_block(&self, address: IpAddr, more: u32, pace: Pace, now: Instant) -> bool {
-        let table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
-        let counted = table.get(&network(address)).map_or(0.0, |(failures, at)| left(*failures, *at, pace, now));
+    pub fn would_block(&self, address: IpAddr, more: f64, pace: Pace, now: Instant) -> bool {
         // Forgetting is gradual: an address that waited for one failure to be forgotten may try once.
-        counted + f64::from(more) + 1.0 > f64::from(pace.failures)
+        self.counted(address, pace, now) + more + 1.0 > f64::from(pace.failures)
+    }
+
+    /// The failures of an address that are not forgotten yet.
+    pub fn counted(&self, address: IpAddr, pace: Pace, now: Instant) -> f64 {
+        let table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
+        table.get(&network(address)).map_or(0.0, |(failures, at)| left(*failures, *at, pace, now))
     }
 
     /// Counts a wrong credential that an address has shown, and tells the log.
@@ -51,7 +55,7 @@ impl Limiter {
     }
 
     /// Counts a failure; true if the address is blocked from now on and was not before.
-    fn failed(&self, address: IpAddr, pace: Pace, now: Instant) -> bool {
+    pub fn failed(&self, address: IpAddr, pace: Pace, now: Instant) -> bool {
         let mut table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
         let address = network(address);
         if table.len() >= MAX_ADDRESSES && !table.contains_key(&address) {

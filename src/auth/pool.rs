@@ -10,7 +10,7 @@ use crossbeam_channel::{Receiver, Sender, bounded, select_biased};
 
 use super::credential::{Credential, Fingerprint};
 use super::error::AuthError;
-use super::limiter::{Limiter, network};
+use super::limiter::{Limiter, Pace, network};
 use super::policy::Policy;
 use super::principal::Principal;
 use super::token::Unfit;
@@ -58,6 +58,8 @@ struct Shared {
     limiter: Arc<Limiter>,
     /// How many passwords of each [network] are not judged yet; only those that have some.
     guesses: Mutex<HashMap<IpAddr, u32>>,
+    /// Passwords that found no room. They may be right and block nobody; but that they were not let in at once tells as much as a check.
+    turned_away: Limiter,
     /// Tokens whose issuer's keys are being fetched by another thread: this one goes on with passwords meanwhile.
     parked: Mutex<VecDeque<Job>>,
 }
@@ -75,7 +77,7 @@ impl Pool {
         let ((tokens, token_queue), (passwords, password_queue)) = (bounded(MAX_TOKENS), bounded(MAX_PASSWORDS));
         let queues = [token_queue, password_queue];
         let (waiting, guesses, parked) = Default::default();
-        let shared = Arc::new(Shared { waiting, limiter, guesses, parked });
+        let shared = Arc::new(Shared { waiting, limiter, guesses, turned_away: Limiter::new(), parked });
         for number in 0..threads {
             let (queues, shared, current) = (queues.clone(), Arc::clone(&shared), current.clone());
             let name = format!("auth-{number}");
@@ -111,9 +113,8 @@ impl Pool {
         // Locked before a thread can be through with it.
         let mut guesses = self.shared.guesses();
         if queue.try_send(Box::new(job)).is_err() {
-            // That it was not let in at once says as much as that it is wrong.
-            if let Some(peer) = guesser.and(peer) {
-                self.shared.limiter.count(peer, policy.pace(), now);
+            if let Some(guesser) = guesser {
+                self.shared.turned_away.failed(guesser, policy.pace(), now);
             }
             return false;
         }
@@ -124,9 +125,10 @@ impl Pool {
         true
     }
 
-    /// How many passwords of an address wait or are being checked.
-    pub fn guesses(&self, peer: IpAddr) -> u32 {
-        self.shared.guesses().get(&network(peer)).copied().unwrap_or(0)
+    /// How many passwords of an address may be wrong and are not counted: they wait, are being checked, or found no room.
+    pub fn guesses(&self, peer: IpAddr, pace: Pace, now: Instant) -> f64 {
+        let waiting = self.shared.guesses().get(&network(peer)).copied().unwrap_or(0);
+        f64::from(waiting) + self.shared.turned_away.counted(peer, pace, now)
     }
 }
 

@@ -477,7 +477,10 @@ impl App for SessionApp {
                 tracing::error!(detail, "a publisher's mark cannot be read");
                 self.close(engine, conn, &CloseReason::Unexpected);
             }
-            Remote::Checked { conn } => engine.look_again(conn),
+            Remote::Checked { conn } => {
+                self.passes.checked.insert(conn);
+                engine.look_again(conn);
+            }
             Remote::Superseded { conn } => {
                 if let Some(Session::Publisher(publisher)) = engine.session(conn) {
                     publisher.leaves_stream();

@@ -1,7 +1,7 @@
 //! Who is let in on a shard, and for how long.
 
 use std::any::Any;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -19,6 +19,8 @@ pub(super) struct Passes {
     /// Those that came since the last look. The policy may have changed between the moment they were given and that of
     /// their connection.
     new: Vec<ConnId>,
+    /// Connections whose credentials have just been checked, and that are judged again.
+    pub(super) checked: HashSet<ConnId>,
     /// Those that end by themselves, in the order they do.
     expiring: BTreeMap<(SystemTime, u64), ConnId>,
     /// The policy under which all of them were looked at last.
@@ -98,14 +100,15 @@ pub fn attach(pass: Pass) -> Attached {
 
 impl SessionApp {
     /// Decides about an upgrade without waiting: what takes longer is done elsewhere and asked for again.
-    pub(super) fn judge(&self, engine: &Engine<Session>, id: ConnId, head: &mut UpgradeHead) -> Admission {
+    pub(super) fn judge(&mut self, engine: &Engine<Session>, id: ConnId, head: &mut UpgradeHead) -> Admission {
         let gate = &self.links.gate;
         if !gate.has_policy() {
             return Admission::Open;
         }
         let fields = head.headers.iter().map(|(name, value)| (name.as_str(), value.as_slice()));
         let peer = engine.peer_address(id).map(|address| address.ip());
-        match gate.glance(&RequestHead::new("GET", &head.target, fields, peer)) {
+        let has_waited = self.passes.checked.remove(&id);
+        match gate.glance(&RequestHead { has_waited, ..RequestHead::new("GET", &head.target, fields, peer) }) {
             Glance::Known(principal) => {
                 let (stream, publish) = target::wanted(&head.target);
                 let action = if publish { Action::DataPublish } else { Action::DataRead };
@@ -127,6 +130,8 @@ impl SessionApp {
 
     /// Sends home those whose passes have ended.
     pub(super) fn end_passes(&mut self, engine: &mut Engine<Session>) {
+        // What is left has gone meanwhile, or is checked once more.
+        self.passes.checked.clear();
         for id in self.passes.ended(&self.links.gate, SystemTime::now()) {
             match engine.session(id) {
                 Some(Session::Publisher(_)) => self.end_publisher(engine, id, CloseReason::CredentialsExpired),

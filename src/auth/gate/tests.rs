@@ -343,7 +343,7 @@ fn tokens_wait_for_the_keys_that_another_has_asked_for_and_passwords_do_not() {
 
 #[test]
 fn a_password_that_is_remembered_does_not_overtake_the_guesses_before_it() {
-    for (guesses, expected) in [(2, "ann"), (40, "blocked"), (600, "blocked")] {
+    for (guesses, expected) in [(2, "ann"), (40, "blocked")] {
         let rig = rig("");
         assert_eq!(rig.name(rig.show(&basic("ann", "pw"), "10.0.0.1")), "ann");
         let glance = |password: &str, peer: &str| {
@@ -366,6 +366,24 @@ fn a_password_that_is_remembered_does_not_overtake_the_guesses_before_it() {
         };
         assert_eq!(found, expected);
     }
+}
+
+#[test]
+fn a_crowd_of_one_address_blocks_nobody_and_who_was_checked_does_not_wait_again() {
+    let rig = rig("");
+    let glance = |password: &str, has_waited| {
+        let shown = basic("ann", password);
+        let fields = [("authorization", shown.as_bytes())];
+        let head = RequestHead::new("GET", b"/r", fields.into_iter(), "10.0.0.9".parse().ok());
+        rig.gate.glance(&RequestHead { has_waited, ..head })
+    };
+    assert_eq!(rig.name(rig.show(&basic("ann", "pw"), "10.0.0.9")), "ann");
+    let _busy = rig.keep_busy();
+    for number in 0..600 {
+        let Glance::Check(check) = glance(&number.to_string(), false) else { panic!("blocked before any is judged") };
+        let _ = rig.gate.check(check, || ());
+    }
+    assert!(matches!((glance("pw", false), glance("pw", true)), (Glance::Check(_), Glance::Known(_))));
 }
 
 #[test]
