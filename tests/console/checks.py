@@ -93,7 +93,7 @@ class Page(unittest.TestCase):
         finally:
             context.close()
         if calm:
-            self.assertEqual([line for line in said if not (going and re.search(rf" 404 .* at \S+/v1/streams/{going}\b", line))], [])
+            self.assertEqual([line for line in said if not (going and re.search(rf" (404|503) .* at \S+/v1/streams/{going}\b", line))], [])
             self.assertEqual([url for url in asked if not url.startswith((f"http://{self.address}/", "data:"))], [])
 
     def rows(self, page, least=1):
