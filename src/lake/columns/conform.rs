@@ -1,5 +1,6 @@
 //! Arrays as other writers have them become arrays of a layout: same values, our types and names.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use arrow::array::{
@@ -44,7 +45,11 @@ pub(super) fn array(array: &ArrayRef, field: &Field) -> Result<ArrayRef, String>
         // What follows is about the values.
         return self::array(&cast(array, values).map_err(refused)?, field);
     }
+    let is_bytes = |kind: &DataType| {
+        matches!(kind, DataType::Binary | DataType::LargeBinary | DataType::BinaryView | DataType::FixedSizeBinary(_))
+    };
     match (array.data_type(), field.data_type()) {
+        (DataType::Null, to) => Ok(new_null_array(to, array.len())),
         (DataType::Struct(_), DataType::Struct(fields)) => structure(array.as_struct(), fields, field),
         (DataType::List(_), DataType::List(item)) => {
             let list = array.as_list::<i32>();
@@ -74,6 +79,8 @@ pub(super) fn array(array: &ArrayRef, field: &Field) -> Result<ArrayRef, String>
         (DataType::Binary | DataType::LargeBinary | DataType::BinaryView, DataType::FixedSizeBinary(width)) => {
             fixed(&cast(array, &DataType::Binary).map_err(refused)?, *width, field)
         }
+        // Arrow would take the characters of a text for its bytes, however they are encoded, and those of a number as they lie.
+        (from, to) if is_bytes(to) && !is_bytes(from) => Err(no_form(array, field)),
         (from, to) if from.is_nested() || to.is_nested() => Err(no_form(array, field)),
         (_, to) => cast(array, to).map_err(refused),
     }
@@ -101,6 +108,9 @@ fn cast(array: &ArrayRef, to: &DataType) -> Result<ArrayRef, ArrowError> {
     let from = array.data_type();
     if let (DataType::Timestamp(unit, zone), DataType::Utf8) = (from, to) {
         return written(array, *unit, zone.as_deref());
+    }
+    if matches!(from, DataType::Timestamp(..)) && to.is_floating() {
+        return cast(&strict(array, &DataType::Int64)?, to);
     }
     if from.is_decimal() && to.is_floating() {
         // As if the number had been published as it is written.
@@ -153,6 +163,9 @@ fn structure(array: &StructArray, fields: &Fields, field: &Field) -> Result<Arra
     if let Some((_, unknown)) = names.find(|(at, name)| place_among(fields, name, *at).is_none()) {
         return Err(format!("the column {:?} has no field {unknown:?}", field.name()));
     }
+    if array.column_names().into_iter().collect::<HashSet<_>>().len() < array.num_columns() {
+        return Err(format!("the column {:?} has two fields of one name", field.name()));
+    }
     let columns = fields.iter().enumerate().map(|(at, field)| match place_among(array.fields(), field.name(), at) {
         Some(place) => self::array(array.column(place), field),
         None => absent(field, array.len()),
@@ -174,6 +187,18 @@ mod tests {
     use arrow::array::{StringArray, TimestampMicrosecondArray, TimestampSecondArray};
 
     use super::*;
+
+    #[test]
+    fn nothing_but_bytes_becomes_bytes_and_nulls_become_anything() {
+        let bytes = Field::new("b", DataType::Binary, true);
+        let moment: ArrayRef = Arc::new(TimestampMicrosecondArray::from(vec![1_700_000_000_123_456]));
+        assert!(array(&(Arc::new(StringArray::from(vec!["dead"])) as ArrayRef), &bytes).is_err());
+        assert!(array(&moment, &bytes).is_err() && array(&moment, &Field::new("f", DataType::Float32, true)).is_err());
+        let list = Field::new_list("l", bytes.clone(), true);
+        for field in [bytes, list] {
+            assert_eq!(array(&new_null_array(&DataType::Null, 3), &field).expect("nulls").null_count(), 3);
+        }
+    }
 
     #[test]
     fn moments_become_text_as_pyarrow_writes_them() {

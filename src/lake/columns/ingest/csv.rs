@@ -19,6 +19,9 @@ use crate::schema::Encoding;
 const BATCH_BYTES: usize = 4 << 20;
 const BATCH_RECORDS: usize = 16 << 10;
 
+/// The byte order mark that some programs write first.
+const MARK: &[u8] = b"\xef\xbb\xbf";
+
 const _: () = assert!((BATCH_BYTES as u64) < CHUNK_BYTES, "a batch is a chunk");
 
 pub(super) fn open(file: Counted, layout: &Layout) -> Result<Box<dyn ReadRows>, OpenError> {
@@ -56,7 +59,9 @@ struct Csv {
 
 impl ReadRows for Csv {
     fn next(&mut self) -> Rows {
+        // An empty line first, or the decoder would take such a mark out of the first cell.
         self.records.clear();
+        self.records.push(b'\n');
         let mut count = 0;
         while self.records.len() < BATCH_BYTES && count < BATCH_RECORDS {
             let before = self.records.len();
@@ -83,6 +88,9 @@ impl ReadRows for Csv {
             self.records.push(b'\n');
         }
         let batch = self.decode().map_err(Refused::Damaged)?;
+        if batch.num_rows() < count {
+            return Err(Refused::Damaged("its records cannot be told apart".to_owned()));
+        }
         let typed = self.typed(&batch)?;
         Ok(Some((self.checker.columns(&typed)?, typed.num_rows())))
     }
@@ -156,18 +164,27 @@ fn decoded(texts: &StringArray, field: &Field) -> Result<ArrayRef, Refused> {
     conform::array(&values, field).map_err(Refused::Damaged)
 }
 
-/// Appends one record with its line feed, which may have line feeds between quotes; false at the end.
+/// Appends one record with its line feed, which may have line feeds between quotes; false at the end. As for the decoder, only a quote
+/// at the beginning of a cell opens one: `5" nail` is a text.
 fn read_record(input: &mut BufReader<Counted>, record: &mut Vec<u8>) -> Result<bool, String> {
     let start = record.len();
-    let mut quotes = 0;
+    let (mut is_open, mut closed_at) = (false, None);
     loop {
         let before = record.len();
-        if !append_until_newline(input, record)? {
-            return if quotes % 2 == 0 { Ok(record.len() > start) } else { Err("a quote is never closed".to_owned()) };
+        let more = append_until_newline(input, record)?;
+        for at in memchr::memchr_iter(b'"', &record[before..]).map(|at| before + at) {
+            if is_open {
+                (is_open, closed_at) = (false, Some(at));
+            } else {
+                // Two in a row stand for one.
+                is_open = matches!(&record[start..at], [] | [.., b',' | b'\r'] | MARK) || closed_at == Some(at - 1);
+            }
         }
-        quotes += memchr::memchr_iter(b'"', &record[before..]).count();
-        if quotes % 2 == 0 {
-            return Ok(true);
+        if !is_open {
+            return Ok(record.len() > start);
+        }
+        if !more {
+            return Err("a quote is never closed".to_owned());
         }
         if record.len() - start > super::lines::MAX_LINE_BYTES {
             return Err("a quote is not closed for many lines".to_owned());
@@ -177,7 +194,7 @@ fn read_record(input: &mut BufReader<Counted>, record: &mut Vec<u8>) -> Result<b
 
 /// The names in the header.
 fn header_names(header: &[u8]) -> Result<Vec<String>, OpenError> {
-    let header = header.strip_prefix(b"\xef\xbb\xbf").unwrap_or(header);
+    let header = header.strip_prefix(MARK).unwrap_or(header);
     if header.trim_ascii().is_empty() {
         return Err(OpenError::Damaged("it has no header".to_owned()));
     }

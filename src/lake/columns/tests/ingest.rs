@@ -122,6 +122,19 @@ fn a_line_without_anything_is_a_null_of_a_single_column() {
 }
 
 #[test]
+fn a_quote_within_a_cell_is_a_character() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let (layout, path) = (layout(r#"{"a":{"type":"string"},"b":{"type":"string"}}"#), directory.path().join("a.csv"));
+    fs::write(&path, "\u{feff}\"a\",b\n\u{feff}5\" nail,\"x\n\n\"\"y\"\n6\" nail,z").expect("written");
+    let file = load(&layout, &path, directory.path()).expect("loaded");
+    let rows = ["{\"a\":\"\u{feff}5\\\" nail\",\"b\":\"x\\n\\n\\\"y\"}", r#"{"a":"6\" nail","b":"z"}"#];
+    let rows: Vec<_> = (101..).zip(rows).map(|(offset, row)| (offset, 77, row.to_owned())).collect();
+    assert_same(&read_file(&layout, &file, i64::MIN, i64::MAX), &rows);
+    fs::write(&path, "a,b\n1,2\nnail,5\"\n\"open,x\nk,l\n").expect("written");
+    assert!(load(&layout, &path, directory.path()).expect_err("refused").to_string().contains("never closed"));
+}
+
+#[test]
 fn rows_without_columns_are_objects_as_they_are_published() {
     let directory = tempfile::tempdir().expect("a directory");
     let layout = Layout::new(&Schema::any_object()).expect("a layout");
