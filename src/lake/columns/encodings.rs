@@ -7,7 +7,7 @@
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
 use arrow::array::{Array, ArrayRef, AsArray as _, RecordBatch};
-use arrow::datatypes::{DataType, Float32Type, Float64Type, Int32Type, Int64Type};
+use arrow::datatypes::{DataType, FieldRef, Float32Type, Float64Type, Int32Type, Int64Type};
 use parquet::basic::{Compression, Encoding, ZstdLevel};
 use parquet::file::properties::{EnabledStatistics, WriterProperties, WriterVersion};
 use parquet::schema::types::ColumnPath;
@@ -26,6 +26,9 @@ const MOST_DIFFERENT: f64 = 0.75;
 /// Bits of the sketch that values are counted with: four times as many as values, so that few of them meet.
 const SKETCH_BITS: usize = 4 * SAMPLE_ROWS;
 
+/// Bytes that are kept of the least and the greatest value of a column.
+const STATISTICS_BYTES: usize = 64;
+
 /// How a file is written that begins with the rows of `first`.
 pub(super) fn properties(first: &RecordBatch) -> WriterProperties {
     let mut builder = WriterProperties::builder()
@@ -33,6 +36,8 @@ pub(super) fn properties(first: &RecordBatch) -> WriterProperties {
         .set_compression(Compression::ZSTD(ZstdLevel::default()))
         .set_dictionary_enabled(true)
         .set_statistics_enabled(EnabledStatistics::Chunk)
+        // Readers die of a least or greatest value that is shorter than its type.
+        .set_statistics_truncate_length(Some(widest(first.schema_ref().fields()).max(STATISTICS_BYTES)))
         // Lists and maps get the names that Parquet wants.
         .set_coerce_types(true)
         .set_created_by(concat!("streamcast-uring ", env!("CARGO_PKG_VERSION")).to_owned());
@@ -50,6 +55,17 @@ pub(super) fn properties(first: &RecordBatch) -> WriterProperties {
         }
     }
     builder.build()
+}
+
+/// Bytes of the widest binary column of a fixed width, also within others.
+fn widest(fields: &[FieldRef]) -> usize {
+    let width = |field: &FieldRef| match field.data_type() {
+        DataType::FixedSizeBinary(width) => *width as usize,
+        DataType::Struct(fields) => widest(fields),
+        DataType::List(inner) | DataType::Map(inner, _) => widest(std::slice::from_ref(inner)),
+        _ => 0,
+    };
+    fields.iter().map(width).max().unwrap_or(0)
 }
 
 /// Whether a dictionary pays: at most three quarters of the values are different. Of nested columns it is not known.
@@ -196,6 +212,13 @@ mod tests {
         // A quarter of the values is too few to judge one column by.
         assert_eq!(dictionaries(LEAST_VALUES), [false, true, false, true, false, true, false, true, true, false]);
         assert_eq!(dictionaries(LEAST_VALUES - 1), [false, true, true, true, true, true, true, true, true, false]);
+    }
+
+    #[test]
+    fn statistics_of_fixed_widths_are_whole() {
+        let wide = Field::new_list("l", Field::new("item", DataType::FixedSizeBinary(80), true), true);
+        let wide = RecordBatch::new_empty(Arc::new(Schema::new(vec![wide])));
+        assert_eq!([batch(1), wide].map(|first| properties(&first).statistics_truncate_length()), [Some(64), Some(80)]);
     }
 
     #[test]
