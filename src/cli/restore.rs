@@ -17,8 +17,7 @@ pub struct Args {
     /// Name of the stream
     name: String,
     /// Where its metadata documents are, with the stream's name at the end or without: s3://BUCKET/PREFIX where it was
-    /// published, or file:///DIR for those on disk, which are in the old data root and not beside the tables. Where that is lost:
-    /// file:///DIR of the table
+    /// published, or file:///DIR for those on disk, which are in the old data root and not beside the tables
     #[arg(long, value_name = "URI", required = true)]
     published: String,
     /// Take up a stream that was retired, at exactly the offset where it ended
@@ -30,6 +29,10 @@ pub struct Args {
     /// Give up the rows that are only in a replica of the lost broker's buffer
     #[arg(long)]
     ignore_replica: bool,
+    /// Where the old data root is lost, take the table on disk that --published names without a document: the stream gets
+    /// another stream_id, and rows that were erased and not purged yet come back. Be sure that the old broker has ended
+    #[arg(long)]
+    table_alone: bool,
     #[command(flatten)]
     root: RootArgs,
 }
@@ -46,6 +49,7 @@ pub fn run(args: Args) -> Exit {
         revive: args.revive,
         exactly_once: args.exactly_once,
         ignore_replica: args.ignore_replica,
+        table_alone: args.table_alone,
     };
     let outcome = root.restore(&wanted);
     // Also if a restore that was cut off has left only this to do.

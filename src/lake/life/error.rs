@@ -116,8 +116,8 @@ pub enum LifeError {
     /// Nothing can be restored from there.
     #[error(
         "there is no metadata document of stream {stream:?} at {published} or below it; nothing was restored. Those of \
-         tables on disk are in the data root that wrote them: name that one. A table alone does only for a stream that was never \
-         migrated or retired"
+         tables on disk are in the data root that wrote them: name that one. If it is lost, `--table-alone` does for a stream \
+         that was never migrated or retired"
     )]
     NothingThere {
         /// The stream.

@@ -41,6 +41,8 @@ pub struct Wanted<'a> {
     pub exactly_once: bool,
     /// Whether a replica of the lost server's buffer is passed over. Rows that are only in there are lost.
     pub ignore_replica: bool,
+    /// Whether a table on disk will do where there is no document. Nothing tells then whether its broker still runs.
+    pub table_alone: bool,
 }
 
 /// What came of it.
@@ -207,7 +209,7 @@ async fn find(documents: &Documents, wanted: &Wanted<'_>) -> Result<Option<Curre
 async fn of_table(store: &Store, wanted: &Wanted<'_>) -> Result<Current, LifeError> {
     let stream = wanted.stream;
     for place in places(wanted) {
-        let Some(directory) = place.strip_prefix("file://") else { break };
+        let Some(directory) = place.strip_prefix("file://").filter(|_| wanted.table_alone) else { break };
         let table = Table::open(store, &format!("{place}/{stream}")).await?;
         let Some(mut table) = table.filter(|table| table.retired().is_none()) else { continue };
         let layout = match table.arrow_schema() {

@@ -99,8 +99,14 @@ fn restored(from: &Path) -> tempfile::TempDir {
     let dir = tempfile::tempdir().expect("a directory");
     let mut root = Root::open(dir.path(), &LakeSettings::default()).expect("opens");
     let published = format!("file://{}", from.display());
-    let wanted =
-        Wanted { stream: "t", published: &published, revive: false, exactly_once: false, ignore_replica: false };
+    let wanted = Wanted {
+        stream: "t",
+        published: &published,
+        revive: false,
+        exactly_once: false,
+        ignore_replica: false,
+        table_alone: false,
+    };
     root.restore(&wanted).expect("restored");
     dir
 }
