@@ -45,6 +45,14 @@ pub struct Wanted<'a> {
     pub table_alone: bool,
 }
 
+#[cfg(test)]
+impl<'a> Wanted<'a> {
+    /// A restore without any option.
+    pub(crate) fn plain(stream: &'a str, published: &'a str) -> Self {
+        Self { stream, published, revive: false, exactly_once: false, ignore_replica: false, table_alone: false }
+    }
+}
+
 /// What came of it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Restored {

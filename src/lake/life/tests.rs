@@ -261,14 +261,7 @@ fn a_lost_stream_comes_back_behind_a_fence() {
     let other = dir.path().join("other");
     let mut root = open(&other);
     let published = format!("file://{}", path.display());
-    let wanted = Wanted {
-        stream: "r",
-        published: &published,
-        revive: false,
-        exactly_once: true,
-        ignore_replica: false,
-        table_alone: false,
-    };
+    let wanted = Wanted { exactly_once: true, ..Wanted::plain("r", &published) };
     let restored = root.restore(&wanted).expect("restored");
     assert_eq!((restored.rows, restored.published_end, restored.next_offset), (5, 6, 6 + FENCE));
     let report = root.report("r").expect("there");
@@ -307,14 +300,7 @@ fn a_stream_comes_back_from_its_table_alone_unless_that_is_finished() {
         }
         drop(root);
         fs::remove_dir_all(&path).expect("lost");
-        let wanted = Wanted {
-            stream: "r",
-            published: &published,
-            revive: false,
-            exactly_once: false,
-            ignore_replica: false,
-            table_alone: false,
-        };
+        let wanted = Wanted::plain("r", &published);
         let mut root = open(&path);
         assert!(matches!(root.restore(&wanted), Err(LifeError::NothingThere { .. })), "only where it is asked for");
         match root.restore(&Wanted { table_alone: true, ..wanted }) {
@@ -338,14 +324,7 @@ fn a_stream_whose_table_was_moved_is_not_restored_without_its_rows() {
     let moved = dir.path().join("moved");
     fs::rename(&path, &moved).expect("moved");
     let published = format!("file://{}", moved.display());
-    let wanted = Wanted {
-        stream: "r",
-        published: &published,
-        revive: false,
-        exactly_once: true,
-        ignore_replica: false,
-        table_alone: false,
-    };
+    let wanted = Wanted { exactly_once: true, ..Wanted::plain("r", &published) };
     let mut root = open(&dir.path().join("other"));
     assert!(matches!(root.restore(&wanted), Err(LifeError::TableElsewhere { .. })));
     std::os::unix::fs::symlink(&moved, &path).expect("linked");
@@ -361,14 +340,7 @@ fn a_file_that_retention_cuts_through_is_restored_whole() {
     drop(root);
     change(&path, |document| document.live_log.start_offset = 3);
     let published = format!("file://{}", path.display());
-    let wanted = Wanted {
-        stream: "r",
-        published: &published,
-        revive: false,
-        exactly_once: false,
-        ignore_replica: false,
-        table_alone: false,
-    };
+    let wanted = Wanted::plain("r", &published);
     let mut root = open(&dir.path().join("other"));
     assert_eq!(root.restore(&wanted).expect("restored").rows, 5);
     let files = |root: &Root| root.report("r").expect("there").logs[0].files.expect("files");
@@ -381,14 +353,7 @@ fn a_file_that_retention_cuts_through_is_restored_whole() {
 fn a_restored_stream_that_is_lost_again_gives_no_offset_twice_and_its_first_server_writes_no_more() {
     let (dir, path) = made();
     let published = format!("file://{}", path.display());
-    let wanted = Wanted {
-        stream: "r",
-        published: &published,
-        revive: false,
-        exactly_once: false,
-        ignore_replica: false,
-        table_alone: false,
-    };
+    let wanted = Wanted::plain("r", &published);
     let restored = |name: &str| {
         let root = dir.path().join(name);
         let next_offset = open(&root).restore(&wanted).expect("restored").next_offset;

@@ -99,14 +99,7 @@ fn restored(from: &Path) -> tempfile::TempDir {
     let dir = tempfile::tempdir().expect("a directory");
     let mut root = Root::open(dir.path(), &LakeSettings::default()).expect("opens");
     let published = format!("file://{}", from.display());
-    let wanted = Wanted {
-        stream: "t",
-        published: &published,
-        revive: false,
-        exactly_once: false,
-        ignore_replica: false,
-        table_alone: false,
-    };
+    let wanted = Wanted::plain("t", &published);
     root.restore(&wanted).expect("restored");
     dir
 }
