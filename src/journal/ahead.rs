@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 
 use rusqlite::ffi;
 
-use super::layer::{self, CloseCall, ReadCall};
+use super::layer::{self, Kind};
 
 /// The file system's name for [`rusqlite::Connection::open_with_flags_and_vfs`].
 const NAME: &CStr = c"streamcast-reader";
@@ -19,27 +19,8 @@ const PIECE_BYTES: usize = 64 << 10;
 /// Pages that lie no further apart than this follow each other; a run of them is read ahead once it is as long.
 const NEAR_BYTES: usize = 16 << 10;
 
-type LockCall = unsafe extern "C" fn(*mut ffi::sqlite3_file, c_int, c_int, c_int) -> c_int;
-
-/// What SQLite's own file system does with a main file.
-struct Calls {
-    /// The table that its files come with.
-    table: *const ffi::sqlite3_io_methods,
-    read: ReadCall,
-    lock: LockCall,
-    close: CloseCall,
-    /// The same table with the functions of this module in it.
-    ours: ffi::sqlite3_io_methods,
-}
-
-// SAFETY: the tables are constants of SQLite's and a copy that does not change.
-unsafe impl Send for Calls {}
-// SAFETY: as above.
-unsafe impl Sync for Calls {}
-
-/// Where an open file has the pointer to what is read ahead of it.
-static AHEAD_AT: OnceLock<Option<usize>> = OnceLock::new();
-static CALLS: OnceLock<Option<Calls>> = OnceLock::new();
+static MAIN: Kind<Ahead> =
+    Kind::new(|theirs| ffi::sqlite3_io_methods { xRead: Some(read), xShmLock: Some(lock), ..theirs });
 
 /// What a transaction has read ahead.
 #[derive(Default)]
@@ -84,52 +65,24 @@ impl Ahead {
 
 /// The name to open a reader's connection with; `None` where SQLite has no file system to build on.
 pub(super) fn vfs() -> Option<&'static CStr> {
-    AHEAD_AT.get_or_init(|| layer::register(NAME, size_of::<*mut Ahead>(), opened)).map(|_| NAME)
-}
-
-/// Copies the table of a main file.
-///
-/// # Safety
-/// `table` is that of an open file of SQLite's own.
-unsafe fn calls(table: *const ffi::sqlite3_io_methods) -> Option<Calls> {
-    // SAFETY: the caller says so.
-    let theirs = unsafe { table.as_ref() }?;
-    let ours = ffi::sqlite3_io_methods { xRead: Some(read), xShmLock: Some(lock), xClose: Some(close), ..*theirs };
-    Some(Calls { table, read: theirs.xRead?, lock: theirs.xShmLock?, close: theirs.xClose?, ours })
+    static REGISTERED: OnceLock<Option<&CStr>> = OnceLock::new();
+    *REGISTERED.get_or_init(|| layer::register(NAME, opened))
 }
 
 /// Has a main file go through this module.
 ///
 /// # Safety
-/// `file` was opened by SQLite's own file system and has room for a pointer at [`AHEAD_AT`].
+/// As [`Kind::take`].
 unsafe fn opened(file: *mut ffi::sqlite3_file, _: ffi::sqlite3_filename, flags: c_int) {
-    let Some(&Some(ahead_at)) = AHEAD_AT.get().filter(|_| flags & ffi::SQLITE_OPEN_MAIN_DB != 0) else { return };
-    // SAFETY: the file is open, so its table is set.
-    let table = unsafe { (*file).pMethods };
-    // SAFETY: as above.
-    let Some(calls) = CALLS.get_or_init(|| unsafe { calls(table) }) else { return };
-    // A file of another kind stays as it is.
-    if std::ptr::eq(calls.table, table) {
-        // SAFETY: `file` has the size that was registered, so there is room for the pointer at `ahead_at`, aligned because
-        // SQLite aligns files to eight bytes; the table is a constant from here on.
-        unsafe {
-            file.cast::<u8>().add(ahead_at).cast::<*mut Ahead>().write(Box::into_raw(Box::default()));
-            (*file).pMethods = &raw const calls.ours;
-        }
+    if flags & ffi::SQLITE_OPEN_MAIN_DB != 0 {
+        // SAFETY: the caller says so.
+        unsafe { MAIN.take(file) };
     }
-}
-
-/// # Safety
-/// `file` was taken by [`opened`] and is not closed. SQLite uses a file on one thread at a time.
-unsafe fn parts<'a>(file: *mut ffi::sqlite3_file) -> Option<(&'static Calls, &'a mut Ahead)> {
-    let (ahead_at, calls) = ((*AHEAD_AT.get()?)?, CALLS.get()?.as_ref()?);
-    // SAFETY: `opened` has put a pointer there, which is valid until `close`.
-    Some((calls, unsafe { (*file.cast::<u8>().add(ahead_at).cast::<*mut Ahead>()).as_mut() }?))
 }
 
 unsafe extern "C" fn read(file: *mut ffi::sqlite3_file, data: *mut c_void, count: c_int, at: i64) -> c_int {
     // SAFETY: SQLite calls this for files that `opened` has taken.
-    let Some((calls, ahead)) = (unsafe { parts(file) }) else { return ffi::SQLITE_IOERR_READ };
+    let Some((calls, ahead)) = (unsafe { MAIN.parts(file) }) else { return ffi::SQLITE_IOERR_READ };
     // SAFETY: SQLite has room for `count` bytes there.
     let page = unsafe { std::slice::from_raw_parts_mut(data.cast::<u8>(), count.max(0) as usize) };
     // SAFETY: the file is open, and there is room for as many bytes as are asked for.
@@ -139,23 +92,12 @@ unsafe extern "C" fn read(file: *mut ffi::sqlite3_file, data: *mut c_void, count
 /// A transaction begins with a shared lock in the index of the write-ahead log, and ends with giving it back.
 unsafe extern "C" fn lock(file: *mut ffi::sqlite3_file, first: c_int, count: c_int, how: c_int) -> c_int {
     // SAFETY: as in `read`.
-    let Some((calls, ahead)) = (unsafe { parts(file) }) else { return ffi::SQLITE_IOERR_SHMLOCK };
+    let Some((calls, ahead)) = (unsafe { MAIN.parts(file) }) else { return ffi::SQLITE_IOERR_SHMLOCK };
     // SAFETY: the arguments are passed on as they came.
     let code = unsafe { (calls.lock)(file, first, count, how) };
     ahead.is_locked = code == ffi::SQLITE_OK && how == ffi::SQLITE_SHM_LOCK | ffi::SQLITE_SHM_SHARED;
     (ahead.good_bytes, ahead.run_bytes) = (0, 0);
     code
-}
-
-unsafe extern "C" fn close(file: *mut ffi::sqlite3_file) -> c_int {
-    // SAFETY: as in `read`.
-    let Some((calls, ahead)) = (unsafe { parts(file) }) else { return ffi::SQLITE_IOERR_CLOSE };
-    // SAFETY: the pointer came from a box in `opened`; SQLite does not use the file again.
-    drop(unsafe { Box::from_raw(std::ptr::from_mut(ahead)) });
-    // SAFETY: the table is put back that the file was opened with.
-    unsafe { (*file).pMethods = calls.table };
-    // SAFETY: the argument is passed on as it came.
-    unsafe { (calls.close)(file) }
 }
 
 #[cfg(test)]

@@ -25,7 +25,7 @@ use rusqlite::ffi;
 use streamcast_shards::manner::{give_way, take_breaks};
 use streamcast_shards::writeback::Writeback;
 
-use super::layer::{self, ControlCall, ReadCall, WriteCall};
+use super::layer::{self, Calls, Kind};
 use super::pass::{Pass, Target};
 
 /// The file system's name for [`rusqlite::Connection::open_with_flags_and_vfs`].
@@ -38,24 +38,9 @@ const DESCRIPTOR_AT: usize = 3 * size_of::<*const c_void>();
 const TRIES: usize = 50;
 const TRY_AGAIN_AFTER: Duration = Duration::from_millis(20);
 
-/// How SQLite uses a kind of file, and its table of functions with ours in it.
-struct Calls {
-    table: *const ffi::sqlite3_io_methods,
-    read: ReadCall,
-    write: WriteCall,
-    control: ControlCall,
-    ours: ffi::sqlite3_io_methods,
-}
-
-// SAFETY: the tables are constants of SQLite's and copies that do not change.
-unsafe impl Send for Calls {}
-// SAFETY: as above.
-unsafe impl Sync for Calls {}
-
-static REGISTERED: OnceLock<bool> = OnceLock::new();
-/// Of the main file, which carries locks, and of the log, which does not.
-static MAIN: OnceLock<Option<Calls>> = OnceLock::new();
-static LOG: OnceLock<Option<Calls>> = OnceLock::new();
+static MAIN: Kind<()> =
+    Kind::new(|theirs| ffi::sqlite3_io_methods { xWrite: Some(write), xFileControl: Some(control), ..theirs });
+static LOG: Kind<()> = Kind::new(|theirs| ffi::sqlite3_io_methods { xRead: Some(read), ..theirs });
 
 /// What a thread has in hand that moves a log.
 struct Hands {
@@ -79,7 +64,8 @@ thread_local! {
 
 /// The name to open the connection with; `None` where SQLite has no file system to build on.
 pub(super) fn vfs() -> Option<&'static CStr> {
-    REGISTERED.get_or_init(|| layer::register(NAME, 0, opened).is_some()).then_some(NAME)
+    static REGISTERED: OnceLock<Option<&CStr>> = OnceLock::new();
+    *REGISTERED.get_or_init(|| layer::register(NAME, opened))
 }
 
 /// The calling thread, which moves logs, leaves its core to others in between unless `awaited` is set.
@@ -98,41 +84,22 @@ fn end_process() {
     unsafe { libc::_exit(1) }
 }
 
-/// Copies the table of a file, and puts our functions in.
-///
-/// # Safety
-/// `table` is that of an open file of SQLite's own.
-unsafe fn calls(table: *const ffi::sqlite3_io_methods, is_log: bool) -> Option<Calls> {
-    // SAFETY: the caller says so.
-    let theirs = unsafe { table.as_ref() }?;
-    let ours = if is_log {
-        ffi::sqlite3_io_methods { xRead: Some(read), ..*theirs }
-    } else {
-        ffi::sqlite3_io_methods { xWrite: Some(write), xFileControl: Some(control), ..*theirs }
-    };
-    Some(Calls { table, read: theirs.xRead?, write: theirs.xWrite?, control: theirs.xFileControl?, ours })
-}
-
 /// Has the main file written through this module, and the log read.
 ///
 /// # Safety
-/// `file` was opened by SQLite's own file system as `name`.
+/// As [`Kind::take`]; `file` was opened as `name`.
 unsafe fn opened(file: *mut ffi::sqlite3_file, name: ffi::sqlite3_filename, flags: c_int) {
-    if flags & (ffi::SQLITE_OPEN_MAIN_DB | ffi::SQLITE_OPEN_WAL) == 0 || name.is_null() {
+    // SAFETY: the file is open, and its name ends with a zero.
+    let is_found = || unsafe { descriptor(file).is_some_and(|descriptor| is_of(descriptor, CStr::from_ptr(name))) };
+    let kind = if flags & ffi::SQLITE_OPEN_WAL != 0 {
+        &LOG
+    } else if flags & ffi::SQLITE_OPEN_MAIN_DB != 0 && !name.is_null() && is_found() {
+        &MAIN
+    } else {
         return;
-    }
-    let is_log = flags & ffi::SQLITE_OPEN_WAL != 0;
-    // SAFETY: the file is open, so its table is set, and its name ends with a zero.
-    let (table, name) = unsafe { ((*file).pMethods, CStr::from_ptr(name)) };
-    let kind = if is_log { &LOG } else { &MAIN };
-    // SAFETY: as above.
-    let Some(calls) = kind.get_or_init(|| unsafe { calls(table, is_log) }) else { return };
-    // SAFETY: the file was opened by SQLite's own file system just now.
-    let found = || unsafe { descriptor(file) }.is_some_and(|descriptor| is_of(descriptor, name));
-    if std::ptr::eq(calls.table, table) && (is_log || found()) {
-        // SAFETY: the table is a constant from here on.
-        unsafe { (*file).pMethods = &raw const calls.ours };
-    }
+    };
+    // SAFETY: the caller says so.
+    unsafe { kind.take(file) };
 }
 
 /// The number that stands where an open file of SQLite's own has its descriptor.
@@ -172,7 +139,7 @@ impl MainFile<'_> {
     /// `file` came to [`opened`] as a main file and is not closed.
     unsafe fn with(file: *mut ffi::sqlite3_file, act: impl FnOnce(&mut Pass, &mut MainFile<'_>) -> c_int) -> c_int {
         // SAFETY: the caller says so.
-        let (Some(Some(calls)), Some(descriptor)) = (MAIN.get(), unsafe { descriptor(file) }) else {
+        let Some(((calls, ()), descriptor)) = (unsafe { MAIN.parts(file).zip(descriptor(file)) }) else {
             return ffi::SQLITE_IOERR_WRITE;
         };
         // SAFETY: SQLite closes it after its last call.
@@ -237,7 +204,8 @@ unsafe extern "C" fn control(file: *mut ffi::sqlite3_file, what: c_int, argument
         ffi::SQLITE_FCNTL_CKPT_DONE => unsafe { end(file) },
         _ => {}
     }
-    let Some(Some(calls)) = MAIN.get() else { return ffi::SQLITE_NOTFOUND };
+    // SAFETY: as in `write`.
+    let Some((calls, ())) = (unsafe { MAIN.parts(file) }) else { return ffi::SQLITE_NOTFOUND };
     // SAFETY: the arguments are passed on as they came.
     unsafe { (calls.control)(file, what, argument) }
 }
@@ -266,7 +234,8 @@ unsafe fn end(file: *mut ffi::sqlite3_file) {
 }
 
 unsafe extern "C" fn read(file: *mut ffi::sqlite3_file, data: *mut c_void, count: c_int, at: i64) -> c_int {
-    let Some(Some(calls)) = LOG.get() else { return ffi::SQLITE_IOERR_READ };
+    // SAFETY: SQLite calls this for logs that came to `opened`.
+    let Some((calls, ())) = (unsafe { LOG.parts(file) }) else { return ffi::SQLITE_IOERR_READ };
     // SAFETY: SQLite has room for `count` bytes there.
     let into = unsafe { std::slice::from_raw_parts_mut(data.cast::<u8>(), count.max(0) as usize) };
     // SAFETY: the file is open, and there is room for as many bytes as are asked for.

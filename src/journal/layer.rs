@@ -2,32 +2,127 @@
 //! functions of its own in place of some of that file's. Everything else stays SQLite's.
 
 use std::ffi::{CStr, c_int, c_void};
+use std::marker::PhantomData;
 use std::path::Path;
+use std::sync::OnceLock;
 
 use rusqlite::{Connection, OpenFlags, ffi};
 
-/// How SQLite reads from a file.
-pub(super) type ReadCall = unsafe extern "C" fn(*mut ffi::sqlite3_file, *mut c_void, c_int, i64) -> c_int;
+type File = *mut ffi::sqlite3_file;
 
-/// How SQLite writes to a file.
-pub(super) type WriteCall = unsafe extern "C" fn(*mut ffi::sqlite3_file, *const c_void, c_int, i64) -> c_int;
+/// What SQLite's own file system does with a kind of file.
+pub(super) struct Calls {
+    pub(super) read: unsafe extern "C" fn(File, *mut c_void, c_int, i64) -> c_int,
+    pub(super) write: unsafe extern "C" fn(File, *const c_void, c_int, i64) -> c_int,
+    pub(super) truncate: unsafe extern "C" fn(File, i64) -> c_int,
+    pub(super) sync: unsafe extern "C" fn(File, c_int) -> c_int,
+    pub(super) file_size: unsafe extern "C" fn(File, *mut i64) -> c_int,
+    pub(super) control: unsafe extern "C" fn(File, c_int, *mut c_void) -> c_int,
+    pub(super) lock: unsafe extern "C" fn(File, c_int, c_int, c_int) -> c_int,
+    close: unsafe extern "C" fn(File) -> c_int,
+}
 
-/// How SQLite tells a file of something, or asks it.
-pub(super) type ControlCall = unsafe extern "C" fn(*mut ffi::sqlite3_file, c_int, *mut c_void) -> c_int;
+/// The functions of a kind of file.
+struct Tables {
+    /// The table that such files come with, and what is in it.
+    theirs: &'static ffi::sqlite3_io_methods,
+    calls: Calls,
+    /// A copy with the layer's functions in it.
+    ours: ffi::sqlite3_io_methods,
+}
 
-/// How SQLite closes a file.
-pub(super) type CloseCall = unsafe extern "C" fn(*mut ffi::sqlite3_file) -> c_int;
+/// A kind of file that goes through a layer, which keeps a `T` for each that is open.
+pub(super) struct Kind<T> {
+    replace: fn(ffi::sqlite3_io_methods) -> ffi::sqlite3_io_methods,
+    tables: OnceLock<Option<Tables>>,
+    kept: PhantomData<fn() -> T>,
+}
+
+/// What a file that was taken points to, from [`OWN_AT`].
+type Own<T> = (&'static Tables, T);
+
+/// Where a file of any layer has room for a pointer: behind what SQLite's own file system has in it.
+static OWN_AT: OnceLock<usize> = OnceLock::new();
+
+impl<T: Default> Kind<T> {
+    /// `replace` puts the layer's functions into a table, except the one that closes.
+    pub(super) const fn new(replace: fn(ffi::sqlite3_io_methods) -> ffi::sqlite3_io_methods) -> Self {
+        Self { replace, tables: OnceLock::new(), kept: PhantomData }
+    }
+
+    /// Has a file go through the layer. One whose table is not that of the first stays as it is.
+    ///
+    /// # Safety
+    /// `file` has just come to an [`Opened`].
+    pub(super) unsafe fn take(&'static self, file: File) {
+        // SAFETY: the file is open, so its table is set; those of SQLite's own file system are constants.
+        let Some(theirs) = (unsafe { (*file).pMethods.as_ref() }) else { return };
+        let Some(tables) = self.tables.get_or_init(|| self.tables_from(theirs)) else { return };
+        // SAFETY: the file is one of a layer.
+        let Some(slot) = (unsafe { slot::<T>(file) }).filter(|_| std::ptr::eq(tables.theirs, theirs)) else { return };
+        // SAFETY: nobody else uses the slot, and the table is a constant from here on.
+        unsafe {
+            slot.write(Box::into_raw(Box::new((tables, T::default()))));
+            (*file).pMethods = &raw const tables.ours;
+        }
+    }
+
+    #[cfg(test)]
+    pub(super) fn has_taken_any(&self) -> bool {
+        self.tables.get().is_some_and(Option::is_some)
+    }
+
+    fn tables_from(&self, theirs: &'static ffi::sqlite3_io_methods) -> Option<Tables> {
+        let calls = Calls {
+            read: theirs.xRead?,
+            write: theirs.xWrite?,
+            truncate: theirs.xTruncate?,
+            sync: theirs.xSync?,
+            file_size: theirs.xFileSize?,
+            control: theirs.xFileControl?,
+            lock: theirs.xShmLock?,
+            close: theirs.xClose?,
+        };
+        let ours = ffi::sqlite3_io_methods { xClose: Some(close::<T>), ..(self.replace)(*theirs) };
+        Some(Tables { theirs, calls, ours })
+    }
+
+    /// How a file is reached, and what is kept for it.
+    ///
+    /// # Safety
+    /// `file` was taken as this kind and is not closed, and what an earlier call gave for it is no longer used: SQLite uses a
+    /// file on one thread at a time.
+    pub(super) unsafe fn parts<'a>(&self, file: File) -> Option<(&'static Calls, &'a mut T)> {
+        // SAFETY: `take` has put a pointer there, which is valid until `close`.
+        let (tables, kept) = unsafe { slot::<T>(file)?.read().as_mut() }?;
+        Some((&tables.calls, kept))
+    }
+}
+
+/// # Safety
+/// `file` was opened through a layer.
+unsafe fn slot<T>(file: File) -> Option<*mut *mut Own<T>> {
+    // SAFETY: such a file has the size that was registered; the place is aligned because SQLite aligns files to eight bytes.
+    OWN_AT.get().map(|at| unsafe { file.byte_add(*at) }.cast())
+}
+
+/// Drops what was kept for a file, and closes it.
+unsafe extern "C" fn close<T>(file: File) -> c_int {
+    // SAFETY: SQLite calls this for files that were taken as a kind that keeps a `T`.
+    let Some(slot) = (unsafe { slot::<T>(file) }) else { return ffi::SQLITE_IOERR_CLOSE };
+    // SAFETY: the pointer came from a box in `take`; SQLite does not use the file again.
+    let (tables, _) = *unsafe { Box::from_raw(slot.read()) };
+    // SAFETY: the file gets the table back that it was opened with, and is closed by that.
+    unsafe {
+        (*file).pMethods = tables.theirs;
+        (tables.calls.close)(file)
+    }
+}
 
 /// Is told of a file that SQLite's own file system has just opened, with the name and the flags it was asked for.
-pub(super) type Opened = unsafe fn(*mut ffi::sqlite3_file, ffi::sqlite3_filename, c_int);
+pub(super) type Opened = unsafe fn(File, ffi::sqlite3_filename, c_int);
 
-type OpenCall = unsafe extern "C" fn(
-    *mut ffi::sqlite3_vfs,
-    ffi::sqlite3_filename,
-    *mut ffi::sqlite3_file,
-    c_int,
-    *mut c_int,
-) -> c_int;
+type OpenCall = unsafe extern "C" fn(*mut ffi::sqlite3_vfs, ffi::sqlite3_filename, File, c_int, *mut c_int) -> c_int;
 
 /// What a layer is over, and who is told.
 struct Layer {
@@ -36,17 +131,18 @@ struct Layer {
     opened: Opened,
 }
 
-/// Registers a layer under `name`, whose files have `own_bytes` for it. Returns where these stand in a file, aligned to eight
-/// bytes; `None` where SQLite has no file system to build on.
-pub(super) fn register(name: &'static CStr, own_bytes: usize, opened: Opened) -> Option<usize> {
+/// Registers a layer under `name` and gives that back; `None` where SQLite has no file system to build on.
+pub(super) fn register(name: &'static CStr, opened: Opened) -> Option<&'static CStr> {
     // SAFETY: without a name the default file system is found, or none.
     let below = unsafe { ffi::sqlite3_vfs_find(std::ptr::null()) };
     // SAFETY: what SQLite has registered is valid and stays.
     let default = unsafe { below.as_ref() }?;
-    let own_at = (default.szOsFile as usize).next_multiple_of(8);
+    let their_bytes = default.szOsFile as usize;
+    // Only another default file system than the one under the first layer could need more.
+    let own_at = Some(*OWN_AT.get_or_init(|| their_bytes.next_multiple_of(8))).filter(|at| *at >= their_bytes)?;
     let layer = Layer { below, open: default.xOpen?, opened };
     let ours = ffi::sqlite3_vfs {
-        szOsFile: (own_at + own_bytes) as c_int,
+        szOsFile: (own_at + size_of::<*mut c_void>()) as c_int,
         pNext: std::ptr::null_mut(),
         zName: name.as_ptr(),
         pAppData: Box::into_raw(Box::new(layer)).cast(),
@@ -55,13 +151,13 @@ pub(super) fn register(name: &'static CStr, own_bytes: usize, opened: Opened) ->
     };
     // SAFETY: the structure is complete, and neither it nor the layer is ever freed. It is not made the default.
     let code = unsafe { ffi::sqlite3_vfs_register(Box::into_raw(Box::new(ours)), 0) };
-    (code == ffi::SQLITE_OK).then_some(own_at)
+    (code == ffi::SQLITE_OK).then_some(name)
 }
 
 unsafe extern "C" fn open(
     vfs: *mut ffi::sqlite3_vfs,
     name: ffi::sqlite3_filename,
-    file: *mut ffi::sqlite3_file,
+    file: File,
     flags: c_int,
     out_flags: *mut c_int,
 ) -> c_int {
@@ -87,9 +183,9 @@ pub(super) fn connect(path: &Path, flags: OpenFlags, layer: Option<&'static CStr
 /// Calls a method of a connection's main file, which is open meanwhile. `call` gives its code, or `None` if there is no such method.
 pub(super) fn call_on_main_file(
     connection: &Connection,
-    call: impl FnOnce(*mut ffi::sqlite3_file, &ffi::sqlite3_io_methods) -> Option<c_int>,
+    call: impl FnOnce(File, &ffi::sqlite3_io_methods) -> Option<c_int>,
 ) -> rusqlite::Result<()> {
-    let mut file: *mut ffi::sqlite3_file = std::ptr::null_mut();
+    let mut file: File = std::ptr::null_mut();
     // SAFETY: the handle is that of an open connection that only this thread uses; for this operation SQLite
     // writes one pointer to a file object, which lives as long as the connection.
     let code = unsafe {

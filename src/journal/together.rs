@@ -14,7 +14,7 @@ use std::sync::OnceLock;
 
 use rusqlite::ffi;
 
-use super::layer::{self, CloseCall, ReadCall, WriteCall};
+use super::layer::{self, Calls, Kind};
 
 /// The file system's name for [`rusqlite::Connection::open_with_flags_and_vfs`].
 const NAME: &CStr = c"streamcast-journal";
@@ -22,94 +22,42 @@ const NAME: &CStr = c"streamcast-journal";
 /// Most bytes that one write takes. SQLite's own layer takes less than 128 KiB at once.
 const PIECE_BYTES: usize = 120 << 10;
 
-type TruncateCall = unsafe extern "C" fn(*mut ffi::sqlite3_file, i64) -> c_int;
-type SyncCall = unsafe extern "C" fn(*mut ffi::sqlite3_file, c_int) -> c_int;
-type FileSizeCall = unsafe extern "C" fn(*mut ffi::sqlite3_file, *mut i64) -> c_int;
+static LOG: Kind<Kept> = Kind::new(|theirs| ffi::sqlite3_io_methods {
+    xRead: Some(read),
+    xWrite: Some(write),
+    xTruncate: Some(truncate),
+    xSync: Some(sync),
+    xFileSize: Some(file_size),
+    ..theirs
+});
 
-/// What SQLite's own file system does with a log.
-struct Calls {
-    /// The table that its files come with.
-    table: *const ffi::sqlite3_io_methods,
-    read: ReadCall,
-    write: WriteCall,
-    truncate: TruncateCall,
-    sync: SyncCall,
-    file_size: FileSizeCall,
-    close: CloseCall,
-    /// The same table with the functions of this module in it.
-    ours: ffi::sqlite3_io_methods,
-}
-
-// SAFETY: the tables are constants of SQLite's and a copy that does not change.
-unsafe impl Send for Calls {}
-// SAFETY: as above.
-unsafe impl Sync for Calls {}
-
-/// Where an open log has the pointer to what is kept of it.
-static KEPT_AT: OnceLock<Option<usize>> = OnceLock::new();
-static CALLS: OnceLock<Option<Calls>> = OnceLock::new();
-
-/// Bytes of a log that are not yet in the file.
+/// Bytes of a log that are not yet in the file. What is still kept when that is closed belongs to a transaction that was given
+/// up: it is dropped, not written over what others may have written since.
 struct Kept {
     at: i64,
     bytes: Vec<u8>,
 }
 
-/// The name to open the writer's connection with; `None` where SQLite has no file system to build on.
-pub(super) fn vfs() -> Option<&'static CStr> {
-    KEPT_AT.get_or_init(|| layer::register(NAME, size_of::<*mut Kept>(), opened)).map(|_| NAME)
+impl Default for Kept {
+    fn default() -> Self {
+        Self { at: 0, bytes: Vec::with_capacity(PIECE_BYTES) }
+    }
 }
 
-/// Copies the table of a log's file.
-///
-/// # Safety
-/// `table` is that of an open file of SQLite's own.
-unsafe fn calls(table: *const ffi::sqlite3_io_methods) -> Option<Calls> {
-    // SAFETY: the caller says so.
-    let theirs = unsafe { table.as_ref() }?;
-    let ours = ffi::sqlite3_io_methods {
-        xRead: Some(read),
-        xWrite: Some(write),
-        xTruncate: Some(truncate),
-        xSync: Some(sync),
-        xFileSize: Some(file_size),
-        xClose: Some(close),
-        ..*theirs
-    };
-    Some(Calls {
-        table,
-        read: theirs.xRead?,
-        write: theirs.xWrite?,
-        truncate: theirs.xTruncate?,
-        sync: theirs.xSync?,
-        file_size: theirs.xFileSize?,
-        close: theirs.xClose?,
-        ours,
-    })
+/// The name to open the writer's connection with; `None` where SQLite has no file system to build on.
+pub(super) fn vfs() -> Option<&'static CStr> {
+    static REGISTERED: OnceLock<Option<&CStr>> = OnceLock::new();
+    *REGISTERED.get_or_init(|| layer::register(NAME, opened))
 }
 
 /// Has a log go through this module.
 ///
 /// # Safety
-/// `file` was opened by SQLite's own file system and has room for a pointer at [`KEPT_AT`].
+/// As [`Kind::take`].
 unsafe fn opened(file: *mut ffi::sqlite3_file, _: ffi::sqlite3_filename, flags: c_int) {
-    let Some(&Some(kept_at)) = KEPT_AT.get() else { return };
-    if flags & ffi::SQLITE_OPEN_WAL == 0 {
-        return;
-    }
-    // SAFETY: the file is open, so its table is set.
-    let table = unsafe { (*file).pMethods };
-    // SAFETY: as above.
-    let Some(calls) = CALLS.get_or_init(|| unsafe { calls(table) }) else { return };
-    // A file of another kind stays as it is.
-    if std::ptr::eq(calls.table, table) {
-        let kept = Box::new(Kept { at: 0, bytes: Vec::with_capacity(PIECE_BYTES) });
-        // SAFETY: `file` has the size that was registered, so there is room for the pointer at `kept_at`, aligned because
-        // SQLite aligns files to eight bytes; the table is a constant from here on.
-        unsafe {
-            file.cast::<u8>().add(kept_at).cast::<*mut Kept>().write(Box::into_raw(kept));
-            (*file).pMethods = &raw const calls.ours;
-        }
+    if flags & ffi::SQLITE_OPEN_WAL != 0 {
+        // SAFETY: the caller says so.
+        unsafe { LOG.take(file) };
     }
 }
 
@@ -122,11 +70,10 @@ struct Log<'a> {
 
 impl<'a> Log<'a> {
     /// # Safety
-    /// `file` came to [`opened`] as a log and is not closed. SQLite uses a file on one thread at a time.
+    /// As [`Kind::parts`].
     unsafe fn of(file: *mut ffi::sqlite3_file) -> Option<Self> {
-        let (kept_at, calls) = ((*KEPT_AT.get()?)?, CALLS.get()?.as_ref()?);
-        // SAFETY: `opened` has put a pointer there, which is valid until `close`.
-        let kept = unsafe { (*file.cast::<u8>().add(kept_at).cast::<*mut Kept>()).as_mut() }?;
+        // SAFETY: the caller says so.
+        let (calls, kept) = unsafe { LOG.parts(file) }?;
         Some(Self { calls, file, kept })
     }
 
@@ -203,19 +150,6 @@ unsafe extern "C" fn file_size(file: *mut ffi::sqlite3_file, length: *mut i64) -
     log.after(|calls, file| unsafe { (calls.file_size)(file, length) })
 }
 
-/// What is still kept belongs to a transaction that was given up: it is dropped, not written over what others may have
-/// written since.
-unsafe extern "C" fn close(file: *mut ffi::sqlite3_file) -> c_int {
-    // SAFETY: as in `write`.
-    let Some(Log { calls, kept, .. }) = (unsafe { Log::of(file) }) else { return ffi::SQLITE_IOERR_CLOSE };
-    // SAFETY: the pointer came from a box in `opened`; SQLite does not use the file again.
-    drop(unsafe { Box::from_raw(std::ptr::from_mut(kept)) });
-    // SAFETY: the table is put back that the file was opened with.
-    unsafe { (*file).pMethods = calls.table };
-    // SAFETY: as in `read`.
-    unsafe { (calls.close)(file) }
-}
-
 #[cfg(test)]
 mod tests {
     use std::path::Path;
@@ -272,7 +206,7 @@ mod tests {
             assert_eq!(rows(&other), (count as i64 + 1, sum));
             assert_eq!(found_after_crash(&path), (count as i64 + 1, sum));
         }
-        assert!(CALLS.get().is_some_and(Option::is_some), "the log was not opened through this module");
+        assert!(LOG.has_taken_any(), "the log was not opened through this module");
     }
 
     #[test]
