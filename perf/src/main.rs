@@ -8,7 +8,7 @@ use streamcast_perf::cells::{Options, SenderArguments, run_sender};
 use streamcast_perf::host::Host;
 use streamcast_perf::report;
 use streamcast_perf::results::{Run, RunSettings};
-use streamcast_perf::run::{self, Nearness, RunRequest};
+use streamcast_perf::run::{self, Nearness, RunError, RunRequest};
 use streamcast_perf::scenario::Scenario;
 
 /// Open-loop load generator for streamcast servers and their peers.
@@ -69,7 +69,7 @@ struct How {
     #[arg(long)]
     case: Option<Vec<String>>,
     /// How often each scenario is run, instead of what it says.
-    #[arg(long)]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=100))]
     repeats: Option<u32>,
     /// Folder for result files.
     #[arg(long, default_value = "perf/results/local")]
@@ -93,7 +93,7 @@ struct How {
     #[arg(long, default_value_t = 256 << 10)]
     read_bytes: usize,
     /// Factor on all times of the scenario, for quick looks.
-    #[arg(long, default_value_t = 1.0)]
+    #[arg(long, default_value_t = 1.0, value_parser = time_scale)]
     time_scale: f64,
     /// Measure only while a cache line goes from the server's cores to this program's and back in no more than so many
     /// nanoseconds, and again what ended farther apart. For virtual machines, whose processors the host moves about: all
@@ -110,8 +110,20 @@ dropped, a peer failed), which the report tells; 1 nothing measured. perf/README
 
 const FLOOR: &str = include_str!("../scenarios/floor.toml");
 
+fn time_scale(text: &str) -> Result<f64, &'static str> {
+    text.parse().ok().filter(|factor| (0.001..=1_000.0).contains(factor)).ok_or("write a number from 0.001 to 1000")
+}
+
 fn main() -> ExitCode {
-    match execute(Arguments::parse().command) {
+    let arguments = match Arguments::try_parse() {
+        Ok(arguments) => arguments,
+        // Its own status for mistakes is the one that stands for doubt here.
+        Err(error) => {
+            let _ = error.print();
+            return if error.use_stderr() { ExitCode::FAILURE } else { ExitCode::SUCCESS };
+        }
+    };
+    match execute(arguments.command) {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(2),
         Err(error) => {
@@ -203,12 +215,21 @@ fn run_all(scenarios: Vec<Scenario>, how: How) -> Result<bool, Box<dyn std::erro
         command: std::env::args().collect::<Vec<_>>().join(" "),
     };
     std::fs::create_dir_all(&request.options.data)?;
-    let mut well = true;
+    let (mut well, mut is_any_measured) = (true, false);
     for scenario in scenarios {
         eprintln!("# {}: {}", scenario.name, scenario.title);
-        let (path, sound) = run::run(scenario, &request)?;
-        eprintln!("wrote {}", path.display());
-        well &= sound;
+        match run::run(scenario, &request) {
+            Ok((path, sound)) => {
+                eprintln!("wrote {}", path.display());
+                (well, is_any_measured) = (well && sound, true);
+            }
+            // The chosen peers may have a part in the others.
+            Err(error @ RunError::Nothing(_)) => {
+                eprintln!("{error}");
+                well = false;
+            }
+            Err(error) => return Err(error.into()),
+        }
     }
-    Ok(well)
+    if is_any_measured { Ok(well) } else { Err("nothing was measured".into()) }
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::host::Host;
 use crate::record::Distribution;
-use crate::scenario::Scenario;
+use crate::scenario::{Scenario, Work};
 
 /// Version of the result format.
 pub const FORMAT: u32 = 1;
@@ -20,6 +20,9 @@ pub const CORE_ROUND_TRIP: &str = "core_round_trip_ns";
 /// The figure of every outcome that tells for how much of the time the host of a virtual machine did not let its cores work that
 /// were measured: percent, preparations included.
 pub const STOLEN: &str = "stolen_pct";
+
+/// Share of the offered deliveries that must arrive within a window.
+pub const KEPT_UP: f64 = 0.97;
 
 /// One run of one scenario.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -113,6 +116,9 @@ impl Outcome {
         if self.figures.get("connect_generator_busy_pct").is_some_and(|busy| *busy > BUSY_PCT) {
             limits.push("the generator could make no more connects".to_owned());
         }
+        if self.steps.is_empty() && self.figures.get("generator_busy_pct").is_some_and(|busy| *busy > BUSY_PCT) {
+            limits.push("the generator was busy nearly all the time".to_owned());
+        }
         let sustained = self.steps.iter().filter(|step| step.sustained);
         let Some(best) = sustained.max_by(|a, b| a.offered_per_s.total_cmp(&b.offered_per_s)) else { return limits };
         let failed: Vec<&Step> = self.steps.iter().filter(|step| step.offered_per_s > best.offered_per_s).collect();
@@ -205,6 +211,25 @@ impl Run {
     pub fn figure(&self, case: &str, peer: &str, figure: &str) -> Option<f64> {
         let of = |outcome: &&Outcome| outcome.case == case && outcome.peer == peer;
         median(self.outcomes.iter().filter(of).filter_map(|outcome| outcome.figures.get(figure).copied()).collect())
+    }
+
+    /// What makes the figures of an outcome doubtful.
+    pub fn doubts<'r>(&self, outcome: &'r Outcome) -> impl Iterator<Item = &'r str> {
+        let is_behind = |case: &Work| match (case, outcome.figures.get("deliveries_per_s")) {
+            (Work::Floor(floor), Some(delivered)) if floor.name == outcome.case => {
+                *delivered < KEPT_UP * floor.rate * floor.subscribers as f64 * f64::from(floor.frames_per_send)
+            }
+            _ => false,
+        };
+        let behind = self.scenario.cases.iter().any(is_behind).then_some("plain sends do not keep up with this rate");
+        outcome.problems.iter().map(String::as_str).chain(behind)
+    }
+
+    /// Whether there is any in a repeat of a case on a peer.
+    #[must_use]
+    pub fn is_in_doubt(&self, case: &str, peer: &str) -> bool {
+        let mut outcomes = self.outcomes.iter().filter(|outcome| outcome.case == case && outcome.peer == peer);
+        outcomes.any(|outcome| self.doubts(outcome).next().is_some())
     }
 
     /// A figure divided by another, each told by its case, peer and name, for every repeat that has both.

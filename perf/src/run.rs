@@ -7,7 +7,7 @@ use crate::cells::{Bench, CellError, Options};
 use crate::distance;
 use crate::host::Host;
 use crate::meanwhile::Meanwhile;
-use crate::results::{CORE_ROUND_TRIP, FORMAT, Outcome, ResultError, Run, STOLEN, Skipped};
+use crate::results::{CORE_ROUND_TRIP, FORMAT, Outcome, ResultError, Run, RunSettings, STOLEN, Skipped};
 use crate::scenario::{Scenario, ScenarioError, Work};
 use crate::server;
 
@@ -49,6 +49,8 @@ pub enum RunError {
     Result(#[from] ResultError),
     #[error("no case of scenario {0} is named `{1}`")]
     NoCase(String, String),
+    #[error("nothing of scenario {0} was measured, so no result is written")]
+    Nothing(String),
     #[error("cannot pin to cores {0:?}: {1}")]
     Pin(Vec<usize>, std::io::Error),
 }
@@ -60,7 +62,8 @@ pub enum RunError {
 pub fn run(mut scenario: Scenario, request: &RunRequest) -> Result<(PathBuf, bool), RunError> {
     if let Some(peers) = &request.peers {
         // Who has no script of its own is measured in any case.
-        scenario.peers = peers.iter().filter(|peer| !["floor", "disk"].contains(&peer.as_str())).cloned().collect();
+        scenario
+            .choose_peers(peers.iter().filter(|peer| !["floor", "disk"].contains(&peer.as_str())).cloned().collect());
     }
     if let Some(repeats) = request.repeats {
         scenario.repeats = repeats;
@@ -68,8 +71,15 @@ pub fn run(mut scenario: Scenario, request: &RunRequest) -> Result<(PathBuf, boo
     let chosen = chosen_cases(&scenario, request.cases.as_deref())?;
     crate::affinity::raise_open_files();
     crate::affinity::exact_timers();
-    let cores = &request.options.run.generator_cores;
-    crate::affinity::pin(cores).map_err(|error| RunError::Pin(cores.clone(), error))?;
+    let RunSettings { server_cores, generator_cores, .. } = &request.options.run;
+    // The server's only to see that they are there.
+    for cores in [server_cores, generator_cores] {
+        crate::affinity::pin(cores).map_err(|error| RunError::Pin(cores.clone(), error))?;
+    }
+    if server_cores.iter().any(|core| generator_cores.contains(core)) {
+        eprintln!("note: the server shares a core with this program, and the figures are of both");
+    }
+    std::fs::create_dir_all(&request.out).map_err(|error| ResultError::Write(request.out.clone(), error))?;
 
     let bench = Bench::new(&scenario, &request.options)?;
     let (mut outcomes, mut skipped) = (Vec::new(), Vec::new());
@@ -94,6 +104,9 @@ pub fn run(mut scenario: Scenario, request: &RunRequest) -> Result<(PathBuf, boo
                 }
             }
         }
+    }
+    if outcomes.is_empty() {
+        return Err(RunError::Nothing(scenario.name));
     }
     let run = Run {
         format: FORMAT,

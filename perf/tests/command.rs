@@ -36,7 +36,7 @@ window = 1
 case = "floor"
 figure = "deliveries_per_s"
 peer = "floor"
-at_least = 0.5
+at_least = 2.0
 relative_to = { peer = "floor" }
 
 [[target]]
@@ -96,7 +96,7 @@ fn a_run_becomes_a_result_file_and_a_report() {
     let report = ["report", "out", "--html", "page.html", "--into", "doc.md", "--markdown", "tables.md"];
     assert!(perf(here, &report).status.success());
     let tables = std::fs::read_to_string(here.join("tables.md")).unwrap();
-    for expected in ["### small: Small", "| met |", "not measured", "absent is not installed", "| processor |"] {
+    for expected in ["### small: Small", "| **missed** |", "not measured", "absent is not installed", "| processor |"] {
         assert!(tables.contains(expected), "{expected} is not in {tables}");
     }
     assert!(std::fs::read_to_string(here.join("doc.md")).unwrap().contains("### small: Small"));
@@ -111,10 +111,14 @@ fn mistakes_end_with_a_clear_error() {
     let fails = |arguments: &[&str], told: &str| {
         let output = perf(here, arguments);
         let error = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(!output.status.success() && error.contains(told), "{error} does not tell {told}");
+        assert!(output.status.code() == Some(1) && error.contains(told), "{error} does not tell {told}");
     };
     fails(&["run", "nothing.toml"], "cannot read scenario nothing.toml");
     fails(&["run", "small.toml", "--case", "bogus"], "no case of scenario small is named `bogus`");
+    fails(&["run", "small.toml", "--bogus"], "--bogus");
+    fails(&["run", "small.toml", "--repeats", "0"], "--repeats");
+    fails(&["run", "small.toml", "--time-scale", "nan"], "from 0.001 to 1000");
+    fails(&["run", "small.toml", "--server-cores", "1000"], "cannot pin to cores [1000]");
     fails(&["report", "nowhere"], "cannot read nowhere");
     let case = ["run", "small.toml", "--case", "publish", "--generator-cores", "0"];
     let only = |peer: &'static str| [&case[..], &["--peers", "peers", "--peer", peer]].concat();
@@ -126,4 +130,7 @@ fn mistakes_end_with_a_clear_error() {
     let short = "#!/bin/sh\necho '{\"wire\":\"streamcast\",\"version\":\"1\",\"argv\":[\"/bin/sh\",\"-c\",\"echo gone; exit 3\"]}'\n";
     script(here, "short", short);
     fails(&only("short"), "ended at once (exit status: 3); its log ends with: gone");
+    for left in ["perf/results/local", "target/perf/data"] {
+        assert_eq!(std::fs::read_dir(here.join(left)).unwrap().count(), 0, "{left}");
+    }
 }

@@ -3,12 +3,9 @@
 use super::bench::{Bench, CellError, note_end, note_problems, open_subscribers};
 use super::fanout::{self, Timing};
 use crate::load::Load;
-use crate::results::{Outcome, Step};
+use crate::results::{KEPT_UP, Outcome, Step};
 use crate::scenario::{Ladder, STREAM};
 use crate::server::Server;
-
-/// Share of the offered deliveries that must arrive within the window.
-const KEPT_UP: f64 = 0.97;
 
 /// Publish frames a second below which a step is too short to tell anything.
 const LEAST_REQUESTS_PER_S: f64 = 10.0;
@@ -20,7 +17,7 @@ pub(super) fn measure(bench: &Bench<'_>, case: &Ladder, peer: &str) -> Result<Ou
     outcome.version.clone_from(&server.peer.version);
     let mut load = None;
     let mut search = Search::new(case);
-    let mut next = Some(case.from);
+    let mut next = Some(search.from);
     while let Some(offered) = next {
         let step = climb(bench, case, &server, &mut load, offered, &mut outcome)?;
         // Where nobody was busy something else stood still.
@@ -53,6 +50,7 @@ const MAX_IDLE_FAILURES: u32 = 6;
 
 /// Which rates to try.
 struct Search {
+    from: f64,
     to: f64,
     growth: f64,
     /// The least rate at which a step tells something.
@@ -61,6 +59,8 @@ struct Search {
     /// The last good and the first bad rate.
     good: Option<f64>,
     bad: Option<f64>,
+    /// A higher rate to try before nothing is said to hold: a batch may take about as long as is allowed at any rate.
+    last_chance: Option<f64>,
     /// How often the last rate has failed, and how many failures without load are left.
     failures: u32,
     idle_failures: u32,
@@ -68,13 +68,17 @@ struct Search {
 
 impl Search {
     fn new(case: &Ladder) -> Self {
+        let floor = LEAST_REQUESTS_PER_S * case.subscribers as f64 * f64::from(case.batch);
+        let from = case.from.max(floor).min(case.to);
         Self {
+            from,
             to: case.to,
             growth: case.growth,
-            floor: LEAST_REQUESTS_PER_S * case.subscribers as f64 * f64::from(case.batch),
+            floor,
             refinements: case.refinements,
             good: None,
             bad: None,
+            last_chance: Some(from * case.growth).filter(|higher| *higher <= case.to),
             failures: 0,
             idle_failures: MAX_IDLE_FAILURES,
         }
@@ -106,7 +110,13 @@ impl Search {
                 Some((good * bad).sqrt())
             }
             // Even the first step was too much: go down until something holds.
-            (None, Some(bad)) if bad / self.growth >= self.floor => Some(bad / self.growth),
+            (None, Some(bad)) if bad < self.from * self.growth && bad / self.growth >= self.floor => {
+                Some(bad / self.growth)
+            }
+            (None, Some(_)) => {
+                self.bad = None;
+                self.last_chance.take()
+            }
             _ => None,
         }
     }
@@ -188,7 +198,18 @@ mod tests {
     use super::*;
 
     fn search(refinements: u32) -> Search {
-        Search { to: 8.0, growth: 2.0, floor: 0.5, refinements, good: None, bad: None, failures: 0, idle_failures: 2 }
+        Search {
+            from: 1.0,
+            to: 8.0,
+            growth: 2.0,
+            floor: 0.5,
+            refinements,
+            good: None,
+            bad: None,
+            last_chance: Some(2.0),
+            failures: 0,
+            idle_failures: 2,
+        }
     }
 
     /// The rates that are tried when `holds` says which are sustained, from 1 on.
@@ -214,6 +235,7 @@ mod tests {
     #[test]
     fn rates_fall_where_even_the_first_is_too_much() {
         assert_eq!(tried(search(0), |rate| rate < 1.0), [1.0, 1.0, 0.5]);
-        assert_eq!(tried(search(9), |_| false), [1.0, 1.0, 0.5, 0.5]);
+        assert_eq!(tried(search(9), |_| false), [1.0, 1.0, 0.5, 0.5, 2.0, 2.0]);
+        assert_eq!(tried(search(0), |rate| rate > 1.0), [1.0, 1.0, 0.5, 0.5, 2.0, 4.0, 8.0]);
     }
 }

@@ -18,9 +18,11 @@ impl Observed {
         self.usage.process_ns as f64 / events as f64
     }
 
-    /// As [`Observed::cpu_ns_per`], of all that the server's cores did.
+    /// As [`Observed::cpu_ns_per`], of all that the server's cores did. No number where that is clearly less than what the server
+    /// alone did: not every kernel counts idle time exactly.
     pub fn cores_ns_per(&self, events: u64) -> f64 {
-        self.usage.cores_ns as f64 / events as f64
+        let is_possible = self.usage.cores_ns as f64 >= 0.9 * self.usage.process_ns as f64;
+        if is_possible { self.usage.cores_ns as f64 / events as f64 } else { f64::NAN }
     }
 
     /// Share of one core that the server's processes used.

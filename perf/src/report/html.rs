@@ -7,7 +7,7 @@ use super::format::number;
 use super::markdown::{peers_of, remarks};
 use super::plots;
 use super::svg::{colour, escape};
-use super::targets::verdicts;
+use super::targets::{Standing, verdicts};
 use crate::results::Run;
 use crate::scenario::Work;
 
@@ -106,11 +106,8 @@ fn targets(out: &mut String, run: &Run) {
     for verdict in verdicts {
         let work = run.scenario.cases.iter().find(|work| work.name() == verdict.case);
         let label = work.map_or(verdict.figure.as_str(), |work| label(work, &verdict.figure));
-        let (class, word) = match verdict.met {
-            Some(true) => ("met", "met"),
-            Some(false) => ("missed", "missed"),
-            None => ("", "not measured"),
-        };
+        let word = verdict.standing.word();
+        let class = if matches!(verdict.standing, Standing::Met | Standing::Missed) { word } else { "" };
         let _ = write!(
             out,
             "<tr><td>{}: {}</td><td>{}</td><td>{}</td><td class=\"{class}\">{word}</td></tr>",

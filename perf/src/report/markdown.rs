@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use super::figures::{label, shown};
 use super::format::number;
-use super::targets::{Verdict, verdicts};
+use super::targets::{Standing, Verdict, verdicts};
 use crate::results::{CORE_ROUND_TRIP, Run, STOLEN};
 use crate::scenario::Work;
 
@@ -15,7 +15,8 @@ pub fn document(runs: &[Run], picture: impl Fn(&Run) -> Option<String>) -> Strin
     summary(&mut out, runs);
     machine(&mut out, runs);
     for run in runs {
-        scenario(&mut out, run, picture(run));
+        let elsewhere = Some(run.host.processor.as_str()).filter(|processor| *processor != runs[0].host.processor);
+        scenario(&mut out, run, elsewhere, picture(run));
     }
     out
 }
@@ -27,7 +28,7 @@ fn summary(out: &mut String, runs: &[Run]) {
     if all.is_empty() {
         return;
     }
-    let met = all.iter().filter(|(_, verdict)| verdict.met == Some(true)).count();
+    let met = all.iter().filter(|(_, verdict)| verdict.standing == Standing::Met).count();
     let _ = writeln!(out, "{met} of {} targets are met.\n", all.len());
     let _ = writeln!(out, "| | target | wanted | reached | |\n|---|---|---|---|---|");
     for (run, verdict) in &all {
@@ -68,9 +69,13 @@ fn machine(out: &mut String, runs: &[Run]) {
     );
 }
 
-fn scenario(out: &mut String, run: &Run, picture: Option<String>) {
+/// `elsewhere` is the processor, where that is not the one in the table of the machine.
+fn scenario(out: &mut String, run: &Run, elsewhere: Option<&str>, picture: Option<String>) {
     let _ = writeln!(out, "### {}: {}\n", run.scenario.name, run.scenario.title);
     let _ = writeln!(out, "`{}`\n", run.command);
+    if let Some(processor) = elsewhere {
+        let _ = writeln!(out, "On another machine: {processor}.\n");
+    }
     if run.settings.time_scale < 1.0 {
         let _ = writeln!(out, "A quick look: all times are {} of the scenario's.\n", run.settings.time_scale);
     }
@@ -132,10 +137,9 @@ fn targets(out: &mut String, run: &Run) {
 fn line(run: &Run, verdict: &Verdict) -> String {
     let work = run.scenario.cases.iter().find(|work| work.name() == verdict.case);
     let label = work.map_or(verdict.figure.as_str(), |work| label(work, &verdict.figure));
-    let met = match verdict.met {
-        Some(true) => "met",
-        Some(false) => "**missed**",
-        None => "not measured",
+    let met = match verdict.standing {
+        Standing::Missed => "**missed**",
+        other => other.word(),
     };
     let reached = verdict.reached.map_or("–".to_owned(), number);
     format!("{}: {label} | {} | {reached} | {met} |", verdict.case, verdict.wanted)
@@ -144,11 +148,13 @@ fn line(run: &Run, verdict: &Verdict) -> String {
 /// What is to be said of a run beside its figures: what went wrong, what was not measured, and why.
 pub(super) fn remarks(run: &Run) -> Vec<String> {
     let doubts = run.outcomes.iter().flat_map(|outcome| {
-        let problems = outcome.problems.iter().cloned().chain(outcome.limits());
+        let problems = run.doubts(outcome).map(str::to_owned).chain(outcome.limits());
         problems.map(move |problem| format!("{}, {}: {problem}", outcome.case, outcome.peer))
     });
     let skipped = run.skipped.iter().map(|skipped| format!("{}, {}: {}", skipped.case, skipped.peer, skipped.why));
-    doubts.chain(skipped).collect()
+    // Repeats tend to say the same.
+    let mut said = std::collections::HashSet::new();
+    doubts.chain(skipped).filter(|remark| said.insert(remark.clone())).collect()
 }
 
 const BEGIN: &str = "<!-- measured: begin -->";

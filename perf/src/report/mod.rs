@@ -13,4 +13,4 @@ pub use format::number;
 pub use html::page;
 pub use markdown::{document, put_between_marks};
 pub use sheet::{overview, sheet};
-pub use targets::{Verdict, verdicts};
+pub use targets::{Standing, Verdict, verdicts};

@@ -14,8 +14,31 @@ pub struct Verdict {
     pub wanted: String,
     /// The figure that was reached, if it was measured.
     pub reached: Option<f64>,
-    /// `None` when something it needs was not measured.
-    pub met: Option<bool>,
+    pub standing: Standing,
+}
+
+/// Whether a target was met.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Standing {
+    Met,
+    Missed,
+    /// The figures would do, but something went wrong while they were taken, or those that they are compared with.
+    InDoubt,
+    /// Something it needs was not measured.
+    NotMeasured,
+}
+
+impl Standing {
+    /// As reports say it.
+    #[must_use]
+    pub fn word(self) -> &'static str {
+        match self {
+            Self::Met => "met",
+            Self::Missed => "missed",
+            Self::InDoubt => "in doubt",
+            Self::NotMeasured => "not measured",
+        }
+    }
 }
 
 /// Judges every target of a run by the medians of its repeats. What is compared with something else is compared repeat by repeat,
@@ -31,8 +54,10 @@ fn judge(run: &Run, target: &Target) -> Option<Verdict> {
     // What a bound is multiplied by; and what it is compared with, in words.
     let mut unit = Some(1.0);
     let mut compared = None;
+    let mut is_in_doubt = run.is_in_doubt(&target.case, &peer);
     if let Some(to) = &target.relative_to {
         let (case, figure) = (to.case.as_ref().unwrap_or(&target.case), to.figure.as_ref().unwrap_or(&target.figure));
+        is_in_doubt |= run.is_in_doubt(case, &to.peer);
         let ratios = run.ratios((&target.case, &peer, &target.figure), (case, &to.peer, figure));
         if ratios.len() > 1 {
             compared = Some((&to.peer, format!(", median of {} ratios", ratios.len())));
@@ -58,13 +83,19 @@ fn judge(run: &Run, target: &Target) -> Option<Verdict> {
             met = met.map(|before| before && holds);
         }
     }
+    let standing = match met {
+        None => Standing::NotMeasured,
+        Some(false) => Standing::Missed,
+        Some(true) if is_in_doubt => Standing::InDoubt,
+        Some(true) => Standing::Met,
+    };
     Some(Verdict {
         case: target.case.clone(),
         peer,
         figure: target.figure.clone(),
         wanted: wanted.join(", "),
         reached,
-        met,
+        standing,
     })
 }
 
@@ -107,18 +138,48 @@ mod tests {
         }
     }
 
-    fn verdict(figures: &[(f64, f64)]) -> (String, Option<f64>, Option<bool>) {
+    fn verdict(figures: &[(f64, f64)]) -> (String, Option<f64>, Standing) {
         let verdict = verdicts(&run(figures)).remove(0);
-        (verdict.wanted, verdict.reached, verdict.met)
+        (verdict.wanted, verdict.reached, verdict.standing)
     }
 
     #[test]
     fn others_are_compared_repeat_by_repeat() {
-        assert_eq!(verdict(&[]), ("≤ 0.75 × other (not measured)".to_owned(), None, None));
-        assert_eq!(verdict(&[(3.0, 4.0)]), ("≤ 0.75 × other = 3.00".to_owned(), Some(3.0), Some(true)));
+        assert_eq!(verdict(&[]), ("≤ 0.75 × other (not measured)".to_owned(), None, Standing::NotMeasured));
+        assert_eq!(verdict(&[(3.0, 4.0)]), ("≤ 0.75 × other = 3.00".to_owned(), Some(3.0), Standing::Met));
         // The machine was three times as slow in the second repeat, and in half of the third.
         let repeats = [(2.0, 4.0), (6.0, 12.0), (2.0, 12.0)];
-        assert_eq!(verdict(&repeats), ("≤ 0.75 × other, median of 3 ratios".to_owned(), Some(0.5), Some(true)));
-        assert_eq!(verdict(&[(4.0, 4.0), (1.0, 9.0), (9.0, 9.0)]).2, Some(false));
+        assert_eq!(verdict(&repeats), ("≤ 0.75 × other, median of 3 ratios".to_owned(), Some(0.5), Standing::Met));
+        assert_eq!(verdict(&[(4.0, 4.0), (1.0, 9.0), (9.0, 9.0)]).2, Standing::Missed);
+    }
+
+    #[test]
+    fn nothing_is_met_where_either_side_has_gone_wrong() {
+        for (ours, side, standing) in
+            [(1.0, 0, Standing::InDoubt), (1.0, 1, Standing::InDoubt), (9.0, 1, Standing::Missed)]
+        {
+            let mut run = run(&[(ours, 4.0)]);
+            run.outcomes[side].problems.push("the server ended".to_owned());
+            assert_eq!(verdicts(&run)[0].standing, standing);
+        }
+    }
+
+    #[test]
+    fn a_floor_that_falls_behind_is_no_yardstick() {
+        let mut run = run(&[]);
+        run.scenario = Scenario::parse(include_str!("../../scenarios/a.toml"), "a".to_owned()).unwrap();
+        run.outcomes = vec![Outcome::new("floor", "floor"), Outcome::new("fanout", "streamcast-uring")];
+        run.outcomes.iter_mut().for_each(|outcome| outcome.set("cpu_us_per_frame", 3.0));
+        for (deliveries_per_s, standing) in [(199e3, Standing::Met), (140e3, Standing::InDoubt)] {
+            run.outcomes[0].set("deliveries_per_s", deliveries_per_s);
+            assert_eq!(verdicts(&run)[0].standing, standing);
+        }
+    }
+
+    #[test]
+    fn choosing_peers_does_not_change_who_is_judged() {
+        let mut run = run(&[(3.0, 4.0)]);
+        run.scenario.choose_peers(vec!["other".to_owned(), "ours".to_owned()]);
+        assert_eq!(verdicts(&run)[0].reached, Some(3.0));
     }
 }

@@ -185,6 +185,14 @@ impl Scenario {
         })
     }
 
+    /// Has these peers measured instead. Targets stay with whom they were about, also if that one is left out.
+    pub fn choose_peers(&mut self, peers: Vec<String>) {
+        for target in &mut self.targets {
+            target.peer = target.peer.take().or_else(|| self.peers.first().cloned());
+        }
+        self.peers = peers;
+    }
+
     /// Whether a target is about a peer, or compares another one with it; without targets all are.
     #[must_use]
     pub fn is_judged(&self, peer: &str) -> bool {

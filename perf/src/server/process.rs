@@ -86,7 +86,9 @@ impl Server {
     pub fn start(request: &StartRequest<'_>) -> Result<Self, ServerError> {
         let fail = |error| ServerError::Root(request.root.to_owned(), error);
         empty_root(request.root).map_err(fail)?;
-        Self::start_on(request)
+        Self::start_on(request).inspect_err(|_| {
+            let _ = fs::remove_dir_all(request.root);
+        })
     }
 
     /// Stops it, has commands run on its root, and starts it again there.
