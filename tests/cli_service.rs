@@ -201,3 +201,22 @@ fn a_broker_under_nohup_outlives_a_hangup() {
     is_ready(ask_whether_ready(&listener));
     service.stop();
 }
+
+#[test]
+fn the_host_is_tuned_only_for_cores_and_interfaces_that_it_has() {
+    let tune = |arguments: &[&str]| {
+        let script = concat!(env!("CARGO_MANIFEST_DIR"), "/deploy/tune");
+        Command::new(script).arg("--dry-run").args(arguments).output().unwrap()
+    };
+    for (arguments, told) in [
+        (&["--cores", "0,x"][..], "not a list of cores"),
+        (&["--cores", "0,3-1"], "the lower one comes first"),
+        (&["--cores", "0,9999"], "no core 9999"),
+        (&["--cores", "0", "--nic", "nope"], "no interface nope"),
+    ] {
+        let output = tune(arguments);
+        assert!(output.status.code() == Some(2) && output.stdout.is_empty(), "{output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains(told), "{output:?}");
+    }
+    assert!(tune(&["--cores", "0", "--nic", "lo"]).status.success());
+}
