@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use super::common::{CoreArgs, Form, Signals, start_logging};
+use super::common::{CoreArgs, Form, Signals, runtime, start_logging};
 use super::exit::Exit;
 use crate::broker::Broker;
 use crate::config::{self, Config, Log, LogLevel};
@@ -68,14 +68,14 @@ pub fn run(args: Args) -> Exit {
     if let Err(error) = start_logging(log) {
         return Exit::Usage.because(error);
     }
+    // Before there is a folder that a signal would leave behind. The broker's runtime hands over what comes meanwhile.
+    let signals = match runtime() {
+        Ok(early) => early.block_on(async { Signals::listen().with_hangup() }),
+        Err(error) => return Exit::Failed.because(error),
+    };
     let serve = |config: Config, ready: Box<dyn FnOnce(Serving) + Send>| {
         let mut broker = Broker::start(&config)?;
         let runtime = broker.runtime().clone();
-        // Whoever reads the address may ask for the end at once.
-        let signals = {
-            let _inside = runtime.enter();
-            Signals::listen().with_hangup()
-        };
         ready(Serving { address: broker.address(), runtime: runtime.clone() });
         let asked = runtime.spawn(asked_to_stop(signals));
         while !asked.is_finished() && broker.dead_part().is_none() {

@@ -1,8 +1,8 @@
 //! The folder of a demo: the one it was given, or one of its own that goes with it.
 
-use std::fs::DirBuilder;
+use std::fs::{DirBuilder, File};
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -12,7 +12,8 @@ const MAX_TRIES: u32 = 16;
 /// A folder; a temporary one is removed with everything in it when this is dropped.
 pub struct Root {
     path: PathBuf,
-    temporary: bool,
+    /// The folder that was made, kept open so that no other gets its number.
+    temporary: Option<File>,
 }
 
 impl Root {
@@ -23,7 +24,7 @@ impl Root {
     /// If no folder can be made.
     pub fn new(given: Option<PathBuf>) -> io::Result<Self> {
         if let Some(path) = given {
-            return Ok(Self { path, temporary: false });
+            return Ok(Self { path, temporary: None });
         }
         let below = std::env::temp_dir();
         let nanos = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.subsec_nanos());
@@ -31,7 +32,7 @@ impl Root {
         loop {
             let path = below.join(format!("streamcast-demo-{}-{:06x}", std::process::id(), (nanos >> 4) + tries));
             match DirBuilder::new().mode(0o700).create(&path) {
-                Ok(()) => return Ok(Self { path, temporary: true }),
+                Ok(()) => return Ok(Self { temporary: Some(File::open(&path)?), path }),
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists && tries < MAX_TRIES => tries += 1,
                 Err(error) => return Err(error),
             }
@@ -45,13 +46,17 @@ impl Root {
 
     /// Whether it is removed at the end.
     pub fn is_temporary(&self) -> bool {
-        self.temporary
+        self.temporary.is_some()
     }
 }
 
 impl Drop for Root {
     fn drop(&mut self) {
-        if self.temporary
+        // Somebody may have moved it away, and put another in its place.
+        let number = |found: io::Result<std::fs::Metadata>| found.ok().map(|found| (found.dev(), found.ino()));
+        let made = self.temporary.as_ref().and_then(|made| number(made.metadata()));
+        if made.is_some()
+            && made == number(self.path.symlink_metadata())
             && let Err(error) = std::fs::remove_dir_all(&self.path)
         {
             tracing::warn!(%error, root = %self.path.display(), "the demo's folder stays behind");
@@ -75,5 +80,15 @@ mod tests {
         assert!(!given.is_temporary());
         drop(given);
         assert!(other.path().is_dir());
+    }
+
+    #[test]
+    fn a_folder_in_the_place_of_its_own_stays() {
+        let own = Root::new(None).expect("a folder");
+        let path = own.path().to_owned();
+        std::fs::remove_dir(&path).expect("removed");
+        std::fs::create_dir(&path).expect("another");
+        drop(own);
+        std::fs::remove_dir(&path).expect("it is still there");
     }
 }
