@@ -61,7 +61,8 @@ enum Verb {
         /// Let publishers name themselves and number their rows
         #[arg(long)]
         exactly_once: bool,
-        /// Take up a stream that is there already, and fail where there is none
+        /// Take up a stream that is there already. Where there is none it fails, and the name takes nothing else until `create`
+        /// has made the stream on the stopped broker's root
         #[arg(long)]
         open_existing: bool,
         /// Declare it only
@@ -154,7 +155,15 @@ impl Session {
                     "initialization": if open_existing { "open_existing" } else { "create_if_absent" },
                 });
                 self.change(Method::PUT, &name, "", Precondition::New, &declaration, "declared").await?;
-                if stopped { Ok(()) } else { self.desire(&name, "serving", "served").await }
+                if stopped {
+                    return Ok(());
+                }
+                self.desire(&name, "serving", "served").await.map_err(|trouble| match trouble {
+                    Trouble::Refused(why) if open_existing => Trouble::Refused(format!(
+                        "{why}. If there is no stream {name} to open, stop the broker and make it with `create` first"
+                    )),
+                    other => other,
+                })
             }
             Verb::Serve { name } => self.desire(&name, "serving", "served").await,
             Verb::Stop { name } => self.desire(&name, "stopped", "stopped").await,
