@@ -8,7 +8,7 @@ use std::os::unix::fs::FileExt;
 
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::client::{Cursor, CursorError, Position};
 
@@ -42,6 +42,7 @@ pub enum OutputError {
 pub struct Output {
     sender: mpsc::Sender<Lines>,
     ended: oneshot::Receiver<Result<(), OutputError>>,
+    progress: watch::Receiver<()>,
 }
 
 impl Output {
@@ -53,6 +54,7 @@ impl Output {
         let (sender, mut receiver) = mpsc::channel::<Lines>(WAITING_BATCHES);
         let (outcome, ended) = oneshot::channel();
         let mut target = Target::new(File::from(io::stdout().as_fd().try_clone_to_owned()?))?;
+        let progress = target.progress.subscribe();
         std::thread::Builder::new().name("output".to_owned()).spawn(move || {
             let mut write_all = || {
                 target.end_half_line().map_err(OutputError::Write)?;
@@ -64,7 +66,12 @@ impl Output {
             // Whoever does not ask any more has given the output up.
             let _ = outcome.send(write_all());
         })?;
-        Ok(Self { sender, ended })
+        Ok(Self { sender, ended, progress })
+    }
+
+    /// Changes whenever the output has taken something.
+    pub fn progress(&self) -> watch::Receiver<()> {
+        self.progress.clone()
     }
 
     /// Waits until there is room for another batch. False when the output has ended.
@@ -127,12 +134,13 @@ struct Target {
     file: File,
     /// A file on disk, and no pipe or terminal.
     is_regular: bool,
+    progress: watch::Sender<()>,
 }
 
 impl Target {
     fn new(file: File) -> io::Result<Self> {
         let is_regular = file.metadata()?.is_file();
-        Ok(Self { file, is_regular })
+        Ok(Self { file, is_regular, progress: watch::Sender::new(()) })
     }
 
     /// Begins a new line behind what somebody was killed over.
@@ -155,10 +163,12 @@ impl Target {
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         let mut written = 0;
         while written < bytes.len() {
-            let error = match self.file.write(&bytes[written..]) {
+            let rest = &bytes[written..];
+            let error = match self.file.write(if self.is_regular { rest } else { first_piece(rest) }) {
                 Ok(0) => io::ErrorKind::WriteZero.into(),
                 Ok(more) => {
                     written += more;
+                    self.progress.send_replace(());
                     continue;
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
@@ -196,6 +206,12 @@ impl Target {
     }
 }
 
+/// As many of the first lines as a pipe takes all at once or not at all; of a longer line, that much of its beginning.
+fn first_piece(lines: &[u8]) -> &[u8] {
+    let most = &lines[..lines.len().min(libc::PIPE_BUF)];
+    most.iter().rposition(|byte| *byte == b'\n').map_or(most, |last| &most[..=last])
+}
+
 #[cfg(test)]
 mod tests {
     use std::fs;
@@ -221,5 +237,27 @@ mod tests {
         File::options().append(true).open(&path).expect("opened").write_all(b"other\n").expect("written");
         target.take_back(2).expect("no error");
         assert_eq!(fs::read_to_string(&path).expect("read"), "old\n1\n2\nother\n");
+    }
+
+    #[test]
+    fn a_full_pipe_has_whole_lines_and_gets_the_rest_though_it_does_not_block() {
+        let (mut reader, writer) = io::pipe().expect("a pipe");
+        let flags = rustix::fs::OFlags::NONBLOCK;
+        rustix::fs::fcntl_setfl(&writer, flags).expect("not blocking");
+        let mut target = Target::new(File::from(std::os::fd::OwnedFd::from(writer))).expect("a pipe");
+        let lines = "a line of some length\n".repeat(20_000).into_bytes();
+        let mut got = Vec::new();
+        std::thread::scope(|threads| {
+            let lines = &lines;
+            threads.spawn(move || target.write(lines).expect("written"));
+            let mut all_there_is = vec![0; lines.len()];
+            while let bytes @ 1.. = io::Read::read(&mut reader, &mut all_there_is).expect("read") {
+                got.extend_from_slice(&all_there_is[..bytes]);
+                std::thread::sleep(std::time::Duration::from_millis(5));
+                got.push(if got.ends_with(b"\n") { b'+' } else { b'-' });
+            }
+        });
+        got.retain(|byte| *byte != b'+');
+        assert!(got == lines, "a read has ended in the middle of a line, or something is missing");
     }
 }

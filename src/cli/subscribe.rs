@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use tokio::sync::watch;
 
 use super::common::{ReachArgs, Signals, runtime, seconds};
 use super::exit::{EXIT_CODES, Exit};
@@ -107,18 +108,17 @@ pub fn run(args: Args) -> Exit {
         let mut signals = Signals::listen();
         let mut follower = Follower::new(follow);
         let result = printer.run(&mut follower, &output, &mut signals).await;
-        let mut written = None;
+        let (mut written, progress) = (None, output.progress());
         let rest = async { tokio::join!(follower.close(), async { written = Some(output.finish().await) }) };
         tokio::select! {
             _ = rest => {}
-            () = given_up(&mut signals, matches!(result, Ok(End::Signal))) => {}
+            () = given_up(&mut signals, progress, matches!(result, Ok(End::Signal))) => {}
         }
         (result, written)
     });
     match (written, result) {
-        (None, _) => {
-            Exit::Interrupted.because("interrupted while the output took nothing; its last lines are not written")
-        }
+        (None, _) => Exit::Interrupted
+            .because("interrupted before the output had taken everything; its last lines are not written"),
         (Some(Err(OutputError::Closed)), _) => Exit::Done,
         (Some(Err(error)), _) => Exit::File.because(error),
         (Some(Ok(())), Err(error)) => Exit::client(&error),
@@ -132,14 +132,17 @@ pub fn run(args: Args) -> Exit {
     }
 }
 
-/// Until nobody wants to wait any more: the second signal, or a while after the first.
-async fn given_up(signals: &mut Signals, is_asked: bool) {
+/// Until nobody wants to wait any more: the second signal, or a while without progress after the first.
+async fn given_up(signals: &mut Signals, mut progress: watch::Receiver<()>, is_asked: bool) {
     if !is_asked {
         signals.next().await;
     }
-    tokio::select! {
-        () = signals.next() => {}
-        () = tokio::time::sleep(LAST_WRITES) => {}
+    loop {
+        tokio::select! {
+            () = signals.next() => return,
+            () = tokio::time::sleep(LAST_WRITES) => return,
+            Ok(()) = progress.changed() => {}
+        }
     }
 }
 

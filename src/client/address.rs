@@ -100,11 +100,11 @@ impl Address {
         self.target([Some("publish".to_owned()), publisher])
     }
 
-    /// Target of a page of rows over HTTP, which begins where the parameter `from` says.
+    /// Target of pages of rows over HTTP, but for where they begin. By the stream's id: its name may be another one's by then.
     #[must_use]
-    pub fn page_target(&self, from: &str, filter: Option<&str>) -> String {
+    pub fn page_target(stream_id: &str, filter: Option<&str>) -> String {
         let filter = filter.map(|filter| format!("&where={}", encode(filter))).unwrap_or_default();
-        format!("/v1/streams/{}/entries?{from}&limit={PAGE_ROWS}{filter}", encode(&self.stream()))
+        format!("/v1/streams/str_{}/entries?limit={PAGE_ROWS}{filter}", encode(&stream_id.replace('-', "")))
     }
 
     fn target(&self, added: [Option<String>; 2]) -> String {

@@ -1,11 +1,14 @@
 //! A cursor file: the last row a consumer has handled, replaced as a whole so that a crash leaves the old or the new.
+//!
+//! It holds a number and nothing else, as those of the Python client do: that takes any other file for none, and starts at the
+//! newest row. Which stream the number belongs to is in a second file beside it.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
 /// Largest cursor file that is read, in bytes.
 const MAX_FILE_BYTES: u64 = 4_096;
@@ -14,12 +17,11 @@ const MAX_FILE_BYTES: u64 = 4_096;
 const MAX_LINKS: usize = 40;
 
 /// What a cursor file holds.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct Position {
     /// Offset of the last row that was handled; the next one to ask for is one above.
     pub offset: u64,
     /// The stream it belongs to.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stream_id: Option<String>,
 }
 
@@ -60,6 +62,7 @@ pub enum CursorError {
 #[derive(Debug, Clone)]
 pub struct Cursor {
     path: PathBuf,
+    identity: PathBuf,
     temporary: PathBuf,
     lock: PathBuf,
 }
@@ -90,7 +93,7 @@ impl Cursor {
             name.push(end);
             name.into()
         };
-        Self { temporary: beside(".new"), lock: beside(".lock"), path }
+        Self { identity: beside(".id"), temporary: beside(".new"), lock: beside(".lock"), path }
     }
 
     /// Keeps others from using the cursor: each of two would set it back or ahead to where it is itself. The cursor's own
@@ -115,26 +118,17 @@ impl Cursor {
         }
     }
 
-    /// The saved position, `None` when there is no file yet. A file with nothing but a number is taken too.
+    /// The saved position, `None` when there is no file yet. The JSON object of earlier versions is taken too.
     ///
     /// # Errors
     /// When the file cannot be read or holds something else.
     pub fn load(&self) -> Result<Option<Position>, CursorError> {
-        let failed = |source| CursorError::Read { path: self.path.clone(), source };
-        let file = match File::open(&self.path) {
-            Ok(file) => file,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(failed(error)),
-        };
-        let mut bytes = Vec::new();
-        file.take(MAX_FILE_BYTES).read_to_end(&mut bytes).map_err(failed)?;
-        let text = String::from_utf8_lossy(&bytes);
-        let plain = text.trim().parse().map(|offset| Position { offset, stream_id: None });
-        let object = || text.starts_with('{').then(|| serde_json::from_str(&text).ok()).flatten();
-        match plain.ok().or_else(object) {
-            Some(position) => Ok(Some(position)),
-            None => Err(CursorError::Foreign { path: self.path.clone() }),
+        let Some(text) = read(&self.path)? else { return Ok(None) };
+        if let Ok(offset) = text.parse() {
+            return Ok(Some(Position { offset, stream_id: read(&self.identity)? }));
         }
+        let object = text.starts_with('{').then(|| serde_json::from_str(&text).ok()).flatten();
+        object.map(Some).ok_or_else(|| CursorError::Foreign { path: self.path.clone() })
     }
 
     /// Replaces the saved position; it is on disk when this returns.
@@ -142,15 +136,33 @@ impl Cursor {
     /// # Errors
     /// When the file cannot be written; the old position is there still.
     pub fn save(&self, position: &Position) -> Result<(), CursorError> {
-        let save = || -> io::Result<()> {
-            let mut text = serde_json::to_vec(position)?;
-            text.push(b'\n');
-            let mut file = File::create(&self.temporary)?;
-            file.write_all(&text)?;
-            file.sync_data()?;
-            fs::rename(&self.temporary, &self.path)
-        };
-        save().map_err(|source| CursorError::Write { path: self.path.clone(), source })
+        // First, so that an offset never stands beside the identity that a removed cursor has left.
+        if read(&self.identity)? != position.stream_id {
+            let changed = match &position.stream_id {
+                Some(id) => self.replace(&self.identity, id),
+                None => fs::remove_file(&self.identity),
+            };
+            changed.map_err(|source| CursorError::Write { path: self.identity.clone(), source })?;
+        }
+        let replaced = self.replace(&self.path, &position.offset.to_string());
+        replaced.map_err(|source| CursorError::Write { path: self.path.clone(), source })
+    }
+
+    fn replace(&self, path: &Path, line: &str) -> io::Result<()> {
+        let mut file = File::create(&self.temporary)?;
+        file.write_all(format!("{line}\n").as_bytes())?;
+        file.sync_data()?;
+        fs::rename(&self.temporary, path)
+    }
+}
+
+/// The text of a small file without the space around it; `None` when there is no such file.
+fn read(path: &Path) -> Result<Option<String>, CursorError> {
+    let mut bytes = Vec::new();
+    match File::open(path).and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(&mut bytes)) {
+        Ok(_) => Ok(Some(String::from_utf8_lossy(&bytes).trim().to_owned())),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(source) => Err(CursorError::Read { path: path.to_owned(), source }),
     }
 }
 
@@ -178,11 +190,29 @@ mod tests {
             let position = Position { offset, stream_id };
             cursor.save(&position).expect("saved");
             assert_eq!(cursor.load().expect("loaded"), Some(position));
+            assert_eq!(fs::read_to_string(&path).expect("read"), format!("{offset}\n"));
         }
         fs::write(&path, "400").expect("written");
         assert_eq!(cursor.load().expect("a plain number"), Some(Position { offset: 400, stream_id: None }));
         let left: Vec<_> = fs::read_dir(directory.path()).expect("listed").collect();
         assert_eq!(left.len(), 1);
+    }
+
+    #[test]
+    fn the_identity_outlasts_another_client_s_number_but_not_the_cursor() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("c");
+        let cursor = Cursor::new(&path);
+        let at = |offset, id: &str| Position { offset, stream_id: Some(id.to_owned()) };
+        fs::write(&path, r#"{"offset":3,"stream_id":"x"}"#).expect("written");
+        assert_eq!(cursor.load().expect("an earlier version's"), Some(at(3, "x")));
+        cursor.save(&at(4, "x")).expect("saved");
+        fs::write(&path, "9").expect("written");
+        assert_eq!(cursor.load().expect("read"), Some(at(9, "x")));
+        fs::remove_file(&path).expect("removed");
+        assert_eq!(cursor.load().expect("no file is fine"), None);
+        cursor.save(&at(1, "y")).expect("saved");
+        assert_eq!(cursor.load().expect("read"), Some(at(1, "y")));
     }
 
     #[test]

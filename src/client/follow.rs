@@ -189,10 +189,12 @@ impl Follower {
         };
         check_id(stream_id.as_deref(), &greeting)?;
         let is_too_old = matches!(refusal.kind, CloseKind::NotReplayable(NotReplayable::TooOld { .. }));
-        let (true, Some(from), Some(end)) = (is_too_old, self.next, greeting.end_offset) else {
+        let (true, Some(from), Some((end, id))) =
+            (is_too_old, self.next, greeting.end_offset.zip(greeting.stream_id.as_ref()))
+        else {
             return Err(refusal.into());
         };
-        let mut pages = Pages::new(address, &options.trust, from, filter.as_deref(), end);
+        let mut pages = Pages::new(address, &options.trust, id, (from, end), filter.as_deref());
         match pages.turn().await {
             Ok(()) => {}
             Err(error) if error.is_retryable() => return self.failed(error),

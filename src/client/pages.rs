@@ -18,8 +18,8 @@ type Fetch = Pin<Box<dyn Future<Output = Result<(u16, Bytes), ClientError>> + Se
 /// The rows of a stream from an offset on, up to its end.
 pub(super) struct Pages {
     control: Control,
-    address: Address,
-    filter: Option<String>,
+    /// The target of every page, but for where it begins.
+    target: String,
     /// The page that is on its way. Kept here, so that nobody who stops waiting has it sent again.
     fetch: Option<Fetch>,
     /// Rows that have come.
@@ -47,12 +47,11 @@ struct Entry<'p> {
 }
 
 impl Pages {
-    /// The rows that match `filter` from `offset` on; `end` is where the stream ends now.
-    pub fn new(address: &Address, trust: &Trust, offset: u64, filter: Option<&str>, end: u64) -> Self {
+    /// The rows that match `filter` from `offset` on, of the stream with this `id`; `end` is where it ends now.
+    pub fn new(address: &Address, trust: &Trust, id: &str, (offset, end): (u64, u64), filter: Option<&str>) -> Self {
         Self {
             control: Control::at(address.clone(), trust.clone()),
-            address: address.clone(),
-            filter: filter.map(str::to_owned),
+            target: Address::page_target(id, filter),
             fetch: None,
             rows: VecDeque::new(),
             next: Some(format!("offset={offset}")),
@@ -83,7 +82,7 @@ impl Pages {
     pub async fn turn(&mut self) -> Result<(), ClientError> {
         let Some(from) = &self.next else { return Ok(()) };
         let fetch = self.fetch.get_or_insert_with(|| {
-            let (control, target) = (self.control.clone(), self.address.page_target(from, self.filter.as_deref()));
+            let (control, target) = (self.control.clone(), format!("{}&{from}", self.target));
             Box::pin(async move { control.fetch(&target).await })
         });
         let fetched = fetch.await;

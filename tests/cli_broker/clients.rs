@@ -82,6 +82,30 @@ fn an_output_that_takes_nothing_does_not_keep_a_subscriber_that_shall_end() {
 }
 
 #[test]
+fn an_output_that_is_slow_gets_all_that_has_come() {
+    let broker = Broker::start();
+    assert_eq!(broker.publish("r", &[], &rows(1..=20_000)).0, 0);
+    let options = ["--offset", "0", "--cursor", "c"];
+    let mut subscriber = broker.command("subscribe", "r", &options).spawn().expect("it runs");
+    let mut out = BufReader::new(subscriber.stdout.take().expect("an output"));
+    assert_eq!(id(&next_line(&mut out)), 1);
+    // Until its queue is full.
+    std::thread::sleep(std::time::Duration::from_millis(500));
+    signal(&subscriber, "-TERM");
+    let mut last = 1;
+    for line in std::io::BufRead::lines(out) {
+        last += 1;
+        assert_eq!(id(&line.expect("a line")), last);
+        // For longer than an output that takes nothing is waited for.
+        if last < 3_000 {
+            std::thread::sleep(std::time::Duration::from_millis(2));
+        }
+    }
+    assert_eq!(ended(&mut subscriber).code(), Some(0));
+    assert_eq!(fs::read_to_string(broker.directory.path().join("c")).expect("a cursor"), format!("{last}\n"));
+}
+
+#[test]
 fn a_cursor_is_kept_by_one_client_at_a_time() {
     let broker = Broker::start();
     let options = ["--cursor", "c", "--limit", "1"];
@@ -136,9 +160,7 @@ fn rows_further_back_than_replays_reach_come_nevertheless() {
     wait_for(&mut notes(&mut waiting), "connected to short");
     signal(&waiting, "-TERM");
     assert_eq!(ended(&mut waiting).code(), Some(0));
-    let cursor: Value =
-        serde_json::from_slice(&fs::read(broker.directory.path().join("c")).expect("a cursor")).expect("JSON");
-    assert_eq!(cursor["offset"], 30);
+    assert_eq!(fs::read_to_string(broker.directory.path().join("c")).expect("a cursor"), "30\n");
     assert_eq!(broker.publish("short", &[], &rows(31..=60)).0, 0);
     let (code, lines, err) = broker.subscribe("short", &[&options[..], &[&rare(50), "--limit", "1"]].concat());
     assert_eq!((code, ids_of(&lines)), (0, vec![50]), "{err}");

@@ -1,13 +1,15 @@
 """One story through every call of the official client, on a stream of trades."""
 
 import asyncio
+import json
+import subprocess
 import tempfile
 import unittest
 from pathlib import Path
 
 import streamcast as sc
 
-from broker import Broker, Case, stream
+from broker import ADAPTER, Broker, Case, stream
 
 TRADES = {
     "type": "object",
@@ -88,6 +90,18 @@ class Calls(Case):
                 await pub.send(trade(101))
                 # With the next ping, which is 20 s away, it would come in any case.
                 self.assertEqual((await asyncio.wait_for(sub.recv(), 10))[0], 101)
+
+    async def test_a_cursor_goes_to_the_command_line_and_back(self):
+        path = Path(self.scratch.name) / "cursor"
+        async with sc.publish(self.uri) as pub:
+            await pub.send_many([trade(i) for i in range(1, 21)])
+        command = [ADAPTER.program(), "subscribe", self.uri, "--offset", "1", "--cursor", path, "--limit", "3", "-q"]
+        seen = []
+        for _ in range(2):
+            seen += [json.loads(line)[0] for line in subprocess.check_output(command, timeout=60).splitlines()]
+            async with sc.connect(self.uri, cursor=path) as sub:
+                seen += [(await asyncio.wait_for(sub.recv(), 60))[0] for _ in range(3)]
+        self.assertEqual(seen, list(range(1, 13)))
 
     async def test_cursor_resumes_where_the_consumer_was(self):
         path = Path(self.scratch.name) / "cursor"
