@@ -13,7 +13,7 @@ fn decode(pieces: impl Iterator<Item = Vec<u8>>) -> (Vec<(u8, Vec<u8>)>, bool) {
     let mut inbound = Inbound::default();
     let mut messages = Vec::new();
     for mut piece in pieces {
-        let outcome = inbound.decode(&mut piece, LIMIT_BYTES, |message| {
+        let mut each = |message: Message<'_>| {
             messages.push(match message {
                 Message::Text(text) => {
                     assert!(std::str::from_utf8(text).is_ok());
@@ -26,7 +26,11 @@ fn decode(pieces: impl Iterator<Item = Vec<u8>>) -> (Vec<(u8, Vec<u8>)>, bool) {
                 Message::Close(Some((code, reason))) => (8, [&code.to_be_bytes(), reason.as_bytes()].concat()),
             });
             Flow::Continue
-        });
+        };
+        let mut outcome = inbound.decode(&mut piece, LIMIT_BYTES, &mut each);
+        while matches!(outcome, Ok(Flow::Stop)) {
+            outcome = inbound.decode(&mut [], LIMIT_BYTES, &mut each);
+        }
         if outcome.is_err() {
             return (messages, false);
         }

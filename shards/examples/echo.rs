@@ -68,6 +68,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         inbox: receiver,
         peers: vec![Peer { inbox: sender, connections: Arc::new(AtomicIsize::new(0)) }],
         handoff: Arc::new(|stream: TcpStream, _: Vec<u8>| drop(stream)),
+        handed: Box::new(|| 0),
         shared: None,
     };
     let thread = shard::spawn(setup, |_| Echo)?;

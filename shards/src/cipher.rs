@@ -128,8 +128,11 @@ pub(crate) fn farewell<S>(conn: &mut Conn<S>) {
     if conn.kernel.is_some() {
         return crate::kernel::close_notify(fd);
     }
-    let Some(secured) = conn.secured.as_mut().filter(|secured| secured.pending().is_empty()) else { return };
-    secured.finish();
+    let Some(secured) = conn.secured.as_mut() else { return };
+    // What is pending may be an alert that says what was wrong.
+    if secured.pending().is_empty() {
+        secured.finish();
+    }
     let bytes = secured.pending();
     // SAFETY: the bytes are valid for the call, and the descriptor is open.
     unsafe { libc::send(fd, bytes.as_ptr().cast(), bytes.len(), libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL) };

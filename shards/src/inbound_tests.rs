@@ -153,6 +153,24 @@ fn a_consumer_can_stop_after_a_frame_that_came_in_pieces() {
     assert_eq!(decoded(&bytes, 5).expect("well-formed"), whole[..2]);
 }
 
+#[test]
+fn floods_of_frames_without_data_are_taken_in_parts() {
+    for minor in [frame(0x89, b""), frame(0x00, b"")] {
+        let mut bytes = [frame(0x01, b"a"), minor.repeat(10 * MINOR_FRAMES), frame(0x80, b"b")].concat();
+        let (mut inbound, mut texts, mut stops) = (Inbound::default(), 0, 0);
+        let mut each = |message: Message<'_>| {
+            texts += usize::from(matches!(message, Message::Text(text) if text == b"ab"));
+            Flow::Continue
+        };
+        while inbound.decode(&mut std::mem::take(&mut bytes), LIMIT_BYTES, &mut each).expect("well-formed")
+            == Flow::Stop
+        {
+            stops += 1;
+        }
+        assert_eq!((texts, stops), (1, 10));
+    }
+}
+
 proptest! {
     #[test]
     fn unmasking_is_byte_by_byte(mut payload: Vec<u8>, mask: [u8; 4]) {

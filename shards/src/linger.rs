@@ -20,10 +20,13 @@ impl Lingering {
     pub(crate) fn keep(&mut self, socket: OwnedFd, now_s: u32) {
         // SAFETY: the descriptor is open.
         unsafe { libc::shutdown(socket.as_raw_fd(), libc::SHUT_WR) };
-        if self.0.len() >= MAX_LINGERING {
-            self.0.pop_front();
-        }
+        self.shorten(MAX_LINGERING - 1);
         self.0.push_back((now_s + LINGER_S, socket));
+    }
+
+    /// Closes the oldest, so that `most` are left.
+    pub(crate) fn shorten(&mut self, most: usize) {
+        self.0.drain(..self.0.len().saturating_sub(most));
     }
 
     /// Closes those whose time is over.

@@ -39,7 +39,6 @@ const READING: Duration = Duration::from_micros(500);
 const ACCEPTS_IN_A_ROW: usize = 64;
 /// How long accepting rests when there is no descriptor or no place for another connection.
 const ACCEPT_REST: Duration = Duration::from_millis(20);
-
 /// How often the log is told that this is so.
 const TELL_FULL_EVERY: Duration = Duration::from_secs(60);
 /// The longest wait: the clock is looked at as often.
@@ -72,6 +71,8 @@ pub struct Setup<R> {
     pub peers: Vec<Peer<R>>,
     /// Takes plain HTTP requests.
     pub handoff: Handoff,
+    /// Tells how many of the connections that all shards have handed over are still open: they count as theirs.
+    pub handed: Box<dyn Fn() -> usize + Send>,
     /// Its processor, if somebody else works there for it.
     pub shared: Option<Arc<SharedCore>>,
 }
@@ -115,6 +116,7 @@ struct Shard<A: App> {
     /// None when nobody is accepted any more.
     listeners: Vec<TcpListener>,
     doorbell: Doorbell,
+    handed: Box<dyn Fn() -> usize + Send>,
     /// When accepting goes on after a rest.
     accept_at: Option<Instant>,
     /// When the log was last told that it takes none.
@@ -158,6 +160,7 @@ impl<A: App> Shard<A> {
             bell,
             listeners: setup.listeners,
             doorbell: setup.doorbell,
+            handed: setup.handed,
             accept_at: None,
             told_full: None,
             rested: Vec::new(),
@@ -319,10 +322,12 @@ impl<A: App> Shard<A> {
     fn accept_from(&mut self, place: usize) -> io::Result<()> {
         for _ in 0..ACCEPTS_IN_A_ROW {
             let Some(listener) = self.listeners.get(place) else { return Ok(()) };
-            if self.core.engine.connections() >= self.core.engine.settings.max_connections {
+            let open = self.core.engine.connections() + (self.handed)() / self.core.peers.len();
+            let Some(room) = self.core.engine.settings.max_connections.checked_sub(open + 1) else {
                 self.rest_from_accepting(&"it has its part of max_connections");
                 return Ok(());
-            }
+            };
+            self.core.engine.lingering.shorten(room);
             match accept_one(listener) {
                 Ok(socket) => self.admit(socket),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
@@ -374,6 +379,9 @@ impl<A: App> Shard<A> {
             if let Some(conn) = self.core.engine.conn_mut(id).filter(|conn| conn.kernel.is_some()) {
                 conn.readable = true;
                 self.read(id);
+            }
+            if self.core.engine.conn(id).is_some_and(|conn| conn.stopped) {
+                self.line_up(id);
             }
         }
     }

@@ -69,7 +69,7 @@ pub(super) fn encryption(
     match (handshaken, kernel.filter(|_| reads)) {
         (None, _) => Ok(Encryption::Clear),
         (Some(handshaken), Some(kernel)) => kernel.take_over(socket, handshaken),
-        (Some(handshaken), None) => Ok(Record::encryption(handshaken.keys)),
+        (Some(handshaken), None) => Ok(Record::encryption(handshaken)),
     }
 }
 

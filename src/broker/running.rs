@@ -264,6 +264,7 @@ impl Broker {
         };
         let shards = self.plan.shards.len();
         let max_connections = limits::connections().unwrap_or(usize::MAX).min(config.max_connections as usize);
+        let http = self.http.clone();
         let setup = shard::Setup {
             index,
             core: self.plan.shards[index],
@@ -282,6 +283,7 @@ impl Broker {
             inbox: receiver,
             peers: self.peers.clone(),
             handoff: handoff(&self.http),
+            handed: Box::new(move || http.connections()),
             shared: (self.plan.shards[index] == self.plan.writer).then(|| self.writer.core()),
         };
         let thread = shard::spawn(setup, move |_| SessionApp::new(links)).map_err(BrokerError::Thread)?;

@@ -40,6 +40,11 @@ impl Activity {
         self.update(|phase| (phase == Phase::Idle).then_some((Phase::Head, now)));
     }
 
+    /// The handshake is over, and the first request is due.
+    pub fn secured(&self, now: Instant) {
+        self.update(|_| Some((Phase::Head, now)));
+    }
+
     /// The header fields are complete.
     pub fn requested(&self, now: Instant) {
         self.update(|_| Some((Phase::Answer, now)));

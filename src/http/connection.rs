@@ -88,10 +88,14 @@ pub async fn serve(app: Arc<App>, adopted: Adopted, stopping: watch::Receiver<Op
         return converse(app, socket, from, Seat::Http { _place: adopted.place }, activity, stopping).await;
     };
     // A handshake is what comes before the first request: it has the time of a head.
-    let handshake = TlsAcceptor::from(certificates.current()).accept(socket.with_records());
+    let handshake = async {
+        // An alert is tried only once, and what was read before can call for one at once.
+        socket.writable().await?;
+        TlsAcceptor::from(certificates.current()).accept(socket.with_records()).await
+    };
     match tokio::time::timeout(limits.head_timeout, handshake).await {
         Ok(Ok(secured)) => {
-            activity.answered(Instant::now());
+            activity.secured(Instant::now());
             converse(app, secured, from, Seat::Handshake(Arc::new(adopted.place)), activity, stopping).await;
         }
         Ok(Err(error)) => tracing::debug!(%error, ?peer, "a TLS handshake failed"),

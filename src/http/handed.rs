@@ -1,7 +1,7 @@
 //! A socket that somebody else began to read: it yields those bytes first.
 
 use std::io;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant};
@@ -24,6 +24,9 @@ const MAX_LINGER_BYTES: usize = 32 << 20;
 /// would be none for minutes where it reads slowly.
 const UNSENT_BYTES: u32 = 128 << 10;
 
+/// Records of TLS after which others have their turn: those that say nothing, such as new keys, never get as far as a request.
+const RECORDS_IN_A_ROW: usize = 32;
+
 /// Bounds what a socket has not sent, and how long its peer's host may take nothing: writes to one that has vanished succeed for a
 /// quarter of an hour. Without a `silence` it is as the system has it. A socket that refuses works as before.
 fn watch_progress(socket: &TcpStream, silence: Option<Duration>) {
@@ -39,6 +42,8 @@ pub struct HandedSocket {
     taken: usize,
     /// Where records of TLS end in what was read, if there are any.
     edge: Option<RecordEdge>,
+    /// Records since others last had their turn.
+    records: usize,
     activity: Arc<Activity>,
     /// How long a peer whose request is not read may go on sending before its connection is reset.
     patience: Duration,
@@ -66,7 +71,16 @@ impl HandedSocket {
         socket.set_nonblocking(true)?;
         let socket = TcpStream::from_std(socket)?;
         watch_progress(&socket, Some(limits.idle_timeout));
-        Ok(Self { socket, already_read, taken: 0, edge: None, activity, patience: limits.linger, linger: None })
+        Ok(Self {
+            socket,
+            already_read,
+            taken: 0,
+            edge: None,
+            records: 0,
+            activity,
+            patience: limits.linger,
+            linger: None,
+        })
     }
 
     /// The same, with records of TLS in it.
@@ -86,31 +100,43 @@ impl HandedSocket {
         Ok((self.socket.into_std()?, rest))
     }
 
+    /// Waits until the runtime knows that the socket takes bytes.
+    ///
+    /// # Errors
+    /// If the runtime is ending.
+    pub async fn writable(&self) -> io::Result<()> {
+        self.socket.writable().await
+    }
+
     fn sent(&self) {
         self.activity.sent(Instant::now());
         // Hundreds of readers are served in one go, and a send takes longer than all else that is done for one of them.
         give_way();
     }
 
-    /// Whether nothing was read of a record that has not come whole, the bytes before included.
+    /// How far its records have come, the bytes before included.
     #[must_use]
-    pub fn is_at_edge(&self) -> bool {
-        self.edge.is_some_and(|mut edge| {
-            edge.pass(self.already_read.get(self.taken..).unwrap_or_default());
-            edge.is_whole()
-        })
+    pub fn edge(&self) -> RecordEdge {
+        let mut edge = self.edge.unwrap_or_default();
+        edge.pass(self.already_read.get(self.taken..).unwrap_or_default());
+        edge
     }
 }
 
 impl AsyncRead for HandedSocket {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if self.records >= RECORDS_IN_A_ROW {
+            self.records = 0;
+            // Not merely woken: sockets are looked at before a task that yields has its next turn.
+            ready!(pin!(tokio::task::yield_now()).poll(cx));
+        }
         if self.taken < self.already_read.len() {
             let count = buf.remaining().min(self.already_read.len() - self.taken);
-            let Self { already_read, taken, edge, .. } = &mut *self;
+            let Self { already_read, taken, edge, records, .. } = &mut *self;
             let bytes = &already_read[*taken..*taken + count];
             buf.put_slice(bytes);
             if let Some(edge) = edge {
-                edge.pass(bytes);
+                *records += edge.pass(bytes);
             }
             self.taken += count;
             if self.taken == self.already_read.len() {
@@ -124,9 +150,7 @@ impl AsyncRead for HandedSocket {
         if buf.filled().len() > before {
             self.activity.received(Instant::now());
         }
-        if let Some(edge) = &mut self.edge {
-            edge.pass(&buf.filled()[before..]);
-        }
+        self.records += self.edge.as_mut().map_or(0, |edge| edge.pass(&buf.filled()[before..]));
         Poll::Ready(Ok(()))
     }
 }

@@ -75,6 +75,11 @@ impl App {
         }))
     }
 
+    /// How many connections are open.
+    pub fn connections(&self) -> usize {
+        self.places.taken() + self.handshakes.taken()
+    }
+
     /// Counts a connection that found no place.
     pub fn count_refused(&self) {
         self.refused.inc();
@@ -238,7 +243,7 @@ impl App {
         own.extend(self.refused.collect());
         let help = "HTTP connections open.";
         if let Ok(gauge) = prometheus::IntGauge::new("streamcast_http_connections", help) {
-            gauge.set(i64::try_from(self.places.taken() + self.handshakes.taken()).unwrap_or(i64::MAX));
+            gauge.set(i64::try_from(self.connections()).unwrap_or(i64::MAX));
             own.extend(gauge.collect());
         }
         match metrics::render(&self.telemetry, self.health.readiness() == Readiness::Ready, own) {

@@ -150,6 +150,12 @@ impl HttpHandle {
         self.0.app.places.free()
     }
 
+    /// How many connections are open here, on their way to a shard or not.
+    #[must_use]
+    pub fn connections(&self) -> usize {
+        self.0.app.connections()
+    }
+
     /// How many encrypted connections may be on their way to a shard.
     #[must_use]
     pub fn handshakes(&self) -> usize {

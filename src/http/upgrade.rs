@@ -173,7 +173,7 @@ type Parted = (std::net::TcpStream, Vec<u8>, Option<Handshaken>);
 
 /// Takes an encrypted connection apart. What was read of it and not opened yet is opened here.
 fn part_encrypted(socket: HandedSocket, mut keys: ServerConnection, mut plain: Vec<u8>) -> std::io::Result<Parted> {
-    let at_edge = socket.is_at_edge();
+    let edge = socket.edge();
     let (socket, unread) = socket.into_parts()?;
     let mut unread = unread.as_slice();
     loop {
@@ -182,7 +182,7 @@ fn part_encrypted(socket: HandedSocket, mut keys: ServerConnection, mut plain: V
         plain.resize(begin + state.plaintext_bytes_to_read(), 0);
         keys.reader().read_exact(&mut plain[begin..])?;
         if unread.is_empty() {
-            return Ok((socket, plain, Some(Handshaken { keys: Box::new(keys), at_edge })));
+            return Ok((socket, plain, Some(Handshaken { keys: Box::new(keys), edge })));
         }
         keys.read_tls(&mut unread)?;
     }

@@ -13,24 +13,34 @@ pub struct RecordEdge {
 }
 
 impl RecordEdge {
-    /// Takes the bytes that follow those from before.
-    pub fn pass(&mut self, mut bytes: &[u8]) {
-        while let Some((&first, rest)) = bytes.split_first() {
-            if self.header < HEADER_BYTES {
-                if self.header >= 3 {
-                    self.left = self.left << 8 | u16::from(first);
-                }
-                self.header += 1;
-                bytes = rest;
-            } else {
-                let skipped = bytes.len().min(usize::from(self.left));
-                self.left -= skipped as u16;
-                bytes = &bytes[skipped..];
-            }
-            if self.header == HEADER_BYTES && self.left == 0 {
-                *self = Self::default();
-            }
+    /// Takes the bytes that follow those from before, and tells how many records end in them.
+    pub fn pass(&mut self, mut bytes: &[u8]) -> usize {
+        let mut records = 0;
+        while !bytes.is_empty() {
+            self.take_record(&mut bytes);
+            records += usize::from(self.is_whole());
         }
+        records
+    }
+
+    /// Takes of such bytes those up to the end of a record, or all if none ends in them.
+    pub fn take_record<'b>(&mut self, bytes: &mut &'b [u8]) -> &'b [u8] {
+        let mut taken = 0;
+        while self.header < HEADER_BYTES
+            && let Some(&byte) = bytes.get(taken)
+        {
+            if self.header >= 3 {
+                self.left = self.left << 8 | u16::from(byte);
+            }
+            self.header += 1;
+            taken += 1;
+        }
+        let skipped = (bytes.len() - taken).min(usize::from(self.left));
+        self.left -= skipped as u16;
+        if self.header == HEADER_BYTES && self.left == 0 {
+            *self = Self::default();
+        }
+        bytes.split_off(..taken + skipped).unwrap_or_default()
     }
 
     /// Whether the last record that has begun has come whole.
@@ -55,11 +65,12 @@ mod tests {
             edges.push(bytes.len());
         }
         for piece in [1, 2, 3, 4, 5, 6, 7, 255, 1_000, 20_000] {
-            let (mut edge, mut at) = (RecordEdge::default(), 0);
+            let (mut edge, mut at, mut records) = (RecordEdge::default(), 0, 0);
             assert!(edge.is_whole());
             for bytes in bytes.chunks(piece) {
-                edge.pass(bytes);
+                records += edge.pass(bytes);
                 at += bytes.len();
+                assert_eq!(records, edges[1..].iter().filter(|edge| **edge <= at).count());
                 assert_eq!(edge.is_whole(), edges.contains(&at), "{piece} at {at}");
             }
         }

@@ -10,6 +10,7 @@ use libc::{TLS_CIPHER_AES_GCM_128, TLS_CIPHER_AES_GCM_256, TLS_CIPHER_CHACHA20_P
 use rustls::{CipherSuite, ProtocolVersion, ServerConnection};
 use streamcast_shards::Encryption;
 
+use super::RecordEdge;
 use super::layout::CryptoInfo;
 use super::record::Record;
 
@@ -40,8 +41,8 @@ pub enum KernelTlsError {
 pub struct Handshaken {
     /// Its keys.
     pub keys: Box<ServerConnection>,
-    /// Whether nothing was read of a record that has not come whole.
-    pub at_edge: bool,
+    /// How much was read of a record that has not come whole.
+    pub edge: RecordEdge,
 }
 
 /// The kernel as the one that makes records.
@@ -84,18 +85,19 @@ impl KernelTls {
     /// # Errors
     /// When the kernel refuses what it has agreed to before, which costs the connection. Others stay with their shards then.
     pub fn take_over(&self, socket: &TcpStream, handshaken: Handshaken) -> io::Result<Encryption> {
-        let Handshaken { keys, at_edge } = handshaken;
+        let Handshaken { keys, edge } = &handshaken;
         let suite = keys.protocol_version().zip(keys.negotiated_cipher_suite().and_then(|suite| cipher(suite.suite())));
         let known = suite.filter(|suite| self.known.contains(suite));
-        let Some((version, cipher)) = known.filter(|_| at_edge && !keys.wants_write() && !self.failed.load(Relaxed))
+        let Some((version, cipher)) =
+            known.filter(|_| edge.is_whole() && !keys.wants_write() && !self.failed.load(Relaxed))
         else {
-            return Ok(Record::encryption(keys));
+            return Ok(Record::encryption(handshaken));
         };
         if begin(socket).is_err() {
-            return Ok(Record::encryption(keys));
+            return Ok(Record::encryption(handshaken));
         }
         // The keys are gone from here on: there is no way back.
-        let given = keys.dangerous_extract_secrets().map_err(io::Error::other).and_then(|secrets| {
+        let given = handshaken.keys.dangerous_extract_secrets().map_err(io::Error::other).and_then(|secrets| {
             let (sent, tx) = secrets.tx;
             let tx = CryptoInfo::new(version, sent, &tx).ok_or(io::ErrorKind::Unsupported)?;
             let rx = CryptoInfo::new(version, secrets.rx.0, &secrets.rx.1).ok_or(io::ErrorKind::Unsupported)?;

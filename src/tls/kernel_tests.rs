@@ -88,7 +88,7 @@ fn who_makes_records_makes_the_same() {
     for suite in SUITES {
         let Pair { client: (mut client, mut ours), server: (keys, mut socket) } = connected(suite);
         let version = keys.protocol_version().unwrap();
-        let encryption = kernel.take_over(&socket, Handshaken { keys, at_edge: true }).unwrap();
+        let encryption = kernel.take_over(&socket, Handshaken { keys, edge: RecordEdge::default() }).unwrap();
         match (&probed, encryption) {
             (Ok(probed), Encryption::Kernel { blocks }) => {
                 let found = cipher(suite).unwrap();
@@ -138,7 +138,9 @@ fn keys_stay_with_the_shard_where_the_kernel_would_lose_something() {
         if more {
             says_more(&mut keys);
         }
-        let encryption = kernel.take_over(&socket, Handshaken { keys, at_edge }).unwrap();
+        let mut edge = RecordEdge::default();
+        edge.pass(if at_edge { &[] } else { &[23] });
+        let encryption = kernel.take_over(&socket, Handshaken { keys, edge }).unwrap();
         assert!(matches!(encryption, Encryption::Shard(_)), "{at_edge} {more}");
     }
 }

@@ -1,34 +1,77 @@
 //! The record layer of a connection whose handshake is over.
 
 use std::io::{self, Read, Write};
+use std::time::{Duration, Instant};
 
 use rustls::ServerConnection;
 use streamcast_shards::{Cipher, Encryption};
 
+use super::{Handshaken, RecordEdge};
+
 /// What a record says at most.
 const RECORD_BYTES: usize = 16 * 1024;
 
+/// Records that say nothing which a peer may send in a while; one more ends its connection. New keys are such records: 27 bytes
+/// that take the shard as long as 30 kB of rows do, and an honest peer needs them once in hours.
+const MAX_SILENT_RECORDS: u32 = 64;
+const SILENT_RECORDS_IN: Duration = Duration::from_secs(1);
+
 /// A connection's keys, for the shard that has its socket.
-pub struct Record(Box<ServerConnection>);
+pub struct Record {
+    keys: Box<ServerConnection>,
+    edge: RecordEdge,
+    /// Since when records that say nothing are counted, and how many there were.
+    silent: Option<(Instant, u32)>,
+}
 
 impl Record {
     /// Takes over after the handshake.
     #[must_use]
-    pub fn new(mut connection: Box<ServerConnection>) -> Self {
+    pub fn new(Handshaken { mut keys, edge }: Handshaken) -> Self {
         // What is sealed leaves at once into the shard's buffers, which have bounds of their own.
-        connection.set_buffer_limit(None);
-        Self(connection)
+        keys.set_buffer_limit(None);
+        Self { keys, edge, silent: None }
     }
 
     /// The same for a shard.
     #[must_use]
-    pub fn encryption(connection: Box<ServerConnection>) -> Encryption {
-        Encryption::Shard(Box::new(Self::new(connection)))
+    pub fn encryption(handshaken: Handshaken) -> Encryption {
+        Encryption::Shard(Box::new(Self::new(handshaken)))
+    }
+
+    /// Opens a record or a part of one, as [`Cipher::open`] does.
+    fn open_one(&mut self, mut bytes: &[u8], plain: &mut Vec<u8>, sealed: &mut Vec<u8>) -> io::Result<bool> {
+        let mut closed = false;
+        loop {
+            if !bytes.is_empty() {
+                self.keys.read_tls(&mut bytes)?;
+            }
+            let state = self.keys.process_new_packets();
+            // An alert about what was wrong is on its way then.
+            self.take_sealed(sealed)?;
+            let state = state.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+            let ready = state.plaintext_bytes_to_read();
+            if ready > 0 {
+                let begin = plain.len();
+                plain.resize(begin + ready, 0);
+                self.keys.reader().read_exact(&mut plain[begin..])?;
+            }
+            closed |= state.peer_has_closed();
+            if bytes.is_empty() || closed {
+                return Ok(closed);
+            }
+        }
+    }
+
+    fn count_silent(&mut self, now: Instant) -> io::Result<()> {
+        let (since, count) = self.silent.filter(|(since, _)| now < *since + SILENT_RECORDS_IN).unwrap_or((now, 0));
+        self.silent = Some((since, count + 1));
+        if count < MAX_SILENT_RECORDS { Ok(()) } else { Err(io::Error::other("too many records that say nothing")) }
     }
 
     fn take_sealed(&mut self, sealed: &mut Vec<u8>) -> io::Result<()> {
-        while self.0.wants_write() {
-            self.0.write_tls(sealed)?;
+        while self.keys.wants_write() {
+            self.keys.write_tls(sealed)?;
         }
         Ok(())
     }
@@ -38,37 +81,27 @@ impl Cipher for Record {
     fn seal(&mut self, plain: &[u8], sealed: &mut Vec<u8>) -> io::Result<()> {
         // A record at a time: rustls makes each in memory of its own, which is the same and in the cache that way.
         for piece in plain.chunks(RECORD_BYTES) {
-            self.0.writer().write_all(piece)?;
+            self.keys.writer().write_all(piece)?;
             self.take_sealed(sealed)?;
         }
         Ok(())
     }
 
     fn open(&mut self, mut bytes: &[u8], plain: &mut Vec<u8>, sealed: &mut Vec<u8>) -> io::Result<bool> {
-        let mut closed = false;
-        loop {
-            if !bytes.is_empty() {
-                self.0.read_tls(&mut bytes)?;
+        while !bytes.is_empty() {
+            let (record, before) = (self.edge.take_record(&mut bytes), plain.len());
+            if self.open_one(record, plain, sealed)? {
+                return Ok(true);
             }
-            let state = self.0.process_new_packets();
-            // An alert about what was wrong is on its way then.
-            self.take_sealed(sealed)?;
-            let state = state.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
-            let ready = state.plaintext_bytes_to_read();
-            if ready > 0 {
-                let begin = plain.len();
-                plain.resize(begin + ready, 0);
-                self.0.reader().read_exact(&mut plain[begin..])?;
-            }
-            closed |= state.peer_has_closed();
-            if bytes.is_empty() || closed {
-                return Ok(closed);
+            if self.edge.is_whole() && plain.len() == before {
+                self.count_silent(Instant::now())?;
             }
         }
+        Ok(false)
     }
 
     fn finish(&mut self, sealed: &mut Vec<u8>) {
-        self.0.send_close_notify();
+        self.keys.send_close_notify();
         // Into memory: it cannot fail.
         let _ = self.take_sealed(sealed);
     }
@@ -118,7 +151,7 @@ mod tests {
             }
             feed(&mut client, &down);
         }
-        (client, Record::new(Box::new(server)))
+        (client, Record::new(Handshaken { keys: Box::new(server), edge: RecordEdge::default() }))
     }
 
     fn feed(client: &mut ClientConnection, mut bytes: &[u8]) {
@@ -171,5 +204,28 @@ mod tests {
                 )
                 .is_err()
         );
+    }
+
+    #[test]
+    fn new_keys_are_taken_now_and_then_but_not_in_floods() {
+        let (mut client, mut record) = connected();
+        let mut changes = |times: u32| {
+            let mut up = Vec::new();
+            for _ in 0..times {
+                client.refresh_traffic_keys().unwrap();
+                client.writer().write_all(b"x").unwrap();
+                while client.wants_write() {
+                    client.write_tls(&mut up).unwrap();
+                }
+            }
+            up
+        };
+        let (few, more, flood) = (changes(MAX_SILENT_RECORDS), changes(1), changes(20 * MAX_SILENT_RECORDS));
+        let (mut plain, mut sealed) = (Vec::new(), Vec::new());
+        assert!(!record.open(&few, &mut plain, &mut sealed).unwrap());
+        record.silent = record.silent.map(|(since, count)| (since - SILENT_RECORDS_IN, count));
+        assert!(!record.open(&more, &mut plain, &mut sealed).unwrap());
+        assert_eq!(plain.len(), MAX_SILENT_RECORDS as usize + 1);
+        assert!(record.open(&flood, &mut plain, &mut sealed).unwrap_err().to_string().contains("say nothing"));
     }
 }

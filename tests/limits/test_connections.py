@@ -8,7 +8,7 @@ import time
 import unittest
 
 from broker import A, PATIENCE_S, Broker, Case, Closed, Conn, Peer, Refused, eventually, http, row, rows, stream
-from peer import PING, frame, upgrade
+from peer import CLOSE, PING, frame, upgrade
 
 
 async def ends(reader, within: float) -> tuple[bytes, float]:
@@ -40,6 +40,26 @@ class Connections(Case):
                         break
                     except (Closed, Refused, OSError):
                         await asyncio.sleep(0.05)
+
+    async def test_sockets_that_linger_take_no_more_descriptors(self):
+        async with Broker(stream("r", A), max_connections=20) as broker:
+            await broker.publish("r", row(1))
+            before, most = broker.open_files(), 0
+            for _ in range(200):
+                reader, writer = await asyncio.open_connection("127.0.0.1", broker.port)
+                writer.write(upgrade("/r", broker.port) + frame(CLOSE, b"\x03\xe8"))
+                await ends(reader, PATIENCE_S)
+                writer.close()
+                most = max(most, broker.open_files())
+            self.assertLessEqual(most, before + 30)
+
+    async def test_a_flood_of_pings_that_comes_with_the_request_is_answered_to_the_last(self):
+        async with Broker(stream("r", A)) as broker:
+            reader, writer = await asyncio.open_connection("127.0.0.1", broker.port)
+            writer.write(upgrade("/r", broker.port) + frame(PING, b"") * 5_000 + frame(PING, b"last"))
+            async with asyncio.timeout(PATIENCE_S):
+                await reader.readuntil(b"\x8a\x04last")
+            writer.close()
 
     async def test_descriptors_are_given_back(self):
         async with Broker(stream("r", A)) as broker:

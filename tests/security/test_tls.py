@@ -7,6 +7,7 @@ import os
 import resource
 import shutil
 import signal
+import socket
 import ssl
 import subprocess
 import unittest
@@ -191,6 +192,11 @@ class Tls(Secured):
         await eventually(lambda: "certificates cannot be read" in self.log(), "nothing is said of it")
         self.assertEqual(codes(await self.secret(request("GET", "/healthz"))), [200])
 
+    async def test_a_hello_that_is_refused_is_told_why(self):
+        self.context.set_alpn_protocols(["h2"])
+        with self.assertRaisesRegex(ssl.SSLError, "alert|ALERT"):
+            await self.secret(request("GET", "/healthz"))
+
     async def test_a_handshake_that_never_ends_is_given_up(self):
         peers = [await asyncio.open_connection("127.0.0.1", self.port) for _ in range(100)]
         for _, writer in peers:
@@ -212,10 +218,26 @@ class Handshakes(Secured):
 
     async def test_they_take_no_place_of_http_unless_they_ask_for_it(self):
         found = []
-        for number, (reader, writer) in enumerate(await self.shaken(920)):
+        for number in range(920):
+            [(reader, writer)] = await self.shaken(1)
             writer.write(request("GET", "/healthz") if number < 900 else upgrade("/r", basic()))
             found += codes(await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), PATIENCE_S))
         self.assertEqual(found, [200] * 896 + [503] * 4 + [101] * 20)
+
+    async def test_silence_after_the_handshake_has_the_time_of_a_head(self):
+        [(reader, _)] = await self.shaken(1)
+        with contextlib.suppress(ConnectionError):
+            await asyncio.wait_for(reader.read(), 45)  # an idle connection has 60 s
+
+    async def test_they_count_as_connections(self):
+        self.broker.adapter.settings["max_connections"] = 20
+        await self.broker.restart()
+        held = await self.shaken(20)
+        late = asyncio.create_task(self.shaken(1))
+        self.assertFalse((await asyncio.wait([late], timeout=1))[0], "one more than max_connections was let in")
+        for _, writer in held:
+            writer.transport.abort()
+        await asyncio.wait_for(late, PATIENCE_S)
 
     async def test_one_that_asks_while_the_broker_stops_is_told_so(self):
         for _ in range(5):  # it has a second for that, which a busy machine may miss
@@ -370,6 +392,16 @@ class ClientCertificates(Secured):
         self.context = trusting(self.cert, own=own)
         self.broker.adapter.settings["tls"] = Table(cert=str(self.cert), key=str(self.key_file), client_ca=str(own[0]), kernel=self.kernel or "off")
         return args
+
+    async def test_no_session_is_resumed_without_it(self):
+        for self.context.maximum_version in (ssl.TLSVersion.TLSv1_3, ssl.TLSVersion.TLSv1_2):
+            session = None
+            for _ in range(2):
+                bare = socket.create_connection(("127.0.0.1", self.port), PATIENCE_S)
+                with self.context.wrap_socket(bare, server_hostname="localhost", session=session) as peer:
+                    peer.sendall(request("GET", "/healthz"))
+                    self.assertEqual((codes(peer.recv(4096)), peer.session_reused), ([200], False))
+                    session = peer.session
 
     async def test_it_is_asked_for(self):
         self.assertEqual(codes(await self.secret(upgrade("/r", basic()))), [101])
