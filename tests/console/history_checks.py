@@ -2,6 +2,7 @@
 
 import json
 import re
+import subprocess
 
 import checks
 from broker import Broker
@@ -115,6 +116,36 @@ class History(checks.Page):
             expect(page.locator("#publish-row")).to_have_value(re.compile('"exact":9007199254740993}$'))
             expect(page.locator("#connect")).to_contain_text('"exact":9007199254740993}\' |')
 
+    def test_odd_rows_are_shown_as_they_are_and_harm_no_shell(self):
+        self.broker.call("POST", "/v1/streams", {"name": "odd"})
+        row = {"text": "\x7f\x7f';\n\\n", "nested": [9007199254740993]}
+        self.broker.insert("odd", [{"wide": "x" * 100_000}, row])
+        with self.page() as page:
+            self.choose(page, "odd")
+            newest, wide = (shown["row"] for shown in self.rows(page, 2))
+            self.assertEqual(json.loads(newest), row)
+            self.assertLess(len(wide), 1_100)
+            line = page.locator("#connect code", has_text="streamcast-uring publish").text_content()
+            self.assertTrue(line.isprintable(), line)
+            self.assertEqual(json.loads(subprocess.check_output(["sh", "-c", line.split(" | ")[0]])), row)
+
+    def test_the_tail_misses_nothing_over_a_restart_and_mixes_no_streams(self):
+        self.broker.call("POST", "/v1/streams", {"name": "twice"})
+        samples = checks.Samples()
+        with self.page(calm=False, prepare=samples.watch) as page:
+            self.choose(page, "twice")
+            expect(page.locator("#tail-status")).to_contain_text("Subscribed")
+            # The page is not to hear that the name was free in between, nor that there are rows.
+            samples.held = True
+            self.broker.stop()
+            self.broker.start()
+            self.broker.insert("twice", [{"of": "first"}] * 2)
+            self.assertEqual([shown["offset"] for shown in self.rows(page, 2)], ["2", "1"])
+            self.broker.call("DELETE", "/v1/streams/twice")
+            self.broker.call("POST", "/v1/streams", {"name": "twice"})
+            self.broker.insert("twice", [{"of": "second"}] * 5)
+            expect(page.locator("#tail-table")).not_to_contain_text("first")
+
     def test_streams_that_are_left_at_once_are_left_silently(self):
         with self.page() as page:
             page.evaluate("""async () => {
@@ -170,7 +201,7 @@ class History(checks.Page):
             self.assertEqual(self.offsets(page), [1, 2, 3, 6, 7, 9, 10])
             holes = page.locator("#browse-table tr.hole").all_text_contents()
             self.assertEqual([text.split(" no row")[0] for text in holes], ["offsets 4 to 5 hold", "offset 8 holds"])
-            expect(page.locator("#browse-table")).to_contain_text('{"user":9,"exact":"9007199254740993"}')
+            expect(page.locator("#browse-table")).to_contain_text('{"user":9,"exact":9007199254740993}')
             self.picture(page, "browse-light")
 
     def test_rows_that_are_not_kept_are_named_with_a_way_on(self):

@@ -3,6 +3,12 @@
 /** A word for a POSIX shell. */
 const quoted = (text) => `'${text.replaceAll("'", "'\\''")}'`;
 
+/** JSON without the control characters that it may have unescaped: a terminal would act on them, and rub out the quote before. */
+const printable = (json) => json.replace(/[\x7f-\x9f]/g, (sign) => `\\u${sign.charCodeAt(0).toString(16).padStart(4, "0")}`);
+
+/** Rows that a stream replays unless it is told otherwise. The command line fetches what lies further back; other clients do not. */
+const REPLAYED_ROWS = 100_000;
+
 /** A row that the schema would take, where no row is known yet. */
 function exampleRow(columns) {
   const value = (column) => {
@@ -18,21 +24,22 @@ function exampleRow(columns) {
 }
 
 /** `row` is the JSON text of one that the stream would take. */
-function connectLines(name, durable, row) {
+function connectLines({ name, durable, end_offset }, row) {
   const address = streamAddress(name);
   const http = `${location.protocol}//${location.host}`;
-  const replay = durable ? "?offset=0" : "";
+  const replays = durable && end_offset <= REPLAYED_ROWS;
+  const replay = replays ? "?offset=0" : "";
   const resume = durable ? " --offset earliest" : "";
   const python = [
     "import asyncio", "from streamcast import connect", "", `uri = ${JSON.stringify(address)}`, "async def main():",
-    `    async with connect(uri${durable ? ", offset=0" : ""}) as rows:`,
+    `    async with connect(uri${replays ? ", offset=0" : ""}) as rows:`,
     "        async for offset, ts, row in rows:", "            print(offset, row)", "", "asyncio.run(main())",
   ].join("\n");
   return [
     ["Command line", `streamcast-uring subscribe ${quoted(address)}${resume}`],
     ["wscat (npm)", `wscat -c ${quoted(address + replay)}`],
     ["Python (pip install streamcast)", python],
-    ["Publish a row", `echo ${quoted(row)} | streamcast-uring publish ${quoted(address)} -`],
+    ["Publish a row", `printf '%s\\n' ${quoted(printable(row))} | streamcast-uring publish ${quoted(address)} -`],
     ["Statistics", `curl ${quoted(`${http}/stats`)}`],
     ["Metrics for Prometheus", `curl ${quoted(`${http}/metrics`)}`],
   ];
@@ -48,9 +55,9 @@ async function copyText(text, node) {
 class Connect {
   constructor() { this.lines = new Map(); }
 
-  show(name, durable, row) {
-    setText(byId("connect-stream"), shown(name));
-    for (const [label, text] of connectLines(name, durable, row)) {
+  show(stream, row) {
+    setText(byId("connect-stream"), shown(stream.name));
+    for (const [label, text] of connectLines(stream, row)) {
       let line = this.lines.get(label);
       if (!line) {
         line = this.make(label);

@@ -64,12 +64,13 @@ const tail = new Tail(endOffsetOf, (name, text) => {
 });
 
 tail.onGreeting = () => showConnect();
+tail.onAnother = () => { state.lastRow = null; browse.again(); };
 
 function showConnect() {
   const stream = streamOf(state.chosen);
   if (!stream) return;
   const row = state.lastRow?.name === stream.name ? state.lastRow.row : JSON.stringify(exampleRow(tail.columns));
-  connect.show(stream.name, stream.durable, row);
+  connect.show(stream, row);
   publish.show(stream.name, row);
 }
 

@@ -49,10 +49,19 @@ function filterText(input, columns) {
   return `{${[...where].map(([column, value]) => `${JSON.stringify(column)}:${value}`)}}`;
 }
 
-/** Parses a row frame; integers that a double cannot hold keep their digits as text. */
+/** Parses a row frame; integers that a double cannot hold keep their digits, for `JSON.stringify` to write again. */
 function parseRow(text) {
   return JSON.parse(text, (key, value, context) =>
-    typeof value === "number" && Number.isInteger(value) && !Number.isSafeInteger(value) && context?.source ? context.source : value);
+    typeof value === "number" && Number.isInteger(value) && !Number.isSafeInteger(value) && context?.source ? JSON.rawJSON(context.source) : value);
+}
+
+/** Characters of a value that are shown: laying out megabytes stops the page for seconds. */
+const CELL_CHARACTERS = 1000;
+
+/** A value as a cell shows it. */
+function written(value) {
+  const text = typeof value === "string" ? value : JSON.stringify(value);
+  return text.length > CELL_CHARACTERS ? `${text.slice(0, CELL_CHARACTERS)}… (${count(text.length)} characters)` : text;
 }
 
 /** The head of a table of rows: `fields` are the columns to show, or null for the row as it is. */
@@ -68,8 +77,7 @@ function rowCells([offset, ts, row], fields, columns, dated = false) {
     el("td", { class: "key", text: offset === null ? "–" : String(offset) }),
     el("td", { class: "key", text: typeof ts === "number" ? `${dated ? `${day(ts / 1000)} ` : ""}${clock(ts / 1000, true)}` : "–" }),
   ];
-  const written = (value) => (typeof value === "string" ? value : JSON.stringify(value));
-  if (!fields) return [...cells, el("td", { text: JSON.stringify(row) })];
+  if (!fields) return [...cells, el("td", { text: written(row) })];
   return [...cells, ...fields.map((field) => {
     const value = row?.[field];
     const side = isNumber(columns?.[field]) ? "n" : "";
@@ -107,7 +115,7 @@ class Tail {
     if (this.name === null) return;
     this.subscription?.close();
     this.subscription = null;
-    Object.assign(this, { rows: [], seen: 0, next: null, note: "", recent: [], cut: false });
+    Object.assign(this, { rows: [], seen: 0, next: null, id: null, note: "", recent: [], cut: false });
     this.pause(false);
     const input = byId("tail-where");
     let where = null;
@@ -148,6 +156,15 @@ class Tail {
   }
 
   greeted(greeting) {
+    if (this.id !== null && this.id !== greeting.stream_id) {
+      // Another stream has the name now, and the offsets that were seen mean nothing in it.
+      this.restart();
+      this.onAnother?.();
+      return;
+    }
+    this.id = greeting.stream_id ?? null;
+    // What comes while the connection is lost is replayed, also if no row came before.
+    this.next ??= greeting.replay?.[0] ?? greeting.end_offset ?? null;
     this.columns = greeting.schema?.properties ?? null;
     const names = this.columns ? Object.keys(this.columns) : [];
     this.fields = names.length && names.length <= MAX_COLUMNS ? names : null;
