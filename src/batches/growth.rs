@@ -154,7 +154,7 @@ impl Size {
 /// What an expression takes at most for one entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Taken {
-    /// Bytes of the largest value.
+    /// Bytes of the largest value, with those that wait for it.
     pub memory_bytes: u64,
     /// Steps, those in loops as often as they are made.
     pub steps: u64,
@@ -167,7 +167,8 @@ pub(super) fn is_small(name: &str) -> bool {
 
 /// Reckons what `expression` takes at most for an entry, which it calls `variable`.
 pub(super) fn taken(expression: &IdedExpr, variable: &str, entry: &Json) -> Taken {
-    let mut growth = Growth { variable, entry, bound: Vec::new(), sizes: HashMap::new(), memory_bytes: 0 };
+    let mut growth =
+        Growth { variable, entry, bound: Vec::new(), sizes: HashMap::new(), held_bytes: 0, memory_bytes: 0 };
     let (_, steps) = growth.visit(expression);
     Taken { memory_bytes: growth.memory_bytes, steps }
 }
@@ -179,12 +180,15 @@ struct Growth<'e> {
     bound: Vec<(&'e str, Size)>,
     /// Sizes of parts of the entry that were asked for, by where they are.
     sizes: HashMap<*const Json, Size>,
+    /// Of values that were made and wait for the one that is being made: operands before it, at every level above.
+    held_bytes: u64,
     memory_bytes: u64,
 }
 
 impl<'e> Growth<'e> {
     /// The size of an expression's value, and its steps.
     fn visit(&mut self, expression: &'e IdedExpr) -> (Size, u64) {
+        let held_bytes = self.held_bytes;
         let (size, steps) = match &expression.expr {
             Expr::Literal(LiteralValue::String(text)) => {
                 (Size { all: Amount::text(text.inner().len()), ..Size::ONE }, 0)
@@ -194,9 +198,7 @@ impl<'e> Growth<'e> {
             }
             Expr::Unspecified | Expr::Literal(_) | Expr::Struct(_) => (Size::ONE, 0),
             Expr::Select(select) if select.test => (Size::ONE, self.visit(&select.operand).1),
-            Expr::Ident(_) | Expr::Select(_) if let Some(part) = self.part(expression) => {
-                (*self.sizes.entry(part).or_insert_with(|| Size::of(part)), 0)
-            }
+            _ if let Some(part) = self.part(expression) => (self.size_of(part), 0),
             // A name of a type, or of functions, if it is no variable.
             Expr::Ident(name) => {
                 let bound = self.bound.iter().rev().find(|(bound, _)| bound == name);
@@ -214,8 +216,13 @@ impl<'e> Growth<'e> {
             })),
             Expr::Comprehension(each) => self.comprehension(each),
         };
-        self.memory_bytes = self.memory_bytes.max(size.all.memory_bytes());
+        self.held_bytes = held_bytes;
+        self.memory_bytes = self.memory_bytes.max(held_bytes.saturating_add(size.all.memory_bytes()));
         (size, steps.saturating_add(1))
+    }
+
+    fn size_of(&mut self, part: &Json) -> Size {
+        *self.sizes.entry(part).or_insert_with(|| Size::of(part))
     }
 
     fn call(&mut self, call: &'e CallExpr) -> (Size, u64) {
@@ -227,6 +234,10 @@ impl<'e> Growth<'e> {
             name if is_small(name) => (Size::ONE, 0),
             "_?_:_" => (sizes.iter().skip(1).copied().fold(Size::default(), Size::or), 0),
             // What is inside of an optional is copied.
+            "_[?_]" | "_?._" if let Some(member) = self.indexed(call) => {
+                let size = self.size_of(member);
+                (size, size.all.steps())
+            }
             "_[_]" | "_[?_]" | "_?._" => {
                 let item = sizes.first().map_or(Amount::ONE, |size| size.item);
                 (Size::inside(item), item.steps())
@@ -251,13 +262,18 @@ impl<'e> Growth<'e> {
             _ => (call.target.as_deref().or(call.args.first()), 0),
         };
         // Nobody goes through a map to find a key, or through a list to count it.
-        let is_passed_over = match container.and_then(|container| self.part(container)) {
-            Some(Json::Object(_)) => matches!(name, "size" | "_[_]" | "@in"),
-            Some(Json::Array(_)) if name == "size" => true,
-            _ => name == "_[_]" && is_written,
+        // But the error for a fraction as an index has a copy of the list, and that for a text which is indexed has the text.
+        let is_fraction =
+            call.args.last().is_some_and(|last| matches!(last.expr, Expr::Literal(LiteralValue::Double(_))));
+        let is_index = name == "_[_]" && is_written && !is_fraction;
+        let seen = |size: &Size| match container.and_then(|container| self.part(container)) {
+            Some(Json::Object(_)) if matches!(name, "size" | "_[_]" | "_[?_]" | "_?._" | "@in") => Amount::default(),
+            Some(Json::Array(_)) if name == "size" || is_index => Amount::default(),
+            _ if is_index => Amount { values: 0, ..size.all },
+            _ => size.all,
         };
-        let seen = sizes.iter().enumerate().filter(|(at, _)| !is_passed_over || *at != place);
-        let all = seen.fold(Amount::default(), |all, (_, size)| all.and(size.all));
+        let seen = sizes.iter().enumerate().map(|(at, size)| if at == place { seen(size) } else { size.all });
+        let all = seen.fold(Amount::default(), Amount::and);
         let compiling = if name == "matches" && !is_written { COMPILING } else { 0 };
         // Functions read texts by the character, and so does who looks for a key. Other operators take them by the block.
         let read = match name {
@@ -273,7 +289,7 @@ impl<'e> Growth<'e> {
         let range = self.add(&each.iter_range, &mut around);
         let start = self.add(&each.accu_init, &mut around);
         let is_list = matches!(each.accu_init.expr, Expr::List(_));
-        let before = self.bound.len();
+        let (before, held_bytes) = (self.bound.len(), self.held_bytes);
         let round = |growth: &mut Self, item: Amount| {
             let mut steps = 1;
             growth.bound.push((&each.accu_var, if is_list { Size::default() } else { start }));
@@ -282,11 +298,14 @@ impl<'e> Growth<'e> {
             growth.add(&each.loop_cond, &mut steps);
             let size = growth.add(&each.loop_step, &mut steps);
             growth.bound.truncate(before);
+            growth.held_bytes = held_bytes;
             (size, steps)
         };
         // All rounds together take no more than each would with the largest item. Nor do they take more than each would with
         // nothing, and one with all items at once. Where one item is far larger than the others, that is less.
+        let elsewhere_bytes = std::mem::take(&mut self.memory_bytes);
         let (largest, largest_steps) = round(self, range.item);
+        let round_bytes = self.memory_bytes;
         let (least, least_steps) = round(self, Amount::default());
         let (whole, whole_steps) =
             if range.item == range.all { (largest, largest_steps) } else { round(self, range.all) };
@@ -303,30 +322,48 @@ impl<'e> Growth<'e> {
         self.bound.push((&each.accu_var, kept));
         let result = self.add(&each.result, &mut around);
         self.bound.truncate(before);
-        self.memory_bytes = self.memory_bytes.max(kept.all.memory_bytes());
+        // What the rounds before have made is there during the last.
+        self.memory_bytes =
+            self.memory_bytes.max(elsewhere_bytes).max(round_bytes.saturating_add(kept.all.memory_bytes()));
         // Items are copied for their rounds, and so is what comes of them.
         let copied = range.all.and(kept.all).and(result.all).steps();
         (result, looped.saturating_add(around).saturating_add(copied))
     }
 
-    /// The part of the entry that names which are joined by dots lead to.
+    /// The part of the entry that written names lead to, behind dots or in brackets.
     fn part(&self, expression: &IdedExpr) -> Option<&'e Json> {
         match &expression.expr {
             Expr::Ident(name) if *name == *self.variable && !self.bound.iter().any(|(bound, _)| bound == name) => {
                 Some(self.entry)
             }
-            Expr::Select(select) if !select.test => match self.part(&select.operand)? {
-                Json::Object(members) => Some(&members.iter().find(|(name, _)| *name == *select.field)?.1),
-                _ => None,
-            },
+            Expr::Select(select) if !select.test => self.member(&select.operand, &select.field),
+            Expr::Call(call) if call.func_name == "_[_]" => self.indexed(call),
             _ => None,
         }
     }
 
-    /// The size of a part of an expression; its steps are added to those of the others.
+    /// The member of a part of the entry that a call asks for by a written name.
+    fn indexed(&self, call: &CallExpr) -> Option<&'e Json> {
+        let [object, IdedExpr { expr: Expr::Literal(LiteralValue::String(name)), .. }] = &call.args[..] else {
+            return None;
+        };
+        self.member(object, name.inner())
+    }
+
+    /// One that is not there is as small as a null.
+    fn member(&self, object: &IdedExpr, wanted: &str) -> Option<&'e Json> {
+        let Json::Object(members) = self.part(object)? else { return None };
+        Some(members.iter().find(|(name, _)| *name == *wanted).map_or(&Json::Null, |(_, member)| member))
+    }
+
+    /// The size of a part of an expression; its steps are added to those of the others, and it waits for these.
     fn add(&mut self, part: &'e IdedExpr, steps: &mut u64) -> Size {
         let (size, more) = self.visit(part);
         *steps = steps.saturating_add(more);
+        // Variables and the entry are only pointed at.
+        if !matches!(part.expr, Expr::Ident(_)) && self.part(part).is_none() {
+            self.held_bytes = self.held_bytes.saturating_add(size.all.memory_bytes());
+        }
         size
     }
 

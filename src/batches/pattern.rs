@@ -94,8 +94,8 @@ pub(super) fn compile(texts: Vec<String>, is_new: bool) -> Result<Patterns, Stri
             }
             Err(PatternError::TooLarge) => {
                 return Err(format!(
-                    "has regular expressions that take over {} MiB; repeat less in them, or write [0-9A-Za-z_] for \\w, which \
-                     has the letters of all languages",
+                    "has regular expressions that take over {} MiB; repeat less in them, above all classes with the \
+                     letters of all languages",
                     MAX_BYTES >> 20
                 ));
             }
@@ -106,6 +106,28 @@ pub(super) fn compile(texts: Vec<String>, is_new: bool) -> Result<Patterns, Stri
     Ok(patterns)
 }
 
+/// CEL's expressions are those of RE2, where digits, word characters and spaces are those of ASCII. Here they would be Unicode's.
+fn as_in_re2(text: &str) -> String {
+    let (mut written, mut signs) = (String::with_capacity(text.len()), text.chars());
+    while let Some(sign) = signs.next() {
+        match (sign == '\\').then(|| signs.next()).flatten() {
+            None => written.push(sign),
+            // A class may stand in another.
+            Some('d') => written += "[0-9]",
+            Some('D') => written += "[^0-9]",
+            Some('w') => written += "[0-9A-Za-z_]",
+            Some('W') => written += "[^0-9A-Za-z_]",
+            Some('s') => written += r"[\t\n\f\r\x20]",
+            Some('S') => written += r"[^\t\n\f\r\x20]",
+            Some('b') => written += r"(?-u:\b)",
+            Some('B') => written += r"(?-u:\B)",
+            Some(bracket @ ('<' | '>')) => written.push(bracket),
+            Some(other) => written.extend([sign, other]),
+        }
+    }
+    written
+}
+
 impl Pattern {
     fn compile(text: &str, most_bytes: usize, cache_bytes: usize) -> Result<Self, PatternError> {
         let wrong = |error: &dyn Error| {
@@ -113,10 +135,11 @@ impl Pattern {
             PatternError::Wrong(error.source().map_or_else(|| error.to_string(), ToString::to_string))
         };
         let config = Config::new().nfa_size_limit(Some(most_bytes)).which_captures(WhichCaptures::Implicit);
-        let states = Compiler::new().configure(config).build(text).map_err(|error| match error.size_limit() {
-            Some(_) => PatternError::TooLarge,
-            None => wrong(&error),
-        })?;
+        let states =
+            Compiler::new().configure(config).build(&as_in_re2(text)).map_err(|error| match error.size_limit() {
+                Some(_) => PatternError::TooLarge,
+                None => wrong(&error),
+            })?;
         let config = DFA::config()
             .unicode_word_boundary(true)
             .cache_capacity(cache_bytes)

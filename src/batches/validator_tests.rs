@@ -126,6 +126,8 @@ fn loops_cost_what_they_do_and_not_what_they_could() {
         "entry.l.exists(x, entry.l == [entry.s])",
         "entry.l.exists(x, entry.l - x == x)",
         "entry.l.exists(x, entry.l[x + 0.5] == x)",
+        "entry.l.exists(x, entry.l[0.5] == x)",
+        "entry.l.exists(x, entry['l'] == [x])",
         "entry.l.exists(x, entry.?l.hasValue() && x == 0)",
         "[optional.of(entry)].all(o, entry.l.exists(x, o.l.hasValue() && x == 0))",
         "[optional.of(entry)].all(o, entry.l.exists(x, o['s'].hasValue() && o['l'].hasValue() && x == 0))",
@@ -194,20 +196,61 @@ fn what_would_double_again_and_again_fails_before_it_does() {
 #[test]
 fn expressions_are_compiled_once_and_those_of_entries_are_small() {
     // One that takes milliseconds to compile, for more rows than there would be time for.
-    let source = r"entry.id.matches('^[\\w.-]{1,128}$') && !entry.id.matches('^b')";
+    let source = r"entry.id.matches('^[\\pL.-]{1,128}$') && !entry.id.matches('^b')";
     let validator = Validator::compile(source).expect("compiles");
     assert_eq!(validator.patterns.len(), 2);
     assert_eq!(failing(source, &vec![r#"{"id":"a-b"}"#; 20_000]), [0_u64; 0]);
-    assert_eq!(failing("entry.id.matches(entry.p)", &[r#"{"id":"a","p":"^[\\w.-]{1,128}$"}"#]), [0]);
+    assert_eq!(failing("entry.id.matches(entry.p)", &[r#"{"id":"a","p":"^[\\pL.-]{1,128}$"}"#]), [0]);
     // One that was recorded when nobody looked fails for entries, and its stream can be read.
     assert_eq!(failing("entry.id.matches('(')", &[r#"{"id":"a"}"#]), [0]);
+}
+
+#[test]
+fn operands_that_wait_for_others_count_together() {
+    let entry = format!(r#"{{"l":[{}],"s":"{}"}}"#, vec!["0"; 100].join(","), "x".repeat(100_000));
+    let nested =
+        |levels| (0..levels).fold("true".to_owned(), |inner, _| format!("entry.l.map(x, entry.s) != ({inner})"));
+    assert_eq!(failing(&nested(2), &[&entry]), [0_u64; 0]);
+    assert_eq!(failing(&nested(10), &[&entry]), [0]);
+    let one_by_one = ["size(entry.l.map(x, entry.s)) > 0"; 10].join(" && ");
+    assert_eq!(failing(&one_by_one, &[&entry]), [0_u64; 0]);
+}
+
+#[test]
+fn a_member_costs_what_it_is_however_it_is_named() {
+    let entry =
+        format!(r#"{{"c":"x","items":[{}]}}"#, vec![r#"{"id":1,"sku":"0123456789","n":1,"m":2}"#; 4_000].join(","));
+    for usual in [
+        "entry['items'].all(i, i['id'] >= 0 && entry['c'] == 'x')",
+        "entry.items.all(i, entry.?c.orValue('') == 'x')",
+        "entry.items.all(i, !has(entry.absent) || entry.absent == i.id)",
+    ] {
+        assert_eq!(failing(usual, &[&entry]), [0_u64; 0], "{usual}");
+    }
+}
+
+#[test]
+fn classes_are_those_of_re2() {
+    for (pattern, matching, other) in [
+        (r"^\d$", "3", "٣"),
+        (r"^\D$", "٣", "3"),
+        (r"^[\w-.]+$", "a-b.c", "é"),
+        (r"^[^\W]$", "_", "é"),
+        (r"^\s\S$", " \u{a0}", "\u{a0}a"),
+        (r"\bb", "éb", "ab"),
+        (r"a\Bb", "ab", "a b"),
+        (r"^\<\\d$", r"<\\d", r"<\\1"),
+    ] {
+        let entries = [matching, other].map(|text| format!(r#"{{"s":"{text}"}}"#));
+        assert_eq!(failing(&format!("entry.s.matches(r'{pattern}')"), &[&entries[0], &entries[1]]), [1], "{pattern}");
+    }
 }
 
 #[test]
 fn what_expressions_take_is_bounded() {
     let began = Instant::now();
     // All together: one is fine that would not be beside others.
-    let many: Vec<String> = (0..60).map(|more| format!(r"entry.s.matches('\\w{{{}}}')", 150 + more)).collect();
+    let many: Vec<String> = (0..60).map(|more| format!(r"entry.s.matches('\\pL{{{}}}')", 150 + more)).collect();
     let error = Validator::accept(&many.join(" || ")).expect_err("gigabytes");
     assert_eq!((error.status, error.code), (400, "invalid_validator"), "{error}");
     assert!(error.message.contains("repeat less"), "{error}");
