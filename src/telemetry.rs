@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
-use std::sync::atomic::{AtomicI64, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
@@ -65,6 +65,8 @@ pub struct StreamCounters {
     pub durable: bool,
     /// Which time a stream came into service, of all in this process: the same stream comes back under another number.
     pub service: u64,
+    /// Whether it is on its way out of service: its subscribers are about to be told that they have had everything.
+    pub is_leaving: AtomicBool,
     /// When it came into service, on the wall and on the monotonic clock.
     pub started: (SystemTime, Instant),
     /// The offset the next row gets; -1 without a log.
@@ -206,6 +208,7 @@ impl StreamCounters {
             name: name.to_owned(),
             durable,
             service: SERVICES.fetch_add(1, Relaxed),
+            is_leaving: AtomicBool::new(false),
             started: (SystemTime::now(), Instant::now()),
             end_offset: AtomicI64::new(end_offset.unwrap_or(-1)),
             erased_tail: (AtomicI64::new(-1), AtomicI64::new(-1)),

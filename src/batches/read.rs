@@ -170,7 +170,10 @@ impl Service {
             let _ = reply.send(resolution);
         };
         self.readers.resolve(stream.journal_id, request, Box::new(reply));
-        match answer.await {
+        let answer = answer.await;
+        // A stream that goes out of service seems to have no files, and the read would begin behind them.
+        self.still_served(stream)?;
+        match answer {
             Ok(Resolution::Serve { start }) => Ok(start),
             // Who begins at the origin begins at the first row there is, if only the next one that comes.
             Ok(Resolution::Refuse(NotReplayable::Evicted { earliest, .. })) if after.is_none() => Ok(earliest),
@@ -210,6 +213,17 @@ impl Service {
                 takes_first: found.rows == 0,
             };
             let page = self.page(stream, wanted.filter.clone(), (next, until), left).await?;
+            if let Page::Failed(detail) = &page {
+                // Eviction may have overtaken the read. The next one tells that, or this one if it has nothing to give.
+                if found.rows > 0 {
+                    break;
+                }
+                let start = self.start(stream, wanted.after, until).await?;
+                if start <= std::mem::replace(&mut next, start) {
+                    return Err(self.unread(stream, detail));
+                }
+                continue;
+            }
             let Page::Rows { mut frames, rows, next: after, done } = page else {
                 return Err(self.unread(stream, "a page without rows"));
             };
@@ -263,7 +277,6 @@ impl Service {
             reply,
         });
         match answer.await {
-            Ok(Page::Failed(detail)) => Err(self.unread(stream, &detail)),
             // A deleted stream does not know its erased rows any more.
             Ok(page) => self.still_served(stream).map(|()| page),
             Err(_) => Err(ApiError::unavailable("the broker stops")),

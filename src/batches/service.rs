@@ -211,7 +211,8 @@ impl Service {
         }
         // The configuration may have given a stream a name that looks like an id; it is one only if it is nobody's.
         let served = catalog.find(name).filter(|stream| !(catalog.bounds.hidden)(&stream.name));
-        self.stream(served.ok_or_else(|| ApiError::no_stream(name))?)
+        let absent = || if catalog.holds(name) { ApiError::out_of_service() } else { ApiError::no_stream(name) };
+        self.stream(served.ok_or_else(absent)?)
     }
 
     /// The name behind an id: of a stream in service, one that was, or one that was deleted. An id of none of them may be a name

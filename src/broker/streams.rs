@@ -357,6 +357,8 @@ impl Streams {
     /// Takes a stream out of the catalog and has its connections closed.
     pub(super) fn send_home(&self, stream: &ServedStream) {
         self.catalog.change(|catalog| catalog.without(&stream.name));
+        // Inserts over HTTP may have found it already, and be waiting for their bodies.
+        stream.counters.is_leaving.store(true, SeqCst);
         self.stop_publishers(Some(stream.index), LAST_ROWS_PATIENCE);
         for inbox in &self.inboxes {
             inbox.send(Command::App(Remote::StopSubscribers { stream: Some(stream.index) }), 0);

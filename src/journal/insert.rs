@@ -1,5 +1,7 @@
 //! Inserts of the batch API in a plan: frames that may have a receipt (docs/batches.md, "Idempotency").
 
+use std::sync::atomic::Ordering::SeqCst;
+
 use super::job::Append;
 use super::plan::{Fate, Place, Plan, StreamState};
 use super::receipts::{Keyed, Pending, Receipt};
@@ -55,7 +57,7 @@ impl Plan {
                 Err(error) => return Fate::Failed(format!("cannot read the receipts: {error}")),
             }
         }
-        if state.counters.as_ref().is_some_and(|counters| counters.service != insert.service) {
+        if state.counters.as_ref().is_some_and(|it| it.service != insert.service || it.is_leaving.load(SeqCst)) {
             // It may have other columns now, or have ended.
             return Fate::Failed("the stream went out of service meanwhile".to_owned());
         }

@@ -314,7 +314,13 @@ impl Worker {
             match job {
                 Job::Append(append) => {
                     let Some(index) = self.index.get(&append.stream).copied() else {
-                        tracing::error!(stream = append.stream, "rows for a stream that the journal does not record");
+                        // An insert may have been under way for as long as its stream took to stop.
+                        if append.insert.is_none() {
+                            tracing::error!(
+                                stream = append.stream,
+                                "rows for a stream that the journal does not record"
+                            );
+                        }
                         // The stream's own counters went with it. This one is everybody's.
                         self.telemetry.writer.queued_bytes.fetch_sub(append.rows.body.len() as i64, Relaxed);
                         shared.refuse(append.token, append.stream, "the stream is not recorded".to_owned());

@@ -14,6 +14,7 @@ import time
 from api import Api, apart, until
 from api_case import ApiCase
 from broker import A, PATIENCE_S, eventually, metrics
+from peer import upgrade
 
 ENTRIES = "/v1/streams/s/entries?after=head"
 
@@ -96,6 +97,18 @@ class Gone(ApiCase):
             self.assertLess(time.monotonic() - left, 14)
 
 
+class Lines(ApiCase):
+    async def test_they_are_waited_for_without_a_limit_too(self):
+        self.api.create("s")
+        cursor = self.api.insert("s", [{"a": 1}]).json["entries"][0]["cursor"]
+        reader = Api(self.broker.port)
+        self.addCleanup(reader.close)
+        asked = asyncio.create_task(apart(reader.get, "/v1/streams/s/entries", {"Accept": "application/x-ndjson"}, after=cursor, wait=30))
+        await asyncio.sleep(0.3)
+        self.api.insert("s", [{"a": 2}, {"a": 3}])
+        self.assertEqual([json.loads(line)["entry"]["a"] for line in (await asked).body.splitlines()], [2, 3])
+
+
 class Deleted(Readers):
     async def test_they_are_told_at_once(self):
         self.api.create("s")
@@ -160,6 +173,50 @@ class Stopped(Readers):
         self.assertEqual(self.api.get("/v1/streams/s/entries").code, (404, "stream_not_found"))
         self.control("s", {"state": "serving"}, "desired", If_Match='"3"')
         self.assertEqual(len(self.api.everything("s")), 1)
+
+    async def test_an_insert_whose_body_comes_after_the_subscribers_have_gone_is_refused(self):
+        declaration = {"schema": A, "storage_profile": "local", "initialization": "create_if_absent"}
+        self.control("s", declaration, If_None_Match="*")
+        self.control("s", {"state": "serving"}, "desired", If_Match='"1"')
+        body = b'{"entries":[{"id":1,"price":1}]}'
+        with socket.create_connection(("127.0.0.1", self.broker.port), PATIENCE_S) as inserter:
+            inserter.sendall(b"POST /v1/streams/s/entries HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\nContent-Length: %d\r\n\r\n" % len(body))
+            self.assertIn(b" 100 ", inserter.recv(4096))
+            # One that does not answer the close keeps the stop waiting.
+            with socket.create_connection(("127.0.0.1", self.broker.port), PATIENCE_S) as subscriber:
+                subscriber.sendall(upgrade("/s", self.broker.port))
+                heard = subscriber.recv(4096)
+                stop = asyncio.create_task(apart(self.control, "s", {"state": "stopped"}, "desired", If_Match='"2"'))
+                while b"\x03\xe9" not in heard:
+                    heard += await apart(subscriber.recv, 4096) or self.fail(heard)
+                inserter.sendall(body)
+                self.assertIn(b" 503 ", inserter.recv(4096))
+            await stop
+        self.assertNotIn("ERROR", self.broker.log_path.read_text())
+
+    async def test_who_reads_meanwhile_is_never_sent_behind_the_files(self):
+        declaration = {"schema": A, "storage_profile": "local", "initialization": "create_if_absent"}
+        self.control("s", declaration, If_None_Match="*")
+        self.control("s", {"state": "serving"}, "desired", If_Match='"1"')
+        self.assertEqual(self.api.insert("s", [{"id": 1, "price": 1}] * 100).status, 200)
+        await self.offline("flush", "s")
+        over = threading.Event()
+
+        def read(**start) -> set:
+            api, seen = Api(self.broker.port), set()
+            while not over.is_set():
+                answer = api.read("s", limit=1, **start)
+                seen.add(len(answer.json["entries"]) if answer.status == 200 else answer.status)
+            api.close()
+            return seen - {404, 503}
+
+        readers = [asyncio.create_task(apart(read, **start)) for start in [{}, {"offset": 5}] * 2]
+        try:
+            for revision in range(2, 82):
+                await apart(self.control, "s", {"state": ("stopped", "serving")[revision % 2]}, "desired", If_Match=f'"{revision}"')
+        finally:
+            over.set()
+        self.assertEqual(await asyncio.gather(*readers), [{1}] * 4)
 
     async def test_answers_that_nobody_reads_have_a_bound(self):
         api = self.api

@@ -136,6 +136,10 @@ pub async fn read(call: Call) -> Answer {
         filter: query.get("where").map(|text| stream.filter(text)).transpose()?,
     };
     let wait = Duration::from_secs_f64(query.seconds("wait", MAX_WAIT.as_secs_f64())?);
+    if matches!(form, Form::Lines | Form::RecordBatches) && query.get("limit").is_none() && !wait.is_zero() {
+        // Everything up to the head, once there is anything.
+        waited(&call, &stream, &Wanted { limit: 1, ..wanted.clone() }, wait).await?;
+    }
     match form {
         Form::Page => page(&call, &stream, &wanted, wait).await,
         Form::Events => {

@@ -268,7 +268,8 @@ struct Failing {
 impl Failing {
     fn failed(&mut self, stream: &Moved, what: &'static str, error: &MoverError) -> Duration {
         stream.counters.lake.failed(what, error.to_string());
-        if self.said.is_none_or(|said| said.elapsed() >= SAY_AGAIN) {
+        // The rows of one that is deleted go while it is still worked on.
+        if !stream.counters.is_leaving.load(Relaxed) && self.said.is_none_or(|said| said.elapsed() >= SAY_AGAIN) {
             self.said = Some(Instant::now());
             tracing::warn!(stream = stream.name, %error, times = self.times + 1, "{what} failed and is tried again");
         }
