@@ -1,6 +1,5 @@
 //! What the batch API asks of the running broker: streams that are created and deleted over HTTP.
 
-use std::io::ErrorKind;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -139,7 +138,10 @@ impl Directory for Streams {
     }
 
     fn find_unreplayed(&self, stream: u32, matches: RowFilter, most: usize) -> Result<Vec<i64>, ApiError> {
-        self.lake().find_unreplayed(stream, matches, most).map_err(|error| unkept(&error))
+        self.lake().find_unreplayed(stream, matches, most).map_err(|error| match error {
+            crate::lake::mover::MoverError::Unknown(_) => ApiError::out_of_service(),
+            error => unkept(&error),
+        })
     }
 
     fn published(&self, stream: u32, end: i64, until: Instant) -> Option<BoxFuture<'static, Result<(), ApiError>>> {
@@ -205,10 +207,7 @@ impl Directory for Streams {
         };
         let published = self.lake().block_on(delete_published(self.lake().store(), &gone));
         published.map_err(|error| ApiError::unavailable(error.to_string()))?;
-        match std::fs::remove_dir_all(&trash) {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(ApiError::unavailable(error.to_string())),
-            _ => Ok(()),
-        }
+        remains::remove(&trash).map_err(|error| ApiError::unavailable(error.to_string()))
     }
 }
 

@@ -2,6 +2,7 @@
 //! it is deleted before anything of it is touched, so a crash or a full disk may keep the rest from it.
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
@@ -86,6 +87,16 @@ pub(super) fn move_away(root: &Path, deleted: &Deleted, is_recorded: bool) -> Re
     make_directory(&trash).map_err(fail)?;
     match std::fs::rename(&home, &target) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(fail(error).into()),
-        _ => Ok(()),
+        _ => {
+            Ok([&trash, root].into_iter().try_for_each(|directory| File::open(directory)?.sync_all()).map_err(fail)?)
+        }
+    }
+}
+
+/// Deletes what [`move_away`] has moved, so that no crash brings it back.
+pub(super) fn remove(trash: &Path) -> std::io::Result<()> {
+    match std::fs::remove_dir_all(trash) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+        removed => removed.and_then(|()| trash.parent().map_or(Ok(()), |above| File::open(above)?.sync_all())),
     }
 }

@@ -5,7 +5,7 @@ use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use super::error::JournalError;
-use super::owner::hand_over;
+use super::owner::{hand_over, make_directory};
 
 /// The lock file's name below the data root.
 pub const LOCK_FILE: &str = "journal.lock";
@@ -27,7 +27,7 @@ impl RootLock {
             let path = path.to_owned();
             move |source| JournalError::Io { action, path, source }
         };
-        fs::create_dir_all(root).map_err(fail("create the data root", root))?;
+        make_directory(root).map_err(fail("create the data root", root))?;
         let root = fs::canonicalize(root).map_err(fail("resolve the data root", root))?;
         let path = root.join(LOCK_FILE);
         let mut file = OpenOptions::new()
