@@ -15,6 +15,7 @@ mod awake;
 mod by_pieces;
 mod change;
 mod checkpoint;
+mod checksum;
 mod encode;
 mod erase;
 mod error;

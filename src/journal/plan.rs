@@ -62,8 +62,9 @@ impl StreamState {
             claims: HashMap::new(),
             counters,
             insert_sql: format!(
-                "INSERT INTO batches_{} (first_offset, count, ts_us, stamps, body) VALUES (?1, ?2, ?3, ?4, ?5)",
-                record.id
+                "INSERT INTO batches_{} ({}) VALUES (?1, ?2, ?3, ?4, ?5, ?6)",
+                record.id,
+                super::checksum::COLUMNS
             ),
             validator_version: 0,
         }

@@ -14,7 +14,7 @@ use rusqlite::{Connection, OptionalExtension as _, params};
 use super::error::JournalError;
 use super::office::Office;
 use super::transaction::{Failed, in_transaction};
-use super::{holes, store};
+use super::{checksum, holes, store};
 
 /// Bytes of batches that one step rewrites, about.
 const STEP_BYTES: usize = 1 << 20;
@@ -201,10 +201,11 @@ fn extent(connection: &Connection, stream: u32, offset: i64) -> rusqlite::Result
 
 /// Puts blanks in the place of rows in holes: readers pass them over by their offsets. Returns the bytes of the batch.
 fn blank(connection: &Connection, stream: u32, first_offset: i64, end: i64) -> rusqlite::Result<usize> {
-    let sql = format!("SELECT body FROM batches_{stream} WHERE first_offset = ?1");
-    let mut body = connection
-        .prepare_cached(&sql)?
-        .query_row([first_offset], |row| row.get_ref(0)?.as_bytes().map(<[u8]>::to_vec).map_err(Into::into))?;
+    let sql = format!("SELECT {} FROM batches_{stream} WHERE first_offset = ?1", checksum::COLUMNS);
+    let mut statement = connection.prepare_cached(&sql)?;
+    let mut rows = statement.query([first_offset])?;
+    let row = rows.next()?.ok_or(rusqlite::Error::QueryReturnedNoRows)?;
+    let mut body = row.get_ref(4)?.as_bytes()?.to_vec();
     let mut holes = holes::within(connection, stream, first_offset, end)?.into_iter().peekable();
     let mut is_changed = false;
     for (line, offset) in body.split_mut(|byte| *byte == b'\n').zip(first_offset..end) {
@@ -215,9 +216,11 @@ fn blank(connection: &Connection, stream: u32, first_offset: i64, end: i64) -> r
         }
     }
     if is_changed {
+        let sum = checksum::for_body(row, &body)?;
+        drop(rows);
         // As long as before, so SQLite puts it where the old one is.
-        let sql = format!("UPDATE batches_{stream} SET body = ?2 WHERE first_offset = ?1");
-        connection.prepare_cached(&sql)?.execute(params![first_offset, store::Text(&body)])?;
+        let sql = format!("UPDATE batches_{stream} SET body = ?2, checksum = ?3 WHERE first_offset = ?1");
+        connection.prepare_cached(&sql)?.execute(params![first_offset, store::Text(&body), sum])?;
     }
     Ok(body.len())
 }

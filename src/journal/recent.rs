@@ -146,7 +146,7 @@ mod tests {
                       CREATE TABLE skipped (stream INTEGER, first_offset INTEGER, end_offset INTEGER);";
         connection.execute_batch(&format!("{tables} {}", sql::create_batches(1))).expect("created");
         let body: String = (0..30).map(|row| format!("{{\"t\":\"{}\"}}\n", "x".repeat(row * 7))).collect();
-        connection.execute("INSERT INTO batches_1 VALUES (1, 30, 5, NULL, ?1)", [body]).expect("inserted");
+        connection.execute("INSERT INTO batches_1 VALUES (1, 30, 5, NULL, ?1, NULL)", [body]).expect("inserted");
         connection
     }
 

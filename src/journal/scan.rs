@@ -2,6 +2,7 @@
 
 use rusqlite::{Connection, Row, params};
 
+use super::checksum::{COLUMNS, is_intact};
 use super::stamps::{self, Run};
 
 /// Why rows cannot be read.
@@ -24,7 +25,7 @@ pub(super) fn scan(
     mut take: impl FnMut(i64, i64, &[u8]) -> bool,
 ) -> Result<(), ScanError> {
     let sql = format!(
-        "SELECT first_offset, count, ts_us, stamps, body FROM batches_{stream} WHERE first_offset < ?2 AND first_offset >=
+        "SELECT {COLUMNS} FROM batches_{stream} WHERE first_offset < ?2 AND first_offset >=
          coalesce((SELECT max(first_offset) FROM batches_{stream} WHERE first_offset <= ?1), ?1) ORDER BY first_offset"
     );
     let mut statement = connection.prepare_cached(&sql)?;
@@ -56,6 +57,9 @@ fn batch(
         Some(text) => stamps::parse(text, count).ok_or_else(damaged)?,
     };
     let body = row.get_ref(4)?.as_bytes().map_err(|_| damaged())?;
+    if !is_intact(row) {
+        return Err(damaged());
+    }
     let before = (from - first_offset).max(0) as usize;
     let mut start = match before.checked_sub(1) {
         None => 0,

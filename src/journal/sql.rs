@@ -9,7 +9,7 @@ use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
 use super::error::JournalError;
 use super::layer::connect;
 use super::settings::JournalSettings;
-use super::{ahead, by_pieces, change, erase, receipts, reserve, together};
+use super::{ahead, by_pieces, change, checksum, erase, receipts, reserve, together};
 
 /// The journal's file below the data root.
 pub const JOURNAL_FILE: &str = "journal.db";
@@ -18,7 +18,7 @@ pub const JOURNAL_FILE: &str = "journal.db";
 const APPLICATION_ID: i32 = 0x7363_756a;
 
 /// The steps from an empty file to the current format; format `n` is what the first `n` steps make.
-const FORMATS: [&str; 5] = [
+const FORMATS: [&str; 6] = [
     "
     CREATE TABLE streams (
         id INTEGER PRIMARY KEY AUTOINCREMENT,
@@ -58,7 +58,11 @@ const FORMATS: [&str; 5] = [
     receipts::TABLES,
     erase::TABLES,
     change::TABLES,
+    CHECKSUMS,
 ];
+
+/// Stands for the step that depends on which streams there are.
+const CHECKSUMS: &str = "a column in each table of batches";
 
 /// Creates the table of a stream's batches.
 pub(super) fn create_batches(stream: u32) -> String {
@@ -68,7 +72,8 @@ pub(super) fn create_batches(stream: u32) -> String {
             count INTEGER NOT NULL,
             ts_us INTEGER NOT NULL,
             stamps TEXT,
-            body TEXT NOT NULL
+            body TEXT NOT NULL,
+            checksum BLOB
         ) STRICT"
     )
 }
@@ -180,6 +185,7 @@ fn upgrade(connection: &Connection, path: &Path) -> Result<(), JournalError> {
     let version = connection.pragma_query_value(None, "user_version", |row| row.get::<_, i32>(0)).map_err(fail)?;
     for (step, tables) in FORMATS.iter().enumerate().skip(version.max(0) as usize) {
         let next = step + 1;
+        let tables = if *tables == CHECKSUMS { &checksum::upgrade(connection).map_err(fail)? } else { *tables };
         connection
             .execute_batch(&format!(
                 "BEGIN IMMEDIATE; {tables} PRAGMA application_id = {APPLICATION_ID}; PRAGMA user_version = {next}; COMMIT"

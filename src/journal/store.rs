@@ -259,7 +259,9 @@ impl Store {
         for part in Parts::new(batch, self.settings.max_batch_bytes) {
             let stamps = (part.runs.len() > 1).then(|| stamps::format(&part.runs));
             let last_ts_us = part.runs.last().map_or(0, |run| run.ts_us);
-            statement.execute(params![part.first_offset, part.rows, last_ts_us, stamps, Text(part.body)])?;
+            let sum =
+                super::checksum::of([part.first_offset, part.rows as i64, last_ts_us], stamps.as_deref(), part.body);
+            statement.execute(params![part.first_offset, part.rows, last_ts_us, stamps, Text(part.body), sum])?;
         }
         Ok(())
     }

@@ -168,6 +168,28 @@ fn what_is_free_is_overwritten_also_after_a_time_that_was_cut_off() {
 }
 
 #[test]
+fn batches_keep_their_size_and_their_damage_when_they_are_purged() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (rig, mut next) = (Rig::start(dir.path(), &[spec("a")]), 1);
+    publish(&rig, &mut next, &[2; 10]);
+    rig.stop();
+    let file = Connection::open(dir.path().join(JOURNAL_FILE)).expect("opens");
+    file.execute_batch("ALTER TABLE batches_1 DROP checksum; PRAGMA user_version = 5")
+        .expect("as an earlier version left it");
+    let rig = Rig::start(dir.path(), &[spec("a")]);
+    publish(&rig, &mut next, &[2; 10]);
+    file.execute("UPDATE batches_1 SET body = replace(body, '32', '33') WHERE first_offset = 31", []).expect("damaged");
+    let bytes =
+        || file.query_row("SELECT sum(payload) FROM dbstat WHERE name = 'batches_1'", [], |row| row.get::<_, i64>(0));
+    let before = bytes().expect("told");
+    purge(&rig, erase(&rig, &(1..next).step_by(2).collect::<Vec<_>>(), None));
+    assert_eq!(bytes(), Ok(before));
+    assert_eq!(texts(&rig.replay(1, 1, 31, 1 << 20).0), (2..31).step_by(2).map(row).collect::<Vec<_>>());
+    assert!(matches!(rig.page(1, 32, 33, 1 << 20, None), crate::journal::reader::Page::Failed(_)));
+    rig.stop();
+}
+
+#[test]
 fn neighbours_of_what_was_erased_leave_no_copies_behind() {
     let dir = tempfile::tempdir().expect("a directory");
     let rig = Rig::start(dir.path(), &[spec("a")]);

@@ -170,6 +170,42 @@ fn rows_that_left_the_log_in_the_middle_of_a_replay_end_it_and_are_not_passed_ov
 }
 
 #[test]
+fn a_batch_that_has_changed_is_not_served_until_somebody_vouches_for_it() {
+    for damage in ["body = replace(body, '7', '6')", "body = replace(body, ':', char(10))", "ts_us = 1", "count = 1"] {
+        let dir = tempfile::tempdir().expect("a directory");
+        let rig = Rig::start(dir.path(), &[spec("a")]);
+        rig.append(1, 0, 0, &[r#"{"x":7}"#, r#"{"x":8}"#]);
+        rig.outcomes(1);
+        let file = rusqlite::Connection::open(dir.path().join(crate::journal::JOURNAL_FILE)).expect("opens");
+        file.execute(&format!("UPDATE batches_1 SET {damage}"), []).expect("damaged");
+        let page = rig.page(1, 1, 2, 1 << 20, None);
+        assert!(
+            matches!(&page, Page::Failed(why) if why.contains("offset 1 of the journal is damaged")),
+            "{damage}: {page:?}"
+        );
+        file.execute("UPDATE batches_1 SET checksum = NULL", []).expect("vouched for");
+        assert!(matches!(rig.page(1, 1, 2, 1 << 20, None), Page::Rows { rows: 1, .. }), "{damage}");
+        rig.stop();
+    }
+}
+
+#[test]
+fn a_journal_without_checksums_is_read_and_gets_them() {
+    let dir = tempfile::tempdir().expect("a directory");
+    for round in 1..=2 {
+        let rig = Rig::start(dir.path(), &[spec("a"), spec("b")]);
+        rig.append(1, 0, 0, &["{}"]);
+        rig.outcomes(1);
+        assert_eq!(texts(&rig.replay(1, 1, round + 1, 1 << 20).0).len() as i64, round);
+        rig.stop();
+        let file = rusqlite::Connection::open(dir.path().join(crate::journal::JOURNAL_FILE)).expect("opens");
+        assert_eq!(file.query_row("SELECT count(checksum) FROM batches_1", [], |row| row.get(0)), Ok(1));
+        let back = "ALTER TABLE batches_1 DROP checksum; ALTER TABLE batches_2 DROP checksum; PRAGMA user_version = 5";
+        file.execute_batch(back).expect("as an earlier version left it");
+    }
+}
+
+#[test]
 fn a_stream_that_is_no_more_is_no_damage() {
     let dir = tempfile::tempdir().expect("a directory");
     let rig = Rig::start(dir.path(), &[spec("a")]);

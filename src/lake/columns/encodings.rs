@@ -14,6 +14,9 @@ use parquet::schema::types::ColumnPath;
 
 use super::layout::{OFFSET_COLUMN, STAMP_COLUMN};
 
+/// What a footer calls this program, before its version.
+pub(super) const WRITER: &str = "streamcast-uring";
+
 /// Rows that are looked at, at most.
 const SAMPLE_ROWS: usize = 16 << 10;
 
@@ -40,7 +43,7 @@ pub(super) fn properties(first: &RecordBatch) -> WriterProperties {
         .set_statistics_truncate_length(Some(widest(first.schema_ref().fields()).max(STATISTICS_BYTES)))
         // Lists and maps get the names that Parquet wants.
         .set_coerce_types(true)
-        .set_created_by(concat!("streamcast-uring ", env!("CARGO_PKG_VERSION")).to_owned());
+        .set_created_by(format!("{WRITER} {}", env!("CARGO_PKG_VERSION")));
     let first = first.slice(0, first.num_rows().min(SAMPLE_ROWS));
     for (field, values) in first.schema_ref().fields().iter().zip(first.columns()) {
         // Offsets and stamps rise by little from row to row, which a dictionary would only hide.

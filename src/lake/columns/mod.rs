@@ -5,6 +5,7 @@
 
 mod bounds;
 mod build;
+mod checksum;
 mod conform;
 mod describe;
 mod encodings;

@@ -14,7 +14,7 @@ use streamcast_shards::manner::give_way;
 
 use super::layout::{Layout, OFFSET_COLUMN, STAMP_COLUMN};
 use super::source::Source;
-use super::{conform, facts, plan};
+use super::{checksum, conform, facts, plan};
 use crate::lake::DataFile;
 
 /// An open file.
@@ -67,12 +67,12 @@ impl Opened {
         self.metadata.metadata()
     }
 
-    /// Gets the pages of a row group in one request, if they are far away.
+    /// Gets the pages of a row group in one request, if they are far away, and sees that they are as they were written.
     pub fn fetch(&self, group: usize) -> Result<(), String> {
-        match plan::byte_range(self.metadata(), group) {
-            Some((start, length)) => self.source.fetch(start, length).map_err(|error| error.to_string()),
-            None => Ok(()),
+        if let Some((start, length)) = plan::byte_range(self.metadata(), group) {
+            self.source.fetch(start, length).map_err(|error| error.to_string())?;
         }
+        checksum::check(&self.source, self.metadata(), group)
     }
 
     /// Reads a row group in its own order, without the first `skipped` rows. The batches are to be given to

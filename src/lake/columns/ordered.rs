@@ -81,7 +81,10 @@ impl Ordered {
         }
         let mut batches = Vec::new();
         for group in &cluster.groups {
-            self.opened.fetch(*group)?;
+            // A single one was fetched to look at its offsets.
+            if cluster.groups.len() > 1 {
+                self.opened.fetch(*group)?;
+            }
             for rows in self.opened.group(*group, 0)? {
                 batches.push(self.opened.conform(&rows.map_err(|error| error.to_string())?)?);
                 give_way();

@@ -89,6 +89,11 @@ impl Source {
         self.0.length
     }
 
+    /// Whether it is a file on this machine.
+    pub(super) fn is_local(&self) -> bool {
+        matches!(self.0.bytes, Held::File(_))
+    }
+
     /// Fetches a range in one request if requests are dear, and keeps it until the next one is fetched.
     pub(super) fn fetch(&self, start: u64, length: u64) -> Result<()> {
         if !matches!(self.0.bytes, Held::Ranges(_)) || start.saturating_add(length) > self.0.length {

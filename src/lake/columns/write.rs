@@ -15,6 +15,7 @@ use parquet::file::writer::SerializedFileWriter;
 use streamcast_shards::manner::give_way;
 use streamcast_shards::writeback::Pieces;
 
+use super::checksum::Summing;
 use super::encodings;
 use super::error::ColumnsError;
 use super::facts;
@@ -104,7 +105,7 @@ pub(super) struct FileWriter {
 
 /// What writes the file.
 struct Started {
-    writer: SerializedFileWriter<Pieces<File>>,
+    writer: SerializedFileWriter<Summing<Pieces<File>>>,
     factory: ArrowRowGroupWriterFactory,
 }
 
@@ -148,8 +149,9 @@ impl FileWriter {
     fn start(&self, first: &RecordBatch) -> Result<Started, ColumnsError> {
         let file = self.file.try_clone().map_err(ColumnsError::io("open", &self.temporary))?;
         let options = ArrowWriterOptions::new().with_properties(encodings::properties(first));
-        let started = ArrowWriter::try_new_with_options(Pieces::new(file), self.layout.arrow().clone(), options)
-            .and_then(ArrowWriter::into_serialized_writer);
+        let started =
+            ArrowWriter::try_new_with_options(Summing::new(Pieces::new(file)), self.layout.arrow().clone(), options)
+                .and_then(ArrowWriter::into_serialized_writer);
         let (writer, factory) = started.map_err(ColumnsError::write(&self.temporary))?;
         Ok(Started { writer, factory })
     }
@@ -213,11 +215,15 @@ impl FileWriter {
             encode(&mut group.columns, &sorted, self.threads)?;
         }
         let Some(Started { writer, .. }) = &mut self.started else { return Ok(()) };
+        writer.flush()?;
+        writer.inner_mut().begin_group();
         let mut row_group = writer.next_row_group()?;
         for column in group.columns {
             column.close()?.append_to_row_group(&mut row_group)?;
         }
         row_group.close()?;
+        writer.flush()?;
+        writer.inner_mut().end_group();
         Ok(())
     }
 
@@ -226,6 +232,7 @@ impl FileWriter {
         self.end_group()?;
         let (Some(offsets), Some(ts_us)) = (self.offsets, self.ts_us) else { return Err(ColumnsError::Empty) };
         let Some(started) = &mut self.started else { return Err(ColumnsError::Empty) };
+        started.writer.append_key_value_metadata(started.writer.inner().key());
         let metadata = started.writer.finish().map_err(ColumnsError::write(&self.temporary))?;
         self.file.sync_all().map_err(ColumnsError::io("sync", &self.temporary))?;
         let size = self.file.metadata().map_err(ColumnsError::io("look at", &self.temporary))?.len();

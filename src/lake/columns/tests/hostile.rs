@@ -125,6 +125,29 @@ fn any_file() -> (Layout, Vec<u8>) {
     (layout, std::fs::read(path(&file)).expect("read"))
 }
 
+#[test]
+fn no_bit_of_a_page_changes_unnoticed() {
+    let (layout, original) = any_file();
+    let is_read = |source: Source| {
+        let mut rows = FileRows::open(source, &layout, 0, i64::MAX)?;
+        while rows.peek()?.is_some() {
+            rows.advance();
+        }
+        Ok::<_, crate::lake::columns::ColumnsError>(())
+    };
+    is_read(Source::memory("a file", Bytes::from(original.clone()))).expect("nothing is wrong with it");
+    let footer = parquet::file::metadata::ParquetMetaDataReader::new().parse_and_finish(&Bytes::from(original.clone()));
+    let footer = footer.expect("a footer");
+    assert!(footer.num_row_groups() > 1);
+    let chunks = footer.row_groups().iter().flat_map(|group| group.columns()).map(|chunk| chunk.byte_range());
+    for place in chunks.flat_map(|(start, length)| start..start + length).step_by(7) {
+        let mut bytes = original.clone();
+        bytes[place as usize] ^= 1 << (place % 8);
+        let error = is_read(Source::memory("a file", Bytes::from(bytes))).expect_err("damaged").to_string();
+        assert!(error.contains("a file") && error.contains("checksum"), "byte {place}: {error}");
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
 
