@@ -70,6 +70,15 @@ impl RowReader {
         })
     }
 
+    /// The first offset of a stream's oldest batch.
+    ///
+    /// # Errors
+    /// When SQLite refuses.
+    pub fn first_offset(&self, stream: u32) -> Result<Option<i64>, JournalError> {
+        let sql = format!("SELECT min(first_offset) FROM batches_{stream}");
+        self.connection.query_row(&sql, [], |row| row.get(0)).map_err(|source| self.failed(source))
+    }
+
     /// Bytes of the rows in batches that begin at or above `from`.
     ///
     /// # Errors

@@ -68,7 +68,16 @@ class Older(Case):
                 self.assertEqual(offsets_of(table), list(range(1, 601)))
                 shutil.rmtree(broker.root)
                 backup.rename(broker.root)
+                with self.assertRaisesRegex(AssertionError, "put back from an older copy"):
+                    broker.start()
+                # A table that cannot be read at the start, as one in a bucket, is looked at when rows are to go there.
+                versions = {path: path.read_bytes() for path in Path(table).glob("metadata/*.json")}
+                for path in versions:
+                    path.write_bytes(b"{")
+                (broker.home / "log").unlink()
                 broker.start()
+                for path, text in versions.items():
+                    path.write_bytes(text)
                 await broker.publish(1000, 100)
                 until(lambda: "put back from an older copy" in broker.log(), "the warning")
                 # Also when its offsets are beyond those of the table.

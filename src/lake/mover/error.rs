@@ -26,8 +26,8 @@ pub enum MoverError {
     Store(#[from] StoreError),
     /// Rows that were acknowledged are not there.
     #[error(
-        "stream {stream:?} has no rows from offset {from} to {to} in the journal, and they are not sealed; restore the \
-         journal from a backup"
+        "stream {stream:?} has no rows from offset {from} to {to} in the journal, and lake.db knows no file with them; put \
+         the whole data root back from one backup, or `restore` the stream into a new one (docs/operations.md)"
     )]
     RowsMissing {
         /// The stream.
@@ -68,7 +68,7 @@ pub enum MoverError {
     /// The data root is older than the table.
     #[error(
         "the table {location} knows of offsets up to {issued}, and the next row here gets {end}: this data root was put back from \
-         an older copy, so its new rows have the offsets of others. Nothing is published. Stop the broker, move the data root away, \
+         an older copy, so new rows get the offsets of others, and none is published. With the broker stopped, move the data root away, \
          `restore` the stream from its table, and publish again what came since"
     )]
     Behind {
@@ -91,6 +91,23 @@ pub enum MoverError {
         sealed_end: i64,
         /// The offset of the next row.
         end: i64,
+    },
+    /// The catalog is older than the journal.
+    #[error(
+        "the rows of stream {stream:?} from offset {from} to {to} have left journal.db for files that lake.db does not know, such as \
+         {}: it is of an earlier time, or was deleted. Put the whole data root back from one backup. Or copy it, for the rows that \
+         are not published, leave it where it is, and `restore` its streams into a new one (docs/operations.md)",
+        .file.display()
+    )]
+    Forgotten {
+        /// The stream.
+        stream: String,
+        /// The first of them.
+        from: i64,
+        /// The offset after the last of them.
+        to: i64,
+        /// A file that the catalog does not know.
+        file: std::path::PathBuf,
     },
     /// The published location cannot be used.
     #[error("the published location {location:?} of stream {stream:?} {why}")]

@@ -18,7 +18,8 @@ use super::settings::LakeSettings;
 use super::shared::Shared;
 use super::stream::{LakeStream, Moved};
 use super::{
-    acknowledge, background, clean, compact, evict, find, holes, publish, purge, recall, remains, repair, seal, tasks,
+    acknowledge, background, clean, compact, evict, find, holes, in_step, publish, purge, recall, remains, repair,
+    seal, tasks,
 };
 use crate::journal::reader::RowFilter;
 use crate::journal::{Archive, JobSender, RowReader, StreamRecord};
@@ -104,14 +105,11 @@ impl Lake {
         self.remove(stream.record.id);
         let moved = Arc::new(Moved::new(&self.shared.root, &self.shared.catalog, stream)?);
         let view = moved.view(&self.shared.catalog)?;
-        let (sealed_end, end) = (view.sealed_end, stream.record.end_offset);
-        if sealed_end > end {
-            // The next rows would count as sealed, and be deleted.
-            return Err(MoverError::Ahead { stream: moved.name.clone(), sealed_end, end });
-        }
+        in_step::check_catalog(&self.shared, &moved, stream.record)?;
         moved.counters.lake.saw(&seal::view_numbers(&view));
         seal::measure(&self.shared, &moved)?;
         self.block_on(async {
+            in_step::check_local_table(&self.shared, &moved).await?;
             clean::sweep_here(&self.shared, &moved, Duration::ZERO, false).await?;
             let asks = if moved.has_tasks() && !moved.is_local() { Asks::Nobody } else { Asks::Table };
             match repair::repair(&self.shared, &moved, asks).await {

@@ -12,6 +12,7 @@ mod find;
 mod finished;
 mod gather;
 mod holes;
+mod in_step;
 mod lake;
 mod plan;
 mod publish;

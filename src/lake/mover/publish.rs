@@ -56,10 +56,7 @@ async fn publish_all(shared: &Arc<Shared>, stream: &Arc<Moved>, slot: &mut Optio
         // Nothing is uploaded to somebody else's table.
         if let Some(table) = slot.as_ref() {
             table.check_owner(stream.owner.as_ref())?;
-            let (issued, end) = (table.issued_through().unwrap_or(i64::MIN), stream.counters.end_offset.load(Relaxed));
-            if issued >= end {
-                return Err(MoverError::Behind { location: stream.location.clone(), issued, end });
-            }
+            super::in_step::check_table(stream, table)?;
         }
         for file in &waiting {
             if let Some(path) = file.path.as_deref().filter(|_| !file.is_shared()) {

@@ -352,6 +352,27 @@ fn a_stream_whose_next_rows_count_as_sealed_takes_none() {
 }
 
 #[test]
+fn files_that_the_catalog_has_forgotten_are_not_taken_for_leftovers() {
+    let dir = tempfile::tempdir().expect("a directory");
+    append(dir.path(), &[], 1..11);
+    let mut here = rig(dir.path(), &[], None, false);
+    here.flush();
+    let (root, record) = (here.lake.root().to_owned(), here.record.clone());
+    let file = here.lake.view("t").expect("there").files[0].path.clone().expect("here");
+    drop(here);
+    for name in ["lake.db", "lake.db-wal", "lake.db-shm"] {
+        let _ = std::fs::remove_file(root.join(name));
+    }
+    let lake = Lake::open(&root, &root.join("journal.db"), &LakeSettings::default()).expect("opens");
+    let live = documents::Documents::read_home(&root, "t").expect("read").expect("there").document.live_log;
+    let refused = add(&lake, &record, &live, false, settings()).expect_err("rows 1 to 10 would be lost");
+    assert!(
+        matches!(&refused, MoverError::Forgotten { from: 1, to: 11, file: named, .. } if *named == file),
+        "{refused}"
+    );
+}
+
+#[test]
 fn what_a_crash_left_is_deleted_or_completed() {
     let dir = tempfile::tempdir().expect("a directory");
     append(dir.path(), &[], 1..801);
