@@ -2,13 +2,12 @@
 //! it is deleted before anything of it is touched, so a crash or a full disk may keep the rest from it.
 
 use std::collections::BTreeMap;
-use std::fs::File;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use super::error::BrokerError;
 use crate::config::Config;
-use crate::journal::{Deleted, Journal, make_directory};
+use crate::journal::{Deleted, Journal, make_directory, sync_directory};
 use crate::lake::LakeError;
 use crate::lake::catalog::Catalog;
 use crate::lake::documents::Documents;
@@ -87,9 +86,7 @@ pub(super) fn move_away(root: &Path, deleted: &Deleted, is_recorded: bool) -> Re
     make_directory(&trash).map_err(fail)?;
     match std::fs::rename(&home, &target) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(fail(error).into()),
-        _ => {
-            Ok([&trash, root].into_iter().try_for_each(|directory| File::open(directory)?.sync_all()).map_err(fail)?)
-        }
+        _ => Ok(sync_directory(&trash).and_then(|()| sync_directory(root)).map_err(fail)?),
     }
 }
 
@@ -97,6 +94,6 @@ pub(super) fn move_away(root: &Path, deleted: &Deleted, is_recorded: bool) -> Re
 pub(super) fn remove(trash: &Path) -> std::io::Result<()> {
     match std::fs::remove_dir_all(trash) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        removed => removed.and_then(|()| trash.parent().map_or(Ok(()), |above| File::open(above)?.sync_all())),
+        removed => removed.and_then(|()| trash.parent().map_or(Ok(()), sync_directory)),
     }
 }

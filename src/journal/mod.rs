@@ -64,7 +64,7 @@ pub use insert::Insert;
 pub use job::{Append, ClaimRef, CommitSink, GroupCommit, Job, Outcome};
 pub use lock::{LOCK_FILE, RootLock};
 pub use office::{Errand, Office};
-pub use owner::{hand_over, make_directory};
+pub use owner::{hand_over, make_directory, sync_directory};
 pub use purge::{PurgeAt, Renewal};
 pub use receipts::{Keyed, Operation, Receipt};
 pub use registry::{Journal, Recorded, open};

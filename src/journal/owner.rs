@@ -37,9 +37,17 @@ pub fn make_directory(path: &Path) -> io::Result<()> {
             Err(error) => return Err(error),
         }
         let above = directory.parent().filter(|above| !above.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        File::open(above)?.sync_all()?;
+        sync_directory(above)?;
     }
     Ok(())
+}
+
+/// Waits until the names in a directory are on disk.
+///
+/// # Errors
+/// When the file system refuses.
+pub fn sync_directory(path: &Path) -> io::Result<()> {
+    File::open(path)?.sync_all()
 }
 
 #[cfg(test)]

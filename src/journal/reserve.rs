@@ -6,7 +6,7 @@
 //!
 //! The log's file carries no locks. The main file must never be opened like this: closing it again would drop SQLite's.
 
-use std::fs::{File, OpenOptions};
+use std::fs::OpenOptions;
 use std::io::{self, ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 
@@ -14,6 +14,7 @@ use rusqlite::Connection;
 
 use super::error::JournalError;
 use super::layer::call_on_main_file;
+use super::owner::sync_directory;
 
 /// Zeros that are written and synced at once. A commit may have to wait for as many.
 const STEP_BYTES: u64 = 1 << 20;
@@ -41,7 +42,7 @@ impl Reserve {
     pub(super) fn begin(&mut self) -> Result<(), JournalError> {
         let begun = self.extend().and_then(|()| {
             // The log's name must be on disk before commits rely on what is in it.
-            self.log.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+            self.log.parent().map_or(Ok(()), sync_directory)
         });
         begun.map_err(|source| JournalError::Io {
             action: "extend the write-ahead log",
@@ -113,6 +114,7 @@ fn require_room(file: &Path, bytes: u64) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs::File;
     use std::os::unix::fs::FileExt as _;
 
     use super::*;

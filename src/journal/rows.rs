@@ -6,6 +6,7 @@ use rusqlite::{Connection, OptionalExtension as _};
 
 use super::erase;
 use super::error::JournalError;
+use super::evict;
 use super::holes::{self, Holes};
 use super::scan::{ScanError, scan};
 use super::sql;
@@ -75,8 +76,7 @@ impl RowReader {
     /// # Errors
     /// When SQLite refuses.
     pub fn first_offset(&self, stream: u32) -> Result<Option<i64>, JournalError> {
-        let sql = format!("SELECT min(first_offset) FROM batches_{stream}");
-        self.connection.query_row(&sql, [], |row| row.get(0)).map_err(|source| self.failed(source))
+        evict::first_kept(&self.connection, stream).map_err(|source| self.failed(source))
     }
 
     /// Bytes of the rows in batches that begin at or above `from`.

@@ -11,8 +11,7 @@ use crate::stream::record::StreamRecord;
 /// Writes down that a stream goes on as `changed` says, if none of its rows are left; gives the first offset of those that
 /// are.
 pub(super) fn begin_log(connection: &Connection, changed: &StreamRecord) -> rusqlite::Result<Option<i64>> {
-    let sql = format!("SELECT min(first_offset) FROM batches_{}", changed.id);
-    let left: Option<i64> = connection.query_row(&sql, [], |row| row.get(0))?;
+    let left = evict::first_kept(connection, changed.id)?;
     if left.is_none() {
         let sort_by = records::sort_by_text(&changed.sort_by);
         connection.execute(

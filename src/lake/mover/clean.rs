@@ -121,11 +121,8 @@ pub(super) async fn sweep_here(
 ) -> Result<Vec<PathBuf>, MoverError> {
     let (shared, stream) = (Arc::clone(shared), Arc::clone(stream));
     blocking(move || {
-        let mut known: HashSet<PathBuf> =
-            stream.view(&shared.catalog)?.files.iter().filter_map(|file| file.path.clone()).collect();
-        known.extend(shared.catalog.intents()?.into_iter().map(|intent| intent.path));
-        let trash = shared.catalog.trash_of(stream.log)?;
-        known.extend(trash.iter().filter_map(|trash| trash.uri.strip_prefix("file://")).map(PathBuf::from));
+        let mut known: HashSet<PathBuf> = shared.catalog.intents()?.into_iter().map(|intent| intent.path).collect();
+        known.extend(recorded_here(&shared, &stream)?);
         let mut orphans = Vec::new();
         for directory in stream.directories() {
             for (path, age) in list(&directory)? {
@@ -142,6 +139,15 @@ pub(super) async fn sweep_here(
         Ok(orphans)
     })
     .await
+}
+
+/// The files of a log on this machine that the catalog has recorded, in use or waiting to be deleted.
+pub(super) fn recorded_here(shared: &Shared, stream: &Moved) -> Result<HashSet<PathBuf>, MoverError> {
+    let mut paths: HashSet<PathBuf> =
+        stream.view(&shared.catalog)?.files.iter().filter_map(|file| file.path.clone()).collect();
+    let trash = shared.catalog.trash_of(stream.log)?;
+    paths.extend(trash.iter().filter_map(|trash| trash.uri.strip_prefix("file://")).map(PathBuf::from));
+    Ok(paths)
 }
 
 /// The files of a directory and how long ago they were changed; none if there is no directory.

@@ -1,11 +1,9 @@
 //! Whether the journal, the catalog and the table of a stream are of the same time. Whoever has put one of them back from a copy,
 //! or deleted it, is told before an offset is given out again or a file is taken for nobody's.
 
-use std::collections::HashSet;
-use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
 
-use super::clean::list;
+use super::clean::{list, recorded_here};
 use super::error::MoverError;
 use super::shared::Shared;
 use super::stream::Moved;
@@ -31,9 +29,7 @@ pub(super) fn check_catalog(shared: &Shared, stream: &Moved, record: &StreamReco
     if skipped == to.abs_diff(from) {
         return Ok(());
     }
-    let mut known: HashSet<PathBuf> = view.files.iter().filter_map(|file| file.path.clone()).collect();
-    let trash = shared.catalog.trash_of(stream.log)?;
-    known.extend(trash.iter().filter_map(|trash| trash.uri.strip_prefix("file://")).map(PathBuf::from));
+    let known = recorded_here(shared, stream)?;
     for directory in stream.directories() {
         let mut files = list(&directory)?.into_iter().map(|(path, _)| path);
         if let Some(file) = files.find(|path| path.extension() == Some("parquet".as_ref()) && !known.contains(path)) {
