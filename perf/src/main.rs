@@ -215,6 +215,7 @@ fn run_all(scenarios: Vec<Scenario>, how: How) -> Result<bool, Box<dyn std::erro
         command: std::env::args().collect::<Vec<_>>().join(" "),
     };
     std::fs::create_dir_all(&request.options.data)?;
+    streamcast_perf::server::clear_leftovers(&request.options.data);
     let (mut well, mut is_any_measured) = (true, false);
     for scenario in scenarios {
         eprintln!("# {}: {}", scenario.name, scenario.title);

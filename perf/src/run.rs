@@ -1,5 +1,6 @@
 //! Running a scenario from first case to result file.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -118,14 +119,33 @@ pub fn run(mut scenario: Scenario, request: &RunRequest) -> Result<(PathBuf, boo
         outcomes,
         skipped,
     };
+    unknown_figures(&run).for_each(|note| eprintln!("note: {note}"));
     Ok((run.save(&request.out)?, !failed))
+}
+
+/// What targets ask of a case that was measured without giving it: a name may be misspelt.
+fn unknown_figures(run: &Run) -> impl Iterator<Item = String> {
+    let asked = run.scenario.targets.iter().flat_map(|target| {
+        let reference = target
+            .relative_to
+            .as_ref()
+            .map(|to| (to.case.as_ref().unwrap_or(&target.case), to.figure.as_ref().unwrap_or(&target.figure)));
+        std::iter::once((&target.case, &target.figure)).chain(reference)
+    });
+    asked.collect::<BTreeSet<_>>().into_iter().filter_map(|(case, figure)| {
+        let outcomes = run.outcomes.iter().filter(|outcome| outcome.case == *case);
+        let given: BTreeSet<&str> = outcomes.flat_map(|outcome| outcome.figures.keys()).map(String::as_str).collect();
+        (!given.is_empty() && !given.contains(figure.as_str())).then(|| {
+            format!("a target asks for `{figure}` of case `{case}`, which gave: {}", Vec::from_iter(given).join(", "))
+        })
+    })
 }
 
 /// Measures a case, and does so again while the cores were too far from each other before or after it.
 fn measure_near(bench: &Bench<'_>, case: &Work, peer: &str, near: Nearness) -> Result<Outcome, CellError> {
     let settings = &bench.options.run;
     let cores = [settings.server_cores.as_slice(), &settings.generator_cores].concat();
-    let distinct = cores.iter().collect::<std::collections::BTreeSet<_>>().len();
+    let distinct = cores.iter().collect::<BTreeSet<_>>().len();
     let began = Instant::now();
     let patient = || began.elapsed().as_secs_f64() < near.patience_s;
     loop {

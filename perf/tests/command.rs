@@ -43,6 +43,12 @@ relative_to = { peer = "floor" }
 case = "publish"
 figure = "rows_per_s"
 at_least = 1.0
+
+[[target]]
+case = "floor"
+figure = "p5o_ms"
+peer = "floor"
+at_most = 1.0
 "#;
 
 fn perf(folder: &Path, arguments: &[&str]) -> Output {
@@ -79,10 +85,23 @@ fn a_run_becomes_a_result_file_and_a_report() {
         "--generator-cores",
         "0",
     ];
+    // Of a run that was interrupted, of one that is under way, and of somebody else.
+    for (left, log) in [("9999999-peer", "server.log"), ("1-peer", "server.log"), ("9999999-notes", "notes")] {
+        std::fs::create_dir_all(here.join("data").join(left).join("data")).unwrap();
+        ["streams.json", log]
+            .iter()
+            .for_each(|file| std::fs::write(here.join("data").join(left).join(file), "").unwrap());
+    }
     let output = perf(here, &run);
+    let is_there = ["9999999-peer", "1-peer", "9999999-notes"].map(|left| here.join("data").join(left).exists());
+    assert_eq!(is_there, [false, true, true]);
     let told = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(output.status.success(), "{told}");
     assert!(told.contains("publish on absent: absent is not installed"), "{told}");
+    assert!(
+        told.contains("asks for `p5o_ms` of case `floor`, which gave: ") && told.matches("asks for").count() == 1,
+        "{told}"
+    );
 
     let result = Run::load(&here.join("out/small.json")).unwrap();
     assert_eq!(result.outcomes.len(), 3, "what no target names is measured once");

@@ -9,7 +9,7 @@ mod task;
 mod usage;
 
 pub use metrics::{Metrics, MetricsError};
-pub use process::{Server, ServerError, StartRequest};
+pub use process::{Server, ServerError, StartRequest, clear_leftovers};
 pub use script::{Peer, PeerError};
 pub use table::{Disk, TableState};
 pub use task::{Task, TaskError, TaskRoot, TaskUsage};

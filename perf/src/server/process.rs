@@ -292,6 +292,17 @@ pub(super) fn empty_root(root: &Path) -> io::Result<PathBuf> {
     data.canonicalize()
 }
 
+/// Deletes the roots that interrupted runs have left in `data`: folders named after a process that is gone, with a server's files.
+pub fn clear_leftovers(data: &Path) {
+    for entry in fs::read_dir(data).into_iter().flatten().flatten() {
+        let pid = entry.file_name().to_str().and_then(|name| name.split_once('-')?.0.parse::<u32>().ok());
+        let is_root = ["data", "streams.json", "server.log"].iter().all(|name| entry.path().join(name).exists());
+        if is_root && pid.is_some_and(|pid| !Path::new(&format!("/proc/{pid}")).exists()) {
+            let _ = fs::remove_dir_all(entry.path());
+        }
+    }
+}
+
 fn free_port() -> io::Result<u16> {
     Ok(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?.port())
 }
