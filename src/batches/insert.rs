@@ -165,8 +165,11 @@ impl Service {
         let is_quick = validator.as_ref().is_none_or(|validator| validator.is_quick(body.len()));
         let blank_bytes = stream.served.schema.as_ref().map_or(0, Schema::blank_bytes);
         let objects = if blank_bytes == 0 { 0 } else { memchr::memchr_iter(b'{', &body).count() };
+        // Before any room is taken, and for as long as the work goes on.
+        let turn = if is_quick { None } else { Arc::clone(&stream.validating).acquire_owned().await.ok() };
         let (stream, body_bytes) = (Arc::clone(stream), body.len());
         let parse = move || {
+            let _turn = turn;
             let (schema, until) = (stream.served.schema.as_ref(), Instant::now() + VALIDATION);
             let (parsed, misfits) = PARSER.with_borrow_mut(|parser| body::read_insert(&body, schema, parser))?;
             if !misfits.is_empty() {

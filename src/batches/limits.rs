@@ -73,6 +73,9 @@ pub const INLINE_BODY_BYTES: usize = 32 << 10;
 /// Such threads at the same time.
 pub const MAX_PARSING: usize = 4;
 
+/// How many of them one stream's validator may have: it can keep each for seconds.
+pub const MAX_VALIDATING: usize = MAX_PARSING / 2;
+
 /// Streams that are created or deleted at once; the others wait.
 pub const MAX_CHANGING: usize = 4;
 

@@ -12,7 +12,9 @@ use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, oneshot};
 use super::answers::Answers;
 use super::directory::Directory;
 use super::error::ApiError;
-use super::limits::{INLINE_BODY_BYTES, MAX_CHANGING, MAX_CLEARING, MAX_IN_BUCKETS, MAX_PARSING, MAX_WAITING_INSERTS};
+use super::limits::{
+    INLINE_BODY_BYTES, MAX_CHANGING, MAX_CLEARING, MAX_IN_BUCKETS, MAX_PARSING, MAX_VALIDATING, MAX_WAITING_INSERTS,
+};
 use super::name;
 use super::purge::Purges;
 use super::room::{self, AnswerRoom};
@@ -39,6 +41,8 @@ pub struct Stream {
     pub(super) pulse: Pulse,
     /// Places for inserts that wait for its published table.
     pub(super) waiting_inserts: Arc<Semaphore>,
+    /// Its share of the threads that check entries.
+    pub(super) validating: Arc<Semaphore>,
 }
 
 /// What outlasts a stream's time in service: whoever found it before it was stopped changes it for those who come after.
@@ -286,6 +290,7 @@ impl Service {
             tokens: Tokens::new(stream_id),
             kept,
             pulse: Pulse::default(),
+            validating: Arc::new(Semaphore::new(MAX_VALIDATING)),
             waiting_inserts: Arc::new(Semaphore::new(MAX_WAITING_INSERTS)),
         });
         known.insert(journal_id, Arc::clone(&stream));

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import select
 import socket
 import sqlite3
 import time
@@ -283,6 +284,20 @@ class Calls(ApiCase):
         for name in names:
             self.assertEqual((await apart(self.api.create, name, validator="entry.n > 0")).status, 201)
         self.assertEqual(await asyncio.gather(*trying), [0, 0, 0])
+
+    async def test_a_slow_validator_keeps_no_other_stream_waiting(self):
+        for name in ("slow", "other"):
+            self.api.create(name, validator="entry.l.all(a, entry.l.all(b, a <= b))")
+        # Each of them is checked for all of its ten seconds.
+        body = json.dumps({"entries": [{"l": [0] * 500}] * 1_000}).encode()
+        slow = [socket.create_connection(("127.0.0.1", self.broker.port)) for _ in range(6)]
+        for peer in slow:
+            self.addCleanup(peer.close)
+            peer.sendall(b"POST /v1/streams/slow/entries HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
+        for _ in range(10):
+            self.assertEqual(self.api.insert("other", [{"l": [0]}]).status, 200)
+            time.sleep(0.05)
+        self.assertEqual(select.select(slow, [], [], 0)[0], [], "none of them had to end first")
 
     async def test_a_change_is_answered_with_what_it_changed(self):
         self.api.create("v")
