@@ -3,10 +3,12 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
 
+use rustls::client::verify_server_cert_signed_by_trust_anchor;
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::{self, PemObject};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::server::WebPkiClientVerifier;
-use rustls::{CipherSuite, InconsistentKeys, RootCertStore, ServerConfig};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::{CertificateError, CipherSuite, InconsistentKeys, RootCertStore, ServerConfig};
 
 /// Where certificates are.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -87,16 +89,26 @@ fn config(files: &TlsFiles, for_kernel: bool) -> Result<Arc<ServerConfig>, TlsEr
     // The suites are as good as each other here, and this one is the quickest.
     provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
     let provider = Arc::new(provider);
-    let pair = |error: rustls::Error| TlsError::Pair {
+    let pair = |error: rustls::Error| {
+        TlsError::Pair {
         cert: files.cert.clone(),
         key: files.key.clone(),
         detail: match error {
             rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
                 "the key belongs to another certificate; the server's own has to be the first of its chain".to_owned()
             }
+            rustls::Error::InvalidCertificate(_) => {
+                "the first certificate is damaged or not of X.509 version 3, which one with a subjectAltName is".to_owned()
+            }
+            rustls::Error::General(_) => {
+                "the key is damaged or not of a kind that is known: RSA of 2048 to 4096 bits, ECDSA with P-256 or P-384, Ed25519".to_owned()
+            }
             error => error.to_string(),
         },
+    }
     };
+    let chain = certificates(&files.cert)?;
+    check_chain(&files.cert, &chain, &provider)?;
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
         .map_err(pair)?;
@@ -113,7 +125,7 @@ fn config(files: &TlsFiles, for_kernel: bool) -> Result<Arc<ServerConfig>, TlsEr
             builder.with_client_cert_verifier(verifier)
         }
     };
-    let mut config = builder.with_single_cert(certificates(&files.cert)?, private_key(&files.key)?).map_err(pair)?;
+    let mut config = builder.with_single_cert(chain, private_key(&files.key)?).map_err(pair)?;
     config.ignore_client_order = true;
     config.enable_secret_extraction = for_kernel;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
@@ -125,8 +137,37 @@ fn config(files: &TlsFiles, for_kernel: bool) -> Result<Arc<ServerConfig>, TlsEr
     Ok(Arc::new(config))
 }
 
-pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+/// Refuses a chain that no client could read, and warns of one whose time is not now: the clock may be what is wrong.
+fn check_chain(path: &Path, chain: &[CertificateDer<'_>], provider: &CryptoProvider) -> Result<(), TlsError> {
+    // Authorities may be of an older version, or have extensions that a server's own may not.
+    let is_damaged = |certificate| RootCertStore::empty().add(CertificateDer::clone(certificate)).is_err();
+    if let Some(at) = chain.iter().position(is_damaged) {
+        return Err(wrong(path, format_args!("certificate {} in it is damaged", at + 1)));
+    }
+    if let Some(why) = chain.first().and_then(|own| out_of_date(own, UnixTime::now(), provider)) {
+        tracing::warn!(path = %path.display(), "the certificate {why}, and clients will refuse it");
+    }
+    Ok(())
+}
+
+fn out_of_date(own: &CertificateDer<'_>, now: UnixTime, provider: &CryptoProvider) -> Option<&'static str> {
+    let (own, algorithms) = (ParsedCertificate::try_from(own).ok()?, provider.signature_verification_algorithms.all);
+    // Its time is looked at before who has signed it.
+    match verify_server_cert_signed_by_trust_anchor(&own, &RootCertStore::empty(), &[], now, algorithms) {
+        Err(rustls::Error::InvalidCertificate(CertificateError::ExpiredContext { .. })) => Some("has expired"),
+        Err(rustls::Error::InvalidCertificate(CertificateError::NotValidYetContext { .. })) => Some("is not valid yet"),
+        _ => None,
+    }
+}
+
+/// The text of a file, without the mark of its byte order that some editors put before it.
+fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
     let text = std::fs::read(path).map_err(|error| wrong(path, error))?;
+    Ok(text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&text).to_vec())
+}
+
+pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let text = read(path)?;
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
     match found {
         Ok(found) if found.is_empty() => Err(wrong(path, "there is no certificate in it; it has to be PEM")),
@@ -135,7 +176,7 @@ pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, 
 }
 
 fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
-    let text = std::fs::read(path).map_err(|error| wrong(path, error))?;
+    let text = read(path)?;
     PrivateKeyDer::from_pem_slice(&text).map_err(|error| match error {
         // Some kinds say so in the name of their section, and some in a line below it.
         _ if memchr::memmem::find(&text, b"ENCRYPTED").is_some() => wrong(
@@ -149,7 +190,13 @@ fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
 }
 
 fn damaged(path: &Path, error: &pem::Error) -> TlsError {
-    wrong(path, format_args!("it is damaged, or no PEM: {error}"))
+    match error {
+        pem::Error::MissingSectionEnd { .. } => wrong(path, "it is cut off: the line with END is missing"),
+        pem::Error::IllegalSectionStart { .. } => {
+            wrong(path, "it is damaged, or no PEM: a line with BEGIN is not whole")
+        }
+        _ => wrong(path, format_args!("it is damaged, or no PEM: {error}")),
+    }
 }
 
 pub(super) fn wrong(path: &Path, detail: impl ToString) -> TlsError {
@@ -170,11 +217,15 @@ mod tests {
         let path = |name: &str| directory.path().join(name);
         let files = TlsFiles { cert: path("cert.pem"), key: path("key.pem"), client_ca: None };
         let damaged = |text: &str| text.replacen("\nM", "\n-", 1);
+        let section = |name| format!("-----BEGIN {name}-----\nAAAA\n-----END {name}-----\n");
         let old =
             KEY.replace("-----BEGIN PRIVATE KEY-----", "-----BEGIN EC PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\n");
         for (cert, key, says) in [
             (KEY, KEY, "cert.pem: there is no certificate in it"),
             (&damaged(CERT), KEY, "cert.pem: it is damaged"),
+            (&CERT[..200], KEY, "cert.pem: it is cut off"),
+            (&format!("{CERT}{}", section("CERTIFICATE")), KEY, "cert.pem: certificate 2 in it is damaged"),
+            (&format!("\u{feff}{CERT}"), &section("PRIVATE KEY"), "key.pem: the key is damaged or not of a kind"),
             (CERT, CERT, "key.pem: there is no private key in it"),
             (CERT, &damaged(KEY), "key.pem: it is damaged"),
             (CERT, &KEY.replace("PRIVATE", "ENCRYPTED PRIVATE"), "key.pem: the key is encrypted"),
@@ -212,5 +263,15 @@ mod tests {
         certificates.reload().unwrap();
         assert!(!Arc::ptr_eq(&first, &certificates.current()));
         assert_eq!(first.alpn_protocols, [b"http/1.1".to_vec()]);
+    }
+
+    #[test]
+    fn a_certificate_has_its_time() {
+        let (own, provider) =
+            (CertificateDer::from_pem_slice(CERT.as_bytes()).unwrap(), rustls::crypto::ring::default_provider());
+        let in_year =
+            |year: u64| UnixTime::since_unix_epoch(std::time::Duration::from_secs((year - 1970) * 31_557_600));
+        let found = [2000, 2100, 2200].map(|year| out_of_date(&own, in_year(year), &provider));
+        assert_eq!(found, [Some("is not valid yet"), None, Some("has expired")]);
     }
 }
