@@ -62,15 +62,15 @@ impl Drop for Service {
     }
 }
 
-fn ask_whether_ready(to: &TcpListener) -> TcpStream {
+fn ask(to: &TcpListener, path: &str) -> TcpStream {
     let mut client = TcpStream::connect(to.local_addr().unwrap()).unwrap();
     client.set_read_timeout(Some(PATIENCE)).unwrap();
-    client.write_all(b"GET /readyz HTTP/1.1\r\nHost: here\r\nConnection: close\r\n\r\n").unwrap();
+    client.write_all(format!("GET {path} HTTP/1.1\r\nHost: here\r\nConnection: close\r\n\r\n").as_bytes()).unwrap();
     client
 }
 
 #[track_caller]
-fn is_ready(mut client: TcpStream) {
+fn is_well(mut client: TcpStream) {
     let mut answer = String::new();
     client.read_to_string(&mut answer).unwrap();
     assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
@@ -79,15 +79,15 @@ fn is_ready(mut client: TcpStream) {
 #[test]
 fn a_socket_that_is_passed_is_served_and_the_manager_is_told() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    // Before there is a broker: whoever comes early waits in the socket's queue.
-    let early = ask_whether_ready(&listener);
+    // Before there is a broker: whoever comes early waits in the socket's queue. The first shard may answer before all are ready.
+    let early = ask(&listener, "/healthz");
     let mut service = Service::start(AS_SYSTEMD, &listener, |_| {});
     assert_eq!(service.state(), "READY=1");
-    is_ready(early);
-    is_ready(ask_whether_ready(&listener));
+    is_well(early);
+    is_well(ask(&listener, "/readyz"));
     service.stop();
     // The manager still holds the socket: nobody is refused until the next broker.
-    ask_whether_ready(&listener);
+    ask(&listener, "/readyz");
 }
 
 #[test]
@@ -143,7 +143,7 @@ fn every_socket_that_is_passed_is_served_however_few_shards_there_are() {
     });
     assert_eq!(service.state(), "READY=1");
     for listener in [&second, &first, &second] {
-        is_ready(ask_whether_ready(listener));
+        is_well(ask(listener, "/readyz"));
     }
     service.stop();
 }
@@ -158,7 +158,7 @@ fn a_broker_serves_whatever_becomes_of_what_it_says() {
     });
     assert_eq!(service.state(), "READY=1");
     for _ in 0..3 {
-        is_ready(ask_whether_ready(&listener));
+        is_well(ask(&listener, "/readyz"));
     }
     service.stop();
 }
@@ -198,7 +198,7 @@ fn a_broker_under_nohup_outlives_a_hangup() {
     unsafe { libc::kill(service.broker.id() as libc::pid_t, libc::SIGHUP) };
     std::thread::sleep(Duration::from_millis(500));
     assert!(service.broker.try_wait().unwrap().is_none());
-    is_ready(ask_whether_ready(&listener));
+    is_well(ask(&listener, "/readyz"));
     service.stop();
 }
 
