@@ -349,9 +349,30 @@ fn nobody_there_ends_with_3() {
 }
 
 #[test]
+fn a_path_that_cannot_be_used_is_told_with_its_line() {
+    for (text, told) in [
+        ("\n[auth]\npolicy = 'none'\n", "streamcast.toml:3:10: none: No such file"),
+        ("[tls]\ncert = 'file'\nkey = 'none'\n", "streamcast.toml:3:7: none: No such file"),
+        ("\nroot = 'file'\n", "streamcast.toml:2:8: file: the data root is no directory"),
+        ("stats = '/metrics'\n", "streamcast.toml:1:9: `stats` is /metrics"),
+    ] {
+        check(&[("streamcast.toml", text), ("file", "")], &["--check"], 2, "", told);
+    }
+    let text = "[auth]\npolicy = 'file'\n";
+    check(
+        &[("streamcast.toml", text), ("file", "")],
+        &["--check", "--policy", "none"],
+        2,
+        "",
+        "error: none: No such file",
+    );
+}
+
+#[test]
 fn files_that_fail_end_with_4() {
     let uri = "ws://127.0.0.1:9/r";
     check(&[], &["publish", uri, "none"], 4, "", "none: No such file");
+    check(&[("rows", "{}\n")], &["publish", uri, "rows", "--refused", "./rows"], 2, "", "names the input");
     check(&[("c", "no cursor")], &["subscribe", uri, "--cursor", "c"], 4, "", "c is no cursor file");
     check(
         &[("f", "?\n"), ("rows", "{}\n")],

@@ -21,7 +21,9 @@ pub(super) fn gate(config: &Config) -> Result<Gate, BrokerError> {
 /// Whether these addresses may be served: beyond this host only with a policy, or when somebody has said that none is
 /// wanted.
 pub(super) fn check_addresses(config: &Config, addresses: impl Iterator<Item = SocketAddr>) -> Result<(), BrokerError> {
-    let Some(address) = addresses.into_iter().find(|address| !address.ip().is_loopback()) else { return Ok(()) };
+    let Some(address) = addresses.into_iter().find(|address| !address.ip().to_canonical().is_loopback()) else {
+        return Ok(());
+    };
     if !config.auth.any() && !config.insecure {
         return Err(BrokerError::NotLoopback { address });
     }

@@ -29,7 +29,7 @@ const CLAIM_PATIENCE: Duration = Duration::from_secs(10);
 
 impl Directory for Streams {
     fn open_to_this_host(&self) -> bool {
-        !self.config().auth.any() && self.config().listen.ip().is_loopback()
+        !self.config().auth.any() && self.config().listen.ip().to_canonical().is_loopback()
     }
 
     fn catalog(&self) -> Arc<Catalog> {

@@ -54,7 +54,7 @@ pub fn run(args: Args) -> Exit {
         ..DemoOptions::default()
     };
     args.cores.apply(&mut options.cores);
-    if !options.listen.ip().is_loopback() && !options.insecure {
+    if !options.listen.ip().to_canonical().is_loopback() && !options.insecure {
         return Exit::Usage.because(format_args!(
             "not listening on {}: the demo asks nobody for a password; listen on 127.0.0.1, or accept that with --insecure",
             options.listen

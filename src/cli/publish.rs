@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::{self, IsTerminal, Read};
 use std::ops::ControlFlow;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -80,6 +81,9 @@ pub fn run(args: Args) -> Exit {
     let publisher = args.publisher.or_else(|| address.publisher.take());
     if publisher.as_ref().is_some_and(|id| id.is_empty() || id.len() > 128) {
         return Exit::Usage.because("a publisher id has 1 to 128 bytes");
+    }
+    if args.refused.as_deref().is_some_and(|refused| is_input(refused, &args.file)) {
+        return Exit::Usage.because("--refused names the input, which would never end; name another file");
     }
     let mut aside = match Aside::open(args.refused.as_deref(), &address.stream(), publisher.as_deref(), args.continued)
     {
@@ -212,6 +216,14 @@ fn conclude(
         Some(Ok(())) if progress.refused > 0 => Exit::Failed,
         Some(Ok(())) => Exit::Done,
     }
+}
+
+/// Whether what is written to `path` would be read from `input`.
+fn is_input(path: &Path, input: &Path) -> bool {
+    let input = if input == Path::new("-") { Path::new("/dev/stdin") } else { input };
+    let identity =
+        |path: &Path| path.metadata().ok().filter(|found| found.is_file()).map(|found| (found.dev(), found.ino()));
+    identity(path).is_some_and(|file| identity(input) == Some(file))
 }
 
 fn open(path: &Path) -> io::Result<Box<dyn Read + Send>> {

@@ -9,7 +9,7 @@ use super::exit::Exit;
 use super::place::chosen_file;
 use super::tell::{counted, note, tell};
 use crate::broker;
-use crate::config::{Config, ConfigError, EXAMPLE, Slow, StreamConfig};
+use crate::config::{Config, ConfigError, EXAMPLE, Slow, StreamConfig, placed};
 use crate::http::{self, console};
 use crate::schema::Schema;
 
@@ -68,7 +68,9 @@ fn configure(file: Option<PathBuf>, overrides: Overrides) -> Result<(Config, Opt
         Some(path) => Config::load(path)?,
         None => Config::default(),
     };
+    let said = config.clone();
     overrides.apply(&mut config);
+    config.check_paths(file.as_deref().map(|file| (file, &said)))?;
     config.check()?;
     if let Some(stream) = config.streams.iter().find(|stream| console::is_internal(&stream.name)) {
         let message = format!("the stream name `{}` is the broker's own; choose another", stream.name);
@@ -76,7 +78,7 @@ fn configure(file: Option<PathBuf>, overrides: Overrides) -> Result<(Config, Opt
     }
     if let Some(path) = config.stats.path().filter(|path| http::is_taken(path)) {
         let message = format!("`stats` is {path}, and something else is there already; choose another path");
-        return Err(ConfigError::whole(message));
+        return Err(placed(file.as_deref().unwrap_or(Path::new("")), &["stats"], ConfigError::whole(message)));
     }
     Ok((config, file))
 }

@@ -34,7 +34,7 @@ impl Config {
     /// An address other than loopback with neither a policy nor `insecure`, half of what TLS needs, or a data root that is no directory.
     pub fn check(&self) -> Result<(), ConfigError> {
         let mut addresses = std::iter::once(self.listen).chain(self.control_listen);
-        let open = addresses.find(|address| !address.ip().is_loopback());
+        let open = addresses.find(|address| !address.ip().to_canonical().is_loopback());
         if let Some(open) = open.filter(|_| !self.insecure && !self.auth.any()) {
             return Err(ConfigError::whole(format!(
                 "not listening on {open}: whoever reaches it could read and write every stream, because nobody is asked \
@@ -47,6 +47,37 @@ impl Config {
         {
             return Err(ConfigError::whole("TLS needs a certificate and its key: give both --tls-cert and --tls-key"));
         }
+        self.check_root()
+    }
+
+    /// Checks that what the finished configuration names can be used. `file` is where it came from, with what that said by itself.
+    ///
+    /// # Errors
+    /// A data root that is no directory or a file that is not there, with the line that names it.
+    pub fn check_paths(&self, file: Option<(&Path, &Config)>) -> Result<(), ConfigError> {
+        type PathOf = fn(&Config) -> Option<&Path>;
+        let keys: [(&[&str], PathOf); 5] = [
+            (&["root"], |config| Some(&config.root)),
+            (&["auth", "policy"], |config| config.auth.policy.as_deref()),
+            (&["tls", "cert"], |config| config.tls.cert.as_deref()),
+            (&["tls", "key"], |config| config.tls.key.as_deref()),
+            (&["tls", "client_ca"], |config| config.tls.client_ca.as_deref()),
+        ];
+        for (key, path_of) in keys {
+            let Some(path) = path_of(self) else { continue };
+            let unreadable = |error| ConfigError::file(path, format!("{error}; it is given as `{}`", key.join(".")));
+            // Not opened: it may be a pipe.
+            let checked =
+                if key == ["root"] { self.check_root() } else { path.metadata().map(drop).map_err(unreadable) };
+            checked.map_err(|error| match file {
+                Some((file, said)) if path_of(said) == Some(path) => file::placed(file, key, error),
+                _ => error,
+            })?;
+        }
+        Ok(())
+    }
+
+    fn check_root(&self) -> Result<(), ConfigError> {
         match std::fs::metadata(&self.root) {
             Ok(found) if !found.is_dir() => {
                 let message = "the data root is no directory; name another with --root (`root` in the file)";
