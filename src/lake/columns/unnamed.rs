@@ -1,9 +1,10 @@
 //! Finished files get their names, and last.
 
-use std::fs::{self, File};
+use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::error::ColumnsError;
+use crate::journal::sync_directory;
 use crate::lake::DataFile;
 
 /// A finished file that has no name yet.
@@ -71,6 +72,6 @@ pub(super) fn remove(path: &Path) {
 }
 
 fn sync(directory: &Path) -> Result<(), ColumnsError> {
-    let synced = File::open(directory).and_then(|open| open.sync_all());
+    let synced = sync_directory(directory);
     synced.map_err(ColumnsError::io("sync the directory", directory))
 }

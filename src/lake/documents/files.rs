@@ -199,11 +199,7 @@ pub(super) async fn lock(versions: &Path) -> Result<File, LakeError> {
 }
 
 fn sync_directory(path: &Path) -> Result<(), LakeError> {
-    File::open(path).and_then(|directory| directory.sync_all()).map_err(|source| LakeError::Io {
-        action: "sync",
-        path: path.to_owned(),
-        source,
-    })
+    journal::sync_directory(path).map_err(|source| LakeError::Io { action: "sync", path: path.to_owned(), source })
 }
 
 #[cfg(test)]

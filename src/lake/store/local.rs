@@ -142,7 +142,7 @@ pub(super) fn delete(paths: &[PathBuf]) -> Result<(), StoreError> {
         }
     }
     for directory in touched {
-        match File::open(directory).and_then(|directory| directory.sync_all()) {
+        match journal::sync_directory(directory) {
             Err(error) if !absent(&error) => return Err(fail("sync", directory)(error)),
             _ => {}
         }
@@ -235,7 +235,7 @@ fn make_directory(path: &Path) -> Result<(), StoreError> {
 
 fn sync_parent(path: &Path) -> Result<(), StoreError> {
     let Some(parent) = path.parent() else { return Ok(()) };
-    File::open(parent).and_then(|directory| directory.sync_all()).map_err(fail("sync", parent))
+    journal::sync_directory(parent).map_err(fail("sync", parent))
 }
 
 /// Not there, or below something that is not a directory.
