@@ -78,6 +78,11 @@ impl<W: Write> Write for Summing<W> {
     }
 }
 
+/// Whether this program has written the file, with checksums.
+pub(super) fn is_ours(metadata: &ParquetMetaData) -> bool {
+    metadata.file_metadata().key_value_metadata().is_some_and(|pairs| pairs.iter().any(|pair| pair.key == KEY))
+}
+
 /// Reads a row group and compares. Files without checksums pass, and so do those of another program, which may have taken the
 /// key over from one of ours.
 pub(super) fn check(source: &Source, metadata: &ParquetMetaData, group: usize) -> Result<(), String> {

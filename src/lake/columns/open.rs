@@ -54,6 +54,13 @@ impl Opened {
                 Err(_) => return Err(format!("it has no column {name:?}")),
             }
         }
+        // No checksum covers the footer, and a column whose name is damaged there would be read as nulls.
+        let is_unknown = |name: &&String| layout.place(name).is_none();
+        if let Some(name) = schema.fields().iter().map(|field| field.name()).find(is_unknown)
+            && checksum::is_ours(metadata.metadata())
+        {
+            return Err(format!("its footer names a column {name:?}, which the log does not have"));
+        }
         let known = schema.fields().iter().enumerate().filter(|(_, field)| layout.place(field.name()).is_some());
         let mask = ProjectionMask::roots(metadata.parquet_schema(), known.map(|(place, _)| place));
         Ok(Self { source, metadata, layout: layout.clone(), mask })

@@ -101,6 +101,12 @@ pub fn offset_runs(source: Source, layout: &Layout) -> Result<Vec<(i64, i64)>, C
 }
 
 impl FileRows {
+    /// What the file is called in errors.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
     /// Opens a file for its rows with offsets of `from..until`.
     ///
     /// # Errors

@@ -107,7 +107,7 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     let live = &document.live_log;
     let refused = |why: String| LifeError::Schema { stream: stream.to_owned(), why };
     let schema = Schema::compile(&live.schema, true).map_err(|error| refused(error.to_string()))?;
-    let mut table = Table::open(estate.grounds.store, &live.table()).await?;
+    let mut table = Table::open_unknown(estate.grounds.store, &live.table()).await?;
     check_replica(estate.grounds.store, wanted, live).await?;
     let recorded = documents.holes(&found).await?.unwrap_or_default();
     let mut issued = recorded.holes.last().map_or(0, |last| last.end - 1).max(live.start_offset - 1);

@@ -164,6 +164,12 @@ impl Archive for LakeArchive {
             let Some(mut cursor) = self.cursor(stream, from)? else { return Ok(()) };
             while let Some(row) = cursor.rows.peek().map_err(|error| error.to_string())? {
                 let offset = row.offset;
+                if offset >= cursor.end {
+                    let (name, end) = (cursor.rows.name(), cursor.end);
+                    return Err(format!(
+                        "{name} has the offset {offset} and should end before {end}: it is another file"
+                    ));
+                }
                 if offset >= until {
                     return Ok(());
                 }

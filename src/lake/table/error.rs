@@ -9,6 +9,16 @@ pub enum TableError {
     /// The store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
+    /// Versions of a table are there, and nothing names one.
+    #[error(
+        "{hint} is missing, and the table's other files are there; write the name of its newest version into it: {stem}"
+    )]
+    NoHint {
+        /// Where the hint belongs.
+        hint: String,
+        /// What it would hold.
+        stem: String,
+    },
     /// What is there does not make sense.
     #[error("the table file {uri} is damaged: {what}; restore it from a backup")]
     Damaged {

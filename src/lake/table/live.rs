@@ -43,6 +43,29 @@ impl Table {
         Ok(Some(Self { store: store.clone(), location, version: found.version, hint_is_behind, index: None }))
     }
 
+    /// Opens a table of which nothing is known but where it is. `None` only where there never was one with a commit: one that has
+    /// lost its hint would be made anew, and its files taken for leftovers.
+    ///
+    /// # Errors
+    /// As [`Table::open`], and [`TableError::NoHint`].
+    pub async fn open_unknown(store: &Store, location: &str) -> Result<Option<Self>, TableError> {
+        if let Some(table) = Self::open(store, location).await? {
+            return Ok(Some(table));
+        }
+        let (location, mut newest) = (location.trim_end_matches('/'), None);
+        let mut listing = store.list(&names::metadata_directory(location))?;
+        while let page = listing.next_page().await?
+            && !page.is_empty()
+        {
+            let stems = page.iter().filter_map(|object| names::stem_of(&object.uri));
+            newest = newest.max(stems.map(|stem| (names::number(stem), stem.to_owned())).max());
+        }
+        match newest {
+            Some((1.., stem)) => Err(TableError::NoHint { hint: names::hint(location), stem }),
+            _ => Ok(None),
+        }
+    }
+
     /// Creates a table. Two that create the same table at the same time do not both succeed.
     ///
     /// # Errors

@@ -83,6 +83,17 @@ pub(super) async fn find_manifest(
     let damaged = |what: String| TableError::Damaged { uri: manifest.manifest_path.clone(), what };
     let parsed = parsed.map_err(|error| damaged(error.to_string()))?.map_err(|error| damaged(error.to_string()))?;
     let (entries, _) = parsed.into_parts();
+    // One that is cut between two blocks, or is another one, reads well.
+    let alive = || entries.iter().filter(|entry| entry.is_alive());
+    let found = (alive().count() as u64, alive().fold(0, |rows: u64, entry| rows.saturating_add(entry.record_count())));
+    let rows =
+        manifest.added_rows_count.zip(manifest.existing_rows_count).map(|(added, kept)| added.saturating_add(kept));
+    if let Some(listed) = rows.map(|rows| (live_files(manifest), rows)).filter(|listed| *listed != found) {
+        let ((files, rows), (listed_files, listed_rows)) = (found, listed);
+        return Err(damaged(format!(
+            "it has {files} files with {rows} rows, and its list says {listed_files} with {listed_rows}"
+        )));
+    }
     let entries = entries.into_iter().map(|entry| {
         let mut entry = std::sync::Arc::unwrap_or_clone(entry);
         entry.snapshot_id.get_or_insert(manifest.added_snapshot_id);

@@ -100,10 +100,11 @@ fn files_that_are_none() {
         assert!(error.starts_with("cannot read a file: "), "{error}");
         assert!(describe(source, &layout, "").is_err());
     }
-    // A file of other columns.
+    // A file of fewer columns.
     let directory = tempfile::tempdir().expect("a directory");
     let other = Layout::new(&schema(r#"{"m":{"type":"integer"}}"#)).expect("a layout");
     let file = seal(&other, directory.path(), &WriteOptions::new(&[]), &stored(1, ["{\"m\":1}"]));
+    let layout = Layout::new(&schema(r#"{"m":{"type":"integer"},"n":{"type":"integer"}}"#)).expect("a layout");
     let mut rows = FileRows::open(Source::file(path(&file)).expect("opens"), &layout, 0, 9).expect("opens");
     let error = rows.peek().expect_err("refused").to_string();
     assert!(error.contains("\"n\" is missing"), "{error}");
@@ -215,4 +216,19 @@ proptest! {
             prop_assert_eq!(batch.num_rows(), 2);
         }
     }
+}
+
+#[test]
+fn a_column_whose_name_is_damaged_is_not_read_as_nulls() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let schema = schema(r#"{"remark":{"type":["string","null"]}}"#);
+    let layout = Layout::new(&schema).expect("a layout");
+    let rows = stored(1, [canonical(&schema, r#"{"remark":"x"}"#).expect("a row")]);
+    let file = seal(&layout, directory.path(), &WriteOptions::new(&[]), &rows);
+    let mut bytes = std::fs::read(path(&file)).expect("read");
+    let at = memchr::memmem::find(&bytes, b"remark").expect("in the footer");
+    bytes[at] ^= 1;
+    std::fs::write(path(&file), bytes).expect("written");
+    let opened = FileRows::open(Source::file(path(&file)).expect("there"), &layout, 1, 2);
+    assert!(opened.is_err_and(|error| error.to_string().contains("names a column \"semark\"")));
 }

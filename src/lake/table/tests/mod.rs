@@ -1,6 +1,7 @@
 //! Tables on a local disk.
 
 mod changes;
+mod damage;
 mod expiry;
 mod fixture;
 mod model;

@@ -1,0 +1,42 @@
+//! Damage that reads well.
+
+use super::fixture::{at, file, spec, table};
+use crate::lake::store::Store;
+use crate::lake::table::{Table, TableError};
+
+#[tokio::test]
+async fn a_table_that_has_lost_its_hint_is_not_taken_for_none() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let (store, location) = (Store::default(), spec(directory.path()).location);
+    let hint = directory.path().join("log/metadata/version-hint.text");
+    let open = async || Table::open_unknown(&store, &location).await;
+    assert!(open().await.expect("nothing is there").is_none());
+    table(directory.path()).await;
+    std::fs::remove_file(&hint).expect("as if its making were cut off");
+    assert!(open().await.expect("nothing was committed").is_none());
+
+    let mut made = table(directory.path()).await;
+    made.append(&[file(&made, 1, 11)], &at(1)).await.expect("appended");
+    std::fs::remove_file(&hint).expect("removed");
+    let Err(TableError::NoHint { stem, .. }) = open().await else { panic!("its rows would be leftovers") };
+    std::fs::write(&hint, stem).expect("written");
+    assert_eq!(open().await.expect("read").expect("there").extent().await.expect("read"), Some((1, 11)));
+}
+
+#[tokio::test]
+async fn a_manifest_that_is_another_one_is_refused() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let mut made = table(directory.path()).await;
+    let mut manifests = Vec::new();
+    for (start, end) in [(1, 11), (11, 16)] {
+        made.append(&[file(&made, start, end)], &at(start)).await.expect("appended");
+        let listed = made.index().await.expect("read").manifests.iter();
+        let paths = listed.map(|manifest| manifest.manifest_path.replace("file://", ""));
+        let new: Vec<_> = paths.filter(|path| !manifests.contains(path)).collect();
+        manifests.extend(new);
+    }
+    std::fs::copy(&manifests[0], &manifests[1]).expect("copied");
+    let mut opened = Table::open(&Store::default(), made.location()).await.expect("read").expect("there");
+    let error = opened.extent().await.expect_err("rows are missing").to_string();
+    assert!(error.contains(&manifests[1]) && error.contains("its list says"), "{error}");
+}
