@@ -1,6 +1,7 @@
 """Erasures where a migration has finished a log."""
 
 import json
+import shutil
 import time
 
 from api import until
@@ -41,6 +42,13 @@ class Finished(ApiCase):
         left.write_bytes(sealed.read_bytes())
         self.assertEqual(self.api.erase("t", where={"id": 1}).json["erased"], 1)
         until(lambda: not left.exists())
+
+    async def test_an_older_table_that_somebody_has_deleted_holds_up_no_purge(self):
+        await self.migrate()
+        shutil.rmtree(self.broker.root / "t/t/published")
+        made = self.api.insert("t", [{"id": 3, "price": 1}]).json
+        self.assertEqual(self.api.erase("t", entryIds=[made["entries"][0]["id"]]).json["erased"], 1)
+        until(self.purged)
 
     async def test_nothing_counts_as_purged_while_a_dropped_log_is_there(self):
         await self.migrate()

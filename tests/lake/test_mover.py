@@ -10,6 +10,7 @@ import re
 import shutil
 import subprocess
 import sys
+import sqlite3
 import tempfile
 import threading
 import time
@@ -287,6 +288,23 @@ class Outage(Case):
                 broker.stop()
                 self.assertEqual(broker.published(), [1])
                 self.assertNotIn("panicked", broker.log())
+
+    async def test_no_copy_is_let_go_of_that_the_bucket_lacks(self):
+        import s3
+
+        for doomed in ("pre/t/t/data/", "pre/t/t/"):
+            with self.subTest(doomed), s3.Server("tables") as store:
+                with Served(head=s3_head(store.endpoint), stream='published = "s3://tables/pre"', env=s3_env()) as broker:
+                    last = await broker.publish(0, 300)
+                    await asyncio.to_thread(broker.stop)
+                    for key in store.keys("tables", doomed):
+                        store.client().delete_object(Bucket="tables", Key=key)
+                    broker.config.write_text(broker.config.read_text().replace("lake = { ", "lake = { local_retention_s = 1, "))
+                    await asyncio.sleep(1)
+                    await asyncio.to_thread(broker.start)
+                    with contextlib.closing(sqlite3.connect(broker.root / "lake.db", check_same_thread=False)) as catalog:
+                        await asyncio.to_thread(until, lambda: not catalog.execute("SELECT 1 FROM files WHERE local").fetchall(), "copies stay")
+                    self.assertEqual(await asyncio.to_thread(offsets_of, "s3://tables/pre/t/t", store.pyiceberg()), list(range(1, last + 1)))
 
     async def test_a_bucket_that_was_emptied_gets_everything_again(self):
         """Nothing counts as published that no table has, while the broker runs and when it starts."""

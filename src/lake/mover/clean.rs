@@ -15,7 +15,7 @@ use super::stream::Moved;
 use crate::lake::catalog::Trash;
 use crate::lake::columns::UNFINISHED_SUFFIX;
 use crate::lake::life::{LifeError, Passed, cutting_pass, deletion_pass, retention};
-use crate::lake::table::{Expire, Sweep, Swept, Table};
+use crate::lake::table::{Expire, Sweep, Swept};
 use crate::telemetry::now_us;
 
 /// Files that are deleted in one pass, at most.
@@ -102,9 +102,7 @@ pub(super) async fn sweep(shared: &Arc<Shared>, stream: &Arc<Moved>, dry_run: bo
         keep.insert(stream.uri(intent.tier, &intent.path));
     }
     let mut slot = stream.table.lock().await;
-    if slot.is_none() {
-        *slot = Table::open(&shared.store, &stream.location).await?;
-    }
+    super::recall::find(shared, stream, &mut slot).await?;
     let Some(table) = slot.as_mut() else { return Ok(Swept::default()) };
     table.check_owner(stream.owner.as_ref())?;
     let condemned = shared.catalog.condemned(stream.log)?.into_iter().collect();

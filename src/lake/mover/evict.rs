@@ -1,9 +1,11 @@
 //! What is not kept here any more: files of the local tier that the table has elsewhere.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use super::error::MoverError;
+use super::recall;
 use super::shared::Shared;
 use super::stream::Moved;
 use crate::lake::catalog::SealedFile;
@@ -14,28 +16,35 @@ pub(super) const LOCAL_GRACE: Duration = Duration::from_secs(60);
 
 /// Lets go of local copies beyond the bounds of the settings, the oldest first.
 pub(super) async fn evict_by_policy(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<usize, MoverError> {
-    if stream.is_local() {
-        // The table's own files: deleting them here would free nothing.
+    // Deleting the table's own files would free nothing, and a table that is away cannot be asked whether it has them.
+    if stream.is_local() || !stream.reachable.load(Relaxed) {
         return Ok(0);
     }
     // A merge that is under way reads them.
     let Ok(_rewriting) = stream.rewriting.try_lock() else { return Ok(0) };
-    let view = stream.view(&shared.catalog)?;
     let settings = &stream.settings;
     let oldest_us = settings.local_retention.map(|kept| now_us() - kept.as_micros() as i64);
-    let starts = leaving(&view.files, settings.local_max_bytes, oldest_us);
-    if !starts.is_empty() {
-        shared.catalog.leave_local(stream.log, &starts, due_us(LOCAL_GRACE))?;
-    }
-    Ok(starts.len())
+    evict(shared, stream, |files| leaving(files, settings.local_max_bytes, oldest_us)).await
 }
 
 /// Takes everything that is published out of the local tier, whatever the settings say.
 pub(super) async fn evict_all(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<usize, MoverError> {
     let _rewriting = stream.rewriting.lock().await;
-    let view = stream.view(&shared.catalog)?;
-    let published = view.files.iter().take_while(|file| file.published);
-    let starts: Vec<i64> = published.filter(|file| file.local).map(|file| file.start).collect();
+    evict(shared, stream, |files| leaving(files, None, Some(i64::MAX))).await
+}
+
+/// Lets go of the files whose starts `choose` gives, once the table is known to have them.
+async fn evict(
+    shared: &Arc<Shared>,
+    stream: &Arc<Moved>,
+    choose: impl Fn(&[Arc<SealedFile>]) -> Vec<i64>,
+) -> Result<usize, MoverError> {
+    let mut starts = choose(&stream.view(&shared.catalog)?.files);
+    let Some(last) = starts.last() else { return Ok(0) };
+    recall::confirm(shared, stream, *last).await?;
+    // Some may wait to be published again.
+    let still = choose(&stream.view(&shared.catalog)?.files);
+    starts.retain(|start| still.binary_search(start).is_ok());
     shared.catalog.leave_local(stream.log, &starts, due_us(LOCAL_GRACE))?;
     Ok(starts.len())
 }

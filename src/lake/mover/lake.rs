@@ -261,6 +261,19 @@ impl Lake {
         self.block_on(async { recall::find(&self.shared, &stream, &mut *stream.table.lock().await).await })
     }
 
+    /// Makes sure that a table in a bucket has every file that counts as published and is here, or is to get it again: the copies
+    /// of a log that ends are let go of.
+    ///
+    /// # Errors
+    /// As [`Lake::flush`].
+    pub fn confirm(&self, stream: &str) -> Result<(), MoverError> {
+        let stream = self.shared.named(stream)?;
+        self.block_on(async {
+            let _rewriting = stream.rewriting.lock().await;
+            recall::confirm(&self.shared, &stream, i64::MAX).await
+        })
+    }
+
     /// Publishes everything that is sealed.
     ///
     /// # Errors

@@ -232,10 +232,12 @@ async fn lying_about(
     slot: &mut Option<Table>,
 ) -> Result<Vec<String>, MoverError> {
     let mut found = Vec::new();
-    if slot.is_none() {
-        *slot = Table::open(&shared.store, &stream.location).await?;
-    }
-    if let Some(table) = slot.as_mut() {
+    // One that has lost rows is looked through all the same, and not kept for others to add to.
+    let mut short = match super::recall::find(shared, stream, slot).await {
+        Err(MoverError::Lost { .. }) => Table::open(&shared.store, &stream.location).await?,
+        opened => opened.map(|()| None)?,
+    };
+    if let Some(table) = slot.as_mut().or(short.as_mut()) {
         found = table.superseded().await?;
     }
     if !stream.is_local() {

@@ -9,7 +9,7 @@ use super::shared::{Shared, blocking};
 use super::stream::Moved;
 use crate::lake::columns::{Source, describe};
 use crate::lake::steps::step;
-use crate::lake::table::Table;
+use crate::lake::table::{Table, TableError};
 
 /// Opens the table of a stream, if there is one and it is not open. Files that count as published and that it does not have
 /// wait to be published again.
@@ -25,6 +25,51 @@ pub(super) async fn find(
         let mut table = Table::open(&shared.store, &stream.location).await?;
         recall(shared, stream, table.as_mut()).await?;
         *slot = table;
+    }
+    Ok(())
+}
+
+/// Makes sure that the table has, now, the files that are copies here and begin at or below `through`: they are about to be the
+/// only ones. An object that is missing or of another size is uploaded again. The caller keeps others from rewriting files.
+///
+/// # Errors
+/// As [`find`], and when the table is somebody else's or lacks an object that is not here.
+pub(super) async fn confirm(shared: &Arc<Shared>, stream: &Arc<Moved>, through: i64) -> Result<(), MoverError> {
+    if stream.is_local() {
+        return Ok(());
+    }
+    let named = {
+        let mut slot = stream.table.lock().await;
+        if let Some(table) = slot.as_mut()
+            && !table.is_as_known().await
+        {
+            *slot = None;
+        }
+        find(shared, stream, &mut slot).await?;
+        let Some(table) = slot.as_mut() else { return Ok(()) };
+        table.check_owner(stream.owner.as_ref())?;
+        table.files().await?
+    };
+    let view = stream.view(&shared.catalog)?;
+    for file in view.files.iter().filter(|file| file.start <= through && file.published) {
+        let Some(path) = file.path.as_deref() else { continue };
+        // Its own object, unless somebody else has written the table anew or set it back.
+        let first = named.partition_point(|there| there.end <= file.start);
+        for there in named[first..].iter().take_while(|there| there.start < file.end) {
+            if shared.store.size(&there.uri).await? == Some(there.size_bytes) {
+                continue;
+            }
+            if there.uri != file.uri || !path.metadata().is_ok_and(|found| found.len() == there.size_bytes) {
+                let what = format!("it is missing or cut, and {} is kept for that", path.display());
+                return Err(TableError::Damaged { uri: there.uri.clone(), what }.into());
+            }
+            shared.store.upload(path, &file.uri).await?;
+            tracing::warn!(
+                stream = stream.name,
+                file = file.uri,
+                "a file of the table was missing or cut; it is there again"
+            );
+        }
     }
     Ok(())
 }

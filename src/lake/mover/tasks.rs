@@ -83,19 +83,25 @@ pub(super) fn start(shared: &Arc<Shared>, stream: &Arc<Moved>, stop: &watch::Rec
     let mut expired = None;
     let mut swept = None;
     let mut retained = None;
+    let ending = stop.clone();
     let cleaning = run(shared, stream, stop, "cleaning", every.clean_every, move |shared, stream, again| {
         let expire = is_due(&mut expired, expire_every) || again;
         let sweep = is_due(&mut swept, SWEEP_EVERY) || again;
         let asked = stream.retain_due.swap(false, Relaxed);
         let retain = is_due(&mut retained, retain_every(&stream)) || asked || again;
+        let ending = ending.clone();
         async move {
-            evict::evict_by_policy(&shared, &stream).await?;
             shared.evict_journal(&stream, stream.view(&shared.catalog)?.sealed_end);
             clean::empty_trash(&shared).await?;
             shared.measure();
             shared.cursors.close_idle();
             if retain {
                 clean::retain(&shared, &stream).await;
+            }
+            tokio::select! {
+                evicted = evict::evict_by_policy(&shared, &stream) => evicted.map(drop)?,
+                // It asks the bucket, and can as well be done another time.
+                () = ended(&stream, ending) => return Ok(()),
             }
             if expire {
                 clean::expire(&shared, &stream).await?;
@@ -138,6 +144,17 @@ pub(super) fn start_purging(shared: &Arc<Shared>, stream: &Arc<Moved>, stop: &wa
             Ok(())
         }
     })
+}
+
+/// Waits until the tasks of a stream are to end.
+async fn ended(stream: &Moved, mut stop: watch::Receiver<bool>) {
+    let left = stream.left.notified();
+    if !stream.stopped.load(SeqCst) {
+        tokio::select! {
+            () = left => {}
+            () = stop.wait_for(|stop| *stop).map(drop) => {}
+        }
+    }
 }
 
 fn expire_every(stream: &Moved) -> Duration {

@@ -135,6 +135,22 @@ impl Table {
         Ok(true)
     }
 
+    /// Whether the store has the table as it is known here: no other version, and the list and manifests that were read.
+    pub async fn is_as_known(&mut self) -> bool {
+        if !matches!(self.refresh().await, Ok(false)) {
+            return false;
+        }
+        let list = self.current_snapshot().map(|snapshot| snapshot.manifest_list().to_owned());
+        let manifests =
+            self.index.iter().flat_map(|index| &index.manifests).map(|manifest| manifest.manifest_path.clone());
+        for uri in list.into_iter().chain(manifests).collect::<Vec<_>>() {
+            if !matches!(self.store.size(&uri).await, Ok(Some(_))) {
+                return false;
+            }
+        }
+        true
+    }
+
     /// Completes a commit that a writer did not live to complete: looks for the current version and, where the hint is
     /// behind it, writes the hint. Whether it was. To be called when a stream is taken over.
     ///
