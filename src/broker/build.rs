@@ -11,7 +11,7 @@ use crate::config::{Config, Slow, StreamConfig};
 use crate::http::console;
 use crate::journal::{Journal, StreamRecord, StreamSpec};
 use crate::lake::columns::Layout;
-use crate::lake::documents::check_new;
+use crate::lake::documents::prepare_new;
 use crate::lake::mover::Lake;
 use crate::schema::Schema;
 use crate::session::{Catalog, CatalogBounds, ServedStream, StreamSettings};
@@ -61,7 +61,7 @@ pub(super) fn build(
         let schema = compile(declared, is_new)?;
         if declared.durable && is_new {
             // Before anything is recorded: it would be there at the next start, under whatever name it is declared then.
-            check_new(&declared.name, declared.published.as_deref())?;
+            prepare_new(journal.root(), &declared.name, declared.published.as_deref())?;
         }
         let record = match spec(declared, schema.as_ref()) {
             Some(spec) => Some(recorded(journal, spec)?),

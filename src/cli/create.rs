@@ -8,6 +8,7 @@ use super::tell::tell;
 use crate::config::load_schema;
 use crate::journal::{self, JournalError, JournalSettings, StreamSpec};
 use crate::lake::columns::Layout;
+use crate::lake::documents::prepare_new;
 use crate::schema::Schema;
 use crate::stream::name::check_durable_name;
 
@@ -64,13 +65,16 @@ pub fn run(args: Args) -> Exit {
         Ok(root) => root,
         Err(exit) => return exit,
     };
-    let opened = journal::open(&root, JournalSettings::default());
-    let declared = opened.and_then(|mut journal| {
-        let known = journal.streams().iter().any(|stream| stream.name == spec.name);
-        Ok((journal.declare(&spec)?, known))
-    });
-    match declared {
-        Ok((record, known)) => {
+    let mut journal = match journal::open(&root, JournalSettings::default()) {
+        Ok(journal) => journal,
+        Err(error) => return Exit::File.because(error),
+    };
+    let known = journal.record(&spec.name).is_some();
+    if !known && let Err(error) = prepare_new(journal.root(), &spec.name, None) {
+        return Exit::File.because(error);
+    }
+    match journal.declare(&spec) {
+        Ok(record) => {
             let what = if known { "is there already" } else { "created" };
             tell(format_args!(
                 "{} {what}: stream id {}, next offset {}",

@@ -77,6 +77,7 @@ pub fn failed(error: &LifeError) -> Exit {
         | LifeError::TypeChange { .. }
         | LifeError::Exists { .. }
         | LifeError::Replica { .. }
+        | LifeError::Buffered { .. }
         | LifeError::Journal(JournalError::Name(_) | JournalError::Differs { .. }) => Exit::Usage,
         _ => Exit::File,
     };

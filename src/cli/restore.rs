@@ -26,7 +26,7 @@ pub struct Args {
     /// Let publishers name themselves and number their rows from now on
     #[arg(long)]
     exactly_once: bool,
-    /// Give up the rows that are only in a replica of the lost broker's buffer
+    /// Give up the rows that are only in the buffer of a server of the Python package, or in a replica of that
     #[arg(long)]
     ignore_replica: bool,
     /// Where the old data root is lost, take the table on disk that --published names without a document: the stream gets

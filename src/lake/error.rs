@@ -34,6 +34,18 @@ pub enum LakeError {
         /// What is wrong with it.
         what: String,
     },
+    /// A stream that is to be made has documents already.
+    #[error(
+        "{} describes a stream {stream:?} that the journal does not have. If a `restore` was cut off, run it again. If it is of the \
+         Python package or of a journal that is lost, take it into another data root with `restore`. Or move its directory away",
+        .path.display()
+    )]
+    Unrecorded {
+        /// The stream.
+        stream: String,
+        /// The document.
+        path: PathBuf,
+    },
     /// A document is there and belongs to another stream, or to an earlier one of the same name.
     #[error(
         "the metadata document {} describes the stream with {what} {found}, but the journal records {recorded}; restore the journal that belongs to it, or move the directory away",

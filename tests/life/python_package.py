@@ -106,6 +106,26 @@ async def captured(scratch, prefix):
     return sent
 
 
+async def in_its_own_root(scratch):
+    """Nothing is taken from a server that runs or has more, and nothing is written among its files."""
+    server = Server(THEIRS, scratch / "own", {"streams": [{"name": "r", "schema": FIRST, "durable": True}]})
+    (scratch / "first.json").write_text(json.dumps(FIRST))
+    restore = ["restore", "r", "--published", f"file://{server.root}", "--root", scratch / "taken"]
+
+    def says(what, *arguments):
+        done = subprocess.run([PROGRAM, *arguments], capture_output=True, text=True, timeout=60)
+        check(what in done.stdout + done.stderr, f"{what!r} is not in {done}")
+
+    await server.start()
+    await publish(server.port, [{"id": i, "old": "o"} for i in range(1, 6)])
+    says("which is in use", *restore)
+    await server.stop()
+    says("from offset 1 on, which are not published", *restore)
+    says("that the journal does not have", "create", "r", "--schema", scratch / "first.json", "--root", server.root)
+    THEIRS.call("publish", "--root", str(server.root), "--stream", "r")
+    says("5 rows", *restore)
+
+
 async def main():
     scratch = Path(tempfile.mkdtemp(prefix="package-"))
     try:
@@ -142,9 +162,10 @@ async def main():
         check(table["p"].to_pylist()[0] is None and table["p"].to_pylist()[1] == {"a": 22, "b": [11.0, 0.5]}, "nested values")
         async with await sc.Stream.snapshot(hint.as_uri()) as snapshot:
             check((await snapshot.scan().read_all()).num_rows == 45, "the official client's snapshot")
+        await in_its_own_root(scratch)
     finally:
         shutil.rmtree(scratch, ignore_errors=True)
-    print("1 passed, 0 failed, 0 skipped")
+    print("2 passed, 0 failed, 0 skipped")
 
 
 if __name__ == "__main__":

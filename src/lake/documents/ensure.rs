@@ -12,6 +12,8 @@ use super::files::at_home;
 use super::model::{Document, LiveLog, system_schema};
 use super::place::{has_table, take_along};
 use super::remote::Objects;
+use super::uri::local_path;
+use crate::journal;
 use crate::lake::error::LakeError;
 use crate::lake::store::StoreError;
 use crate::stream::record::StreamRecord;
@@ -165,7 +167,8 @@ fn fill(document: &mut Document, root: &Path, stream: &StreamRecord, declared: &
     Ok(())
 }
 
-fn check_same(found: &Current, stream: &StreamRecord) -> Result<(), LakeError> {
+/// Refuses the documents of another stream.
+pub(in crate::lake) fn check_same(found: &Current, stream: &StreamRecord) -> Result<(), LakeError> {
     let document = &found.document;
     for (what, found_there, recorded) in
         [("stream", &document.stream, &stream.name), ("stream_id", &document.stream_id, &stream.stream_id)]
@@ -205,6 +208,24 @@ pub(crate) fn default_prefix(root: &Path, stream: &str, log: &str) -> Result<Str
 /// [`LakeError::Prefix`], with what is wrong.
 pub fn check_new(stream: &str, published: Option<&str>) -> Result<(), LakeError> {
     published.map_or(Ok(()), |prefix| check_prefix(&below(prefix, stream)).map(drop))
+}
+
+/// Makes sure, before a stream is recorded, that no other has left documents under its name below `root`, and that there is a
+/// directory for its tables if they are to be in one: neither can be chosen anew afterwards.
+///
+/// # Errors
+/// As [`check_new`], [`LakeError::Unrecorded`], and when the directory cannot be made.
+pub fn prepare_new(root: &Path, stream: &str, published: Option<&str>) -> Result<(), LakeError> {
+    check_new(stream, published)?;
+    if let Some(found) = Documents::read_home(root, stream)? {
+        return Err(LakeError::Unrecorded { stream: stream.to_owned(), path: found.source.into() });
+    }
+    let Some(path) = published.and_then(local_path) else { return Ok(()) };
+    journal::make_directory(&path).map_err(|source| LakeError::Io {
+        action: "make the directory for tables",
+        path,
+        source,
+    })
 }
 
 /// Where something is below a prefix: the logs of a stream, the table of a log.

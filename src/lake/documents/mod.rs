@@ -15,7 +15,8 @@ mod remove;
 mod uri;
 
 pub use commit::{Change, Current, Documents, Order};
-pub use ensure::{Declared, check_new, ensure};
+pub(in crate::lake) use ensure::check_same;
+pub use ensure::{Declared, check_new, ensure, prepare_new};
 pub(crate) use ensure::{below, default_prefix};
 pub(in crate::lake) use files::at_home;
 pub use holes::Holes;

@@ -167,6 +167,32 @@ pub enum LifeError {
         /// Where it is.
         uri: String,
     },
+    /// A data root of the Python package has rows that its table has not.
+    #[error(
+        "the buffer {} of stream {stream:?} {why}. Publish them with the program that wrote them, or give them up with \
+         `--ignore-replica`", .path.display()
+    )]
+    Buffered {
+        /// The stream.
+        stream: String,
+        /// Its buffer.
+        path: std::path::PathBuf,
+        /// What is the matter with it.
+        why: String,
+    },
+    /// Not only the journal has lost commits.
+    #[error(
+        "the table of stream {stream:?} has rows up to offset {}, and lake.db knows of none from {sealed_end} on: it has lost commits, \
+         too. Leave the data root where it is, and `restore` its streams into a new one (docs/operations.md)", .end - 1
+    )]
+    CatalogBehind {
+        /// The stream.
+        stream: String,
+        /// Where its files end for the catalog.
+        sealed_end: i64,
+        /// The offset after the last row of the table.
+        end: i64,
+    },
     /// The tables are those of a data root that somebody uses.
     #[error(
         "the tables of stream {stream:?} are those of the data root {}, which is in use: a broker that runs would go on taking rows \

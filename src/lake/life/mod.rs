@@ -4,6 +4,7 @@
 //! journal. What a crash leaves before that is as if nothing had happened, and what is left to do after it is done by
 //! [`reconcile`] when the data root is opened, or by asking for the same step again.
 
+mod buffer;
 mod delete;
 mod error;
 mod estate;

@@ -7,6 +7,7 @@
 
 use std::path::{Path, PathBuf};
 
+use super::buffer::check_buffer;
 use super::error::LifeError;
 use super::estate::Estate;
 use super::finish::{layout, table_spec};
@@ -18,7 +19,9 @@ use crate::journal::{Adopted, RootLock};
 use crate::lake::Owner;
 use crate::lake::catalog::NewLog;
 use crate::lake::columns::Layout;
-use crate::lake::documents::{Change, Current, Document, Documents, LiveLog, has_stream, is_same, system_schema};
+use crate::lake::documents::{
+    Change, Current, Document, Documents, LiveLog, has_stream, is_same, local_path, system_schema,
+};
 use crate::lake::steps::step;
 use crate::lake::store::Store;
 use crate::lake::table::{Commit, Table};
@@ -111,10 +114,14 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     check_replica(estate.grounds.store, wanted, live).await?;
     let recorded = documents.holes(&found).await?.unwrap_or_default();
     let mut issued = recorded.holes.last().map_or(0, |last| last.end - 1).max(live.start_offset - 1);
+    let mut last = 0;
     if let Some(table) = &mut table {
         check_table(table, stream, live)?;
-        let last = table.extent().await?.map_or(0, |(_, end)| end - 1);
+        last = table.extent().await?.map_or(0, |(_, end)| end - 1);
         issued = issued.max(table.issued_through().unwrap_or(0)).max(last);
+    }
+    for home in places(wanted).iter().filter_map(|place| local_path(place)) {
+        check_buffer(&home, &live.name, live.start_offset.max(last + 1), wanted)?;
     }
     let exhausted = || LifeError::Exhausted { stream: stream.to_owned() };
     // A log that begins now was never written by anybody else.

@@ -17,7 +17,7 @@ use super::retire::{retire, revive};
 use super::{finish, plan, reconcile};
 use crate::journal::{self, JOURNAL_FILE, Journal, JournalSettings, LOCK_FILE};
 use crate::lake::catalog::CATALOG_FILE;
-use crate::lake::documents::{Current, Declared, Documents, LiveLog, Retirement, ensure};
+use crate::lake::documents::{Current, Declared, Documents, LiveLog, Retirement, check_same, ensure};
 use crate::lake::mover::{Lake, LakeSettings, MoverSettings};
 use crate::schema::Schema;
 use crate::stream::record::StreamRecord;
@@ -249,7 +249,9 @@ impl Root {
             ensure(&self.root, &record, &declared)?;
             current = self.document(stream)?;
         }
-        Ok((record, current.ok_or_else(missing)?))
+        let current = current.ok_or_else(missing)?;
+        check_same(&current, &record)?;
+        Ok((record, current))
     }
 
     /// The document of a stream, if it has one.
