@@ -30,4 +30,4 @@ pub use limits::locked_bytes_needed;
 pub use running::{Broker, run};
 pub use signals::ignores_hangups;
 pub use streams::Streams;
-pub use tables::{mover_settings, open_root};
+pub use tables::{accept_loss, mover_settings, open_root};

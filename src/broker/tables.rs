@@ -10,7 +10,7 @@ use super::error::BrokerError;
 use crate::config::{self, Config, StreamConfig};
 use crate::journal::{JOURNAL_FILE, StreamRecord};
 use crate::lake::documents::{self, Declared, Documents, Objects};
-use crate::lake::life::{Chosen, LifeError, Root};
+use crate::lake::life::{Chosen, GivenUp, LifeError, Root};
 use crate::lake::mover::{Lake, LakeSettings, LakeStream, MoverSettings};
 use crate::lake::store::{S3Config, StoreConfig};
 use crate::schema::Schema;
@@ -106,11 +106,23 @@ pub(super) fn migrate_declared(config: &Config) -> Result<(), BrokerError> {
 /// # Errors
 /// As [`Root::open`].
 pub fn open_root(root: &Path, config: &Config) -> Result<Root, LifeError> {
+    Ok(configured(Root::open(root, &lake_settings(config, None))?, config))
+}
+
+/// As [`Root::accept_loss`], for the data root of `config`.
+///
+/// # Errors
+/// As there, and as [`Root::open_as_it_is`].
+pub fn accept_loss(config: &Config, tell: &mut dyn FnMut(&GivenUp)) -> Result<(), LifeError> {
+    configured(Root::open_as_it_is(&config.root, &lake_settings(config, None))?, config).accept_loss(tell)
+}
+
+fn configured(root: Root, config: &Config) -> Root {
     let chosen = config.streams.iter().map(|stream| {
         let moving = mover_settings(stream.lake.as_ref().unwrap_or(&config.lake));
         (stream.name.clone(), Chosen { published: stream.published.clone(), moving })
     });
-    Ok(Root::open(root, &lake_settings(config, None))?.choosing(chosen.collect(), mover_settings(&config.lake)))
+    root.choosing(chosen.collect(), mover_settings(&config.lake))
 }
 
 /// What is chosen for moving rows.

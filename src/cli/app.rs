@@ -6,8 +6,8 @@ use clap::{Parser, Subcommand};
 
 use super::exit::{EXIT_CODES, Exit};
 use super::{
-    create, demo, doctor, flush, ingest, keys, maintain, migrate, publish, remote, restore, retain, retire, schema,
-    serve, show, streams, subscribe,
+    accept_loss, create, demo, doctor, flush, ingest, keys, maintain, migrate, publish, remote, restore, retain,
+    retire, schema, serve, show, streams, subscribe,
 };
 
 /// A durable fan-out server: rows are fsynced before anyone sees them, then sent to every WebSocket subscriber as the
@@ -39,6 +39,7 @@ enum Command {
     Revive(retire::ReviveArgs),
     Retain(retain::Args),
     Restore(restore::Args),
+    AcceptLoss(accept_loss::Args),
     Ingest(ingest::Args),
     Flush(flush::Args),
     Maintain(maintain::Args),
@@ -66,6 +67,7 @@ pub fn main() -> ExitCode {
         Some(Command::Revive(args)) => retire::revive(args),
         Some(Command::Retain(args)) => retain::run(args),
         Some(Command::Restore(args)) => restore::run(args),
+        Some(Command::AcceptLoss(args)) => accept_loss::run(args),
         Some(Command::Ingest(args)) => ingest::run(args),
         Some(Command::Flush(args)) => flush::run(args),
         Some(Command::Maintain(args)) => maintain::run(args),

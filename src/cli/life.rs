@@ -43,26 +43,36 @@ impl RootArgs {
         }
     }
 
-    /// Opens the data root, which has to be there.
-    pub fn open(&self) -> Result<Root, Exit> {
+    /// The configuration of a data root that has to be there. Logging begins.
+    pub fn configured(&self) -> Result<Config, Exit> {
         let config = self.place.config()?;
         check_there(&config.root)?;
-        self.open_with(&config)
+        self.start_logging()?;
+        Ok(config)
+    }
+
+    /// Opens the data root, which has to be there.
+    pub fn open(&self) -> Result<Root, Exit> {
+        opened(&self.configured()?)
     }
 
     /// Opens the data root, or makes one; tells which.
     pub fn open_or_make(&self) -> Result<(Root, bool), Exit> {
         let config = self.place.config()?;
         let is_made = !config.root.exists();
-        Ok((self.open_with(&config)?, is_made))
+        self.start_logging()?;
+        Ok((opened(&config)?, is_made))
     }
 
-    fn open_with(&self, config: &Config) -> Result<Root, Exit> {
+    fn start_logging(&self) -> Result<(), Exit> {
         let mut log = Log { level: LogLevel::Warn, json: Some(false) };
         self.log.clone().apply(&mut log);
-        start_logging(log).map_err(|error| Exit::Usage.because(error))?;
-        open_root(&config.root, config).map_err(|error| failed(&error))
+        start_logging(log).map_err(|error| Exit::Usage.because(error))
     }
+}
+
+fn opened(config: &Config) -> Result<Root, Exit> {
+    open_root(&config.root, config).map_err(|error| failed(&error))
 }
 
 /// Tells why a step was not made, with the code that fits.

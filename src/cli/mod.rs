@@ -1,5 +1,6 @@
 //! The command line: one file for each command, thin, and one table of exit codes.
 
+mod accept_loss;
 mod app;
 mod aside;
 mod common;

@@ -80,7 +80,7 @@ impl Journal {
                 ],
                 |row| row.get(0),
             )?;
-            write_holes(&transaction, id, adopted)?;
+            write_holes(&transaction, id, &adopted.holes, &adopted.erasures)?;
             let there = self.streams.iter().any(|record| i64::from(record.id) == id);
             if let (false, Ok(id)) = (there, u32::try_from(id)) {
                 transaction.execute_batch(&sql::create_batches(id))?;
@@ -100,13 +100,7 @@ impl Journal {
     pub fn advance(&mut self, stream: u32, end: i64, last_ts_us: i64) -> Result<StreamRecord, JournalError> {
         let name = self.name(stream)?;
         let fail = |source| JournalError::Sql { action: "move the end of a stream", path: self.path.clone(), source };
-        self.connection
-            .execute(
-                "UPDATE streams SET end_offset = max(end_offset, ?2), last_ts_us = max(coalesce(last_ts_us, ?3), ?3)
-                 WHERE id = ?1",
-                params![stream, end, last_ts_us],
-            )
-            .map_err(fail)?;
+        move_end(&self.connection, stream, end, Some(last_ts_us)).map_err(fail)?;
         self.reload(&name)
     }
 
@@ -119,13 +113,13 @@ impl Journal {
         self.connection.execute("DELETE FROM marks WHERE stream = ?1", [stream]).map(|_| ()).map_err(fail)
     }
 
-    fn name(&self, stream: u32) -> Result<String, JournalError> {
+    pub(super) fn name(&self, stream: u32) -> Result<String, JournalError> {
         let record = self.streams.iter().find(|record| record.id == stream);
         record.map(|record| record.name.clone()).ok_or(JournalError::Unknown { stream })
     }
 
     /// Reads a stream's record again.
-    fn reload(&mut self, name: &str) -> Result<StreamRecord, JournalError> {
+    pub(super) fn reload(&mut self, name: &str) -> Result<StreamRecord, JournalError> {
         let found = records::find(&self.connection, &self.path, name)?;
         let (record, last_ts_us) = found.ok_or(JournalError::Unknown { stream: 0 })?;
         if let Some(ts_us) = last_ts_us {
@@ -138,16 +132,33 @@ impl Journal {
     }
 }
 
-fn write_holes(connection: &Connection, id: i64, adopted: &Adopted) -> rusqlite::Result<()> {
+/// Neither the end of a stream nor its last stamp ever falls.
+pub(super) fn move_end(
+    connection: &Connection,
+    stream: u32,
+    end: i64,
+    last_ts_us: Option<i64>,
+) -> rusqlite::Result<()> {
+    let sql = "UPDATE streams SET end_offset = max(end_offset, ?2), last_ts_us = coalesce(max(last_ts_us, ?3), last_ts_us, ?3)
+               WHERE id = ?1";
+    connection.execute(sql, params![stream, end, last_ts_us]).map(drop)
+}
+
+pub(super) fn write_holes(
+    connection: &Connection,
+    id: i64,
+    holes: &[Hole],
+    erasures: &[Erasure],
+) -> rusqlite::Result<()> {
     let mut hole = connection.prepare_cached(
         "INSERT OR REPLACE INTO skipped (stream, first_offset, end_offset, marker) VALUES (?1, ?2, ?3, ?4)",
     )?;
-    for Hole { first, end, marker } in &adopted.holes {
+    for Hole { first, end, marker } in holes {
         hole.execute(params![id, first, end, marker])?;
     }
     let mut erasure = connection
         .prepare_cached("INSERT OR REPLACE INTO erasures (stream, marker, records, ts_us) VALUES (?1, ?2, ?3, ?4)")?;
-    for Erasure { marker, records, ts_us } in &adopted.erasures {
+    for Erasure { marker, records, ts_us } in erasures {
         erasure.execute(params![id, marker, records, ts_us])?;
     }
     Ok(())

@@ -104,6 +104,7 @@ impl Office<'_> {
         *self.receipts = (*self.receipts + u64::from(keyed.is_some())).saturating_sub(forgotten);
         let proof = CommitProof::after_commit();
         state.end.settle(&proof);
+        self.ends.note(stream, state.tag, state.end.durable());
         state.last_ts_us = ts_us;
         if let Some(counters) = &state.counters {
             let end = state.end.durable();

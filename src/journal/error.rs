@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use super::ends::Lost;
 use crate::stream::name::NameError;
 
 /// SQLite calls it an I/O error when the index of its log cannot grow.
@@ -9,6 +10,15 @@ fn way_out(error: &rusqlite::Error) -> &'static str {
     match error.sqlite_error().map(|error| error.extended_code) {
         Some(rusqlite::ffi::SQLITE_IOERR_SHMSIZE | rusqlite::ffi::SQLITE_FULL) => "; make room on its disk",
         _ => "",
+    }
+}
+
+/// The first of them, and how many more there are.
+fn some_of(lost: &[Lost]) -> String {
+    match lost {
+        [] => String::new(),
+        [only] => only.to_string(),
+        [first, ..] => format!("{first}, among {} streams", lost.len()),
     }
 }
 
@@ -91,6 +101,19 @@ pub enum JournalError {
         path: PathBuf,
         /// What does not fit, with the stream's name.
         what: String,
+    },
+    /// The journal ends before rows that were acknowledged.
+    #[error(
+        "the journal {} lacks rows that were acknowledged: {}. Its -wal file was deleted or is damaged, or it is an older copy. \
+         Put back what is missing, or go on without these rows: `streamcast-uring accept-loss`",
+        .path.display(),
+        some_of(.lost)
+    )]
+    Lost {
+        /// The journal's file.
+        path: PathBuf,
+        /// What it lacks, for each stream that lacks any.
+        lost: Vec<Lost>,
     },
     /// The name cannot be a directory.
     #[error(transparent)]

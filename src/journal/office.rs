@@ -12,6 +12,7 @@ use streamcast_shards::Block;
 
 use super::change::record_validator;
 use super::checkpoint::Checkpointer;
+use super::ends::Ends;
 use super::error::JournalError;
 use super::plan::StreamState;
 use super::reserve::Reserve;
@@ -50,6 +51,7 @@ pub struct Office<'a> {
     /// Who keeps the write-ahead log short.
     pub(super) checkpointer: &'a mut Checkpointer,
     pub(super) reserve: &'a mut Reserve,
+    pub(super) ends: &'a mut Ends,
     pub(super) settings: &'a JournalSettings,
     /// To be set when a COMMIT has failed.
     pub(super) commit_failed: &'a mut bool,

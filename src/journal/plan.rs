@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use super::ends::Tag;
 use super::holes::Tails;
 use super::job::{Append, ClaimRef, Outcome};
 use super::receipts::PendingReceipts;
@@ -24,6 +25,7 @@ const FAR_AHEAD_US: i64 = 300_000_000;
 /// What the writer knows of one stream.
 pub(super) struct StreamState {
     pub id: u32,
+    pub tag: Tag,
     pub name: String,
     pub group_commit: bool,
     pub end: EndOffset,
@@ -52,6 +54,7 @@ impl StreamState {
         }
         Self {
             id: record.id,
+            tag: Tag::of(record),
             name: record.name.clone(),
             group_commit,
             end: EndOffset::new(record.end_offset),

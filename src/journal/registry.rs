@@ -28,7 +28,7 @@ use crate::telemetry::{StreamCounters, Telemetry};
 pub struct Journal {
     lock: RootLock,
     pub(super) path: PathBuf,
-    settings: JournalSettings,
+    pub(super) settings: JournalSettings,
     pub(super) connection: Connection,
     pub(super) streams: Vec<StreamRecord>,
     /// The stamp of the last row of each stream, by stream number.
@@ -63,8 +63,22 @@ pub struct Recorded {
 ///
 /// # Errors
 /// When another process holds the root, the file system or SQLite refuses, or the journal is of a newer
-/// version, foreign or damaged.
+/// version, foreign, damaged, or has lost rows. Its files are left as they were found then.
 pub fn open(root: &Path, settings: JournalSettings) -> Result<Journal, JournalError> {
+    let journal = open_as_it_is(root, settings)?;
+    let lost = journal.lost()?;
+    if !lost.is_empty() {
+        return Err(JournalError::Lost { path: journal.path, lost });
+    }
+    sql::settle(&journal.connection, &journal.path, &journal.settings)?;
+    Ok(journal)
+}
+
+/// As [`open`], for one that may have lost rows: see [`Journal::mend`].
+///
+/// # Errors
+/// As there, but for that.
+pub fn open_as_it_is(root: &Path, settings: JournalSettings) -> Result<Journal, JournalError> {
     let lock = RootLock::acquire(root)?;
     let path = lock.root().join(JOURNAL_FILE);
     let connection = sql::open_writer(&path, &settings)?;
@@ -251,14 +265,15 @@ impl Journal {
             }
         }
         let store = Store::new(self.connection, self.path, self.settings)?;
-        let streams = self.streams.into_iter().map(|record| {
+        let streams = self.streams.iter().map(|record| {
             let last_ts_us = self.last_ts_us.get(&record.id).copied();
             let group_commit = !self.alone.contains(&record.id);
             let counters = self.counters.get(&record.id).cloned();
             let validator_version = validators.get(&record.id).map_or(0, |(version, _)| *version);
-            StreamState { validator_version, ..StreamState::new(&record, last_ts_us, group_commit, counters) }
+            StreamState { validator_version, ..StreamState::new(record, last_ts_us, group_commit, counters) }
         });
-        Writer::start(self.lock, store, streams.collect(), sink, telemetry, core, self.core)
+        let streams = streams.collect();
+        Writer::start(self.lock, store, (self.streams, streams), sink, telemetry, core, self.core)
     }
 
     /// The validators that are recorded: version and expression, by the stream's number (docs/batches.md).

@@ -78,21 +78,30 @@ pub(super) fn create_batches(stream: u32) -> String {
     )
 }
 
-/// Opens the journal for writing, brings it to the current format and, if possible, leaves its log empty.
+/// Opens the journal for writing and brings it to the current format. What a crash left in its log stays there, also when the
+/// connection is closed, until [`settle`].
 pub(super) fn open_writer(path: &Path, settings: &JournalSettings) -> Result<Connection, JournalError> {
     let fail = |action| move |source| JournalError::Sql { action, path: path.to_owned(), source };
     let connection = connect_writer(path, OpenFlags::default()).map_err(fail("open the file"))?;
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).map_err(fail("open the file"))?;
     check_owner(&connection, path)?;
     configure_writer(&connection, settings).map_err(fail("choose settings"))?;
     upgrade(&connection, path)?;
+    Ok(connection)
+}
+
+/// Makes ready for commits a journal that was opened and found good: if possible its log is empty then.
+pub(super) fn settle(connection: &Connection, path: &Path, settings: &JournalSettings) -> Result<(), JournalError> {
+    let fail = |source| JournalError::Sql { action: "choose settings", path: path.to_owned(), source };
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, false).map_err(fail)?;
     // What a crash left in the log is valid where it is; moving it only makes the next start shorter.
     if let Err(error) = connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(())) {
         tracing::warn!(%error, journal = %path.display(), "the write-ahead log cannot be moved into the journal yet");
     }
-    if let Err(error) = reserve::extend_index(&connection, path, settings.wal_reserve_bytes) {
+    if let Err(error) = reserve::extend_index(connection, path, settings.wal_reserve_bytes) {
         tracing::warn!(%error, "no room for the whole index of the write-ahead log; commits fail when it is used up");
     }
-    Ok(connection)
+    Ok(())
 }
 
 /// Opens the journal for writing once more, after an error that the first connection may not have survived.

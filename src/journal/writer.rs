@@ -12,6 +12,7 @@ use streamcast_shards::{Block, SharedCore};
 use super::awake::Awake;
 use super::checkpoint::{Checkpointer, Condition, Duty, UNSYNCED};
 use super::encode;
+use super::ends::Ends;
 use super::error::JournalError;
 use super::evict::{Evictions, pause};
 use super::gather::Gathering;
@@ -26,6 +27,7 @@ use super::sender::{Command, JobSender};
 use super::store::Store;
 use super::thread::{WRITER_SLICE_NS, pin_to, prefer_latency};
 use crate::stream::offsets::CommitProof;
+use crate::stream::record::StreamRecord;
 use crate::telemetry::{Telemetry, now_us};
 
 /// Quiet time after which the write-ahead log is moved into the file although it is short.
@@ -56,7 +58,7 @@ impl Writer {
     pub(super) fn start(
         lock: RootLock,
         store: Store,
-        streams: Vec<StreamState>,
+        (records, streams): (Vec<StreamRecord>, Vec<StreamState>),
         sink: Box<dyn CommitSink>,
         telemetry: Arc<Telemetry>,
         core: Option<usize>,
@@ -66,6 +68,7 @@ impl Writer {
         let (finished, done) = bounded(1);
         let mut reserve = Reserve::new(&store.path, store.settings.wal_reserve_bytes);
         reserve.begin()?;
+        let ends = Ends::open(lock.root(), &records);
         let checkpointer = Checkpointer::start(&store.path, &store.settings.checkpoint_cores)?;
         let file = checkpointer.condition();
         let index = streams.iter().enumerate().map(|(index, state)| (state.id, index)).collect();
@@ -76,6 +79,7 @@ impl Writer {
             store,
             checkpointer,
             reserve,
+            ends,
             streams,
             index,
             sink,
@@ -150,6 +154,7 @@ struct Worker {
     store: Store,
     checkpointer: Checkpointer,
     reserve: Reserve,
+    ends: Ends,
     streams: Vec<StreamState>,
     index: HashMap<u32, usize>,
     sink: Box<dyn CommitSink>,
@@ -381,6 +386,7 @@ impl Worker {
                         index,
                         checkpointer,
                         reserve: &mut self.reserve,
+                        ends: &mut self.ends,
                         settings,
                         commit_failed,
                         receipts,
@@ -475,6 +481,9 @@ impl Worker {
     /// Advances the ends, encodes the rows and hands them over.
     fn deliver(&mut self, plan: Plan, proof: &CommitProof) {
         let (batches, outcomes) = plan.settle(&mut self.streams, proof);
+        for state in batches.iter().map(|batch| &self.streams[batch.stream]) {
+            self.ends.note(state.id, state.tag, state.end.durable());
+        }
         let rows: u64 = batches.iter().map(|batch| u64::from(batch.count())).sum();
         self.telemetry.writer.rows_total.fetch_add(rows, Relaxed);
         self.telemetry.writer.group_rows.record(rows);

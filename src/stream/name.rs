@@ -4,12 +4,13 @@
 pub const MAX_NAME_BYTES: usize = 128;
 
 /// Files of the journal, the registry and the lake, which lie beside the directories of the streams; and the console's stream.
-const RESERVED: [&str; 14] = [
+const RESERVED: [&str; 15] = [
     "_console",
     "journal.db",
     "journal.db-wal",
     "journal.db-shm",
     "journal.db-journal",
+    "journal.ends",
     "journal.lock",
     "registry.db",
     "registry.db-wal",

@@ -20,7 +20,7 @@ sys.path[:0] = [str(HERE.parent / "conformance"), str(HERE.parent / "support")]
 sys.dont_write_bytecode = True
 
 import s3  # noqa: E402
-from harness.server import Adapter, Server  # noqa: E402
+from harness.server import Adapter, Server, StartFailed  # noqa: E402
 
 PROGRAM = os.environ["STREAMCAST_BIN"]
 OURS = Adapter(str(HERE.parent / "conformance" / "adapter"))
@@ -191,6 +191,26 @@ async def behind(scratch):
     await server.stop()
 
 
+async def put_back(scratch):
+    """A backup of the data root serves while the bucket has nothing newer, and takes no row once it has."""
+    server, backup = serve(OURS, scratch / "root", A), scratch / "backup"
+    for number in (1, 2):
+        await server.start()
+        check(await publish(server, [{"id": number, "price": 0.5}]) == [number], "the next offset")
+        await server.stop()
+        call("flush", "r", "--root", server.root)
+        if number == 1:
+            shutil.copytree(server.root, backup)
+        shutil.rmtree(server.root)
+        shutil.copytree(backup, server.root)
+    try:
+        await server.start()
+    except StartFailed as refused:
+        return check("older copy" in str(refused), refused)
+    await server.stop()
+    check(False, "offset 2 would have been given out again")
+
+
 def cut_off(step, *arguments):
     """Runs the program until it has done so many steps, or to its end; how it ended and the names of the steps if it prints them."""
     environment = os.environ | {"STREAMCAST_STEPS": str(step)}
@@ -265,6 +285,7 @@ async def main():
         (theirs, "a stream of the Python package, taken up from a bucket"),
         (lost_again, "lost twice, and back again"),
         (behind, "catching up from a bucket, live behind it"),
+        (put_back, "a data root that is older than its bucket"),
         (begun_and_forgotten, "a restore that was never ended"),
         (retired_in_the_end, "retired in several goes, and taken up again"),
     ):

@@ -9,5 +9,6 @@ mod failure;
 pub(super) mod fault;
 mod insert;
 mod limits;
+mod loss;
 mod replay;
 mod support;

@@ -9,6 +9,7 @@ use std::{fs, io};
 use super::error::LifeError;
 use super::estate::{Estate, Grounds};
 use super::ingest::{self, Load, LoadError, Loaded, Loading, Target};
+use super::loss::{GivenUp, mend};
 use super::migrate::{Migrated, migrate};
 use super::moving::{LakeMoving, add};
 use super::restore::{Restored, Wanted, restore};
@@ -63,13 +64,54 @@ impl Root {
     /// # Errors
     /// When a broker has it, or something in it cannot be read or written.
     pub fn open(root: &Path, settings: &LakeSettings) -> Result<Self, LifeError> {
-        let mut journal = journal::open(root, JournalSettings::default())?;
+        let mut opened = Self::over(journal::open(root, JournalSettings::default())?, settings)?;
+        reconcile::follow_files(&opened.root, opened.lake.catalog(), &mut opened.journal)?;
+        Ok(opened)
+    }
+
+    /// Takes a data root whose journal may have lost commits, for [`Root::accept_loss`] and nothing else.
+    ///
+    /// # Errors
+    /// As [`Root::open`], and when the journal is damaged besides.
+    pub fn open_as_it_is(root: &Path, settings: &LakeSettings) -> Result<Self, LifeError> {
+        let journal = journal::open_as_it_is(root, JournalSettings::default())?;
+        journal.check_whole()?;
+        Self::over(journal, settings)
+    }
+
+    fn over(mut journal: Journal, settings: &LakeSettings) -> Result<Self, LifeError> {
         let root = journal.root().to_owned();
         reconcile::reconcile(&root, &mut journal)?;
         let lake = Arc::new(Lake::open(&root, journal.path(), settings)?);
-        reconcile::follow_files(&root, lake.catalog(), &mut journal)?;
         let moving = LakeMoving(Arc::clone(&lake));
         Ok(Self { root, lake, journal, moving, streams: BTreeMap::new(), others: MoverSettings::default() })
+    }
+
+    /// Goes on without what the journal has lost, one stream after the other, and tells of each. Doing it again changes nothing.
+    ///
+    /// # Errors
+    /// When the catalog has lost commits, too, or something cannot be read or written.
+    pub fn accept_loss(mut self, tell: &mut dyn FnMut(&GivenUp)) -> Result<(), LifeError> {
+        for lost in self.journal.lost()? {
+            let (record, current) = self.find(&lost.name)?;
+            let (mended, given_up) =
+                self.with(async |estate| mend(estate.grounds, (&record, &current), &lost).await)?;
+            self.journal.mend(record.id, &mended)?;
+            tell(&given_up);
+            if current.document.retirement.is_none()
+                && let Err(error) = self.publish_through(&lost.name, given_up.next_offset)
+            {
+                tracing::warn!(%error, stream = lost.name, "rows are published when the stream is served; until a new one is, the hole counts as rows that wait");
+            }
+        }
+        Ok(())
+    }
+
+    /// Publishes all rows of a stream, so that the hole behind them, up to `end`, is not counted as rows that wait.
+    fn publish_through(&mut self, stream: &str, end: i64) -> Result<(), LifeError> {
+        self.flush(stream, false)?;
+        self.lake.catalog().leave_out(self.lake.view(stream)?.id, end)?;
+        Ok(())
     }
 
     /// Says what is chosen for streams by name, and how the rows of all others move.

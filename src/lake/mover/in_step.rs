@@ -2,13 +2,19 @@
 //! or deleted it, is told before an offset is given out again or a file is taken for nobody's.
 
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
+
+use tokio::time::timeout;
 
 use super::clean::{list, recorded_here};
 use super::error::MoverError;
 use super::shared::Shared;
 use super::stream::Moved;
-use crate::journal::StreamRecord;
+use crate::journal::{self, StreamRecord};
 use crate::lake::table::Table;
+
+/// How long the start of a data root that may be a copy waits for buckets, over all streams.
+const BUCKET_PATIENCE: Duration = Duration::from_secs(10);
 
 /// The catalog is neither ahead of the journal, nor has it forgotten files whose rows have left that.
 pub(super) fn check_catalog(shared: &Shared, stream: &Moved, record: &StreamRecord) -> Result<(), MoverError> {
@@ -46,14 +52,39 @@ pub(super) fn check_table(stream: &Moved, table: &Table) -> Result<(), MoverErro
     if issued >= end { Err(MoverError::Behind { location: stream.location.clone(), issued, end }) } else { Ok(()) }
 }
 
-/// The same before the first row is taken, for a table on this machine. One that cannot be read, or is somebody else's by now, is
-/// for publishing to tell of.
-pub(super) async fn check_local_table(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {
-    if stream.is_local()
-        && let Ok(Some(table)) = Table::open(&shared.store, &stream.location).await
-        && table.check_owner(stream.owner.as_ref()).is_ok()
-    {
-        check_table(stream, &table)?;
+/// The same before the first row is taken. A bucket is asked only where the data root may be a copy, so that no other start waits
+/// for one. A table that cannot be read, or is somebody else's by now, is for publishing to tell of.
+pub(super) async fn check_table_first(
+    shared: &Shared,
+    stream: &Moved,
+    record: &StreamRecord,
+) -> Result<(), MoverError> {
+    let check = |table: Option<Table>| {
+        let ours = table.filter(|table| table.check_owner(stream.owner.as_ref()).is_ok());
+        ours.map_or(Ok(()), |table| check_table(stream, &table))
+    };
+    let open = || Table::open(&shared.store, &stream.location);
+    if stream.is_local() {
+        return check(open().await.ok().flatten());
     }
-    Ok(())
+    if !stream.has_tasks() || !journal::may_be_copied(&shared.root, record) {
+        return Ok(());
+    }
+    let (began, waited) = (Instant::now(), Duration::from_micros(shared.asked_buckets_us.load(Relaxed)));
+    let answer = timeout(BUCKET_PATIENCE.saturating_sub(waited), open()).await;
+    // Streams that come into service later use up the time only where they get no answer.
+    if shared.jobs.get().is_none() || !matches!(answer, Ok(Ok(_))) {
+        shared.asked_buckets_us.fetch_add(began.elapsed().as_micros() as u64, Relaxed);
+    }
+    match answer {
+        Ok(Ok(table)) => check(table).map(|()| journal::note_original(&shared.root, record)),
+        _ => {
+            tracing::warn!(
+                stream = stream.name,
+                table = stream.location,
+                "the table cannot be asked whether it is ahead; if this data root is an older copy, offsets are given out again"
+            );
+            Ok(())
+        }
+    }
 }

@@ -109,7 +109,7 @@ impl Lake {
         moved.counters.lake.saw(&seal::view_numbers(&view));
         seal::measure(&self.shared, &moved)?;
         self.block_on(async {
-            in_step::check_local_table(&self.shared, &moved).await?;
+            in_step::check_table_first(&self.shared, &moved, stream.record).await?;
             clean::sweep_here(&self.shared, &moved, Duration::ZERO, false).await?;
             let asks = if moved.has_tasks() && !moved.is_local() { Asks::Nobody } else { Asks::Table };
             match repair::repair(&self.shared, &moved, asks).await {

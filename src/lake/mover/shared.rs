@@ -2,8 +2,8 @@
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 
 use tokio::sync::Semaphore;
@@ -42,6 +42,8 @@ pub(super) struct Shared {
     pub seals: Semaphore,
     /// Seals that are under way and let the writer know what is overdue.
     pub slowing: AtomicUsize,
+    /// How long buckets were waited for to learn whether the data root is an older copy, in microseconds.
+    pub asked_buckets_us: AtomicU64,
     pub cursors: Cursors,
     readers: Mutex<Vec<RowReader>>,
 }
@@ -61,6 +63,7 @@ impl Shared {
             gathers: Semaphore::new(1),
             seals: Semaphore::new(MAX_SEALS),
             slowing: AtomicUsize::new(0),
+            asked_buckets_us: AtomicU64::new(0),
             cursors: Cursors::default(),
             readers: Mutex::default(),
         })

@@ -1,0 +1,251 @@
+//! Where each stream ended when somebody was last told of its rows, kept beside the journal as a witness.
+//!
+//! SQLite takes a missing write-ahead log for an empty one, and a damaged page in it for its end. The journal alone cannot tell
+//! then that acknowledged rows are gone, and would give their offsets out again.
+//!
+//! The writer stores an end into mapped memory after the sync of its transaction, and never syncs that. So the file is never ahead
+//! of a journal that is whole. It is exact after the death of the process; after a loss of power it is as old as the kernel's last
+//! writing of it, and tells of less.
+//!
+//! With each end goes which file it was written into. That is another one in a data root that was put back from a backup.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+use memmap2::MmapRaw;
+
+use super::error::JournalError;
+use super::owner::hand_over;
+use crate::stream::record::StreamRecord;
+
+/// The file's name below the data root.
+pub const ENDS_FILE: &str = "journal.ends";
+
+/// A stream has the slot of its number: its end, that once more mixed with its [`Tag`], and the [`identity`] of the file.
+type Slot = [[u8; 8]; 4];
+
+const SLOT_BYTES: usize = size_of::<Slot>();
+const IDENTITY_AT: u64 = 16;
+
+/// The file grows by this much.
+const STEP_BYTES: usize = 4096;
+
+/// Tells a stream's slot from one that is damaged, half written, or left by a stream of another journal.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Tag(i64);
+
+impl Tag {
+    pub(super) fn of(record: &StreamRecord) -> Self {
+        Self(i64::from(crc32fast::hash(record.stream_id.as_bytes())) << 1 | 1)
+    }
+
+    fn slot(self, end: i64, identity: i64) -> Slot {
+        [end, end ^ self.0, identity, 0].map(i64::to_le_bytes)
+    }
+}
+
+/// Tells a file from its copies: by its inode, and by its birth where the file system knows that, as numbers of inodes are used again.
+fn identity(file: &File) -> io::Result<i64> {
+    let found = file.metadata()?;
+    let born = found.created().ok().and_then(|born| born.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
+    Ok(found.ino() as i64 ^ born.as_nanos() as i64)
+}
+
+/// The end that is noted for a stream, if one is, and the identity that goes with it.
+fn noted(file: &File, record: &StreamRecord) -> io::Result<Option<(i64, i64)>> {
+    let mut slot = Slot::default();
+    match file.read_exact_at(slot.as_flattened_mut(), u64::from(record.id) * SLOT_BYTES as u64) {
+        Err(error) if error.kind() == ErrorKind::UnexpectedEof => return Ok(None),
+        read => read?,
+    }
+    let [end, mixed, identity, _] = slot.map(i64::from_le_bytes);
+    Ok((end ^ mixed == Tag::of(record).0).then_some((end, identity)))
+}
+
+/// Whether a stream may have gone on in a data root of which this one is a copy: its end was noted elsewhere, or never.
+#[must_use]
+pub fn may_be_copied(root: &Path, record: &StreamRecord) -> bool {
+    let Ok(file) = File::open(root.join(ENDS_FILE)) else { return true };
+    !matches!((noted(&file, record), identity(&file)), (Ok(Some((_, then))), Ok(now)) if then == now)
+}
+
+/// Notes that a stream has not gone on elsewhere, so that nobody has to ask again. It takes no rows meanwhile.
+pub fn note_original(root: &Path, record: &StreamRecord) {
+    let at = u64::from(record.id) * SLOT_BYTES as u64 + IDENTITY_AT;
+    let note = |file: File| match noted(&file, record)? {
+        Some(_) => file.write_all_at(&identity(&file)?.to_le_bytes(), at),
+        // The writer gives it a slot when it starts.
+        None => Ok(()),
+    };
+    if let Err(error) = OpenOptions::new().read(true).write(true).open(root.join(ENDS_FILE)).and_then(note) {
+        tracing::debug!(%error, stream = record.name, "the next start may ask again whether the data root is an older copy");
+    }
+}
+
+/// Offsets of a stream that were given out, and of which the journal knows nothing.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Lost {
+    /// The stream's number in the journal.
+    pub stream: u32,
+    /// Its name.
+    pub name: String,
+    /// The first of them.
+    pub first: i64,
+    /// The offset after the last that is known of.
+    pub end: i64,
+}
+
+impl std::fmt::Display for Lost {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "offsets {} to {} of stream {:?}", self.first, self.end - 1, self.name)
+    }
+}
+
+/// What `streams` have had beyond their ends.
+pub(super) fn lost(root: &Path, streams: &[StreamRecord]) -> Result<Vec<Lost>, JournalError> {
+    let path = root.join(ENDS_FILE);
+    let fail = |source| JournalError::Io { action: "read", path: path.clone(), source };
+    if !path.is_file() {
+        return Ok(Vec::new());
+    }
+    let file = File::open(&path).map_err(fail)?;
+    let mut lost = Vec::new();
+    for record in streams {
+        if let Some((end, _)) = noted(&file, record).map_err(fail)?.filter(|(end, _)| *end > record.end_offset) {
+            lost.push(Lost { stream: record.id, name: record.name.clone(), first: record.end_offset, end });
+        }
+    }
+    Ok(lost)
+}
+
+/// The writer's side of the file.
+pub(super) struct Ends {
+    path: PathBuf,
+    map: Option<MmapRaw>,
+    identity: i64,
+    /// Whether the file could not grow. Rows are committed without it, and it is not tried again for each of them.
+    is_stuck: bool,
+}
+
+impl Ends {
+    /// Notes the ends of those `streams` that have none yet. They are on disk.
+    pub(super) fn open(root: &Path, streams: &[StreamRecord]) -> Self {
+        let mut ends = Self { path: root.join(ENDS_FILE), map: None, identity: 0, is_stuck: false };
+        ends.slot(streams.iter().map(|record| record.id).max().unwrap_or(0));
+        let Ok(file) = File::open(&ends.path) else { return ends };
+        for record in streams.iter().filter(|record| matches!(noted(&file, record), Ok(None))) {
+            ends.note(record.id, Tag::of(record), record.end_offset);
+        }
+        ends
+    }
+
+    /// The rows of a stream before `end` are on disk. No system call, but for a number beyond those so far.
+    pub(super) fn note(&mut self, stream: u32, tag: Tag, end: i64) {
+        if let Some(slot) = self.slot(stream) {
+            // SAFETY: the slot is within the mapping, and nobody has a reference to that.
+            unsafe { slot.write_volatile(tag.slot(end, self.identity)) };
+        }
+    }
+
+    fn slot(&mut self, stream: u32) -> Option<*mut Slot> {
+        let at = stream as usize * SLOT_BYTES;
+        let has_it = |map: &&MmapRaw| at + SLOT_BYTES <= map.len();
+        if !self.is_stuck && self.map.as_ref().filter(has_it).is_none() {
+            let file = extended(&self.path, (at + SLOT_BYTES).next_multiple_of(STEP_BYTES));
+            match file.and_then(|file| Ok((MmapRaw::map_raw(&file)?, identity(&file)?))) {
+                Ok((map, identity)) => (self.map, self.identity) = (Some(map), identity),
+                Err(error) => {
+                    self.is_stuck = true;
+                    tracing::warn!(%error, path = %self.path.display(), "the loss of the write-ahead log may go unnoticed in this run");
+                }
+            }
+        }
+        self.map.as_ref().filter(has_it).map(|map| map.as_mut_ptr().wrapping_add(at).cast())
+    }
+}
+
+/// Opens the file with at least so many `bytes`. All of them are written: a store into a hole on a full disk is a SIGBUS.
+fn extended(path: &Path, bytes: usize) -> io::Result<File> {
+    let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
+    hand_over(path);
+    let mut content = fs::read(path)?;
+    content.resize(content.len().max(bytes), 0);
+    file.write_all_at(&content, 0)?;
+    Ok(file)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn record(id: u32, stream_id: &str) -> StreamRecord {
+        StreamRecord {
+            id,
+            name: "t".to_owned(),
+            log: "t".to_owned(),
+            stream_id: stream_id.to_owned(),
+            schema_canonical: String::new(),
+            sort_by: Vec::new(),
+            exactly_once: false,
+            first_offset: 1,
+            floor: None,
+            end_offset: 5,
+            created_us: 0,
+        }
+    }
+
+    fn ends_lost(root: &Path, streams: &[StreamRecord]) -> Vec<i64> {
+        lost(root, streams).unwrap().iter().map(|lost| lost.end).collect()
+    }
+
+    #[test]
+    fn the_file_grows_with_the_numbers_and_keeps_what_it_has() {
+        let root = tempfile::tempdir().unwrap();
+        let streams = [record(1, "a"), record(2, "b"), record(127, "c"), record(128, "d"), record(9_000, "e")];
+        for (record, end) in streams.iter().zip([6, 5, 7, 8, 1 << 60]) {
+            Ends::open(root.path(), &[]).note(record.id, Tag::of(record), end);
+        }
+        assert_eq!(ends_lost(root.path(), &streams), [6, 7, 8, 1 << 60]);
+    }
+
+    #[test]
+    fn a_slot_that_is_damaged_or_of_another_stream_says_nothing() {
+        let root = tempfile::tempdir().unwrap();
+        let (stream, path) = ([record(1, "a")], root.path().join(ENDS_FILE));
+        Ends::open(root.path(), &[]).note(1, Tag::of(&stream[0]), 9);
+        assert_eq!(ends_lost(root.path(), &stream), [9]);
+        assert_eq!(ends_lost(root.path(), &[record(1, "b"), record(300, "a")]), [0; 0]);
+        let whole = fs::read(&path).unwrap();
+        for bit in 0..128 {
+            let mut damaged = whole.clone();
+            damaged[SLOT_BYTES + bit / 8] ^= 1 << (bit % 8);
+            fs::write(&path, damaged).unwrap();
+            assert_eq!(ends_lost(root.path(), &stream), [0; 0], "bit {bit}");
+        }
+    }
+
+    #[test]
+    fn a_stream_is_a_copy_until_it_has_taken_a_row_or_was_asked_about() {
+        let (original, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let streams = [record(1, "a"), record(2, "b"), record(3, "never served")];
+        let copied = |root: &Path| streams.each_ref().map(|record| may_be_copied(root, record));
+        assert_eq!(copied(original.path()), [true; 3]);
+        Ends::open(original.path(), &streams[..2]);
+        fs::copy(original.path().join(ENDS_FILE), copy.path().join(ENDS_FILE)).unwrap();
+        assert_eq!((copied(original.path()), copied(copy.path())), ([false, false, true], [true; 3]));
+        Ends::open(copy.path(), &streams[..2]).note(1, Tag::of(&streams[0]), 6);
+        assert_eq!(copied(copy.path()), [false, true, true]);
+        streams.iter().for_each(|record| note_original(copy.path(), record));
+        assert_eq!(copied(copy.path()), [false, false, true]);
+        assert_eq!(ends_lost(copy.path(), &streams), [6]);
+    }
+
+    #[test]
+    fn a_file_that_cannot_be_made_stops_nothing() {
+        let root = tempfile::tempdir().unwrap();
+        Ends::open(&root.path().join("missing"), &[]).note(1, Tag(1), 9);
+    }
+}

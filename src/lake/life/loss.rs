@@ -1,0 +1,70 @@
+//! Going on with a stream whose journal has lost its last commits. Files and documents may know more than what is left of it.
+
+use super::error::LifeError;
+use super::estate::Grounds;
+use super::finish::layout;
+use super::holes::holes;
+use super::restore::FENCE;
+use crate::journal::{Lost, Mended, StreamRecord};
+use crate::lake::DataFile;
+use crate::lake::catalog::SealedFile;
+use crate::lake::documents::Current;
+use crate::lake::table::Table;
+use crate::stream::holes::Hole;
+
+/// What became of a stream that had lost commits.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct GivenUp {
+    /// The stream.
+    pub stream: String,
+    /// The first and the last offset whose rows are gone, if any are that files and documents do not account for.
+    pub offsets: Option<(i64, i64)>,
+    /// The offset of its next row.
+    pub next_offset: i64,
+}
+
+/// What the journal has to record to agree with the files and the documents of a stream, and what that comes to. Nothing is changed.
+pub(super) async fn mend(
+    grounds: Grounds<'_>,
+    (record, current): (&StreamRecord, &Current),
+    lost: &Lost,
+) -> Result<(Mended, GivenUp), LifeError> {
+    let live = &current.document.live_log;
+    let log = grounds.catalog.find(&record.name, &live.name).ok().filter(|log| log.is_of(&record.stream_id));
+    let sealed_end = log.as_ref().map_or(live.start_offset, |log| log.sealed_end.max(live.start_offset));
+    if let Some(mut table) = Table::open_unknown(grounds.store, &live.table()).await?
+        && let Some((_, end)) = table.extent().await?.filter(|(_, end)| *end > sealed_end)
+    {
+        return Err(LifeError::CatalogBehind { stream: record.name.clone(), sealed_end, end });
+    }
+    let from = record.end_offset.max(live.start_offset);
+    let files = log.iter().flat_map(|log| &log.files).filter(|file| file.end > from);
+    let files: Vec<DataFile> = files.map(|file| readable(file)).collect();
+    let mut known = grounds.documents(&record.name).holes(current).await?.unwrap_or_default();
+    known.holes.retain(|hole| hole.marker.unwrap_or(hole.first) >= record.end_offset);
+    known.erasures.retain(|erasure| erasure.marker >= record.end_offset);
+    let told_end = known.holes.last().map_or(sealed_end, |last| last.end.max(sealed_end));
+    let end = told_end.max(lost.end);
+    let mut holes =
+        holes(grounds.store, &layout(&record.name, live)?, known.holes.clone(), &files, (from, end)).await?;
+    // Gaps among the files are of rows that were erased.
+    let mut gone = holes.iter().filter(|hole| hole.end > sealed_end && !known.holes.contains(hole));
+    let offsets = gone.next().map(|first| (first.first.max(sealed_end), gone.next_back().unwrap_or(first).end - 1));
+    // After a loss of power more may have been given out than is known of.
+    let is_unsure = current.document.retirement.is_none() && (offsets.is_some() || told_end > lost.end);
+    let exhausted = || LifeError::Exhausted { stream: record.name.clone() };
+    let next_offset = if is_unsure { end.checked_add(FENCE).ok_or_else(exhausted)? } else { end };
+    if is_unsure {
+        holes.push(Hole { first: end, end: next_offset, marker: None });
+    }
+    let last_ts_us = files.iter().map(|file| file.ts_us.1).max();
+    let mended = Mended { holes, erasures: known.erasures, end_offset: next_offset, last_ts_us };
+    Ok((mended, GivenUp { stream: record.name.clone(), offsets, next_offset }))
+}
+
+/// A file as far as it takes to read its offsets, here if it is here.
+fn readable(file: &SealedFile) -> DataFile {
+    let uri = file.path.as_ref().map_or_else(|| file.uri.clone(), |path| format!("file://{}", path.display()));
+    let SealedFile { start, end, rows, size_bytes, ts_us, .. } = *file;
+    DataFile { uri, start, end, rows, size_bytes, ts_us, split_offsets: Vec::new(), columns: Vec::new() }
+}

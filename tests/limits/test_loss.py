@@ -1,0 +1,111 @@
+"""A journal that has lost acknowledged rows: the start is refused, and `accept-loss` goes on behind them."""
+
+import json
+import shutil
+import unittest
+
+from broker import A, Broker, Case, Closed, StartFailed, eventually, http, row, rows, stream
+
+FENCE = 1 << 40
+
+
+async def flushed(broker: Broker) -> None:
+    await broker.stop()
+    broker.tool("flush", "r")
+
+
+async def erase(broker: Broker, number: int) -> None:
+    await http(broker.port, "POST", "/v1/streams/r/erasures", body=json.dumps({"where": {"id": number}}).encode())
+    await eventually(lambda: list(broker.root.glob("r/**/*holes.json")), "the document of holes")
+
+
+async def kept(broker: Broker) -> list:
+    return [(offset, found["id"]) for offset, _, found in await broker.log_of("r")]
+
+
+class Loss(Case):
+    async def test_offsets_of_lost_rows_are_not_given_out_again(self):
+        async with Broker(stream("r", A), stream("whole", A)) as broker:
+            await broker.publish("r", rows(1, 3))
+            await broker.publish("whole", row(1))
+            await broker.stop()
+            earlier = shutil.copy(broker.root / "journal.db", broker.home)
+            # These get into a file, and the next are in the journal alone.
+            await broker.start()
+            await broker.publish("r", rows(4, 2))
+            await flushed(broker)
+            await broker.start()
+            await broker.publish("r", rows(6, 4))
+            broker.kill()
+            (broker.root / "journal.db-wal").unlink()
+            shutil.copy(earlier, broker.root)
+
+            with self.assertRaisesRegex(StartFailed, r"offsets 4 to 9 of stream .*accept-loss"):
+                await broker.start()
+            self.assertEqual(broker.tool("accept-loss"), f"r: offsets 6 to 9 are given up; the next row gets {10 + FENCE}\n")
+            self.assertEqual(broker.tool("accept-loss"), "no stream that the journal knows has lost rows\n")
+
+            await broker.start()
+            self.assertEqual((await broker.metrics())['streamcast_stream_unpublished_rows{stream="r"}'], 0)
+            self.assertEqual(await broker.publish("r", row(10)), [{"ok": [10 + FENCE]}])
+            self.assertEqual(await broker.publish("whole", row(2)), [{"ok": [2]}])
+            with self.assertRaisesRegex(Closed, f'evicted.*"earliest":{10 + FENCE}'):
+                await broker.attach("r", "?offset=8")
+            await broker.restart()
+            self.assertEqual(await kept(broker), [(1, 1), (2, 2), (3, 3), (4, 4), (5, 5), (10 + FENCE, 10)])
+            await broker.stop()
+            self.assertIn("6 rows are published", broker.tool("flush", "r"))
+
+    async def test_what_files_and_documents_know_is_kept(self):
+        async with Broker(stream("r", A)) as broker:
+            await broker.publish("r", rows(1, 3))
+            await broker.stop()
+            earlier = shutil.copy(broker.root / "journal.db", broker.home)
+            await broker.start()
+            await erase(broker, 2)
+            await broker.publish("r", rows(5, 2))
+            await flushed(broker)
+            shutil.copy(earlier, broker.root)
+
+            self.assertEqual(broker.tool("accept-loss"), "r: files and documents account for its offsets; the next row gets 7\n")
+            await broker.start()
+            self.assertEqual(await kept(broker), [(1, 1), (3, 3), (5, 5), (6, 6)])
+
+    async def test_rows_before_an_erasure_are_told(self):
+        async with Broker(stream("r", A)) as broker:
+            await broker.publish("r", rows(1, 3))
+            await broker.stop()
+            earlier = shutil.copy(broker.root / "journal.db", broker.home)
+            await broker.start()
+            await broker.publish("r", rows(4, 3))
+            await erase(broker, 2)
+            await broker.stop()
+            shutil.copy(earlier, broker.root)
+            self.assertEqual(broker.tool("accept-loss"), f"r: offsets 4 to 6 are given up; the next row gets {8 + FENCE}\n")
+
+    async def test_rows_in_a_table_are_not_given_up(self):
+        async with Broker(stream("r", A)) as broker:
+            await broker.publish("r", rows(1, 3))
+            await flushed(broker)
+            earlier = [shutil.copy(broker.root / name, broker.home) for name in ("journal.db", "lake.db")]
+            await broker.start()
+            await broker.publish("r", rows(4, 2))
+            await flushed(broker)
+            for file in earlier:
+                shutil.copy(file, broker.root)
+            with self.assertRaisesRegex(AssertionError, "rows up to offset 5, and lake.db knows of none from 4 on"):
+                broker.tool("accept-loss")
+
+    async def test_a_start_that_is_refused_records_no_stream(self):
+        async with Broker(stream("r", A)) as broker:
+            await broker.stop()
+            (broker.home / "file").touch()
+            broker.config["streams"].append(stream("new", A, published=f"file://{broker.home}/file/tables"))
+            with self.assertRaisesRegex(StartFailed, "cannot make the directory for tables"):
+                await broker.start()
+            broker.config["streams"][-1]["published"] = f"file://{broker.home}/tables"
+            await broker.start()
+
+
+if __name__ == "__main__":
+    unittest.main()
