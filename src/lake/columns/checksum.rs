@@ -78,18 +78,16 @@ impl<W: Write> Write for Summing<W> {
     }
 }
 
-/// Whether this program has written the file, with checksums.
-pub(super) fn is_ours(metadata: &ParquetMetaData) -> bool {
-    metadata.file_metadata().key_value_metadata().is_some_and(|pairs| pairs.iter().any(|pair| pair.key == KEY))
+/// The checksums of a file that this program has written with some. Another program may have taken the key over from one of ours.
+pub(super) fn sums(metadata: &ParquetMetaData) -> Option<&str> {
+    let facts = metadata.file_metadata();
+    let key = facts.key_value_metadata()?.iter().find(|pair| pair.key == KEY)?;
+    key.value.as_deref().filter(|_| facts.created_by().is_some_and(|writer| writer.starts_with(WRITER)))
 }
 
-/// Reads a row group and compares. Files without checksums pass, and so do those of another program, which may have taken the
-/// key over from one of ours.
+/// Reads a row group and compares. Files without [`sums`] pass.
 pub(super) fn check(source: &Source, metadata: &ParquetMetaData, group: usize) -> Result<(), String> {
-    let facts = metadata.file_metadata();
-    let key = facts.key_value_metadata().into_iter().flatten().find(|pair| pair.key == KEY);
-    let key = key.filter(|_| facts.created_by().is_some_and(|writer| writer.starts_with(WRITER)));
-    let kept = key.and_then(|pair| pair.value.as_ref()?.get(group * DIGITS..(group + 1) * DIGITS));
+    let kept = sums(metadata).and_then(|sums| sums.get(group * DIGITS..(group + 1) * DIGITS));
     let Some((kept, (start, length))) = kept.zip(plan::byte_range(metadata, group)) else { return Ok(()) };
     if source.is_local() && intact().iter().any(|(_, path, known)| *known == group && path == source.name()) {
         return Ok(());

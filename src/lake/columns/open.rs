@@ -57,7 +57,7 @@ impl Opened {
         // No checksum covers the footer, and a column whose name is damaged there would be read as nulls.
         let is_unknown = |name: &&String| layout.place(name).is_none();
         if let Some(name) = schema.fields().iter().map(|field| field.name()).find(is_unknown)
-            && checksum::is_ours(metadata.metadata())
+            && checksum::sums(metadata.metadata()).is_some()
         {
             return Err(format!("its footer names a column {name:?}, which the log does not have"));
         }
