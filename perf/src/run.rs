@@ -126,10 +126,7 @@ pub fn run(mut scenario: Scenario, request: &RunRequest) -> Result<(PathBuf, boo
 /// What targets ask of a case that was measured without giving it: a name may be misspelt.
 fn unknown_figures(run: &Run) -> impl Iterator<Item = String> {
     let asked = run.scenario.targets.iter().flat_map(|target| {
-        let reference = target
-            .relative_to
-            .as_ref()
-            .map(|to| (to.case.as_ref().unwrap_or(&target.case), to.figure.as_ref().unwrap_or(&target.figure)));
+        let reference = target.reference().map(|(case, _, figure)| (case, figure));
         std::iter::once((&target.case, &target.figure)).chain(reference)
     });
     asked.collect::<BTreeSet<_>>().into_iter().filter_map(|(case, figure)| {

@@ -89,24 +89,7 @@ fn config(files: &TlsFiles, for_kernel: bool) -> Result<Arc<ServerConfig>, TlsEr
     // The suites are as good as each other here, and this one is the quickest.
     provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
     let provider = Arc::new(provider);
-    let pair = |error: rustls::Error| {
-        TlsError::Pair {
-        cert: files.cert.clone(),
-        key: files.key.clone(),
-        detail: match error {
-            rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
-                "the key belongs to another certificate; the server's own has to be the first of its chain".to_owned()
-            }
-            rustls::Error::InvalidCertificate(_) => {
-                "the first certificate is damaged or not of X.509 version 3, which one with a subjectAltName is".to_owned()
-            }
-            rustls::Error::General(_) => {
-                "the key is damaged or not of a kind that is known: RSA of 2048 to 4096 bits, ECDSA with P-256 or P-384, Ed25519".to_owned()
-            }
-            error => error.to_string(),
-        },
-    }
-    };
+    let pair = |error| TlsError::Pair { cert: files.cert.clone(), key: files.key.clone(), detail: misfit(&error) };
     let chain = certificates(&files.cert)?;
     check_chain(&files.cert, &chain, &provider)?;
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
@@ -135,6 +118,24 @@ fn config(files: &TlsFiles, for_kernel: bool) -> Result<Arc<ServerConfig>, TlsEr
         config.send_tls13_tickets = 0;
     }
     Ok(Arc::new(config))
+}
+
+/// Why a certificate and a key cannot be used, in the operator's words.
+fn misfit(error: &rustls::Error) -> String {
+    let why = match error {
+        rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
+            "the key belongs to another certificate; the server's own has to be the first of its chain"
+        }
+        rustls::Error::InvalidCertificate(_) => {
+            "the first certificate is damaged or not of X.509 version 3, which one with a subjectAltName is"
+        }
+        rustls::Error::General(_) => {
+            "the key is damaged or not of a kind that is known: RSA of 2048 to 4096 bits, ECDSA with P-256 or P-384, \
+             Ed25519"
+        }
+        error => return error.to_string(),
+    };
+    why.to_owned()
 }
 
 /// Refuses a chain that no client could read, and warns of one whose time is not now: the clock may be what is wrong.

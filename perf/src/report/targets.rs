@@ -55,16 +55,15 @@ fn judge(run: &Run, target: &Target) -> Option<Verdict> {
     let mut unit = Some(1.0);
     let mut compared = None;
     let mut is_in_doubt = run.is_in_doubt(&target.case, &peer);
-    if let Some(to) = &target.relative_to {
-        let (case, figure) = (to.case.as_ref().unwrap_or(&target.case), to.figure.as_ref().unwrap_or(&target.figure));
-        is_in_doubt |= run.is_in_doubt(case, &to.peer);
-        let ratios = run.ratios((&target.case, &peer, &target.figure), (case, &to.peer, figure));
+    if let Some((case, other, figure)) = target.reference() {
+        is_in_doubt |= run.is_in_doubt(case, other);
+        let ratios = run.ratios((&target.case, &peer, &target.figure), (case, other, figure));
         if ratios.len() > 1 {
-            compared = Some((&to.peer, format!(", median of {} ratios", ratios.len())));
+            compared = Some((other, format!(", median of {} ratios", ratios.len())));
             reached = median(ratios);
         } else {
-            unit = run.figure(case, &to.peer, figure);
-            compared = Some((&to.peer, unit.map_or(" (not measured)".to_owned(), |_| String::new())));
+            unit = run.figure(case, other, figure);
+            compared = Some((other, unit.map_or(" (not measured)".to_owned(), |_| String::new())));
         }
     }
     let mut wanted = Vec::new();

@@ -89,6 +89,15 @@ pub struct Target {
     pub relative_to: Option<Reference>,
 }
 
+impl Target {
+    /// The case, the peer and the figure that its bounds are multiples of, if they are.
+    #[must_use]
+    pub fn reference(&self) -> Option<(&String, &String, &String)> {
+        let to = self.relative_to.as_ref()?;
+        Some((to.case.as_ref().unwrap_or(&self.case), &to.peer, to.figure.as_ref().unwrap_or(&self.figure)))
+    }
+}
+
 /// The figure that a relative target is a multiple of; what is absent is as in the target.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
