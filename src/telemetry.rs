@@ -293,6 +293,8 @@ pub struct ShardCounters {
     pub sent_bytes_total: AtomicU64,
     /// Send operations.
     pub sends_total: AtomicU64,
+    /// Bytes that were handed to sockets without a copy for each.
+    pub zero_copy_bytes_total: AtomicU64,
     /// Bytes of frames that were to be compressed, as they were.
     pub deflate_read_bytes_total: AtomicU64,
     /// What they came to.

@@ -1,5 +1,6 @@
-//! How to hand the same bytes to many sockets: one `send()` each, the executor's stream writes, or a batch of
-//! SEND entries on a ring of one's own. Prints CPU time (user and system) of the sending thread a send.
+//! How to hand the same bytes to many sockets: one `send()` each, the executor's stream writes, a batch of
+//! SEND entries on a ring of one's own, or `sendfile()` from a file in memory. Prints CPU time (user and system) of the
+//! sending thread a send.
 //!
 //! `cargo bench -p streamcast-shards --bench send [-- SOCKETS ROUNDS]`. The readers run on another core where
 //! there is one. The finding is in docs/architecture.md.
@@ -12,12 +13,21 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use futures_lite::AsyncWriteExt;
 use glommio::{LocalExecutorBuilder, Placement};
 use sockets::{begin, cpu_ns, drain, pairs};
+use streamcast_shards::mirror::Mirror;
 use streamcast_shards::{BATCH_SENDS, Sender};
 
 #[path = "common/sockets.rs"]
 mod sockets;
 
-const PAYLOADS: [(&str, usize); 4] = [("1 frame", 120), ("8 frames", 960), ("35 frames", 4200), ("100 frames", 12_000)];
+const PAYLOADS: [(&str, usize); 7] = [
+    ("1 frame", 120),
+    ("8 frames", 960),
+    ("35 frames", 4200),
+    ("100 frames", 12_000),
+    ("140 frames", 16_800),
+    ("250 frames", 30_000),
+    ("500 frames", 60_000),
+];
 
 fn plain(writers: &[TcpStream], bytes: &[u8]) {
     for writer in writers {
@@ -38,6 +48,12 @@ fn batched(sender: &mut Sender, writers: &[TcpStream], bytes: &[u8]) {
             unsafe { sender.push(writer.as_raw_fd(), bytes, index as u64) };
         }
         sender.submit(|_, _| {}).expect("a submission");
+    }
+}
+
+fn mirrored(mirror: &mut Mirror, writers: &[TcpStream], source: u64, bytes: &[u8]) {
+    for writer in writers {
+        mirror.send(writer.as_raw_fd(), (source, 0), bytes, || true).expect("a file in memory");
     }
 }
 
@@ -69,21 +85,26 @@ fn executor_writes(writers: Vec<TcpStream>, rounds: usize, core: usize) -> [u64;
 fn main() {
     let (sockets, rounds, sending, reading) = begin(200);
     let stop = Arc::new(AtomicBool::new(false));
-    println!("{:<12} {:>10} {:>10} {:>10}", "payload", "send()", "executor", "batched");
+    println!("{:<12} {:>10} {:>10} {:>10} {:>10}", "payload", "send()", "executor", "batched", "sendfile()");
     let mut columns = Vec::new();
-    for way in 0..3 {
+    for way in 0..4 {
         let (writers, readers) = pairs(sockets);
         let (stop_readers, core) = (Arc::clone(&stop), reading);
         let thread = std::thread::spawn(move || drain(readers, core, &stop_readers));
         let results = match way {
             1 => executor_writes(writers, rounds, sending),
             _ => {
-                let mut sender = Sender::new().expect("a ring");
+                let (mut sender, mut mirror, mut source) = (Sender::new().expect("a ring"), Mirror::default(), 0);
                 PAYLOADS.map(|(_, length)| {
                     let bytes = vec![b'x'; length];
                     let before = cpu_ns();
                     for _ in 0..rounds {
-                        if way == 0 { plain(&writers, &bytes) } else { batched(&mut sender, &writers, &bytes) }
+                        source += 1;
+                        match way {
+                            0 => plain(&writers, &bytes),
+                            2 => batched(&mut sender, &writers, &bytes),
+                            _ => mirrored(&mut mirror, &writers, source, &bytes),
+                        }
                     }
                     cpu_ns() - before
                 })
@@ -96,6 +117,6 @@ fn main() {
     }
     for (row, (name, _)) in PAYLOADS.iter().enumerate() {
         let cell = |way: usize| columns[way][row] / (sockets * rounds) as u64;
-        println!("{name:<12} {:>10} {:>10} {:>10}", cell(0), cell(1), cell(2));
+        println!("{name:<12} {:>10} {:>10} {:>10} {:>10}", cell(0), cell(1), cell(2), cell(3));
     }
 }

@@ -15,6 +15,7 @@ use crate::deflate::Deflating;
 use crate::frame;
 use crate::linger::Lingering;
 use crate::meter::Meter;
+use crate::mirror::Mirror;
 use crate::pace::{Feed, Pace};
 use crate::sender::Sender;
 use crate::wheel::Wheel;
@@ -120,6 +121,8 @@ pub struct Counts {
     pub delivered_frames_total: u64,
     /// Bytes handed to sockets.
     pub sent_bytes_total: u64,
+    /// Those of them that went without a copy for each socket.
+    pub zero_copy_bytes_total: u64,
     /// Send operations.
     pub sends_total: u64,
     /// Bytes read.
@@ -151,6 +154,7 @@ pub struct Engine<S> {
     pub(crate) unsheddable_bytes: u64,
     pub(crate) buffers: Buffers,
     pub(crate) sender: Sender,
+    pub(crate) mirror: Mirror,
     /// What was sealed for the batch that is being filled.
     pub(crate) sealed: Vec<u8>,
     pub(crate) settings: Settings,
@@ -191,6 +195,7 @@ impl<S> Engine<S> {
             unsheddable_bytes: 0,
             buffers: Buffers::default(),
             sender: Sender::new()?,
+            mirror: Mirror::default(),
             sealed: Vec::new(),
             settings,
             wheel: Wheel::default(),

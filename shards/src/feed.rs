@@ -6,6 +6,7 @@
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
 use crate::meter::{Charge, Meter};
 
@@ -67,6 +68,18 @@ pub struct Ring {
     start: u64,
     end: u64,
     meter: Meter,
+    id: RingId,
+}
+
+/// Tells a ring from every other that there is or has been. With a position it names a byte for good.
+#[derive(Debug)]
+struct RingId(u64);
+
+impl Default for RingId {
+    fn default() -> Self {
+        static LAST: AtomicU64 = AtomicU64::new(0);
+        Self(LAST.fetch_add(1, Relaxed) + 1)
+    }
 }
 
 impl Ring {
@@ -74,6 +87,12 @@ impl Ring {
     #[must_use]
     pub fn new(meter: Meter) -> Self {
         Self { meter, ..Self::default() }
+    }
+
+    /// A number that no other ring has or has had.
+    #[must_use]
+    pub fn id(&self) -> u64 {
+        self.id.0
     }
 
     /// The position after the last frame.

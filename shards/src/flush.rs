@@ -6,7 +6,8 @@ use std::time::Instant;
 
 use crate::cipher::BATCH_BYTES;
 use crate::conn::{Chunk, ConnId, Ended, Phase};
-use crate::engine::{BLOCKED, Engine, HELD, KERNEL, OWN_BYTES, SECURED};
+use crate::engine::{BLOCKED, Engine, HELD, KERNEL, OWN_BYTES, SECURED, Slot};
+use crate::mirror;
 use crate::sender::{BATCH_SENDS, SHARED_BATCH_SENDS, Sent};
 use crate::shared::SharedCore;
 
@@ -33,6 +34,14 @@ struct FeedSend {
     offered: usize,
     sealed: Option<Range<usize>>,
     sent: Sent,
+}
+
+/// Whether enough subscribers of the next batch are to be sent the same as the first of `slots`, in clear.
+fn is_common(slots: &[Slot]) -> bool {
+    let is_alike = |slot: &&Slot| {
+        slot.position == slots[0].position && slot.flags & (HELD | BLOCKED | OWN_BYTES | SECURED | KERNEL) == 0
+    };
+    slots.iter().take(BATCH_SENDS).filter(is_alike).nth(mirror::LEAST_SOCKETS - 1).is_some()
 }
 
 impl<S> Engine<S> {
@@ -282,34 +291,21 @@ impl<S> Engine<S> {
                     && slot.position < end
                     && let Some(segment) = found.ring.segment_at(slot.position)
                 {
-                    let tag = results.len() as u64;
                     let sealed = slot.flags & SECURED != 0;
                     let conn = if sealed { self.conns.get_mut(slot.conn.index as usize) } else { None };
                     let secured = conn.and_then(|conn| conn.secured.as_mut());
                     let (offered, sealed) = segment.with(slot.position, SEND_BYTES, |bytes| {
-                        let sealed = secured.map(|secured| secured.seal_into(bytes, &mut self.sealed));
-                        if sealed.is_none() {
-                            // SAFETY: the feed is not changed before the batch is submitted.
-                            unsafe { self.sender.push(slot.fd, bytes, tag) };
-                        }
-                        (bytes.len(), sealed)
+                        (bytes.len(), secured.map(|secured| secured.seal_into(bytes, &mut self.sealed)))
                     });
                     results.push(FeedSend { slot: index as u32, offered, sealed, sent: Sent::Full });
                 }
                 index += 1;
             }
-            for (tag, send) in results.iter().enumerate() {
-                if let Some(sealed) = &send.sealed {
-                    let fd = found.slots[send.slot as usize].fd;
-                    // SAFETY: nothing is sealed into the batch any more before it is submitted.
-                    unsafe { self.sender.push(fd, &self.sealed[sealed.clone()], tag as u64) };
-                }
-            }
-            if self.sender.is_empty() {
+            if results.is_empty() {
                 break true;
             }
             shared.inspect(|shared| shared.give_way());
-            self.sender.submit(|tag, sent| results[tag as usize].sent = sent)?;
+            self.send_batch(feed, &mut results)?;
             more |= self.feed_sent(feed, &results);
             if index >= self.feeds[feed as usize].slots.len() {
                 break true;
@@ -326,6 +322,36 @@ impl<S> Engine<S> {
             self.list_feed(feed);
         }
         Ok(!finished)
+    }
+
+    /// Makes the sends of a batch and notes what became of each: large ones that others have in common from the mirror, the
+    /// rest as copies, with one system call.
+    fn send_batch(&mut self, feed: u32, sends: &mut [FeedSend]) -> std::io::Result<()> {
+        let found = &self.feeds[feed as usize];
+        for (tag, send) in sends.iter_mut().enumerate() {
+            let from_here = &found.slots[send.slot as usize..];
+            let slot = &from_here[0];
+            if let Some(sealed) = &send.sealed {
+                // SAFETY: nothing is sealed into the batch any more before it is submitted.
+                unsafe { self.sender.push(slot.fd, &self.sealed[sealed.clone()], tag as u64) };
+                continue;
+            }
+            let Some(segment) = found.ring.segment_at(slot.position) else { continue };
+            segment.with(slot.position, send.offered, |bytes| {
+                let place = (found.ring.id(), slot.position);
+                if bytes.len() >= mirror::LEAST_BYTES
+                    && slot.flags & KERNEL == 0
+                    && let Some(sent) = self.mirror.send(slot.fd, place, bytes, || is_common(from_here))
+                {
+                    send.sent = sent;
+                    self.counts.zero_copy_bytes_total += if let Sent::Bytes(taken) = sent { taken as u64 } else { 0 };
+                } else {
+                    // SAFETY: the feed is not changed before the batch is submitted.
+                    unsafe { self.sender.push(slot.fd, bytes, tag as u64) };
+                }
+            });
+        }
+        self.sender.submit(|tag, sent| sends[tag as usize].sent = sent)
     }
 
     /// Books the results of a batch; true if somebody is still behind and ready.

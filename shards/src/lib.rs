@@ -30,6 +30,7 @@ mod linger;
 pub mod listen;
 pub mod manner;
 mod meter;
+pub mod mirror;
 mod pace;
 pub mod probe;
 pub mod quota;

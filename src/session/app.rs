@@ -532,6 +532,7 @@ impl App for SessionApp {
         counters.sends_total.store(counts.sends_total, Relaxed);
         counters.deflate_read_bytes_total.store(counts.deflate_read_bytes_total, Relaxed);
         counters.deflate_made_bytes_total.store(counts.deflate_made_bytes_total, Relaxed);
+        counters.zero_copy_bytes_total.store(counts.zero_copy_bytes_total, Relaxed);
         counters.undeflated_frames_total.store(counts.undeflated_frames_total, Relaxed);
         counters.received_bytes_total.store(counts.received_bytes_total, Relaxed);
         counters.read_waits_total.store(counts.read_waits_total, Relaxed);

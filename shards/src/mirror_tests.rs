@@ -1,0 +1,158 @@
+use std::io::Read;
+use std::net::{TcpListener, TcpStream};
+use std::time::{Duration, Instant};
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::conn::{ConnId, Phase};
+use crate::engine::{Engine, FeedId, FeedLimits, Settings};
+
+const LIMITS: FeedLimits = FeedLimits { max_backlog_frames: 1 << 20, max_backlog_bytes: 1 << 30 };
+
+/// Our end and the peer's; neither blocks.
+fn pair() -> (TcpStream, TcpStream) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let peer = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+    let ours = listener.accept().unwrap().0;
+    ours.set_nodelay(true).unwrap();
+    [&ours, &peer].iter().for_each(|socket| socket.set_nonblocking(true).unwrap());
+    (ours, peer)
+}
+
+/// A subscriber, the place of its feed, and what it has got.
+struct Peer {
+    id: ConnId,
+    socket: TcpStream,
+    feed: usize,
+    got: Vec<u8>,
+}
+
+struct Shard {
+    engine: Engine<()>,
+    feeds: Vec<(FeedId, Vec<u8>)>,
+    peers: Vec<Peer>,
+    frames: u32,
+}
+
+impl Shard {
+    /// With a feed for each number of subscribers.
+    fn new(subscribers: &[usize]) -> Self {
+        let engine = Engine::new(Settings::default()).unwrap();
+        let mut shard = Self { engine, feeds: Vec::new(), peers: Vec::new(), frames: 0 };
+        for (feed, count) in subscribers.iter().enumerate() {
+            shard.feeds.push((shard.engine.create_feed(LIMITS), Vec::new()));
+            for _ in 0..*count {
+                let (ours, socket) = pair();
+                socket2::SockRef::from(&ours).set_send_buffer_size(100_000).unwrap();
+                let id = shard.engine.insert(ours.into());
+                shard.engine.conn_mut(id).unwrap().phase = Phase::Open;
+                shard.engine.subscribe(id, shard.feeds[feed].0, false);
+                shard.peers.push(Peer { id, socket, feed, got: Vec::new() });
+            }
+        }
+        shard
+    }
+
+    /// Frames of 1,000 bytes, each like no other.
+    fn append(&mut self, feed: usize, count: u32) {
+        let bytes: Vec<u8> =
+            (self.frames..self.frames + count).flat_map(|frame| frame.to_le_bytes().repeat(250)).collect();
+        self.frames += count;
+        let ends: Vec<u32> = (1..=count).map(|frame| frame * 1000).collect();
+        assert!(self.engine.append(self.feeds[feed].0, &bytes, &ends).is_empty());
+        self.feeds[feed].1.extend(bytes);
+    }
+
+    fn flush(&mut self) {
+        self.engine.flush(Instant::now() + Duration::from_secs(60), None).unwrap();
+    }
+
+    fn read(&mut self, peer: usize) {
+        let peer = &mut self.peers[peer];
+        // It ends when there is nothing more for now.
+        let _ = peer.socket.read_to_end(&mut peer.got);
+        self.engine.unblock(peer.id, 0);
+    }
+
+    /// Everybody reads to the end, and has got exactly its feed.
+    fn finish(&mut self) {
+        let until = Instant::now() + Duration::from_secs(60);
+        while self.peers.iter().any(|peer| peer.got.len() < self.feeds[peer.feed].1.len()) && Instant::now() < until {
+            self.flush();
+            (0..self.peers.len()).for_each(|peer| self.read(peer));
+        }
+        assert!(self.peers.iter().all(|peer| peer.got == self.feeds[peer.feed].1));
+    }
+}
+
+#[test]
+fn only_large_sends_to_many_go_without_a_copy() {
+    for (subscribers, frames, zero_copy_bytes) in [(8, 30, 240_000), (7, 30, 0), (8, 20, 0)] {
+        let mut shard = Shard::new(&[subscribers]);
+        shard.append(0, frames);
+        shard.finish();
+        assert_eq!(shard.engine.counts.zero_copy_bytes_total, zero_copy_bytes, "{subscribers}, {frames}");
+    }
+}
+
+#[test]
+fn what_sockets_hold_stays_as_it_was_when_the_file_begins_anew() {
+    let mut shard = Shard::new(&[8, 8]);
+    // Nobody reads meanwhile. The feeds take turns, and have the same positions.
+    for feed in [0, 1, 0, 1] {
+        shard.append(feed, 21);
+        shard.flush();
+    }
+    assert_eq!(shard.engine.counts.zero_copy_bytes_total, 4 * 8 * 21_000);
+    shard.finish();
+}
+
+#[test]
+fn the_file_is_bounded() {
+    let mut shard = Shard::new(&[8]);
+    for _ in 0..40 {
+        shard.append(0, 50);
+        shard.finish();
+        assert!(shard.engine.mirror.file.as_ref().unwrap().metadata().unwrap().len() <= MOST_BYTES);
+    }
+    assert!(shard.engine.counts.zero_copy_bytes_total > 8 * 3 * MOST_BYTES);
+}
+
+#[test]
+fn a_peer_that_is_gone_ends_nothing_but_its_connection() {
+    let mut shard = Shard::new(&[10]);
+    let gone = shard.peers.remove(3);
+    socket2::SockRef::from(&gone.socket).set_linger(Some(Duration::ZERO)).unwrap();
+    drop(gone.socket);
+    for _ in 0..3 {
+        shard.append(0, 30);
+        shard.finish();
+    }
+    assert_eq!((shard.engine.connections(), shard.engine.counts.zero_copy_bytes_total), (9, 9 * 90_000));
+}
+
+#[test]
+fn copies_are_sent_where_the_file_fails() {
+    let mut shard = Shard::new(&[8]);
+    shard.engine.mirror.file = Some(File::open("/dev/null").unwrap());
+    shard.append(0, 30);
+    shard.finish();
+    assert!(shard.engine.mirror.file.is_none() && shard.engine.counts.zero_copy_bytes_total == 0);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(24))]
+
+    /// Passes are cut off after a batch, and sockets fill up, so that subscribers are at all kinds of positions.
+    #[test]
+    fn everybody_gets_its_feed(steps in prop::collection::vec((0..2usize, 1..120u32, any::<bool>(), any::<u64>()), 1..25)) {
+        let mut shard = Shard::new(&[40, 12]);
+        for (feed, frames, is_cut_off, readers) in steps {
+            shard.append(feed, frames);
+            if is_cut_off { shard.engine.flush(Instant::now(), None).unwrap() } else { shard.flush() }
+            (0..shard.peers.len()).filter(|peer| readers >> peer & 1 == 1).for_each(|peer| shard.read(peer));
+        }
+        shard.finish();
+    }
+}
