@@ -26,13 +26,15 @@ pub struct Activity {
     phase: Mutex<(Phase, Instant)>,
     unread: AtomicBool,
     endless: AtomicBool,
+    ends_by_close: AtomicBool,
 }
 
 impl Activity {
     /// A connection that was handed over at `now`, with bytes of a request in hand or not.
     pub fn new(has_bytes: bool, now: Instant) -> Self {
         let phase = if has_bytes { Phase::Head } else { Phase::Idle };
-        Self { phase: Mutex::new((phase, now)), unread: AtomicBool::new(false), endless: AtomicBool::new(false) }
+        let [unread, endless, ends_by_close] = Default::default();
+        Self { phase: Mutex::new((phase, now)), unread, endless, ends_by_close }
     }
 
     /// Bytes came from the peer. Only the first of a request starts its clock.
@@ -78,6 +80,16 @@ impl Activity {
     /// Whether to look for the end of the reader's side.
     pub fn is_endless(&self) -> bool {
         self.endless.load(Ordering::Relaxed)
+    }
+
+    /// Nothing but the end of the connection tells where the answer ends that is about to go out.
+    pub fn ends_by_close(&self) {
+        self.ends_by_close.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether that was said since the last call.
+    pub fn take_end_by_close(&self) -> bool {
+        self.ends_by_close.swap(false, Ordering::Relaxed)
     }
 
     /// When the connection is to be given up if nothing changes.

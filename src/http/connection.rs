@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 use axum::http::header::{CONNECTION, RETRY_AFTER};
-use axum::http::{HeaderValue, Request, StatusCode};
+use axum::http::{HeaderValue, Request, StatusCode, Version};
 use axum::response::IntoResponse as _;
 use hyper::body::{Body as _, Incoming};
 use hyper::server::conn::http1;
@@ -148,6 +148,7 @@ async fn converse<S>(
             tokio::task::yield_now().await;
             request.extensions_mut().insert(Arc::clone(&activity));
             let (head, body) = request.into_parts();
+            let has_chunks = head.version > Version::HTTP_10;
             let (lent, lender) = lend(&head.headers, body);
             let mut response = app.respond(Request::from_parts(head, lent)).await;
             if response.status() != StatusCode::SWITCHING_PROTOCOLS
@@ -158,6 +159,9 @@ async fn converse<S>(
             }
             let is_endless = response.extensions().get::<Endless>().is_some() && !response.body().is_end_stream();
             activity.becomes_endless(is_endless);
+            if !has_chunks && response.body().size_hint().exact().is_none() {
+                activity.ends_by_close();
+            }
             activity.answered(Instant::now());
             Ok::<_, Infallible>(response)
         }

@@ -48,6 +48,8 @@ pub struct HandedSocket {
     /// How long a peer whose request is not read may go on sending before its connection is reset.
     patience: Duration,
     linger: Option<Linger>,
+    /// Whether closing the socket resets its connection.
+    resets: bool,
 }
 
 /// A socket that is shut for writing and still read, for closing it with bytes unread would take the answer from the
@@ -80,6 +82,7 @@ impl HandedSocket {
             activity,
             patience: limits.linger,
             linger: None,
+            resets: false,
         })
     }
 
@@ -106,6 +109,16 @@ impl HandedSocket {
     /// If the runtime is ending.
     pub async fn writable(&self) -> io::Result<()> {
         self.socket.writable().await
+    }
+
+    /// An answer that ends with its connection would look whole wherever it breaks off, also behind a proxy that asks with
+    /// HTTP/1.0. So from its first byte to its last, closing the socket resets the connection, and so does the death of the process.
+    fn before_write(&mut self) -> io::Result<()> {
+        if self.activity.take_end_by_close() {
+            socket2::SockRef::from(&self.socket).set_linger(Some(Duration::ZERO))?;
+            self.resets = true;
+        }
+        Ok(())
     }
 
     fn sent(&self) {
@@ -157,6 +170,7 @@ impl AsyncRead for HandedSocket {
 
 impl AsyncWrite for HandedSocket {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        self.before_write()?;
         let written = ready!(Pin::new(&mut self.socket).poll_write(cx, buf))?;
         self.sent();
         Poll::Ready(Ok(written))
@@ -168,6 +182,9 @@ impl AsyncWrite for HandedSocket {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = &mut *self;
+        if std::mem::take(&mut this.resets) {
+            socket2::SockRef::from(&this.socket).set_linger(None)?;
+        }
         if this.linger.is_none() {
             ready!(Pin::new(&mut this.socket).poll_shutdown(cx))?;
             if !this.activity.is_left_unread() {
@@ -193,6 +210,7 @@ impl AsyncWrite for HandedSocket {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.before_write()?;
         let written = ready!(Pin::new(&mut self.socket).poll_write_vectored(cx, bufs))?;
         self.sent();
         Poll::Ready(Ok(written))

@@ -4,7 +4,7 @@ import asyncio
 import time
 import unittest
 
-from broker import A, PATIENCE_S, Broker, Case, http, row, stream
+from broker import A, PATIENCE_S, Broker, Case, http, row, rows, stream
 
 
 async def ask(broker: Broker, request: bytes, within: float = PATIENCE_S) -> bytes:
@@ -40,6 +40,24 @@ class Http(Case):
         if line:
             self.assertIn(int(line.split()[1]), codes, line)
         await self.well()
+
+    async def test_a_download_without_chunks_that_breaks_off_does_not_look_whole(self):
+        await self.broker.publish("r", *(rows(i * 500, 500, "x" * 1000) for i in range(60)))
+
+        async def download(meanwhile) -> int:
+            reader, writer = await asyncio.open_connection("127.0.0.1", self.broker.port)
+            try:
+                writer.write(b"GET /v1/streams/r/entries HTTP/1.0\r\nAccept: application/x-ndjson\r\n\r\n")
+                await reader.readuntil(b"\r\n\r\n")
+                await meanwhile()
+                return (await reader.read()).count(b"\n")
+            finally:
+                writer.close()
+
+        self.assertEqual(await download(lambda: asyncio.sleep(0)), 30_000)
+        for meanwhile in lambda: self.broker.restart(kill=True), self.broker.restart:
+            with self.assertRaises(ConnectionResetError):
+                await download(meanwhile)
 
     async def test_a_change_that_is_never_answered_is_in_the_audit_log(self):
         reader, writer = await asyncio.open_connection("127.0.0.1", self.broker.port)
