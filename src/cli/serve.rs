@@ -40,6 +40,10 @@ pub fn run(args: Args) -> Exit {
         Ok(found) => found,
         Err(error) => return Exit::config(&error),
     };
+    // A check warns of what a start warns of.
+    if let Err(error) = start_logging(config.log) {
+        return Exit::Usage.because(error);
+    }
     if args.check {
         if let Err(error) = broker::check(&config) {
             return Exit::Usage.because(error);
@@ -51,9 +55,6 @@ pub fn run(args: Args) -> Exit {
             Ok(cores) => tell(describe(&config, file.as_deref(), &cores)),
             Err(error) => Exit::Usage.because(error),
         };
-    }
-    if let Err(error) = start_logging(config.log) {
-        return Exit::Usage.because(error);
     }
     match broker::run(config) {
         Ok(()) => Exit::Done,

@@ -163,6 +163,10 @@ fn out_of_date(own: &CertificateDer<'_>, now: UnixTime, provider: &CryptoProvide
 
 /// The text of a file, without the mark of its byte order that some editors put before it.
 fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
+    // A pipe would be waited for at every reload, and a device has no end.
+    if path.metadata().is_ok_and(|found| !found.is_file()) {
+        return Err(wrong(path, "it is not a regular file"));
+    }
     let text = std::fs::read(path).map_err(|error| wrong(path, error))?;
     Ok(text.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&text).to_vec())
 }
@@ -250,6 +254,9 @@ mod tests {
             assert!(message.contains(says), "{message}");
         };
         refused("cert.pem: ");
+        std::os::unix::fs::symlink("/dev/null", &files.cert).unwrap();
+        refused("not a regular file");
+        std::fs::remove_file(&files.cert).unwrap();
         std::fs::write(&files.cert, KEY).unwrap();
         std::fs::write(&files.key, CERT).unwrap();
         refused("no certificate");
