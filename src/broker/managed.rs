@@ -14,8 +14,8 @@ use crate::lake::columns::Layout;
 use crate::lake::documents::{Document, Documents, below};
 use crate::lake::life;
 use crate::registry::{
-    Admission, Definition, Fault, HistoryGuard, Profile, Registry, RegistrySettings, RuntimeError, Serve, Started,
-    StreamRuntime,
+    Admission, Definition, Fault, HistoryGuard, Profile, REGISTRY_FILE, Registry, RegistrySettings, RuntimeError,
+    Serve, Started, StreamRuntime,
 };
 use crate::schema::Schema;
 use crate::schema::json::{self, Json};
@@ -27,7 +27,14 @@ const STOP_PATIENCE: Duration = Duration::from_secs(10);
 pub(super) fn open(config: &Config, root: &Path) -> Result<Registry, BrokerError> {
     let mut settings = RegistrySettings::new(config.transport_max_bytes);
     settings.static_names = config.streams.iter().map(|stream| stream.name.clone()).collect::<BTreeSet<_>>();
-    let Some(chosen) = &config.registry else { return Ok(Registry::none(settings)) };
+    let Some(chosen) = &config.registry else {
+        if root.join(REGISTRY_FILE).exists() {
+            tracing::warn!(
+                "the configuration has no [registry], so {REGISTRY_FILE} is passed over: streams that it has as stopped take rows, and all have the usual limits"
+            );
+        }
+        return Ok(Registry::none(settings));
+    };
     settings.broker_id = chosen.broker_id.clone();
     settings.control_max_bytes = chosen.control_max_bytes as usize;
     settings.max_pending = chosen.max_pending as usize;

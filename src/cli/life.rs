@@ -80,6 +80,7 @@ pub fn failed(error: &LifeError) -> Exit {
     let exit = match error {
         LifeError::NoStream { .. } | LifeError::Short { .. } | LifeError::Moving { .. } => Exit::Failed,
         LifeError::Retired { .. }
+        | LifeError::NothingToFlush { .. }
         | LifeError::NotRetired { .. }
         | LifeError::RetiredThere { .. }
         | LifeError::Schema { .. }

@@ -317,8 +317,8 @@ fn hint(code: &str) -> &'static str {
         "transition_pending" => "; an operation is under way, or has failed and waits for the same command again",
         "must_be_stopped" => "; stop it first",
         "unknown_stream" => {
-            "; `remote streams` lists those that are declared this way. Streams of `create` and of the batch API are not \
-             among them until `remote create --open-existing` takes them up"
+            "; `remote streams` lists those that are declared this way. Those of the broker's configuration never are, \
+             and those of `create` and of the batch API not until `remote create --open-existing` takes them up"
         }
         "static_stream" => "; the broker's configuration declares this stream: change it there",
         "migration_required" => {
@@ -328,7 +328,7 @@ fn hint(code: &str) -> &'static str {
             "; a name is up to 128 letters, digits, `_`, `.` and `-`, begins with a letter or a digit, and is none of the broker's own"
         }
         "retired_stream" => {
-            "; a retired stream can only be read, until `revive` takes it up while the broker is stopped"
+            "; a retired stream can only be read, and one that was retired over the control API stays so: declare a new one"
         }
         "unbound_stream" => "; it has never been served, so there is nothing to end",
         _ => "",

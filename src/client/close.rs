@@ -168,7 +168,7 @@ fn names(fields: &Map<String, Value>) -> Vec<String> {
 }
 
 fn serves(names: &[String]) -> String {
-    if names.is_empty() { String::new() } else { format!("; the broker serves {}", names.join(", ")) }
+    if names.is_empty() { ", or it is stopped".to_owned() } else { format!("; the broker serves {}", names.join(", ")) }
 }
 
 fn spelled(reason: &str) -> String {

@@ -198,6 +198,9 @@ fn failure(error: Error) -> ClientError {
         Error::Protocol(ProtocolError::HandshakeIncomplete) => {
             ClientError::Lost("it ended before the upgrade was answered (a broker with TLS wants wss://)".to_owned())
         }
+        Error::Protocol(ProtocolError::HttparseError(_)) => {
+            ClientError::Protocol("its answer is not HTTP (a broker with TLS wants wss://)".to_owned())
+        }
         Error::Capacity(CapacityError::MessageTooLong { size, max_size }) => {
             ClientError::Protocol(format!("a frame of {size} bytes, and at most {max_size} are taken"))
         }

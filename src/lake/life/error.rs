@@ -30,6 +30,12 @@ pub enum LifeError {
         /// The stream.
         stream: String,
     },
+    /// Its rows were moved when it ended.
+    #[error("stream {stream:?} is retired, and its table has all its rows; there is nothing to flush")]
+    NothingToFlush {
+        /// The stream.
+        stream: String,
+    },
     /// There is nothing to revive.
     #[error("stream {stream:?} is not retired, so there is nothing to revive")]
     NotRetired {

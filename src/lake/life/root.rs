@@ -229,7 +229,7 @@ impl Root {
     pub fn flush(&mut self, stream: &str, evict: bool) -> Result<Published, LifeError> {
         let (record, current) = self.add(stream)?;
         if current.document.retirement.is_some() {
-            return Err(LifeError::Retired { stream: stream.to_owned() });
+            return Err(LifeError::NothingToFlush { stream: stream.to_owned() });
         }
         self.lake.recall(stream)?;
         let flushed = self.lake.flush(stream)?;

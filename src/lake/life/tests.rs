@@ -92,7 +92,7 @@ fn a_stream_is_loaded_migrated_retired_and_revived() {
     let refused = load(&mut root, &file, 14..15).expect_err("retired");
     assert!(refused.loaded.is_none());
     for evict in [false, true] {
-        assert!(matches!(root.flush("r", evict), Err(LifeError::Retired { .. })));
+        assert!(matches!(root.flush("r", evict), Err(LifeError::NothingToFlush { .. })));
     }
     let live = root.revive("r").expect("revived");
     assert_eq!((live.name.as_str(), live.start_offset), ("r-v3", 14));

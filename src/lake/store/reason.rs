@@ -22,6 +22,14 @@ pub(super) fn translate(error: &object_store::Error, attempt: Attempt, uri: &str
     let why = scrub(&brief(&full), secrets);
     match error {
         _ if full.contains("NoSuchBucket") => StoreError::NoBucket { uri },
+        // The last place where keys are looked for.
+        _ if full.contains("/latest/api/token") => StoreError::Unavailable {
+            action: "find keys for",
+            uri,
+            why: format!(
+                "none are set and this machine's metadata service gives none; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or a profile ({why})"
+            ),
+        },
         Error::NotFound { .. } => StoreError::NotFound { uri },
         // Answered with 400.
         _ if full.contains("<Code>ExpiredToken</Code>") => StoreError::Denied { uri, why },
@@ -149,5 +157,13 @@ mod tests {
         assert!(matches!(translate(&error, Attempt::Read, "u", &[]), StoreError::NoBucket { .. }));
         let error = object_store::Error::NotFound { path: "k".to_owned(), source: "404: NoSuchKey".into() };
         assert!(translate(&error, Attempt::Read, "u", &[]).is_not_found());
+    }
+
+    #[test]
+    fn keys_that_are_nowhere_are_named() {
+        let text =
+            "Error performing PUT http://169.254.169.254/latest/api/token: Server returned non-2xx status code: 403";
+        let told = translate(&generic(text), Attempt::Write, "u", &[]);
+        assert!(told.is_transient() && told.to_string().contains("set AWS_ACCESS_KEY_ID"), "{told}");
     }
 }
