@@ -55,8 +55,7 @@ impl RootLock {
     /// Whether a process holds `root`. Nothing is made there.
     #[must_use]
     pub fn is_held(root: &Path) -> bool {
-        let lock = File::open(root.join(LOCK_FILE)).map(|file| file.try_lock());
-        matches!(lock, Ok(Err(TryLockError::WouldBlock)))
+        is_locked(&root.join(LOCK_FILE))
     }
 
     /// The data root as an absolute path without links.
@@ -64,6 +63,12 @@ impl RootLock {
     pub fn root(&self) -> &Path {
         &self.root
     }
+}
+
+/// Whether a process holds the lock on the file at `path`. None is made there.
+#[must_use]
+pub fn is_locked(path: &Path) -> bool {
+    matches!(File::open(path).map(|file| file.try_lock()), Ok(Err(TryLockError::WouldBlock)))
 }
 
 impl Drop for RootLock {

@@ -65,7 +65,7 @@ pub use error::JournalError;
 pub use evict::BURST;
 pub use insert::Insert;
 pub use job::{Append, ClaimRef, CommitSink, GroupCommit, Job, Outcome};
-pub use lock::{LOCK_FILE, RootLock};
+pub use lock::{LOCK_FILE, RootLock, is_locked};
 pub use loss::Mended;
 pub use office::{Errand, Office};
 pub use owner::{hand_over, make_directory, sync_directory};

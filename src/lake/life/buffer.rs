@@ -1,18 +1,17 @@
 //! What a data root of the Python package has of a log beside its table, for a restore from there.
 
-use std::fs::{File, TryLockError};
 use std::path::Path;
 
 use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
 
 use super::error::LifeError;
 use super::restore::Wanted;
+use crate::journal::is_locked;
 
 /// Refuses a stream whose directory `home` is such a server's, while that runs or has rows from `published_end` on.
 pub(super) fn check_buffer(home: &Path, log: &str, published_end: i64, wanted: &Wanted<'_>) -> Result<(), LifeError> {
     let stream = wanted.stream.to_owned();
-    let lock = File::open(home.join(format!(".streamcast-log-owners/{log}.lock")));
-    if matches!(lock.map(|lock| lock.try_lock()), Ok(Err(TryLockError::WouldBlock))) {
+    if is_locked(&home.join(format!(".streamcast-log-owners/{log}.lock"))) {
         return Err(LifeError::Alive { stream, root: home.parent().unwrap_or(home).to_owned() });
     }
     let path = home.join(log).join("buffer.db");

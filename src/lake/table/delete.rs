@@ -61,7 +61,7 @@ pub async fn delete_all(store: &Store, location: &str, dry_run: bool) -> Result<
 /// # Errors
 /// The store's.
 pub async fn delete_unnamed(store: &Store, location: &str) -> Result<(), TableError> {
-    if version::find(store, location).await?.is_some() || highest_stem(store, location).await?.is_some() {
+    if version::find(store, location).await?.is_some() || version::highest(store, location, |_| true).await?.is_some() {
         return Ok(());
     }
     delete_below(store, &format!("{location}/data"), |_| true, false, &mut Deletion::default()).await
@@ -73,7 +73,7 @@ async fn marked_version(store: &Store, location: &str) -> Result<Option<String>,
         Some(found) => (names::metadata(location, &found.version.stem), found.version.metadata),
         // The hint is gone: a deletion that was cut off left the version that it had named.
         None => {
-            let Some(stem) = highest_stem(store, location).await? else { return Ok(None) };
+            let Some(stem) = version::highest(store, location, |_| true).await? else { return Ok(None) };
             let uri = names::metadata(location, &stem);
             let Some(bytes) = store.get(&uri).await? else { return Ok(None) };
             let metadata = version::decode(location, &uri, bytes).await?;
@@ -84,22 +84,6 @@ async fn marked_version(store: &Store, location: &str) -> Result<Option<String>,
         Ok(Some(uri))
     } else {
         Err(TableError::NotRetired { location: location.to_owned() })
-    }
-}
-
-async fn highest_stem(store: &Store, location: &str) -> Result<Option<String>, TableError> {
-    let mut listing = store.list(&names::metadata_directory(location))?;
-    let mut highest: Option<String> = None;
-    loop {
-        let page = listing.next_page().await?;
-        if page.is_empty() {
-            return Ok(highest);
-        }
-        for stem in page.iter().filter_map(|object| names::stem_of(&object.uri)) {
-            if highest.as_deref().is_none_or(|highest| names::number(stem) > names::number(highest)) {
-                highest = Some(stem.to_owned());
-            }
-        }
     }
 }
 

@@ -51,18 +51,8 @@ impl Table {
         if self.metadata().last_updated_ms() <= now_ms {
             return Ok(cutoff_ms);
         }
-        let mut newest: Option<(u64, String)> = None;
-        let mut listing = self.store.list(&names::metadata_directory(&self.location))?;
-        loop {
-            let page = listing.next_page().await?;
-            if page.is_empty() {
-                break;
-            }
-            let old = page.iter().filter(|object| object.modified_ms < cutoff_ms);
-            let stems = old.filter_map(|object| names::stem_of(&object.uri));
-            newest = newest.into_iter().chain(stems.map(|stem| (names::number(stem), stem.to_owned()))).max();
-        }
-        let Some((_, stem)) = newest else { return Ok(cutoff_ms) };
+        let newest = version::highest(&self.store, &self.location, |object| object.modified_ms < cutoff_ms).await?;
+        let Some(stem) = newest else { return Ok(cutoff_ms) };
         let found = self.earlier(&names::metadata(&self.location, &stem)).await?;
         Ok(found.map_or(cutoff_ms, |version| version.last_updated_ms().max(cutoff_ms)))
     }

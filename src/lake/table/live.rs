@@ -52,17 +52,10 @@ impl Table {
         if let Some(table) = Self::open(store, location).await? {
             return Ok(Some(table));
         }
-        let (location, mut newest) = (location.trim_end_matches('/'), None);
-        let mut listing = store.list(&names::metadata_directory(location))?;
-        while let page = listing.next_page().await?
-            && !page.is_empty()
-        {
-            let stems = page.iter().filter_map(|object| names::stem_of(&object.uri));
-            newest = newest.max(stems.map(|stem| (names::number(stem), stem.to_owned())).max());
-        }
-        match newest {
-            Some((1.., stem)) => Err(TableError::NoHint { hint: names::hint(location), stem }),
-            _ => Ok(None),
+        let location = location.trim_end_matches('/');
+        match version::highest(store, location, |_| true).await?.filter(|stem| names::number(stem) > 0) {
+            Some(stem) => Err(TableError::NoHint { hint: names::hint(location), stem }),
+            None => Ok(None),
         }
     }
 

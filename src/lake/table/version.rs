@@ -10,7 +10,7 @@ use bytes::Bytes;
 use iceberg::spec::{FormatVersion, TableMetadata};
 use uuid::Uuid;
 
-use crate::lake::store::{Placed, Store};
+use crate::lake::store::{Object, Placed, Store};
 
 use super::error::TableError;
 use super::names;
@@ -124,4 +124,20 @@ pub(super) async fn decode(location: &str, uri: &str, bytes: Bytes) -> Result<Ta
         return Err(foreign("is partitioned"));
     }
     Ok(metadata)
+}
+
+/// The stem of the highest version below `location` among the files that `counts`, whatever the hint says.
+pub(super) async fn highest(
+    store: &Store,
+    location: &str,
+    counts: impl Fn(&Object) -> bool,
+) -> Result<Option<String>, TableError> {
+    let (mut listing, mut highest) = (store.list(&names::metadata_directory(location))?, None);
+    while let page = listing.next_page().await?
+        && !page.is_empty()
+    {
+        let stems = page.iter().filter(|object| counts(object)).filter_map(|object| names::stem_of(&object.uri));
+        highest = highest.max(stems.map(|stem| (names::number(stem), stem.to_owned())).max());
+    }
+    Ok(highest.map(|(_, stem)| stem))
 }
