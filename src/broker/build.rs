@@ -5,13 +5,13 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 
+use super::declared::{Admitted, Migrations, admit, admit_all};
 use super::error::BrokerError;
 use super::tables::{Place, StreamDocuments};
 use crate::config::{Config, Slow, StreamConfig};
 use crate::http::console;
 use crate::journal::{Journal, StreamRecord, StreamSpec};
 use crate::lake::columns::Layout;
-use crate::lake::documents::prepare_new;
 use crate::lake::mover::Lake;
 use crate::schema::Schema;
 use crate::session::{Catalog, CatalogBounds, ServedStream, StreamSettings};
@@ -38,7 +38,6 @@ pub(super) fn build(
     telemetry: &Arc<Telemetry>,
     shards: usize,
 ) -> Result<Built, BrokerError> {
-    let mut names = HashSet::new();
     let counters = Arc::clone(telemetry);
     let queued_bytes = move || counters.writer.queued_bytes.load(std::sync::atomic::Ordering::Relaxed);
     let mut bounds = CatalogBounds::new(
@@ -49,20 +48,12 @@ pub(super) fn build(
     );
     bounds.tells_names = managed.is_none();
     let mut streams = Vec::new();
-    let undeclared = undeclared(config, managed.unwrap_or_default(), journal)?;
-    let completed = config.streams.iter().map(|declared| completed(declared, journal));
-    let completed = completed.collect::<Result<Vec<_>, _>>()?;
-    for declared in completed.iter().map(|declared| &**declared).chain(&undeclared) {
-        check_name(declared)?;
-        if !names.insert(declared.name.as_str()) {
-            return Err(BrokerError::Twice { name: declared.name.clone() });
-        }
-        let is_new = journal.record(&declared.name).is_none();
-        let schema = compile(declared, is_new)?;
-        if declared.durable && is_new {
-            // Before anything is recorded: it would be there at the next start, under whatever name it is declared then.
-            prepare_new(journal.root(), &declared.name, declared.published.as_deref())?;
-        }
+    let mut admitted = admit_all(config, journal, lake.store(), Migrations::Done)?;
+    for recorded in undeclared(config, managed.unwrap_or_default(), journal)? {
+        admitted.push(admit(Cow::Owned(recorded), journal, lake.store(), false)?);
+    }
+    for Admitted { declared, schema } in admitted {
+        let declared = &*declared;
         let record = match spec(declared, schema.as_ref()) {
             Some(spec) => Some(recorded(journal, spec)?),
             None => None,
@@ -95,7 +86,6 @@ fn recorded(journal: &mut Journal, mut spec: StreamSpec) -> Result<StreamRecord,
         spec.exactly_once = there.exactly_once;
     }
     let record = journal.declare(&spec)?;
-    // Only now: a declaration that is refused changes nothing.
     if record.exactly_once != numbered {
         journal.choose_exactly_once(record.id, numbered)?;
     }
@@ -116,28 +106,6 @@ fn undeclared(config: &Config, managed: &[String], journal: &Journal) -> Result<
         is_sound
     };
     recorded.filter(is_sound).map(as_recorded).collect()
-}
-
-/// A declaration with the columns that are recorded, if it names none itself. A stream that has a log is served with it.
-fn completed<'c>(declared: &'c StreamConfig, journal: &Journal) -> Result<Cow<'c, StreamConfig>, BrokerError> {
-    let Some(record) = journal.record(&declared.name) else {
-        if declared.open {
-            tracing::info!(
-                stream = declared.name,
-                "live only: its rows are not stored; give it a schema or `durable = true` to keep them"
-            );
-        }
-        return Ok(Cow::Borrowed(declared));
-    };
-    if !declared.durable && !declared.open {
-        return Err(BrokerError::HasLog { name: declared.name.clone() });
-    }
-    if declared.schema.is_some() {
-        return Ok(Cow::Borrowed(declared));
-    }
-    let exactly_once = declared.exactly_once.or(Some(record.exactly_once));
-    let recorded = as_recorded(record.clone())?;
-    Ok(Cow::Owned(StreamConfig { schema: recorded.schema, durable: true, exactly_once, ..declared.clone() }))
 }
 
 /// A declaration that says what is recorded.

@@ -7,6 +7,7 @@ mod build;
 mod check;
 mod claims;
 mod clock;
+mod declared;
 mod delivery;
 mod error;
 mod ground;

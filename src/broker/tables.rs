@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use streamcast_shards::cores::CorePlan;
 
-use super::build;
+use super::declared::{Migrations, admit_all};
 use super::error::BrokerError;
+use super::{build, remains};
 use crate::config::{self, Config, StreamConfig};
 use crate::journal::{JOURNAL_FILE, StreamRecord};
 use crate::lake::documents::{self, Declared, Documents, Objects};
@@ -77,22 +78,25 @@ pub(super) fn has_documents(root: &Path, record: &StreamRecord) -> bool {
 
 /// Migrates the streams that are declared with `migrate = true` to what is declared of them.
 pub(super) fn migrate_declared(config: &Config) -> Result<(), BrokerError> {
-    // One without columns goes on with those that are recorded.
-    let changes = |declared: &&StreamConfig| declared.migrate && declared.durable && declared.schema.is_some();
-    let wanted: Vec<_> = config.streams.iter().filter(changes).collect();
+    let wanted: Vec<_> = config.streams.iter().filter(|declared| declared.may_migrate()).collect();
     if wanted.is_empty() || !config.root.join(JOURNAL_FILE).exists() {
         return Ok(());
     }
     let mut root = open_root(&config.root, config)?;
-    let known = root.names();
+    let (known, mut due) = (root.names(), Vec::new());
     for declared in wanted.into_iter().filter(|declared| known.contains(&declared.name)) {
         let Some(schema) = build::compile(declared, false)? else { continue };
-        // Without an order the recorded one stays, as it does where nothing is migrated.
-        let sort_by = (!declared.sort_by.is_empty()).then_some(declared.sort_by.as_slice());
-        if root.is_migrated(&declared.name, &schema, sort_by)? {
-            continue;
+        if !root.is_migrated(&declared.name, &schema, declared.order())? {
+            due.push((declared, schema));
         }
-        let migrated = root.migrate(&declared.name, &schema, sort_by)?;
+    }
+    if !due.is_empty() {
+        let (journal, lake) = (root.journal(), root.lake());
+        remains::clear_all_ways(config, lake, journal, &journal.recorded()?.deleted)?;
+        admit_all(config, journal, lake.store(), Migrations::Due)?;
+    }
+    for (declared, schema) in due {
+        let migrated = root.migrate(&declared.name, &schema, declared.order())?;
         if migrated.changed {
             let (log, offset) = (migrated.log, migrated.start_offset);
             tracing::info!(stream = declared.name, log, offset, "migrated to the declared columns");

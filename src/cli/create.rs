@@ -8,7 +8,7 @@ use super::tell::tell;
 use crate::config::load_schema;
 use crate::journal::{self, JournalError, JournalSettings, StreamSpec};
 use crate::lake::columns::Layout;
-use crate::lake::documents::prepare_new;
+use crate::lake::documents::{Declared, prepare_new};
 use crate::schema::Schema;
 use crate::stream::name::check_durable_name;
 
@@ -70,7 +70,7 @@ pub fn run(args: Args) -> Exit {
         Err(error) => return Exit::File.because(error),
     };
     let known = journal.record(&spec.name).is_some();
-    if !known && let Err(error) = prepare_new(journal.root(), &spec.name, None) {
+    if !known && let Err(error) = prepare_new(journal.root(), &spec.name, &Declared::default()) {
         return Exit::File.because(error);
     }
     match journal.declare(&spec) {

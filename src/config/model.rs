@@ -217,6 +217,18 @@ pub struct StreamConfig {
 }
 
 impl StreamConfig {
+    /// Whether a start migrates the stream to what is declared. One without columns goes on with those that are recorded.
+    #[must_use]
+    pub fn may_migrate(&self) -> bool {
+        self.migrate && self.durable && self.schema.is_some()
+    }
+
+    /// The order of its files, if one is declared; otherwise the recorded one stays.
+    #[must_use]
+    pub fn order(&self) -> Option<&[String]> {
+        (!self.sort_by.is_empty()).then_some(&self.sort_by)
+    }
+
     /// A stream with the defaults: durable when it has a schema.
     #[must_use]
     pub fn new(name: impl Into<String>, schema: Option<serde_json::Value>) -> Self {

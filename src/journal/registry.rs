@@ -136,18 +136,24 @@ impl Journal {
         self.streams.iter().find(|stream| stream.name == name)
     }
 
+    /// Whether [`Journal::declare`] would take the declaration.
+    ///
+    /// # Errors
+    /// As there, but for what SQLite may refuse.
+    pub fn check(&self, spec: &StreamSpec) -> Result<(), JournalError> {
+        check_durable_name(&spec.name)?;
+        self.record(&spec.name).map_or(Ok(()), |recorded| records::check_same(spec, recorded))
+    }
+
     /// Creates the stream, or opens it if it is recorded.
     ///
     /// # Errors
     /// When the name cannot be a durable stream's, or `schema`, `sort_by` or `exactly_once` differ from what
     /// is recorded.
     pub fn declare(&mut self, spec: &StreamSpec) -> Result<StreamRecord, JournalError> {
-        check_durable_name(&spec.name)?;
-        let record = match self.streams.iter().find(|stream| stream.name == spec.name) {
-            Some(recorded) => {
-                records::check_same(spec, recorded)?;
-                recorded.clone()
-            }
+        self.check(spec)?;
+        let record = match self.record(&spec.name) {
+            Some(recorded) => recorded.clone(),
             None => {
                 let fail = |source| JournalError::Sql { action: "record a stream", path: self.path.clone(), source };
                 let created = in_transaction(&mut self.connection, |transaction| records::create(transaction, spec));

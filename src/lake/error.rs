@@ -95,7 +95,7 @@ pub enum LakeError {
     },
     /// A new stream would publish into the table of another one, which might be an earlier one of its name.
     #[error(
-        "stream {stream:?} is new in this data root, and there is a table of another one at {published}, which would not take its rows; bring back the data root that wrote the table, move the table away, or publish elsewhere"
+        "stream {stream:?} is new in this data root, and there is a table of another one at {published}, which would not take its rows. If the data root that wrote it is lost, go on with that stream by `restore` (docs/operations.md). Otherwise bring back that data root, move the table away, or publish elsewhere"
     )]
     Taken {
         /// The stream.

@@ -1,7 +1,7 @@
 //! Making sure, before a stream is served, that its documents are there, complete and those of this stream.
 
 use std::future::Future;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -64,12 +64,12 @@ fn ensure_within(
 }
 
 /// Does what waits for the bucket with the documents below `prefix`, on a thread that may.
-fn wait(
+fn wait<T: Send>(
     root: &Path,
     prefix: &str,
     patience: Duration,
-    work: impl Future<Output = Result<Document, LakeError>> + Send,
-) -> Result<Document, LakeError> {
+    work: impl Future<Output = Result<T, LakeError>> + Send,
+) -> Result<T, LakeError> {
     let failed = |source| LakeError::Io { action: "start a runtime for", path: root.to_owned(), source };
     let silent = || StoreError::Unavailable {
         action: "reach",
@@ -114,10 +114,8 @@ async fn ensure_there(root: &Path, stream: &StreamRecord, declared: &Declared<'_
             Some(prefix) => check_prefix(&prefix)?,
             None => default_prefix(root, &stream.name, &stream.name)?,
         };
-        // In a bucket the documents tell whose a table is. On disk they are in the data root that wrote it.
-        let is_new = stream.end_offset == stream.first_offset;
-        if is_new && published.starts_with("file://") && has_table(&published, &stream.name) {
-            return Err(LakeError::Taken { stream: stream.name.clone(), published });
+        if stream.end_offset == stream.first_offset {
+            check_no_table(&stream.name, &published)?;
         }
         let live = live_log(stream, published, declared.first_ts_us)?;
         let mut document = Document::new(&stream.name, &stream.stream_id, live);
@@ -127,13 +125,7 @@ async fn ensure_there(root: &Path, stream: &StreamRecord, declared: &Declared<'_
     check_same(&found, stream)?;
     let mut document = found.document.clone();
     fill(&mut document, root, stream, declared)?;
-    if let Some(wanted) = prefix.filter(|wanted| document.live_log.published.as_deref() != Some(wanted)) {
-        return Err(LakeError::Elsewhere {
-            stream: stream.name.clone(),
-            declared: wanted,
-            recorded: document.live_log.published.unwrap_or_default(),
-        });
-    }
+    check_published(&document, declared.published)?;
     let is_at_its_place = document.live_log.published == found.document.live_log.published;
     let outcome = if document != found.document || found.version.is_none() {
         let manifest = documents.manifest(&found).await?.map_or(Change::Clear, Change::Replace);
@@ -210,17 +202,49 @@ pub fn check_new(stream: &str, published: Option<&str>) -> Result<(), LakeError>
     published.map_or(Ok(()), |prefix| check_prefix(&below(prefix, stream)).map(drop))
 }
 
-/// Makes sure, before a stream is recorded, that no other has left documents under its name below `root`, and that there is a
-/// directory for its tables if they are to be in one: neither can be chosen anew afterwards.
+/// Makes sure, before a stream is recorded, that no other has left documents or a table under its name, below `root` or where it is to
+/// publish, and that this place is there: none of it can be chosen anew afterwards.
 ///
 /// # Errors
-/// As [`check_new`], [`LakeError::Unrecorded`], and when the directory cannot be made.
-pub fn prepare_new(root: &Path, stream: &str, published: Option<&str>) -> Result<(), LakeError> {
-    check_new(stream, published)?;
+/// As [`check_new`], [`LakeError::Unrecorded`], [`LakeError::Taken`], and when the directory cannot be made or the bucket not be read.
+pub fn prepare_new(root: &Path, stream: &str, declared: &Declared<'_>) -> Result<(), LakeError> {
+    check_new(stream, declared.published)?;
     if let Some(found) = Documents::read_home(root, stream)? {
         return Err(LakeError::Unrecorded { stream: stream.to_owned(), path: found.source.into() });
     }
-    let Some(path) = published.and_then(local_path) else { return Ok(()) };
+    let Some(published) = declared.published else { return Ok(()) };
+    let prefix = below(published, stream);
+    if let Some(directory) = local_path(published) {
+        return check_no_table(stream, &prefix).and_then(|()| make_for_tables(directory));
+    }
+    let documents = Documents::new(root, stream, declared.bucket.clone());
+    match wait(root, &prefix, BUCKET_PATIENCE, documents.current_below(&prefix))? {
+        Some(_) => Err(LakeError::Taken { stream: stream.to_owned(), published: prefix }),
+        None => Ok(()),
+    }
+}
+
+/// Refuses to declare for the stream of a document another place than the one that its tables have.
+///
+/// # Errors
+/// [`LakeError::Elsewhere`].
+pub fn check_published(document: &Document, declared: Option<&str>) -> Result<(), LakeError> {
+    let (stream, recorded) = (&document.stream, document.live_log.published.as_deref().unwrap_or_default());
+    match declared.map(|prefix| below(prefix, stream)).filter(|declared| declared != recorded) {
+        Some(declared) => Err(LakeError::Elsewhere { stream: stream.clone(), declared, recorded: recorded.to_owned() }),
+        None => Ok(()),
+    }
+}
+
+/// In a bucket the documents tell whose a table is. On disk they are in the data root that wrote it, so none is a new stream's.
+fn check_no_table(stream: &str, published: &str) -> Result<(), LakeError> {
+    if published.starts_with("file://") && has_table(published, stream) {
+        return Err(LakeError::Taken { stream: stream.to_owned(), published: published.to_owned() });
+    }
+    Ok(())
+}
+
+fn make_for_tables(path: PathBuf) -> Result<(), LakeError> {
     journal::make_directory(&path).map_err(|source| LakeError::Io {
         action: "make the directory for tables",
         path,

@@ -16,7 +16,7 @@ mod uri;
 
 pub use commit::{Change, Current, Documents, Order};
 pub(in crate::lake) use ensure::check_same;
-pub use ensure::{Declared, check_new, ensure, prepare_new};
+pub use ensure::{Declared, check_new, check_published, ensure, prepare_new};
 pub(crate) use ensure::{below, default_prefix};
 pub(in crate::lake) use files::at_home;
 pub use holes::Holes;

@@ -114,6 +114,18 @@ impl Root {
         Ok(())
     }
 
+    /// Its journal, to look at.
+    #[must_use]
+    pub fn journal(&self) -> &Journal {
+        &self.journal
+    }
+
+    /// Its files and tables.
+    #[must_use]
+    pub fn lake(&self) -> &Lake {
+        &self.lake
+    }
+
     /// Says what is chosen for streams by name, and how the rows of all others move.
     #[must_use]
     pub fn choosing(mut self, streams: BTreeMap<String, Chosen>, others: MoverSettings) -> Self {
