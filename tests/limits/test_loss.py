@@ -56,6 +56,22 @@ class Loss(Case):
             await broker.stop()
             self.assertIn("6 rows are published", broker.tool("flush", "r"))
 
+    async def test_a_restore_knows_of_offsets_that_were_left_out(self):
+        broker = Broker(stream("r", A))
+        tables = broker.config["streams"][0]["published"] = f"file://{broker.home}/tables"
+        async with broker:
+            await broker.publish("r", rows(1, 3))
+            await flushed(broker)
+            await broker.start()
+            await broker.publish("r", row(4))
+            broker.kill()
+            (broker.root / "journal.db-wal").unlink()
+            self.assertIn(f"the next row gets {5 + FENCE}", broker.tool("accept-loss"))
+            shutil.rmtree(broker.root)
+            broker.tool("restore", "r", "--published", tables, "--table-alone")
+            await broker.start()
+            self.assertEqual(await broker.publish("r", row(5)), [{"ok": [5 + 2 * FENCE]}])
+
     async def test_what_files_and_documents_know_is_kept(self):
         async with Broker(stream("r", A)) as broker:
             await broker.publish("r", rows(1, 3))

@@ -8,6 +8,7 @@ use rusqlite::{Connection, Transaction, params};
 use super::error::CatalogError;
 use super::store::{Catalog, discard};
 use super::view::{LogId, LogView};
+use crate::lake::store::local_uri;
 use crate::telemetry::now_us;
 
 /// A log that comes into the catalog.
@@ -72,7 +73,7 @@ fn record(connection: &mut Connection, log: &NewLog<'_>, others: &[&Arc<LogView>
     for other in others {
         for file in other.files.iter().filter(|file| file.published && !file.is_shared()) {
             if let Some(path) = &file.path {
-                discard(&transaction, other.id, &format!("file://{}", path.display()), now_us())?;
+                discard(&transaction, other.id, &local_uri(path), now_us())?;
             }
         }
         forget(&transaction, other.id)?;

@@ -11,6 +11,7 @@ use super::rows::{self, FILE_COLUMNS};
 use super::sql::{self, CATALOG_FILE};
 use super::view::{LogId, LogView, Tier};
 use crate::lake::data_file::DataFile;
+use crate::lake::store::local_uri;
 use crate::telemetry::now_us;
 
 /// A file that comes into the catalog.
@@ -242,7 +243,7 @@ impl Catalog {
         self.change(log, "replace files", |transaction| {
             for file in &old {
                 if let Some(path) = file.path.as_deref().filter(|_| !(file.published && file.is_shared())) {
-                    discard(transaction, log, &format!("file://{}", path.display()), due_us)?;
+                    discard(transaction, log, &local_uri(path), due_us)?;
                 }
                 let sql = "DELETE FROM files WHERE log = ?1 AND start_offset = ?2";
                 transaction.execute(sql, params![log.0, file.start])?;
@@ -308,7 +309,7 @@ impl Catalog {
             for file in &leaving {
                 let mut kept = file.path.as_deref();
                 if let Some(path) = kept.filter(|_| !file.is_shared()) {
-                    discard(transaction, log, &format!("file://{}", path.display()), due_us)?;
+                    discard(transaction, log, &local_uri(path), due_us)?;
                     kept = None;
                 }
                 transaction.execute(
@@ -382,9 +383,7 @@ impl Catalog {
         let NewFile { file, path, tier, local, published } = new;
         if let Some(path) = path {
             // A restore that is repeated finds the copies of the one before, which may have been given up meanwhile.
-            transaction
-                .prepare_cached("DELETE FROM trash WHERE uri = ?1")?
-                .execute([format!("file://{}", path.display())])?;
+            transaction.prepare_cached("DELETE FROM trash WHERE uri = ?1")?.execute([local_uri(path)])?;
         }
         let path = path.as_deref().and_then(|path| rows::relative(&self.root, path));
         transaction

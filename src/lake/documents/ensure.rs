@@ -120,6 +120,10 @@ async fn ensure_there(root: &Path, stream: &StreamRecord, declared: &Declared<'_
         let live = live_log(stream, published, declared.first_ts_us)?;
         let mut document = Document::new(&stream.name, &stream.stream_id, live);
         document.data_root = root.to_str().map(str::to_owned);
+        if let Some(directory) = document.chosen_directory() {
+            make_for_tables(directory)?;
+            document.has_directory = true;
+        }
         return Ok(documents.commit(document, Change::Clear, None, Order::HomeFirst).await?.document);
     };
     check_same(&found, stream)?;
@@ -153,6 +157,7 @@ fn fill(document: &mut Document, root: &Path, stream: &StreamRecord, declared: &
         live.start_ts = declared.first_ts_us;
     }
     take_along(document, root)?;
+    document.has_directory |= document.chosen_directory().is_some_and(|directory| directory.exists());
     if document.data_root.is_none() {
         document.data_root = root.to_str().map(str::to_owned);
     }

@@ -39,6 +39,9 @@ pub struct Document {
     /// The absolute path of the data root that writes the stream; older documents lack it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub data_root: Option<String>,
+    /// Whether a directory that was chosen for its tables is known to have been there, so that it is missed when it is not.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_directory: bool,
     /// Who writes the stream since it was restored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Option<Owner>,
@@ -162,6 +165,7 @@ impl Document {
             pending: None,
             retirement: None,
             data_root: None,
+            has_directory: false,
             owner: None,
             others: Map::new(),
         }

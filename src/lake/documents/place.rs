@@ -10,6 +10,7 @@ use super::model::{Document, SealedLog, log_number};
 use super::uri::local_path;
 use crate::journal::JOURNAL_FILE;
 use crate::lake::error::LakeError;
+use crate::lake::store::Store;
 
 impl Documents {
     /// Makes sure that the data root `root`, whose documents these are, may write the stream that `current` describes, and
@@ -32,6 +33,20 @@ impl Document {
     /// Whether the data root `root` is known to write the stream. It may have taken over tables below another one then.
     fn is_written_by(&self, root: &Path) -> bool {
         self.data_root.as_ref().is_some_and(|writer| is_same(Path::new(writer), root))
+    }
+
+    /// Keeps `store` from taking the stream's tables for missing while their directory is.
+    pub fn require_directory(&self, store: &Store) {
+        if let Some(directory) = self.chosen_directory().filter(|_| self.has_directory) {
+            store.require(directory);
+        }
+    }
+
+    /// The directory of the stream's tables, if it is one that was chosen and none of a data root's own. It is made with the first
+    /// document and never again, so that it tells whether its disk is there.
+    pub(super) fn chosen_directory(&self) -> Option<PathBuf> {
+        let published = self.live_log.published.as_deref()?;
+        local_path(published).filter(|_| root_of(published, &self.stream).is_none())
     }
 
     /// Whether the tables below `published` are in the directories of another data root, from which `root` has not taken

@@ -38,6 +38,7 @@ pub async fn delete_published(store: &Store, gone: &Gone<'_>) -> Result<(), Life
     if document.stream_id != gone.stream_id {
         return Ok(());
     }
+    document.require_directory(store);
     for (prefix, log) in document.tables() {
         // What was in its directory has been moved away with it; another stream may be there by now.
         let moved = local_path(prefix).is_some_and(|path| path.starts_with(gone.was));
@@ -62,7 +63,7 @@ async fn delete_table(store: &Store, prefix: &str, log: &str, owner: Option<&Own
         None => delete_unnamed(store, &location).await?,
     }
     // Without the mark no table is deleted.
-    mark(store, prefix, log, 0, now_us()).await?;
+    mark(store, &location, owner, 0, now_us()).await?;
     delete_all(store, &location, false).await?;
     Ok(())
 }

@@ -60,6 +60,7 @@ impl Estate<'_> {
         let record = self.ledger.record(stream)?.ok_or_else(missing)?;
         let documents = self.grounds.documents(stream);
         let current = documents.current().await?.ok_or_else(missing)?;
+        current.document.require_directory(self.grounds.store);
         Ok((record, documents, current))
     }
 }

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use super::error::LifeError;
 use super::estate::Estate;
 use super::time;
+use crate::lake::Owner;
 use crate::lake::columns::{Layout, LogStatistics, log_statistics, read_manifest_parquet, write_manifest_parquet};
-use crate::lake::documents::{Change, Current, Document, Documents, LiveLog, below};
+use crate::lake::documents::{Change, Current, Document, Documents, LiveLog};
 use crate::lake::steps::step;
 use crate::lake::store::Store;
 use crate::lake::table::{Retired, Table, TableSpec};
@@ -27,12 +28,14 @@ pub(super) struct Finished {
 pub(super) async fn finish(
     estate: &mut Estate<'_>,
     record: &StreamRecord,
-    live: &LiveLog,
+    document: &Document,
 ) -> Result<Finished, LifeError> {
+    let live = &document.live_log;
     estate.moving.flush(&record.name).await?;
     step("rows published");
     let layout = layout(&record.name, live)?;
     let mut table = Table::open_or_create(estate.grounds.store, &table_spec(&layout, live)?).await?;
+    table.check_owner(document.owner.as_ref())?;
     step("table there");
     let files = table.files_with_columns().await?;
     let known = estate.grounds.catalog.find(&record.name, &live.name)?;
@@ -95,9 +98,17 @@ pub(super) fn set_count(rows: &mut [LogStatistics], log: &str, count: Option<i64
     }
 }
 
-/// Marks the table of a finished log, if it is not marked: other programs delete or cut no table without the mark.
-pub(super) async fn mark(store: &Store, published: &str, log: &str, through: i64, at_us: i64) -> Result<(), LifeError> {
-    let Some(mut table) = Table::open(store, &below(published, log)).await? else { return Ok(()) };
+/// Marks the table of a finished log, if it is not marked: other programs delete or cut no table without the mark. One that is
+/// not `owner`'s is refused, marked or not.
+pub(super) async fn mark(
+    store: &Store,
+    location: &str,
+    owner: Option<&Owner>,
+    through: i64,
+    at_us: i64,
+) -> Result<(), LifeError> {
+    let Some(mut table) = Table::open(store, location).await? else { return Ok(()) };
+    table.check_owner(owner)?;
     if table.retired().is_none() {
         table.retire(&Retired { through: (through > 1).then(|| through - 1), at: time::iso(at_us) }).await?;
         step("table marked");
@@ -107,17 +118,12 @@ pub(super) async fn mark(store: &Store, published: &str, log: &str, through: i64
 
 /// Marks the table that a document says is finished, if a crash came before it was.
 pub(crate) async fn mark_finished(store: &Store, document: &Document, now_us: i64) -> Result<(), LifeError> {
-    let live = &document.live_log;
-    match (&document.retirement, document.sealed_logs.last()) {
-        (Some(retirement), _) => {
-            let published = live.published.as_deref().unwrap_or_default();
-            mark(store, published, &live.name, retirement.end_offset, retirement.at).await
-        }
-        (None, Some(sealed)) => {
-            mark(store, sealed.published.as_deref().unwrap_or_default(), &sealed.name, sealed.end_offset, now_us).await
-        }
-        (None, None) => Ok(()),
-    }
+    let (location, through, at_us) = match (&document.retirement, document.sealed_logs.last()) {
+        (Some(retirement), _) => (document.live_log.table(), retirement.end_offset, retirement.at),
+        (None, Some(sealed)) => (sealed.table(), sealed.end_offset, now_us),
+        (None, None) => return Ok(()),
+    };
+    mark(store, &location, document.owner.as_ref(), through, at_us).await
 }
 
 /// The columns of a log's files.

@@ -2,13 +2,14 @@
 
 use super::error::LifeError;
 use super::estate::Grounds;
-use super::finish::layout;
+use super::finish::{layout, table_spec};
 use super::holes::holes;
 use super::restore::FENCE;
 use crate::journal::{Lost, Mended, StreamRecord};
 use crate::lake::DataFile;
 use crate::lake::catalog::SealedFile;
 use crate::lake::documents::Current;
+use crate::lake::store::local_uri;
 use crate::lake::table::Table;
 use crate::stream::holes::Hole;
 
@@ -23,7 +24,8 @@ pub struct GivenUp {
     pub next_offset: i64,
 }
 
-/// What the journal has to record to agree with the files and the documents of a stream, and what that comes to. Nothing is changed.
+/// What the journal has to record to agree with the files and the documents of a stream, and what that comes to. Nothing is
+/// changed but the table, which learns first of offsets that are left out: this data root may be lost as well.
 pub(super) async fn mend(
     grounds: Grounds<'_>,
     (record, current): (&StreamRecord, &Current),
@@ -32,7 +34,9 @@ pub(super) async fn mend(
     let live = &current.document.live_log;
     let log = grounds.catalog.find(&record.name, &live.name).ok().filter(|log| log.is_of(&record.stream_id));
     let sealed_end = log.as_ref().map_or(live.start_offset, |log| log.sealed_end.max(live.start_offset));
-    if let Some(mut table) = Table::open_unknown(grounds.store, &live.table()).await?
+    current.document.require_directory(grounds.store);
+    let mut table = Table::open_unknown(grounds.store, &live.table()).await?;
+    if let Some(table) = &mut table
         && let Some((_, end)) = table.extent().await?.filter(|(_, end)| *end > sealed_end)
     {
         return Err(LifeError::CatalogBehind { stream: record.name.clone(), sealed_end, end });
@@ -45,8 +49,8 @@ pub(super) async fn mend(
     known.erasures.retain(|erasure| erasure.marker >= record.end_offset);
     let told_end = known.holes.last().map_or(sealed_end, |last| last.end.max(sealed_end));
     let end = told_end.max(lost.end);
-    let mut holes =
-        holes(grounds.store, &layout(&record.name, live)?, known.holes.clone(), &files, (from, end)).await?;
+    let layout = layout(&record.name, live)?;
+    let mut holes = holes(grounds.store, &layout, known.holes.clone(), &files, (from, end)).await?;
     // Gaps among the files are of rows that were erased.
     let mut gone = holes.iter().filter(|hole| hole.end > sealed_end && !known.holes.contains(hole));
     let offsets = gone.next().map(|first| (first.first.max(sealed_end), gone.next_back().unwrap_or(first).end - 1));
@@ -56,6 +60,14 @@ pub(super) async fn mend(
     let next_offset = if is_unsure { end.checked_add(FENCE).ok_or_else(exhausted)? } else { end };
     if is_unsure {
         holes.push(Hole { first: end, end: next_offset, marker: None });
+        let mut table = match table {
+            Some(table) => table,
+            None => Table::open_or_create(grounds.store, &table_spec(&layout, live)?).await?,
+        };
+        // Somebody else's takes no rows from here.
+        if table.check_owner(current.document.owner.as_ref()).is_ok() {
+            table.issue_through(next_offset - 1).await?;
+        }
     }
     let last_ts_us = files.iter().map(|file| file.ts_us.1).max();
     let mended = Mended { holes, erasures: known.erasures, end_offset: next_offset, last_ts_us };
@@ -64,7 +76,7 @@ pub(super) async fn mend(
 
 /// A file as far as it takes to read its offsets, here if it is here.
 fn readable(file: &SealedFile) -> DataFile {
-    let uri = file.path.as_ref().map_or_else(|| file.uri.clone(), |path| format!("file://{}", path.display()));
+    let uri = file.path.as_deref().map_or_else(|| file.uri.clone(), local_uri);
     let SealedFile { start, end, rows, size_bytes, ts_us, .. } = *file;
     DataFile { uri, start, end, rows, size_bytes, ts_us, split_offsets: Vec::new(), columns: Vec::new() }
 }

@@ -62,7 +62,7 @@ pub async fn migrate(
     };
     Layout::of_new_log(schema)?;
     let live = current.document.live_log.clone();
-    let finished = finish::finish(estate, &record, &live).await?;
+    let finished = finish::finish(estate, &record, &current.document).await?;
     let manifest = finish::manifest_with(&documents, &current, finished.statistics.clone()).await?;
     let mut next = plan.live_log;
     next.start_offset = finished.end;

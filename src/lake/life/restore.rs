@@ -20,7 +20,7 @@ use crate::lake::Owner;
 use crate::lake::catalog::NewLog;
 use crate::lake::columns::Layout;
 use crate::lake::documents::{
-    Change, Current, Document, Documents, LiveLog, has_stream, is_same, local_path, system_schema,
+    Change, Current, Document, Documents, LiveLog, below, has_stream, is_same, local_path, system_schema,
 };
 use crate::lake::steps::step;
 use crate::lake::store::Store;
@@ -89,6 +89,7 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
         None => (of_table(estate.grounds.store, wanted).await?, true),
     };
     let former = former(estate.grounds.root, wanted, &found.document)?;
+    found.document.require_directory(estate.grounds.store);
     check_place(estate.grounds.store, wanted, &found.document).await?;
     // A stream of that name that never had a row was created by mistake, before it was known to be lost.
     if estate.ledger.record(stream)?.is_some_and(|record| record.end_offset > record.first_offset) {
@@ -135,9 +136,9 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     let (issued_through, writer_epoch) = (Some(next_offset - 1), Some(estate.grounds.catalog.writer_epoch()));
     table.take_over(&Commit { issued_through, writer_epoch, owner: Some(owner.clone()), ..Commit::default() }).await?;
     step("table taken over");
-    // Those of older logs as well: rows are purged and cut off there.
-    for log in &document.sealed_logs {
-        if let Some(mut table) = Table::open(estate.grounds.store, &log.table()).await? {
+    // Those of older logs as well: rows are purged and cut off there, and those that are dropped are deleted.
+    for (prefix, log) in document.tables().filter(|(_, log)| *log != live.name) {
+        if let Some(mut table) = Table::open(estate.grounds.store, &below(prefix, log)).await? {
             table.take_over(&Commit { writer_epoch, owner: Some(owner.clone()), ..Commit::default() }).await?;
         }
     }
@@ -150,6 +151,13 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     let start_offset = files.first().map_or(live.start_offset, |file| file.start.min(live.start_offset));
     let range = (start_offset, next_offset);
     let holes = holes(estate.grounds.store, &layout, recorded.holes, &files, range).await?;
+    // The files that an interrupted restore has noted may have been merged by somebody else since.
+    if let Ok(begun) = estate.grounds.catalog.find(stream, &live.name)
+        && begun.is_of(&document.stream_id)
+        && begun.files.iter().all(|file| file.published)
+    {
+        estate.grounds.catalog.remove_log(begun.id)?;
+    }
     let log = estate.grounds.catalog.ensure_log(&NewLog {
         stream,
         stream_id: &document.stream_id,
@@ -158,8 +166,7 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
         start_offset,
     })?;
     let rows = files.iter().map(|file| file.rows).sum();
-    let known = log.sealed_end;
-    files.retain(|file| file.start >= known);
+    files.retain(|file| file.start >= log.sealed_end);
     let new = returned(estate.grounds, stream, live, &live.table(), files).await;
     step("files copied back");
     estate.grounds.catalog.append(log.id, &new)?;

@@ -146,6 +146,7 @@ async fn pass(
     now_us: i64,
     dry_run: bool,
 ) -> Result<Passed, LifeError> {
+    current.document.require_directory(grounds.store);
     if let Some(pending) = current.document.pending.clone() {
         if now_us < pending.at.saturating_add(GRACE_US) {
             return Ok(Passed::Nothing);
@@ -236,9 +237,8 @@ async fn delete(
         return Ok(Passed::Deleted { floor, dropped: names });
     }
     let mut document = current.document.clone();
-    let stream = document.stream.clone();
     for log in &pending.dropped {
-        drop_log(grounds, &stream, log, floor, pending.at).await?;
+        drop_log(grounds, &document, log, floor, pending.at).await?;
         step("log deleted");
     }
     let mut rows = manifest_rows(documents, current).await?;
@@ -256,14 +256,14 @@ async fn delete(
 /// Deletes a log that no document names any more: its table, its directory and what the catalog knows.
 async fn drop_log(
     grounds: Grounds<'_>,
-    stream: &str,
+    document: &Document,
     log: &Dropped,
     through: i64,
     at_us: i64,
 ) -> Result<(), LifeError> {
-    let published = log.published.as_deref().unwrap_or_default();
+    let (stream, published) = (&document.stream, log.published.as_deref().unwrap_or_default());
     // A log that was finished by a crashed process may lack the mark, without which no table is deleted.
-    mark(grounds.store, published, &log.name, through, at_us).await?;
+    mark(grounds.store, &log.table(), document.owner.as_ref(), through, at_us).await?;
     delete_all(grounds.store, &log.table(), false).await?;
     step("table deleted");
     let own = grounds.root.join(stream).join(&log.name);
@@ -294,6 +294,7 @@ async fn cut_table(
     floor: i64,
 ) -> Result<Option<u64>, LifeError> {
     let Some(mut table) = Table::open(grounds.store, location).await? else { return Ok(None) };
+    table.check_owner(document.owner.as_ref())?;
     // The catalog first: what it knows and the table lacks would be taken for lost, and published again.
     if let Ok(known) = grounds.catalog.find(&document.stream, log) {
         let starts: Vec<i64> =

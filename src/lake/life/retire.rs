@@ -24,7 +24,7 @@ pub async fn retire(estate: &mut Estate<'_>, stream: &str) -> Result<Retirement,
         return Ok(retirement.clone());
     }
     let live = current.document.live_log.clone();
-    let finished = finish::finish(estate, &record, &live).await?;
+    let finished = finish::finish(estate, &record, &current.document).await?;
     let manifest = finish::manifest_with(&documents, &current, finished.statistics).await?;
     let retirement = Retirement {
         at: now_us(),

@@ -364,8 +364,8 @@ fn a_restored_stream_that_is_lost_again_gives_no_offset_twice_and_its_first_serv
     assert_eq!((restored("a"), restored("b")), (1 + FENCE, 1 + 2 * FENCE));
     let refused = load(&mut open(&path), &dir.path().join("rows.ndjson"), 1..6).expect_err("it has another owner");
     assert!(refused.to_string().contains(&format!("belongs to the data root {}", dir.path().join("b").display())));
-    // Its rows stay where they are.
-    assert_eq!(open(&path).report("r").expect("there").end_offset, 6);
+    // Nothing is loaded into the other's directories.
+    assert_eq!(open(&path).report("r").expect("there").end_offset, 1);
 }
 
 #[test]

@@ -9,17 +9,22 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, SystemTime};
 
 use super::error::MoverError;
+use super::evict::due_us;
 use super::recall;
 use super::shared::{Shared, blocking};
 use super::stream::Moved;
 use crate::lake::catalog::Trash;
 use crate::lake::columns::UNFINISHED_SUFFIX;
 use crate::lake::life::{LifeError, Passed, cutting_pass, deletion_pass, retention};
+use crate::lake::store::StoreError;
 use crate::lake::table::{Expire, Sweep, Swept};
 use crate::telemetry::now_us;
 
 /// Files that are deleted in one pass, at most.
 const MAX_TRASH: usize = 500;
+
+/// How long a file whose disk is not mounted is left alone.
+const AWAY_PAUSE: Duration = Duration::from_secs(60);
 
 /// Files younger than this are not taken for left-overs: they may be in the making.
 pub(super) const SAFETY_AGE: Duration = Duration::from_secs(3600);
@@ -27,9 +32,12 @@ pub(super) const SAFETY_AGE: Duration = Duration::from_secs(3600);
 /// Deletes files that are due.
 pub(super) async fn empty_trash(shared: &Arc<Shared>) -> Result<usize, MoverError> {
     let due = shared.catalog.due_trash(MAX_TRASH)?;
-    for Trash { uri, .. } in &due {
-        shared.store.delete(uri).await?;
-        shared.catalog.forget_trash(uri)?;
+    for trash @ Trash { uri, .. } in &due {
+        match shared.store.delete(uri).await {
+            // Its own stream tells of that; the files of others come first meanwhile.
+            Err(StoreError::Away { .. }) => shared.catalog.discard(trash, due_us(AWAY_PAUSE))?,
+            deleted => deleted.map(|()| shared.catalog.forget_trash(uri))??,
+        }
     }
     Ok(due.len())
 }

@@ -65,6 +65,15 @@ pub enum MoverError {
         /// The offset after the last of them.
         to: i64,
     },
+    /// A file that waits to be published is not as it was written.
+    #[error(
+        "the file {uri} is missing or cut, and no other has its rows; put it back from a backup, or from below the mount that hides \
+         it. Until then nothing is published"
+    )]
+    FileGone {
+        /// The file.
+        uri: String,
+    },
     /// The data root is older than the table.
     #[error(
         "the table {location} knows of offsets up to {issued}, and the next row here gets {end}: this data root was put back from \

@@ -78,8 +78,7 @@ pub(super) async fn finished(
         created_us: 0,
     };
     let moved = Arc::new(Moved::new(
-        &shared.root,
-        &shared.catalog,
+        shared,
         &LakeStream {
             record: &record,
             schema: &schema,

@@ -103,7 +103,7 @@ impl Lake {
     /// When the catalog or the journal refuses, or its columns have no form as a table.
     pub fn add(&self, stream: &LakeStream<'_>) -> Result<(), MoverError> {
         self.remove(stream.record.id);
-        let moved = Arc::new(Moved::new(&self.shared.root, &self.shared.catalog, stream)?);
+        let moved = Arc::new(Moved::new(&self.shared, stream)?);
         let view = moved.view(&self.shared.catalog)?;
         in_step::check_catalog(&self.shared, &moved, stream.record)?;
         moved.counters.lake.saw(&seal::view_numbers(&view));

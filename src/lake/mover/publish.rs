@@ -59,7 +59,12 @@ async fn publish_all(shared: &Arc<Shared>, stream: &Arc<Moved>, slot: &mut Optio
             super::in_step::check_table(stream, table)?;
         }
         for file in &waiting {
-            if let Some(path) = file.path.as_deref().filter(|_| !file.is_shared()) {
+            if file.is_shared() {
+                // A table that names a file which is not there cannot be read at all.
+                if shared.store.size(&file.uri).await? != Some(file.size_bytes) {
+                    return Err(MoverError::FileGone { uri: file.uri.clone() });
+                }
+            } else if let Some(path) = &file.path {
                 shared.store.upload(path, &file.uri).await?;
                 step("publish: a file is uploaded");
             }

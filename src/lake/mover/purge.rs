@@ -27,6 +27,7 @@ use crate::lake::catalog::{Intent, SealedFile, Tier};
 use crate::lake::columns::{FileName, omit};
 use crate::lake::data_file::DataFile;
 use crate::lake::steps::step;
+use crate::lake::store::local_uri;
 use crate::lake::table::Table;
 
 /// Purges every log of a stream as far as it can be done now. With `look`, what waits to be deleted is looked for.
@@ -202,11 +203,12 @@ async fn condemn(shared: &Arc<Shared>, stream: &Arc<Moved>, newest: i64) -> Resu
     let mut found = lying_about(shared, stream, &mut slot).await?;
     // Asked afterwards: a file is noted before it has its name.
     let view = stream.view(&shared.catalog)?;
-    let mut needed: HashSet<String> = view.files.iter().filter_map(|file| Some(uri_of(file.path.as_ref()?))).collect();
+    let mut needed: HashSet<String> =
+        view.files.iter().filter_map(|file| Some(local_uri(file.path.as_ref()?))).collect();
     // What merges have left may hold erased rows as well: none is under way.
     let is_made = |intent: &&Intent| intent.log == stream.log && intent.tier != Tier::Compacted;
     for intent in shared.catalog.intents()?.iter().filter(is_made) {
-        needed.insert(uri_of(&intent.path));
+        needed.insert(local_uri(&intent.path));
         needed.insert(stream.uri(intent.tier, &intent.path));
     }
     needed.extend(view.files.iter().map(|file| file.uri.clone()));
@@ -245,15 +247,11 @@ async fn lying_about(
         let here = blocking(move || {
             let mut paths = Vec::new();
             for directory in worker.directories() {
-                paths.extend(list(&directory)?.into_iter().map(|(path, _)| uri_of(&path)));
+                paths.extend(list(&directory)?.into_iter().map(|(path, _)| local_uri(&path)));
             }
             Ok(paths)
         });
         found.extend(here.await?.into_iter().filter(|uri| uri.ends_with(".parquet")));
     }
     Ok(found)
-}
-
-fn uri_of(path: &std::path::Path) -> String {
-    format!("file://{}", path.display())
 }

@@ -19,6 +19,7 @@ use crate::journal::BURST;
 use crate::lake::catalog::{NewFile, Tier};
 use crate::lake::columns::{FileName, Sealer};
 use crate::lake::steps::step;
+use crate::lake::table::Table;
 use crate::telemetry::Telemetry;
 
 /// Bytes of rows that are read from the journal in one transaction.
@@ -100,6 +101,7 @@ async fn seal_one(
 ) -> Result<Option<Sealed>, MoverError> {
     // panics: never, the semaphore is not closed
     let _permit = shared.seals.acquire().await.expect("the semaphore is open");
+    check_place(shared, stream).await?;
     let (shared, stream) = (Arc::clone(shared), Arc::clone(stream));
     blocking(move || {
         let overdue_bytes = overdue_bytes(&shared);
@@ -108,6 +110,18 @@ async fn seal_one(
         in_manner(manner(overdue_bytes, Instant::now() >= awaited_from), || seal(&shared, &stream, until))
     })
     .await
+}
+
+/// Files of a table on disk are sealed right into its directory, and their rows leave the journal for that. So they stay in the
+/// journal while the directory is away, and if the table has become somebody else's, who would delete the files as leftovers.
+async fn check_place(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {
+    if !stream.is_local() {
+        return Ok(());
+    }
+    shared.store.check_there(&stream.location)?;
+    // What else may be wrong with the table is for publishing to tell of.
+    let table = Table::open(&shared.store, &stream.location).await.ok().flatten();
+    Ok(table.map_or(Ok(()), |table| table.check_owner(stream.owner.as_ref()))?)
 }
 
 /// Bytes of frames that are unsealed, of what is to be sealed, beyond [`PATIENT_BYTES`]; negative as long as they are not.

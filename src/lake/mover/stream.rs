@@ -10,6 +10,7 @@ use tokio::task::JoinHandle;
 use super::due::Due;
 use super::error::MoverError;
 use super::settings::MoverSettings;
+use super::shared::Shared;
 use crate::lake::Owner;
 use crate::lake::catalog::{Catalog, LogId, LogView, NewLog, Tier};
 use crate::lake::columns::{Layout, WriteOptions};
@@ -94,8 +95,8 @@ pub(super) struct Moved {
 }
 
 impl Moved {
-    pub(super) fn new(root: &Path, catalog: &Catalog, stream: &LakeStream<'_>) -> Result<Self, MoverError> {
-        let record = stream.record;
+    pub(super) fn new(shared: &Shared, stream: &LakeStream<'_>) -> Result<Self, MoverError> {
+        let (root, catalog, record) = (&shared.root, &shared.catalog, stream.record);
         let log_name = &record.log;
         let location = below(stream.published, log_name);
         let data = match location.strip_prefix("file://") {
@@ -114,6 +115,9 @@ impl Moved {
             start_offset: stream.start_offset,
         })?;
         let document = Documents::read_home(root, &record.name).map_err(MoverError::documents)?;
+        if let Some(current) = &document {
+            current.document.require_directory(&shared.store);
+        }
         let layout = Layout::new(stream.schema)?;
         layout.sort_places(&record.sort_by)?;
         Ok(Self {

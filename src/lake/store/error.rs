@@ -29,6 +29,15 @@ pub enum StoreError {
         /// The object that was asked for.
         uri: String,
     },
+    /// The directory that a stream was given for its tables is not there. Never taken for an object that is missing.
+    #[error(
+        "the directory for tables {} is missing; mount it, and the work goes on. Only if it is lost, make it anew",
+        .directory.display()
+    )]
+    Away {
+        /// The directory.
+        directory: std::path::PathBuf,
+    },
     /// The object is larger than what is read whole.
     #[error(
         "{uri} has {size_bytes} bytes, more than the {max_bytes} that are read at once; it is not what it should be"
@@ -83,7 +92,7 @@ impl StoreError {
     /// Whether the same call may succeed later without anybody changing a setting.
     #[must_use]
     pub fn is_transient(&self) -> bool {
-        matches!(self, Self::Unavailable { .. } | Self::Ambiguous { .. } | Self::Io { .. })
+        matches!(self, Self::Unavailable { .. } | Self::Ambiguous { .. } | Self::Away { .. } | Self::Io { .. })
     }
 
     /// Whether it failed because the object is not there.

@@ -22,7 +22,7 @@ const MAX_LOCK_WAIT: Duration = Duration::from_secs(30);
 const LOCK_POLL: Duration = Duration::from_millis(5);
 
 fn fail(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> StoreError {
-    let uri = format!("file://{}", path.display());
+    let uri = uri::local_uri(path);
     move |source| StoreError::Io { action, uri, source }
 }
 
@@ -114,7 +114,7 @@ pub(super) fn fill(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>)
 /// A name for a temporary file beside `path`, whose directory is made.
 pub(super) fn temporary_for(path: &Path) -> Result<PathBuf, StoreError> {
     let (Some(directory), Some(name)) = (path.parent(), path.file_name().and_then(|name| name.to_str())) else {
-        return Err(StoreError::Uri { uri: format!("file://{}", path.display()), why: "it names no file" });
+        return Err(StoreError::Uri { uri: uri::local_uri(path), why: "it names no file" });
     };
     make_directory(directory)?;
     Ok(directory.join(format!(".{name}.{}.tmp", uuid::Uuid::new_v4().simple())))

@@ -13,6 +13,7 @@ use super::ambient::Ambient;
 use super::config::StoreConfig;
 use super::error::StoreError;
 use super::listing::Listing;
+use super::mounts::Required;
 use super::s3::Bucket;
 use super::uri::{self, Place};
 use super::{local, s3};
@@ -56,6 +57,7 @@ struct Inner {
     config: StoreConfig,
     ambient: Ambient,
     buckets: Mutex<HashMap<String, Bucket>>,
+    required: Required,
 }
 
 impl fmt::Debug for Store {
@@ -78,7 +80,7 @@ impl Store {
     }
 
     pub(super) fn with_ambient(config: StoreConfig, ambient: Ambient) -> Self {
-        Self { inner: Arc::new(Inner { config, ambient, buckets: Mutex::default() }) }
+        Self { inner: Arc::new(Inner { config, ambient, buckets: Mutex::default(), required: Required::default() }) }
     }
 
     /// A store that can open what is below `prefix`.
@@ -98,7 +100,7 @@ impl Store {
     /// # Errors
     /// When the store cannot say, the bucket is missing, or the object has more than 512 MiB.
     pub async fn get(&self, uri: &str) -> Result<Option<Bytes>, StoreError> {
-        match uri::parse(uri)? {
+        match self.place(uri)? {
             Place::Local(path) => blocking(move || local::get(&path)).await,
             Place::S3 { bucket, key } => self.bucket(&bucket)?.get(&key).await,
         }
@@ -109,7 +111,7 @@ impl Store {
     /// # Errors
     /// When the object is not there or shorter than that, or the store cannot be read.
     pub async fn get_range(&self, uri: &str, range: Range<u64>) -> Result<Bytes, StoreError> {
-        match uri::parse(uri)? {
+        match self.place(uri)? {
             Place::Local(path) => blocking(move || local::get_range(&path, &range)).await,
             Place::S3 { bucket, key } => self.bucket(&bucket)?.get_range(&key, range).await,
         }
@@ -120,7 +122,7 @@ impl Store {
     /// # Errors
     /// When the store cannot say or the bucket is missing.
     pub async fn head(&self, uri: &str) -> Result<Option<Object>, StoreError> {
-        match uri::parse(uri)? {
+        match self.place(uri)? {
             Place::Local(path) => blocking(move || local::head(&path)).await,
             Place::S3 { bucket, key } => self.bucket(&bucket)?.head(&key).await,
         }
@@ -139,7 +141,7 @@ impl Store {
     /// # Errors
     /// When it was not written, or, [`StoreError::Ambiguous`], may have been.
     pub async fn put(&self, uri: &str, bytes: Bytes) -> Result<(), StoreError> {
-        match uri::parse(uri)? {
+        match self.place(uri)? {
             Place::Local(path) => blocking(move || local::put(&path, &bytes)).await,
             Place::S3 { bucket, key } => self.bucket(&bucket)?.put(&key, bytes).await,
         }
@@ -151,7 +153,7 @@ impl Store {
     /// # Errors
     /// When it was not written, or, [`StoreError::Ambiguous`], may have been and cannot be read either.
     pub async fn put_if_absent(&self, uri: &str, bytes: Bytes) -> Result<Placed, StoreError> {
-        match uri::parse(uri)? {
+        match self.place(uri)? {
             Place::Local(path) => {
                 blocking(move || {
                     let created = local::put_if_absent(&path, &bytes)?;
@@ -181,7 +183,7 @@ impl Store {
         let mut paths: Vec<PathBuf> = Vec::new();
         let mut keys: HashMap<String, Vec<String>> = HashMap::new();
         for uri in uris {
-            match uri::parse(uri)? {
+            match self.place(uri)? {
                 Place::Local(path) => paths.push(path),
                 Place::S3 { bucket, key } => keys.entry(bucket).or_default().push(key),
             }
@@ -200,7 +202,7 @@ impl Store {
     /// # Errors
     /// When the file system refuses.
     pub async fn delete_empty_directories(&self, prefix: &str) -> Result<(), StoreError> {
-        match uri::parse(prefix)? {
+        match self.place(prefix)? {
             Place::Local(path) => blocking(move || local::delete_empty_directories(&path)).await,
             Place::S3 { .. } => Ok(()),
         }
@@ -212,7 +214,7 @@ impl Store {
     /// # Errors
     /// When the file cannot be made or locked.
     pub async fn lock(&self, uri: &str) -> Result<Lock, StoreError> {
-        match uri::parse(uri)? {
+        match self.place(uri)? {
             Place::Local(path) => Ok(Lock { _held: Some(blocking(move || local::lock(&path)).await?) }),
             Place::S3 { .. } => Ok(Lock { _held: None }),
         }
@@ -223,10 +225,14 @@ impl Store {
     /// # Errors
     /// When `prefix` is no URI of a store or the settings cannot work.
     pub fn list(&self, prefix: &str) -> Result<Listing, StoreError> {
-        match uri::parse(prefix)? {
+        match self.place(prefix)? {
             Place::Local(path) => Ok(Listing::local(path)),
             Place::S3 { bucket, key } => self.bucket(&bucket)?.list(&key),
         }
+    }
+
+    pub(super) fn required(&self) -> &Required {
+        &self.inner.required
     }
 
     pub(super) fn bucket(&self, name: &str) -> Result<Bucket, StoreError> {

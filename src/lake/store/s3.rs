@@ -347,7 +347,7 @@ impl Bucket {
     }
 
     pub(super) async fn upload(&self, from: &Path, key: &str) -> Result<u64, StoreError> {
-        let read = |source| StoreError::Io { action: "read", uri: format!("file://{}", from.display()), source };
+        let read = |source| StoreError::Io { action: "read", uri: uri::local_uri(from), source };
         let mut file = tokio::fs::File::open(from).await.map_err(read)?;
         let size_bytes = file.metadata().await.map_err(read)?.len();
         let part_bytes = (self.shared.part_bytes as u64).max(size_bytes / MAX_PARTS + 1);
@@ -428,7 +428,7 @@ impl Bucket {
         let size_bytes = self.shared.client.head(&location).await.map_err(self.fail(Attempt::Read, key))?.size;
         let target = to.to_owned();
         let temporary = blocking(move || local::temporary_for(&target)).await?;
-        let write = |source| StoreError::Io { action: "write", uri: format!("file://{}", to.display()), source };
+        let write = |source| StoreError::Io { action: "write", uri: uri::local_uri(to), source };
         let filled = async {
             let mut file = tokio::fs::File::create_new(&temporary).await.map_err(write)?;
             hand_over(&temporary);

@@ -5,7 +5,7 @@ use std::path::Path;
 use super::error::StoreError;
 use super::local;
 use super::objects::{Store, blocking};
-use super::uri::{self, Place};
+use super::uri::Place;
 
 impl Store {
     /// Copies the local file `from` to `uri`, over what was there, and returns its size in bytes. A large file goes to
@@ -15,7 +15,7 @@ impl Store {
     /// When the file cannot be read, or the object was not written, or, [`StoreError::Ambiguous`], may have been.
     pub async fn upload(&self, from: &Path, uri: &str) -> Result<u64, StoreError> {
         let from = from.to_owned();
-        match uri::parse(uri)? {
+        match self.place(uri)? {
             Place::Local(to) => blocking(move || local::copy(&from, &to)).await,
             Place::S3 { bucket, key } => self.bucket(&bucket)?.upload(&from, &key).await,
         }
@@ -28,7 +28,7 @@ impl Store {
     /// When the object is not there or cannot be read, or the file cannot be written.
     pub async fn download(&self, uri: &str, to: &Path) -> Result<u64, StoreError> {
         let to = to.to_owned();
-        match uri::parse(uri)? {
+        match self.place(uri)? {
             Place::Local(from) => {
                 let uri = uri.to_owned();
                 blocking(move || match local::head(&from)? {

@@ -43,14 +43,18 @@ pub(super) fn parse(uri: &str) -> Result<Place, StoreError> {
     Ok(Place::Local(PathBuf::from(if trimmed.is_empty() { "/" } else { trimmed })))
 }
 
-/// The URI of a local path, raw.
+/// The URI of a local path, raw; what is not UTF-8 in it is replaced.
+#[must_use]
+pub fn local_uri(path: &Path) -> String {
+    format!("file://{}", path.display())
+}
+
+/// The same for a path that a table is to name.
 pub(super) fn of_path(path: &Path) -> Result<String, StoreError> {
+    let uri = local_uri(path);
     match path.to_str() {
-        Some(text) => Ok(format!("file://{text}")),
-        None => Err(StoreError::Uri {
-            uri: format!("file://{}", path.display()),
-            why: "the path is not UTF-8, and readers of a table could not open it",
-        }),
+        Some(_) => Ok(uri),
+        None => Err(StoreError::Uri { uri, why: "the path is not UTF-8, and readers of a table could not open it" }),
     }
 }
 

@@ -141,6 +141,15 @@ impl Table {
         Err(self.contended())
     }
 
+    /// Notes that offsets up to `through` are given out, unless the table knows of later ones.
+    ///
+    /// # Errors
+    /// As [`Table::set_properties`].
+    pub async fn issue_through(&mut self, through: i64) -> Result<(), TableError> {
+        let wanted = self.wanted_properties(&Commit { issued_through: Some(through), ..Commit::default() });
+        self.set_properties(&wanted).await
+    }
+
     /// Notes that nothing is left that the snapshot which is known here does not need.
     ///
     /// # Errors

@@ -1,0 +1,73 @@
+//! Directories for tables that have to be there. One on a disk that is not mounted looks like one that nothing was ever written
+//! to: its tables would count as missing, their files as deleted, and new files would lie where the mount hides them later.
+
+use std::collections::HashSet;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+use std::sync::{PoisonError, RwLock};
+
+use super::error::StoreError;
+use super::objects::Store;
+use super::uri::{self, Place};
+
+/// The directories that a store was told of.
+#[derive(Debug, Default)]
+pub(super) struct Required(RwLock<HashSet<PathBuf>>);
+
+impl Store {
+    /// From now on nothing below `directory` is read, written or deleted while that is missing, and nobody makes it.
+    pub fn require(&self, directory: PathBuf) {
+        self.required().0.write().unwrap_or_else(PoisonError::into_inner).insert(directory);
+    }
+
+    /// Whether a file may be written at `uri` by other means than the store.
+    ///
+    /// # Errors
+    /// [`StoreError::Away`] when it is below a required directory that is missing, and when it is no URI of a store.
+    pub fn check_there(&self, uri: &str) -> Result<(), StoreError> {
+        self.place(uri).map(drop)
+    }
+
+    /// Where a URI points, if that is not away.
+    pub(super) fn place(&self, uri: &str) -> Result<Place, StoreError> {
+        let place = uri::parse(uri)?;
+        let Place::Local(path) = &place else { return Ok(place) };
+        let required = {
+            let all = self.required().0.read().unwrap_or_else(PoisonError::into_inner);
+            path.ancestors().find(|above| all.contains(*above))
+        };
+        let is_missing =
+            |directory: &&Path| directory.metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound);
+        match required.filter(is_missing) {
+            Some(directory) => Err(StoreError::Away { directory: directory.to_owned() }),
+            None => Ok(place),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn nothing_is_done_below_a_required_directory_that_is_missing() {
+        let mount = tempfile::tempdir().expect("a directory");
+        let (store, directory) = (Store::default(), mount.path().join("r"));
+        let (inside, beside) =
+            (uri::local_uri(&directory.join("r/data/f")), uri::local_uri(&mount.path().join("rr/f")));
+        store.require(directory.clone());
+        let outcomes = [
+            store.get(&inside).await.map(drop),
+            store.head(&inside).await.map(drop),
+            store.put(&inside, "x".into()).await,
+            store.lock(&inside).await.map(drop),
+            store.delete(&inside).await,
+            store.list(&inside).map(drop),
+        ];
+        assert!(outcomes.iter().all(|outcome| matches!(outcome, Err(StoreError::Away { .. }))), "{outcomes:?}");
+        assert!(!directory.exists());
+        store.put(&beside, "x".into()).await.expect("another stream's");
+        std::fs::create_dir(&directory).expect("mounted");
+        store.put(&inside, "x".into()).await.expect("it is there again");
+    }
+}

@@ -1,0 +1,197 @@
+"""Tables in a directory of their own: one whose disk is not mounted, and one that another data root has taken over."""
+
+import json
+import subprocess
+import unittest
+from contextlib import contextmanager
+from pathlib import Path
+
+from broker import ADAPTER, A, Broker, Case, StartFailed, eventually, row, rows, stream
+
+WIDER = {**A, "properties": A["properties"] | {"venue": {"type": ["string", "null"]}}}
+BRISK = dict.fromkeys(("seal_every", "publish_every", "flush_every", "compact_every", "clean_every"), 0.1)
+
+
+def publishing() -> Broker:
+    """A broker whose stream `r` has its tables below `tables` in its home."""
+    broker = Broker(stream("r", A))
+    broker.config["streams"][0]["published"] = f"file://{broker.home}/tables"
+    return broker
+
+
+@contextmanager
+def unmounted(broker: Broker):
+    """The directory is empty meanwhile, and has to stay so."""
+    mount, disk = broker.home / "tables", broker.home / "disk"
+    mount.rename(disk)
+    mount.mkdir()
+    yield
+    mount.rmdir()
+    disk.rename(mount)
+
+
+def on(root: Path, *args) -> subprocess.CompletedProcess:
+    return subprocess.run([str(ADAPTER.program()), *map(str, args), "--root", root], capture_output=True, text=True, timeout=60)
+
+
+def schema_file(broker: Broker, schema: dict) -> str:
+    (broker.home / "schema.json").write_text(json.dumps(schema))
+    return str(broker.home / "schema.json")
+
+
+@contextmanager
+def document_of(root: Path):
+    """The current document of `r`, to be changed."""
+    versions = root / "r/r.metadata"
+    current = versions / (versions / "version-hint.text").read_text()
+    document = json.loads(current.read_text())
+    yield document
+    current.write_text(json.dumps(document))
+
+
+def an_hour_passes(root: Path) -> None:
+    with document_of(root) as document:
+        document["pending"]["at"] -= 3_700_000_000
+
+
+def files(broker: Broker) -> list[Path]:
+    return sorted(path for path in (broker.home / "tables").rglob("*") if path.is_file())
+
+
+async def ids(broker: Broker) -> list[int]:
+    return [found["id"] for _, _, found in await broker.log_of("r")]
+
+
+class Unmounted(Case):
+    async def test_rows_wait_in_the_journal(self):
+        broker = publishing()
+        broker.config["maintenance"] = BRISK
+        async with broker:
+            await broker.publish("r", rows(1, 3))
+            await eventually(lambda: list(broker.home.glob("tables/r/r/metadata/00001-*")), "the first rows in the table")
+            await broker.stop()
+            await broker.start()
+            with unmounted(broker):
+                await broker.publish("r", rows(4, 2))
+                await eventually(lambda: "tables/r is missing; mount it" in broker.log_path.read_text(), "the warning")
+                await broker.restart(kill=True)
+                await broker.publish("r", row(6))
+                broker.kill()
+            self.assertIn("6 rows are published", broker.tool("flush", "r"))
+            await broker.start()
+            self.assertEqual(await ids(broker), [1, 2, 3, 4, 5, 6])
+
+    async def test_no_command_takes_the_table_for_missing(self):
+        async with publishing() as broker:
+            await broker.publish("r", rows(1, 3))
+            await broker.stop()
+            (broker.home / "rows.json").write_text(row(4))
+            commands = [
+                (broker.root, "flush", "r"),
+                (broker.root, "retire", "r"),
+                (broker.root, "migrate", "r", "--schema", schema_file(broker, WIDER)),
+                (broker.root, "ingest", "r", broker.home / "rows.json"),
+                (broker.home / "new", "restore", "r", "--published", f"file://{broker.root}"),
+            ]
+            for _ in "with rows in the journal", "with all in the table":
+                with unmounted(broker):
+                    for command in commands:
+                        self.assertIn("is missing; mount it", on(*command).stderr, command)
+                self.assertIn("3 rows are published", broker.tool("flush", "r"))
+
+    async def test_a_directory_that_was_never_there_is_not_missed(self):
+        async with publishing() as broker:
+            await broker.publish("r", row(1))
+            await broker.stop()
+            with document_of(broker.root) as document:
+                del document["has_directory"]
+            (broker.home / "tables/r").rmdir()
+            broker.tool("flush", "r")
+            await broker.start()
+            await broker.stop()
+            with unmounted(broker):
+                self.assertIn("is missing; mount it", on(broker.root, "flush", "r").stderr)
+
+
+class TakenOver(Case):
+    def restore(self, broker: Broker) -> None:
+        done = on(broker.home / "new", "restore", "r", "--published", f"file://{broker.root}")
+        self.assertEqual(done.returncode, 0, done.stderr)
+
+    async def test_the_former_root_ends_no_table_and_keeps_its_rows(self):
+        async with publishing() as broker:
+            await broker.publish("r", rows(1, 3))
+            await broker.stop()
+            broker.tool("flush", "r")
+            self.restore(broker)
+            before = files(broker)
+            for command in ("retire", "r"), ("migrate", "r", "--schema", schema_file(broker, WIDER)):
+                self.assertIn("which restored it", on(broker.root, *command).stderr)
+            await broker.start()
+            await broker.publish("r", row(4))
+            await broker.stop()
+            self.assertIn("which restored it", on(broker.root, "flush", "r").stderr)
+            self.assertEqual(files(broker), before)
+
+    async def test_the_retention_of_the_former_root_deletes_no_table(self):
+        async with publishing() as broker:
+            await broker.publish("r", rows(1, 3))
+            await broker.stop()
+            broker.tool("migrate", "r", "--schema", schema_file(broker, WIDER))
+            self.restore(broker)
+            before = files(broker)
+            broker.tool("retain", "r", "--max-age", "1ms")
+            broker.config |= {"streams": [], "maintenance": BRISK}
+            await broker.start()
+            await eventually(lambda: '"pending"' in (broker.root / "r/r.metadata.json").read_text(), "the cut")
+            await broker.stop()
+            an_hour_passes(broker.root)
+            await broker.start()
+            await eventually(lambda: "retention failed" in broker.log_path.read_text(), "the refusal")
+            self.assertEqual(files(broker), before)
+
+    async def test_a_log_that_is_dropped_is_deleted_by_whoever_restores(self):
+        async with publishing() as broker:
+            await broker.publish("r", rows(1, 3))
+            await broker.stop()
+            broker.tool("migrate", "r", "--schema", schema_file(broker, WIDER))
+            self.restore(broker)
+            broker.root = broker.home / "new"
+            broker.tool("retain", "r", "--max-age", "1ms")
+            broker.tool("maintain", "r")
+            broker.root = broker.home / "newer"
+            broker.tool("restore", "r", "--published", f"file://{broker.home}/new")
+            an_hour_passes(broker.root)
+            broker.tool("maintain", "r")
+            self.assertFalse((broker.home / "tables/r/r").exists())
+
+
+class Refused(Case):
+    async def test_a_start_that_is_refused_migrates_and_records_nothing(self):
+        before = [stream("first", A), stream("second", A)]
+        async with Broker(*before) as broker:
+            await broker.publish("first", row(1))
+            await broker.stop()
+            for first in stream("first", WIDER, migrate=True), stream("first", A):
+                broker.config["streams"] = [stream("new", A), first, stream("second", WIDER)]
+                with self.assertRaisesRegex(StartFailed, 'stream "second" is declared with schema'):
+                    await broker.start()
+            broker.config["streams"] = [stream("new", A), stream("first", A, published=f"file://{broker.home}/tables")]
+            with self.assertRaisesRegex(StartFailed, "where they stay for its life"):
+                await broker.start()
+            broker.config["streams"] = [*before, stream("new", WIDER)]
+            await broker.start()
+
+    async def test_the_table_of_a_lost_root_leads_to_restore(self):
+        async with publishing() as broker:
+            await broker.publish("r", row(1))
+            await broker.stop()
+            broker.tool("flush", "r")
+            broker.root = broker.home / "new"
+            with self.assertRaisesRegex(StartFailed, "by `restore`"):
+                await broker.start()
+            self.assertNotIn("no rows", broker.tool("streams"))
+
+
+if __name__ == "__main__":
+    unittest.main()
