@@ -140,7 +140,6 @@ pub(crate) fn close_notify(fd: RawFd) {
 #[cfg(test)]
 mod tests {
     use std::io::{Read, Write};
-    use std::net::{TcpListener, TcpStream};
     use std::os::fd::AsRawFd;
     use std::os::unix::net::UnixStream;
     use std::time::{Duration, Instant};
@@ -149,6 +148,7 @@ mod tests {
     use crate::cipher::Encryption;
     use crate::conn::Phase;
     use crate::engine::{FeedId, FeedLimits, Settings};
+    use crate::loopback_tests::pair;
 
     struct Peer {
         id: ConnId,
@@ -221,12 +221,6 @@ mod tests {
         assert!(conn.deaf && conn.kernel.is_some_and(|keys| keys.changed));
         // A pipe that is no TCP connection may take the alert that follows for bytes.
         assert!(peer.heard().starts_with(&close(CHANGED)));
-    }
-
-    fn pair() -> (TcpStream, TcpStream) {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        (listener.accept().unwrap().0, client)
     }
 
     #[test]

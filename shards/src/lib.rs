@@ -28,6 +28,8 @@ pub mod inbox;
 mod kernel;
 mod linger;
 pub mod listen;
+#[cfg(test)]
+mod loopback_tests;
 pub mod manner;
 mod meter;
 pub mod mirror;

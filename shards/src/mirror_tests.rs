@@ -1,5 +1,5 @@
 use std::io::Read;
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 use proptest::prelude::*;
@@ -12,9 +12,7 @@ const LIMITS: FeedLimits = FeedLimits { max_backlog_frames: 1 << 20, max_backlog
 
 /// Our end and the peer's; neither blocks.
 fn pair() -> (TcpStream, TcpStream) {
-    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let peer = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-    let ours = listener.accept().unwrap().0;
+    let (ours, peer) = crate::loopback_tests::pair();
     ours.set_nodelay(true).unwrap();
     [&ours, &peer].iter().for_each(|socket| socket.set_nonblocking(true).unwrap());
     (ours, peer)

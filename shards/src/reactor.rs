@@ -179,18 +179,12 @@ fn event(entry: &cqueue::Entry) -> Option<Event> {
 #[cfg(test)]
 mod tests {
     use std::io::{Read as _, Write as _};
-    use std::net::{TcpListener, TcpStream};
     use std::os::fd::AsRawFd;
 
     use super::*;
+    use crate::loopback_tests::pair;
 
     const LONG: Duration = Duration::from_secs(60);
-
-    fn pair() -> (TcpStream, TcpStream) {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        (listener.accept().unwrap().0, client)
-    }
 
     fn id(index: u32) -> ConnId {
         ConnId { index, generation: 7 }
