@@ -16,7 +16,7 @@ const VALUE_BYTES: u64 = 48;
 const COMPILING: u64 = 5_000;
 
 /// Operators and functions whose result is one small value whatever they are given.
-const SMALL: [&str; 32] = [
+const SMALL: [&str; 33] = [
     "_==_",
     "_!=_",
     "_<_",
@@ -47,6 +47,7 @@ const SMALL: [&str; 32] = [
     "timestamp",
     "@utc",
     "duration",
+    "@whole",
     "hasValue",
     "bool",
 ];

@@ -9,6 +9,7 @@ mod answers;
 pub mod body;
 mod change;
 mod directory;
+mod duration;
 mod erase;
 pub mod error;
 pub mod follow;

@@ -13,6 +13,7 @@ use cel::objects::{Key, Map};
 use cel::{Context, Env, IdedExpr, Program, Value};
 
 use super::body::Misfits;
+use super::duration;
 use super::error::ApiError;
 use super::growth;
 use super::limits::MAX_FAILURES;
@@ -91,6 +92,7 @@ static STANDARD: LazyLock<Arc<Env>> = LazyLock::new(|| {
     let mut env = Env::stdlib();
     pattern::declare(&mut env);
     utc::declare(&mut env);
+    duration::declare(&mut env);
     Arc::new(env)
 });
 

@@ -64,6 +64,18 @@ fn times_are_in_utc_unless_a_zone_is_named() {
 }
 
 #[test]
+fn a_duration_is_read_to_its_end() {
+    let short = "duration(duration(entry.d)) <= duration('1h')";
+    let row = |text: &str| format!(r#"{{"d":"{text}"}}"#);
+    for text in ["0", "1h", "-2h", "+1s", "59m59.5s", ".5h", "1ms2us3ns"] {
+        assert!(failing(short, &[&row(text)]).is_empty(), "{text}");
+    }
+    for text in ["", "1h1ns", "1h999d", "1h30", "1hour", "1s ", "2h-1h", "1.2.3s", "h"] {
+        assert_eq!(failing(short, &[&row(text)]), [0], "{text}");
+    }
+}
+
+#[test]
 fn what_does_not_compile_is_refused() {
     let deep = "entry.l.all(a, a.all(b, b.all(c, c > 0)))";
     let long = format!("entry.a == \"{}\"", "x".repeat(MAX_EXPRESSION_BYTES));

@@ -1,0 +1,52 @@
+//! Durations of validators. The interpreter reads a text as far as it understands it, so that `1h999d` would be one hour.
+
+use cel::common::ast::{CallExpr, Expr};
+use cel::common::types::{CelDuration, CelString};
+use cel::parser::Macro;
+use cel::{Env, ExecutionError};
+
+/// A function that no expression can name itself.
+const WHOLE: &str = "@whole";
+
+/// The longer ones first.
+const UNITS: [&str; 6] = ["ms", "us", "ns", "h", "m", "s"];
+
+/// Lets `duration` have only texts that it reads to their end.
+pub(super) fn declare(env: &mut Env) {
+    let checked = Macro::global("duration", 1, |helper, _, arguments| {
+        let call = |func_name: &str, args| Expr::Call(CallExpr { func_name: func_name.to_owned(), target: None, args });
+        let whole = helper.next_expr(call(WHOLE, std::mem::take(arguments)));
+        Ok(Some(helper.next_expr(call("duration", vec![whole]))))
+    });
+    // panics: the interpreter has none of the three, and a test compiles expressions with all.
+    env.add_macro(checked).expect("its first");
+    cel::add_overload!(env, fn whole: (CelString) -> Result<CelString>, name = WHOLE, id = "text").expect("its first");
+    cel::add_overload!(env, fn same: (CelDuration) -> CelDuration, name = WHOLE, id = "same").expect("its first");
+}
+
+fn whole<'t>(text: &CelString<'t>) -> Result<CelString<'t>, ExecutionError> {
+    if is_whole(text.inner()) {
+        return Ok(text.clone());
+    }
+    Err(ExecutionError::function_error("duration", "write numbers with the units h, m, s, ms, us or ns, as in 1h30m"))
+}
+
+fn same(duration: &CelDuration) -> CelDuration {
+    *duration
+}
+
+/// Whether it is a zero, or nothing but numbers with units; either may have a sign.
+fn is_whole(text: &str) -> bool {
+    let mut rest = text.strip_prefix(['-', '+']).unwrap_or(text);
+    if rest == "0" {
+        return true;
+    }
+    loop {
+        let (number, behind) = rest.split_at(rest.find(|sign| !matches!(sign, '0'..='9' | '.')).unwrap_or(rest.len()));
+        match UNITS.iter().find_map(|unit| behind.strip_prefix(unit)).filter(|_| number.parse::<f64>().is_ok()) {
+            Some("") => return true,
+            Some(more) => rest = more,
+            None => return false,
+        }
+    }
+}
