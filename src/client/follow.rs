@@ -34,6 +34,16 @@ pub struct Follow {
     pub options: Options,
 }
 
+impl Follow {
+    /// What the stream says of itself now, if it is the one that is known.
+    async fn greeting(&self) -> Result<Greeting, ClientError> {
+        let subscription = Subscription::open(&self.address, &self.options, None, self.filter.as_deref()).await?;
+        let greeting = subscription.greeting().clone();
+        subscription.close().await;
+        check_id(self.stream_id.as_deref(), &greeting).map(|()| greeting)
+    }
+}
+
 /// What happened on a followed stream.
 #[derive(Debug)]
 pub enum Event {
@@ -178,16 +188,11 @@ impl Follower {
     /// The offset is refused. That may be because it is another stream's; and rows that are only too far back are there
     /// still.
     async fn not_replayable(&mut self, refusal: Closed) -> Result<Event, ClientError> {
-        let Follow { address, options, filter, stream_id, .. } = &self.follow;
-        let greeting = match Subscription::open(address, options, None, filter.as_deref()).await {
-            Ok(subscription) => {
-                let greeting = subscription.greeting().clone();
-                subscription.close().await;
-                greeting
-            }
+        let greeting = match self.follow.greeting().await {
+            Ok(greeting) => greeting,
             Err(error) => return self.failed(error),
         };
-        check_id(stream_id.as_deref(), &greeting)?;
+        let Follow { address, options, filter, .. } = &self.follow;
         let is_too_old = matches!(refusal.kind, CloseKind::NotReplayable(NotReplayable::TooOld { .. }));
         let (true, Some(from), Some((end, id))) =
             (is_too_old, self.next, greeting.end_offset.zip(greeting.stream_id.as_ref()))
@@ -198,8 +203,14 @@ impl Follower {
         match pages.turn().await {
             Ok(()) => {}
             Err(error) if error.is_retryable() => return self.failed(error),
-            // Not a broker that serves them, or not to this client.
-            Err(_) => return Err(refusal.into()),
+            Err(_) => {
+                return match self.follow.greeting().await.and_then(|now| check_id(Some(id), &now)) {
+                    // Not a broker that serves them, or not to this client.
+                    Ok(()) => Err(refusal.into()),
+                    // The stream has gone meanwhile.
+                    Err(error) => self.failed(error),
+                };
+            }
         }
         self.pages = Some(pages);
         self.follow.stream_id = greeting.stream_id;
@@ -279,3 +290,7 @@ pub(super) fn seed() -> u64 {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
     now.as_nanos() as u64 ^ (u64::from(std::process::id()) << 32)
 }
+
+#[cfg(test)]
+#[path = "follow_tests.rs"]
+mod tests;
