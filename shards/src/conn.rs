@@ -297,10 +297,7 @@ impl<S> Conn<S> {
 
     /// Bytes that the kernel has for the peer and the peer's host has not.
     pub(crate) fn kernel_bytes(&self) -> usize {
-        let mut bytes: libc::c_int = 0;
-        // SAFETY: the descriptor is open, and the pointer is good for the integer that this asks for.
-        let answer = unsafe { libc::ioctl(self.fd(), libc::TIOCOUTQ, &raw mut bytes) };
-        if answer == 0 { usize::try_from(bytes).unwrap_or(0) } else { 0 }
+        unacknowledged_bytes(&self.socket)
     }
 
     fn tcp_info(&self) -> Option<libc::tcp_info> {
@@ -417,6 +414,14 @@ impl<S> Conn<S> {
             self.out.shrink_to_fit();
         }
     }
+}
+
+/// Bytes that the kernel has for the peer of a socket and the peer's host has not.
+pub(crate) fn unacknowledged_bytes(socket: &OwnedFd) -> usize {
+    let mut bytes: libc::c_int = 0;
+    // SAFETY: the descriptor is open, and the pointer is good for the integer that this asks for.
+    let answer = unsafe { libc::ioctl(socket.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
+    if answer == 0 { usize::try_from(bytes).unwrap_or(0) } else { 0 }
 }
 
 #[cfg(test)]
