@@ -35,6 +35,8 @@ pub struct Mirror {
     source: u64,
     /// The positions in the source of what the file has.
     held: Range<u64>,
+    /// Whether anything was sent from it since the last tick.
+    is_used: bool,
 }
 
 impl Default for Mirror {
@@ -42,7 +44,8 @@ impl Default for Mirror {
         // SAFETY: the name ends with a zero.
         let fd = unsafe { libc::memfd_create(c"streamcast-frames".as_ptr(), libc::MFD_CLOEXEC) };
         // SAFETY: the descriptor is new and nobody else's.
-        let mut mirror = Self { file: (fd >= 0).then(|| unsafe { File::from_raw_fd(fd) }), source: 0, held: 0..0 };
+        let file = (fd >= 0).then(|| unsafe { File::from_raw_fd(fd) });
+        let mut mirror = Self { file, source: 0, held: 0..0, is_used: false };
         if fd < 0 {
             mirror.give_up(&io::Error::last_os_error());
         }
@@ -65,11 +68,13 @@ impl Mirror {
     ) -> Option<Sent> {
         let end = position + bytes.len() as u64;
         let goes_on = source == self.source
+            && !self.held.is_empty()
             && (self.held.start..=self.held.end).contains(&position)
             && end - self.held.start <= MOST_BYTES;
         if self.file.is_none() || !(goes_on || is_common()) {
             return None;
         }
+        self.is_used = true;
         let filled = if goes_on { self.extend(position, bytes) } else { self.begin(source, position, bytes) };
         if let Err(error) = filled {
             self.give_up(&error);
@@ -91,8 +96,23 @@ impl Mirror {
         None
     }
 
+    /// Empties the file if nothing was sent from it since the last call, so that no row lies in it that may be erased.
+    pub fn tick(&mut self) {
+        if !std::mem::take(&mut self.is_used)
+            && !self.held.is_empty()
+            && let Err(error) = self.empty()
+        {
+            self.give_up(&error);
+        }
+    }
+
+    fn empty(&mut self) -> io::Result<()> {
+        self.held = 0..0;
+        self.file.as_ref().map_or(Ok(()), |file| file.set_len(0))
+    }
+
     fn begin(&mut self, source: u64, position: u64, bytes: &[u8]) -> io::Result<()> {
-        self.file.as_ref().map_or(Ok(()), |file| file.set_len(0))?;
+        self.empty()?;
         (self.source, self.held) = (source, position..position);
         self.extend(position, bytes)?;
         let taken_bytes = self.file.as_ref().map_or(Ok(0), |file| file.metadata().map(|found| found.blocks() * 512))?;

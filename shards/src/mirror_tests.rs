@@ -66,6 +66,10 @@ impl Shard {
         self.engine.flush(Instant::now() + Duration::from_secs(60), None).unwrap();
     }
 
+    fn file_bytes(&self) -> u64 {
+        self.engine.mirror.file.as_ref().unwrap().metadata().unwrap().len()
+    }
+
     fn read(&mut self, peer: usize) {
         let peer = &mut self.peers[peer];
         // It ends when there is nothing more for now.
@@ -112,9 +116,23 @@ fn the_file_is_bounded() {
     for _ in 0..40 {
         shard.append(0, 50);
         shard.finish();
-        assert!(shard.engine.mirror.file.as_ref().unwrap().metadata().unwrap().len() <= MOST_BYTES);
+        assert!(shard.file_bytes() <= MOST_BYTES);
     }
     assert!(shard.engine.counts.zero_copy_bytes_total > 8 * 3 * MOST_BYTES);
+}
+
+#[test]
+fn the_file_is_emptied_when_nobody_is_sent_from_it() {
+    let mut shard = Shard::new(&[8]);
+    for second in [1, 3] {
+        shard.append(0, 40);
+        shard.flush();
+        shard.engine.tick(second);
+        assert_eq!(shard.file_bytes(), 40_000);
+        shard.engine.tick(second + 1);
+        assert_eq!(shard.file_bytes(), 0);
+        shard.finish();
+    }
 }
 
 #[test]

@@ -25,6 +25,7 @@ impl<S> Engine<S> {
     /// Moves the clock on and acts on what is due.
     pub(crate) fn tick(&mut self, now_s: u32) {
         self.lingering.tick(now_s);
+        self.mirror.tick();
         for id in self.wheel.advance(now_s) {
             self.due(id, now_s);
         }
