@@ -29,6 +29,6 @@ pub use check::{check, check_without_sockets};
 pub use error::BrokerError;
 pub use limits::locked_bytes_needed;
 pub use running::{Broker, run};
-pub use signals::ignores_hangups;
+pub use signals::{ignores_hangups, survive_file_limit};
 pub use streams::Streams;
 pub use tables::{accept_loss, mover_settings, open_root};

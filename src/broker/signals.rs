@@ -68,6 +68,12 @@ pub(super) fn listen(serves: &Arc<AtomicBool>) -> std::io::Result<mpsc::Receiver
     Ok(receiver)
 }
 
+/// Has a write beyond `ulimit -f` fail as one to a full disk does. It would end the process without a word.
+pub fn survive_file_limit() {
+    // SAFETY: no handler is installed.
+    unsafe { libc::signal(libc::SIGXFSZ, libc::SIG_IGN) };
+}
+
 /// Whether the process was started to outlive its terminal, as `nohup` does it. Asked before anybody has a handler for SIGHUP.
 #[must_use]
 pub fn ignores_hangups() -> bool {

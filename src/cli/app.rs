@@ -55,6 +55,7 @@ enum Command {
 #[must_use]
 pub fn main() -> ExitCode {
     let app = App::parse();
+    crate::broker::survive_file_limit();
     let exit = match app.command {
         None => serve::run(app.serve),
         Some(Command::Serve(args)) => serve::run(args),

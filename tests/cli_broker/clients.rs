@@ -56,7 +56,7 @@ fn a_file_that_could_not_take_all_rows_has_each_of_them_once_in_the_end() {
     let append = || File::options().append(true).open(&out).expect("opened");
     // A limit that is met in the middle of a line, as the end of a disk is.
     let mut limited = Command::new("sh");
-    limited.args(["-c", r#"trap "" XFSZ; ulimit -f 4; exec "$0" "$@""#, env!("CARGO_BIN_EXE_streamcast-uring")]);
+    limited.args(["-c", r#"ulimit -f 4; exec "$0" "$@""#, env!("CARGO_BIN_EXE_streamcast-uring")]);
     limited.current_dir(broker.directory.path()).args(["subscribe", &broker.uri("r"), "--offset", "earliest"]);
     let ended = limited.args(["--cursor", "c"]).stdout(append()).output().expect("it runs");
     assert_eq!(ended.status.code(), Some(4), "{}", text(&ended.stderr));
