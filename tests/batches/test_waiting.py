@@ -35,6 +35,7 @@ class Readers(ApiCase):
         connection = http.client.HTTPConnection("127.0.0.1", self.broker.port, timeout=PATIENCE_S)
         connection.request("GET", ENTRIES, headers={"Accept": "text/event-stream"})
         answer = connection.getresponse()
+        self.assertEqual(answer.getheader("X-Accel-Buffering"), "no")
         first = b""
         try:
             first = answer.readline()

@@ -89,7 +89,9 @@ pub async fn events(call: &Call, stream: Arc<Stream>, wanted: Wanted) -> Answer 
         }
     });
     let body = Body::from_stream(hello.chain(rows).map(|piece: Result<Bytes, Infallible>| piece));
-    let mut response = no_store(typed(StatusCode::OK, EVENTS, body));
+    // nginx would collect events until it has a buffer full.
+    let (buffering, no) = (HeaderName::from_static("x-accel-buffering"), HeaderValue::from_static("no"));
+    let mut response = with_header(no_store(typed(StatusCode::OK, EVENTS, body)), buffering, no);
     response.extensions_mut().insert(Endless);
     Ok(response)
 }
