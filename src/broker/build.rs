@@ -58,6 +58,12 @@ pub(super) fn build(
             Some(spec) => Some(recorded(journal, spec)?),
             None => None,
         };
+        if declared.open && record.is_none() {
+            tracing::info!(
+                stream = declared.name,
+                "live only: its rows are not stored; give it a schema or `durable = true` to keep them"
+            );
+        }
         let counters = counters_of(declared, record.as_ref());
         let documents = match (&record, &schema) {
             (Some(record), Some(schema)) => {

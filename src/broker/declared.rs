@@ -74,6 +74,8 @@ pub(super) fn admit<'c>(
         }
         if published.is_some()
             && let Some(current) = Documents::read_home(root, name)?
+            // The oldest documents name no place; they are looked at when it has been filled in.
+            && current.document.live_log.published.is_some()
         {
             check_published(&current.document, published)?;
         }
@@ -83,15 +85,7 @@ pub(super) fn admit<'c>(
 
 /// A declaration with the columns that are recorded, if it names none itself. A stream that has a log is served with it.
 fn completed<'c>(declared: &'c StreamConfig, journal: &Journal) -> Result<Cow<'c, StreamConfig>, BrokerError> {
-    let Some(record) = journal.record(&declared.name) else {
-        if declared.open {
-            tracing::info!(
-                stream = declared.name,
-                "live only: its rows are not stored; give it a schema or `durable = true` to keep them"
-            );
-        }
-        return Ok(Cow::Borrowed(declared));
-    };
+    let Some(record) = journal.record(&declared.name) else { return Ok(Cow::Borrowed(declared)) };
     if !declared.durable && !declared.open {
         return Err(BrokerError::HasLog { name: declared.name.clone() });
     }

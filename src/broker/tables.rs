@@ -11,7 +11,7 @@ use super::{build, remains};
 use crate::config::{self, Config, StreamConfig};
 use crate::journal::{JOURNAL_FILE, StreamRecord};
 use crate::lake::documents::{self, Declared, Documents, Objects};
-use crate::lake::life::{Chosen, GivenUp, LifeError, Root};
+use crate::lake::life::{Chosen, Due, GivenUp, LifeError, Root};
 use crate::lake::mover::{Lake, LakeSettings, LakeStream, MoverSettings};
 use crate::lake::store::{S3Config, StoreConfig};
 use crate::schema::Schema;
@@ -83,14 +83,17 @@ pub(super) fn migrate_declared(config: &Config) -> Result<(), BrokerError> {
         return Ok(());
     }
     let mut root = open_root(&config.root, config)?;
-    let (known, mut due) = (root.names(), Vec::new());
+    let (known, mut due, mut begins_log) = (root.names(), Vec::new(), false);
     for declared in wanted.into_iter().filter(|declared| known.contains(&declared.name)) {
         let Some(schema) = build::compile(declared, false)? else { continue };
-        if !root.is_migrated(&declared.name, &schema, declared.order())? {
-            due.push((declared, schema));
+        match root.due(&declared.name, &schema, declared.order())? {
+            Due::Nothing => continue,
+            Due::Completion => {}
+            Due::NewLog => begins_log = true,
         }
+        due.push((declared, schema));
     }
-    if !due.is_empty() {
+    if begins_log {
         let (journal, lake) = (root.journal(), root.lake());
         remains::clear_all_ways(config, lake, journal, &journal.recorded()?.deleted)?;
         admit_all(config, journal, lake.store(), Migrations::Due)?;

@@ -42,6 +42,17 @@ pub struct Chosen {
     pub moving: MoverSettings,
 }
 
+/// What is to do so that a stream has the columns and the order that are declared.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Due {
+    /// It has them. What a crash may have left to do in its bucket is done when it is served.
+    Nothing,
+    /// It has them, and a crash may have cut off the migration that gave them to it.
+    Completion,
+    /// It has others.
+    NewLog,
+}
+
 /// A data root, held for this process alone.
 pub struct Root {
     pub(super) root: PathBuf,
@@ -152,11 +163,13 @@ impl Root {
     ///
     /// # Errors
     /// As there, but for what a bucket may refuse.
-    pub fn is_migrated(&self, stream: &str, schema: &Schema, sort_by: Option<&[String]>) -> Result<bool, LifeError> {
+    pub fn due(&self, stream: &str, schema: &Schema, sort_by: Option<&[String]>) -> Result<Due, LifeError> {
         let (record, current) = self.find(stream)?;
+        if plan::migration(&current.document, schema, sort_by, record.end_offset)?.is_some() {
+            return Ok(Due::NewLog);
+        }
         let published = current.document.live_log.published.as_deref();
-        Ok(published.is_some_and(|prefix| prefix.starts_with("s3://"))
-            && plan::migration(&current.document, schema, sort_by, record.end_offset)?.is_none())
+        Ok(if published.is_some_and(|prefix| prefix.starts_with("s3://")) { Due::Nothing } else { Due::Completion })
     }
 
     /// As [`retire`].
