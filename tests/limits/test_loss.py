@@ -112,6 +112,26 @@ class Loss(Case):
             with self.assertRaisesRegex(AssertionError, "rows up to offset 5, and lake.db knows of none from 4 on"):
                 broker.tool("accept-loss")
 
+    async def test_a_catalog_from_before_a_merge_is_told_of(self):
+        async with Broker(stream("r", A)) as broker:
+            for number in range(1, 9):
+                await broker.publish("r", row(number))
+                await flushed(broker)
+                await broker.start()
+            await broker.stop()
+            earlier, parts = shutil.copy(broker.root / "lake.db", broker.home), list(broker.root.glob("r/**/sealed/*.parquet"))
+            broker.tool("maintain", "r")
+            self.assertTrue(list(broker.root.glob("r/**/compacted/*.parquet")))
+            # As it is done when no state of the table has them any more.
+            for part in parts:
+                part.unlink(missing_ok=True)
+            await broker.start()
+            await broker.stop()
+            self.assertNotIn("are missing", broker.log_path.read_text())
+            shutil.copy(earlier, broker.root)
+            await broker.start()
+            await eventually(lambda: "files that lake.db names are missing" in broker.log_path.read_text(), "the warning")
+
     async def test_a_start_that_is_refused_records_no_stream(self):
         async with Broker(stream("r", A)) as broker:
             await broker.stop()

@@ -11,6 +11,7 @@ use super::error::MoverError;
 use super::shared::Shared;
 use super::stream::Moved;
 use crate::journal::{self, StreamRecord};
+use crate::lake::catalog::LogView;
 use crate::lake::table::Table;
 
 /// How long the start of a data root that may be a copy waits for buckets, over all streams.
@@ -44,6 +45,23 @@ pub(super) fn check_catalog(shared: &Shared, stream: &Moved, record: &StreamReco
     }
     // Nothing here has them; sealing says so, and the other streams are served.
     Ok(())
+}
+
+/// Tells of files that the catalog names and that are not there. The stream is served all the same: only whoever needs
+/// their rows is refused.
+pub(super) fn tell_missing(shared: &Shared, stream: &Moved, view: &LogView) {
+    let here = view.files.iter().filter(|file| shared.store.check_there(&file.uri).is_ok());
+    let mut missing =
+        here.filter_map(|file| file.path.as_deref()).filter(|path| matches!(path.try_exists(), Ok(false)));
+    if let Some(first) = missing.next() {
+        tracing::warn!(
+            stream = stream.name,
+            first = %first.display(),
+            files = 1 + missing.count(),
+            "files that lake.db names are missing, and their rows cannot be replayed: put them back, or the lake.db of their time; \
+             or `restore` the stream into a new data root"
+        );
+    }
 }
 
 /// The table knows of no offset that is still to be given out.

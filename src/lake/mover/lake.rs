@@ -120,6 +120,7 @@ impl Lake {
                 outcome => outcome.map(drop),
             }
         })?;
+        in_step::tell_missing(&self.shared, &moved, &*moved.view(&self.shared.catalog)?);
         publish::look_at_lag(&self.shared, &moved)?;
         self.shared.streams.write().unwrap_or_else(PoisonError::into_inner).insert(moved.id, Arc::clone(&moved));
         if self.shared.jobs.get().is_some() {
