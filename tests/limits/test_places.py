@@ -166,6 +166,16 @@ class TakenOver(Case):
             self.assertFalse((broker.home / "tables/r/r").exists())
 
 
+class PassedOver(Case):
+    async def test_a_start_without_the_registry_that_is_there_says_so(self):
+        async with Broker(stream("r", A), registry={}) as broker:
+            await broker.stop()
+            self.assertNotIn("passed over", broker.log_path.read_text())
+            del broker.adapter.settings["registry"]
+            await broker.start()
+            await eventually(lambda: "registry.db is passed over" in broker.log_path.read_text(), "the warning")
+
+
 class Refused(Case):
     async def test_a_start_that_is_refused_migrates_and_records_nothing(self):
         before = [stream("first", A), stream("second", A)]

@@ -373,6 +373,24 @@ fn files_that_the_catalog_has_forgotten_are_not_taken_for_leftovers() {
 }
 
 #[test]
+fn a_sealed_file_that_was_cut_does_not_get_into_the_table() {
+    let dir = tempfile::tempdir().expect("a directory");
+    append(dir.path(), &[], 1..11);
+    let here = rig(dir.path(), &[], None, false);
+    let table = here.lake.root().join("t/t/published/t");
+    std::fs::create_dir_all(&table).expect("made");
+    std::fs::write(table.join("metadata"), "").expect("in the way");
+    here.lake.flush("t").expect_err("it is sealed and not published");
+    std::fs::remove_file(table.join("metadata")).expect("out of the way");
+    let file = here.lake.view("t").expect("there").files[0].path.clone().expect("here");
+    let whole = std::fs::read(&file).expect("read");
+    std::fs::write(&file, &whole[..100]).expect("cut");
+    assert!(matches!(here.lake.publish("t"), Err(MoverError::FileGone { .. })));
+    std::fs::write(&file, whole).expect("put back");
+    here.lake.publish("t").expect("published");
+}
+
+#[test]
 fn what_a_crash_left_is_deleted_or_completed() {
     let dir = tempfile::tempdir().expect("a directory");
     append(dir.path(), &[], 1..801);
