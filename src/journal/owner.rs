@@ -27,8 +27,17 @@ pub fn hand_over(path: &Path) {
 /// # Errors
 /// When the file system refuses.
 pub fn make_directory(path: &Path) -> io::Result<()> {
-    let is_missing = |directory: &&Path| !directory.as_os_str().is_empty() && !directory.is_dir();
-    let missing: Vec<&Path> = path.ancestors().take_while(is_missing).collect();
+    make_directory_below(None, path)
+}
+
+/// As [`make_directory`], but `required` is not made, nor anything above it.
+///
+/// # Errors
+/// As there, and when that one is missing.
+pub fn make_directory_below(required: Option<&Path>, path: &Path) -> io::Result<()> {
+    let is_to_make =
+        |directory: &&Path| !directory.as_os_str().is_empty() && Some(*directory) != required && !directory.is_dir();
+    let missing: Vec<&Path> = path.ancestors().take_while(is_to_make).collect();
     for directory in missing.into_iter().rev() {
         match fs::create_dir(directory) {
             Ok(()) => hand_over(directory),
@@ -66,6 +75,16 @@ mod tests {
         assert!(make_directory(&dir.path().join("file/below")).is_err());
         assert!(make_directory(&dir.path().join("file")).is_err());
         make_directory(Path::new("")).expect("the present one is there");
+    }
+
+    #[test]
+    fn a_directory_that_is_required_is_not_made() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (required, deep) = (dir.path().join("a/b"), dir.path().join("a/b/c/d"));
+        assert!(make_directory_below(Some(&required), &deep).is_err() && !dir.path().join("a").exists());
+        make_directory(&required).expect("made");
+        make_directory_below(Some(&required), &deep).expect("made");
+        assert!(deep.is_dir());
     }
 
     #[test]

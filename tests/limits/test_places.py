@@ -1,6 +1,7 @@
 """Tables in a directory of their own: one whose disk is not mounted, and one that another data root has taken over."""
 
 import json
+import shutil
 import subprocess
 import unittest
 from contextlib import contextmanager
@@ -98,6 +99,29 @@ class Unmounted(Case):
                     for command in commands:
                         self.assertIn("is missing; mount it", on(*command).stderr, command)
                 self.assertIn("3 rows are published", broker.tool("flush", "r"))
+
+    async def test_no_stream_is_begun_where_others_miss_their_tables(self):
+        async with publishing() as broker:
+            await broker.stop()
+            broker.config["streams"].append(broker.config["streams"][0] | {"name": "new"})
+            with unmounted(broker), self.assertRaisesRegex(StartFailed, "tables/r is missing; mount it"):
+                await broker.start()
+            await broker.start()
+
+    async def test_a_copy_of_the_data_root_waits_for_its_tables(self):
+        async with publishing() as broker:
+            await broker.publish("r", rows(1, 3))
+            await broker.stop()
+            shutil.copytree(broker.root, broker.home / "copy")
+            shutil.rmtree(broker.root)
+            (broker.home / "copy").rename(broker.root)
+            with unmounted(broker), self.assertRaisesRegex(StartFailed, "tables/r is missing; mount it"):
+                await broker.start()
+            # Once they have said that it is no old one, it is the original.
+            await broker.start()
+            await broker.stop()
+            with unmounted(broker):
+                await broker.start()
 
     async def test_a_directory_that_was_never_there_is_not_missed(self):
         async with publishing() as broker:

@@ -22,7 +22,7 @@ use super::facts;
 use super::layout::Layout;
 use super::sort;
 use super::unnamed::{Unnamed, remove};
-use crate::journal::{hand_over, make_directory};
+use crate::journal::{hand_over, make_directory_below};
 
 /// How files are written.
 #[derive(Debug, Clone)]
@@ -33,6 +33,8 @@ pub struct WriteOptions {
     pub row_group_bytes: u64,
     /// Threads that encode the columns of a large batch, 1 for none but the caller's.
     pub threads: usize,
+    /// A directory above that of the files which is never made: it is missing while its disk is not mounted.
+    pub required: Option<PathBuf>,
 }
 
 /// The size of a row group in the order of offsets, which is written and read as a stream.
@@ -46,7 +48,7 @@ impl WriteOptions {
     #[must_use]
     pub fn new(sort_by: &[String]) -> Self {
         let row_group_bytes = if sort_by.is_empty() { ROW_GROUP_BYTES } else { SORTED_ROW_GROUP_BYTES };
-        Self { sort_by: sort_by.to_vec(), row_group_bytes, threads: 1 }
+        Self { sort_by: sort_by.to_vec(), row_group_bytes, threads: 1, required: None }
     }
 }
 
@@ -121,7 +123,8 @@ impl FileWriter {
     /// Starts a file in `directory`, which is made if it is not there.
     pub fn create(layout: &Layout, directory: &Path, options: &WriteOptions) -> Result<Self, ColumnsError> {
         let sort_places = layout.sort_places(&options.sort_by)?;
-        make_directory(directory).map_err(ColumnsError::io("make the directory", directory))?;
+        make_directory_below(options.required.as_deref(), directory)
+            .map_err(ColumnsError::io("make the directory", directory))?;
         let temporary = directory.join(format!(".{}{UNFINISHED_SUFFIX}", token()));
         let file = File::create_new(&temporary).map_err(ColumnsError::io("create", &temporary))?;
         hand_over(&temporary);

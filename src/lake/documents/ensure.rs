@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::commit::{Change, Current, Documents, Order};
 use super::files::at_home;
 use super::model::{Document, LiveLog, system_schema};
-use super::place::{has_table, take_along};
+use super::place::{check_neighbours, has_table, take_along};
 use super::remote::Objects;
 use super::uri::local_path;
 use crate::journal;
@@ -121,6 +121,7 @@ async fn ensure_there(root: &Path, stream: &StreamRecord, declared: &Declared<'_
         let mut document = Document::new(&stream.name, &stream.stream_id, live);
         document.data_root = root.to_str().map(str::to_owned);
         if let Some(directory) = document.chosen_directory() {
+            directory.parent().map_or(Ok(()), |prefix| check_neighbours(root, prefix))?;
             make_for_tables(directory)?;
             document.has_directory = true;
         }
@@ -220,6 +221,7 @@ pub fn prepare_new(root: &Path, stream: &str, declared: &Declared<'_>) -> Result
     let Some(published) = declared.published else { return Ok(()) };
     let prefix = below(published, stream);
     if let Some(directory) = local_path(published) {
+        check_neighbours(root, &directory)?;
         return check_no_table(stream, &prefix).and_then(|()| make_for_tables(directory));
     }
     let documents = Documents::new(root, stream, declared.bucket.clone());

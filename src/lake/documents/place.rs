@@ -10,7 +10,7 @@ use super::model::{Document, SealedLog, log_number};
 use super::uri::local_path;
 use crate::journal::JOURNAL_FILE;
 use crate::lake::error::LakeError;
-use crate::lake::store::Store;
+use crate::lake::store::{Store, check_mounted};
 
 impl Documents {
     /// Makes sure that the data root `root`, whose documents these are, may write the stream that `current` describes, and
@@ -37,9 +37,13 @@ impl Document {
 
     /// Keeps `store` from taking the stream's tables for missing while their directory is.
     pub fn require_directory(&self, store: &Store) {
-        if let Some(directory) = self.chosen_directory().filter(|_| self.has_directory) {
+        if let Some(directory) = self.required_directory() {
             store.require(directory);
         }
+    }
+
+    fn required_directory(&self) -> Option<PathBuf> {
+        self.chosen_directory().filter(|_| self.has_directory)
     }
 
     /// The directory of the stream's tables, if it is one that was chosen and none of a data root's own. It is made with the first
@@ -100,6 +104,18 @@ pub(super) fn take_along(document: &mut Document, root: &Path) -> Result<bool, L
         document.data_root = root.to_str().map(str::to_owned);
     }
     Ok(changed)
+}
+
+/// Refuses to begin tables below `prefix` while other streams of the data root miss theirs there: its disk is not mounted.
+pub(super) fn check_neighbours(root: &Path, prefix: &Path) -> Result<(), LakeError> {
+    let entries = |directory: &Path| directory.read_dir().into_iter().flatten().flatten();
+    if entries(prefix).next().is_some() {
+        return Ok(());
+    }
+    // Documents that cannot be read are for their own stream to tell of.
+    let homes = entries(root).filter_map(|home| Documents::read_home(root, home.file_name().to_str()?).ok()?);
+    let required = homes.filter_map(|current| current.document.required_directory());
+    Ok(required.filter(|other| other.parent() == Some(prefix)).try_for_each(|other| check_mounted(&other))?)
 }
 
 /// Whether there is a table of `log` below the local prefix `published`. What is in a bucket does not move.

@@ -12,6 +12,7 @@ use crate::lake::columns::ingest::{ChunkWriter, Format, ReadAhead, Source};
 use crate::lake::columns::{ColumnsError, FileName, Layout, WriteOptions};
 use crate::lake::documents::{LiveLog, local_path};
 use crate::lake::steps::step;
+use crate::lake::store::Store;
 use crate::telemetry::now_us;
 
 /// A file of the log is ended at this size on disk.
@@ -76,6 +77,7 @@ impl<E: Into<LifeError>> From<E> for LoadError {
 pub(super) struct Target<'a> {
     pub root: &'a Path,
     pub catalog: &'a Catalog,
+    pub store: &'a Store,
     pub log: &'a LogView,
     pub live: &'a LiveLog,
     pub layout: &'a Layout,
@@ -101,7 +103,7 @@ pub(super) fn run(
 ) -> Result<Loaded, LoadError> {
     let mut loader = Loader {
         target,
-        options: options(target.live),
+        options: options(target),
         directory: directory(target),
         writer: None,
         next: target.end,
@@ -119,9 +121,10 @@ fn directory(target: &Target<'_>) -> PathBuf {
     local_path(&target.log.location).unwrap_or_else(own).join("data").join(Tier::Ingested.as_str())
 }
 
-fn options(live: &LiveLog) -> WriteOptions {
+fn options(target: &Target<'_>) -> WriteOptions {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    WriteOptions { threads, ..WriteOptions::new(live.sort_by.as_deref().unwrap_or_default()) }
+    let required = target.store.required_above(&directory(target));
+    WriteOptions { threads, required, ..WriteOptions::new(target.live.sort_by.as_deref().unwrap_or_default()) }
 }
 
 struct Loader<'a> {

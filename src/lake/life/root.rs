@@ -158,8 +158,7 @@ impl Root {
         self.with(async |estate| migrate(estate, stream, schema, sort_by).await)
     }
 
-    /// Whether a stream whose tables are in a bucket is already as [`Root::migrate`] would make it. What a crash may have left
-    /// to do in the bucket is done when the stream is served.
+    /// What [`Root::migrate`] has to do for a stream before that is served.
     ///
     /// # Errors
     /// As there, but for what a bucket may refuse.
@@ -287,6 +286,7 @@ impl Root {
         let target = Target {
             root: &self.root,
             catalog: self.lake.catalog(),
+            store: self.lake.store(),
             log: &log,
             live,
             layout: &layout,

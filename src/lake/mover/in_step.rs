@@ -71,7 +71,7 @@ pub(super) fn check_table(stream: &Moved, table: &Table) -> Result<(), MoverErro
 }
 
 /// The same before the first row is taken. A bucket is asked only where the data root may be a copy, so that no other start waits
-/// for one. A table that cannot be read, or is somebody else's by now, is for publishing to tell of.
+/// for one; and only such a root needs the disk of its tables to be mounted. A table that cannot be read, or is somebody else's by now, is for publishing to tell of.
 pub(super) async fn check_table_first(
     shared: &Shared,
     stream: &Moved,
@@ -83,6 +83,12 @@ pub(super) async fn check_table_first(
     };
     let open = || Table::open(&shared.store, &stream.location);
     if stream.is_local() {
+        if journal::may_be_copied(&shared.root, record) {
+            shared.store.check_there(&stream.location)?;
+            if let Ok(table) = open().await {
+                return check(table).map(|()| journal::note_original(&shared.root, record));
+            }
+        }
         return check(open().await.ok().flatten());
     }
     if !stream.has_tasks() || !journal::may_be_copied(&shared.root, record) {

@@ -127,7 +127,10 @@ impl Moved {
             log: view.id,
             log_name: log_name.clone(),
             owner: document.and_then(|current| current.document.owner),
-            options: WriteOptions::new(&record.sort_by),
+            options: WriteOptions {
+                required: shared.store.required_above(&data),
+                ..WriteOptions::new(&record.sort_by)
+            },
             layout,
             settings: stream.settings.clone(),
             data,

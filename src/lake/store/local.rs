@@ -111,12 +111,11 @@ pub(super) fn fill(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>)
     }
 }
 
-/// A name for a temporary file beside `path`, whose directory is made.
+/// A name for a temporary file beside `path`.
 pub(super) fn temporary_for(path: &Path) -> Result<PathBuf, StoreError> {
     let (Some(directory), Some(name)) = (path.parent(), path.file_name().and_then(|name| name.to_str())) else {
         return Err(StoreError::Uri { uri: uri::local_uri(path), why: "it names no file" });
     };
-    make_directory(directory)?;
     Ok(directory.join(format!(".{name}.{}.tmp", uuid::Uuid::new_v4().simple())))
 }
 
@@ -173,9 +172,6 @@ pub(super) fn delete_empty_directories(path: &Path) -> Result<(), StoreError> {
 
 /// Waits until nobody else holds the lock file at `path`, half a minute at most, and holds it until the value is dropped.
 pub(super) fn lock(path: &Path) -> Result<File, StoreError> {
-    if let Some(directory) = path.parent() {
-        make_directory(directory)?;
-    }
     let open = File::options().create(true).truncate(false).write(true).open(path);
     let file = open.map_err(fail("open", path))?;
     hand_over(path);
@@ -229,8 +225,10 @@ fn object(path: &Path, metadata: &fs::Metadata) -> Result<Object, StoreError> {
     })
 }
 
-fn make_directory(path: &Path) -> Result<(), StoreError> {
-    journal::make_directory(path).map_err(fail("create", path))
+/// Makes the directory of a file that is going to be written, as far as it is below `required`.
+pub(super) fn make_parent(required: Option<&Path>, path: &Path) -> Result<(), StoreError> {
+    let Some(parent) = path.parent() else { return Ok(()) };
+    journal::make_directory_below(required, parent).map_err(fail("create", parent))
 }
 
 fn sync_parent(path: &Path) -> Result<(), StoreError> {
@@ -252,6 +250,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("a b/é%41/x.bin");
         assert_eq!(get(&path).expect("read"), None);
+        make_parent(None, &path).expect("made");
         assert!(put_if_absent(&path, b"one").expect("written"));
         assert!(!put_if_absent(&path, b"two").expect("refused"));
         assert_eq!(get(&path).expect("read").as_deref(), Some(&b"one"[..]));

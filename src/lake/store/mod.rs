@@ -15,5 +15,6 @@ mod uri;
 pub use config::{S3Config, Secret, StoreConfig};
 pub use error::StoreError;
 pub use listing::Listing;
+pub use mounts::check_mounted;
 pub use objects::{Lock, Object, Placed, Store};
 pub use uri::local_uri;

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{PoisonError, RwLock};
 
 use super::error::StoreError;
-use super::objects::Store;
+use super::local;
+use super::objects::{Store, blocking};
 use super::uri::{self, Place};
 
 /// The directories that a store was told of.
@@ -28,20 +29,43 @@ impl Store {
         self.place(uri).map(drop)
     }
 
+    /// The required directory that `path` is in, if it is in one.
+    #[must_use]
+    pub fn required_above(&self, path: &Path) -> Option<PathBuf> {
+        let all = self.required().0.read().unwrap_or_else(PoisonError::into_inner);
+        path.ancestors().find_map(|above| all.get(above).cloned())
+    }
+
     /// Where a URI points, if that is not away.
     pub(super) fn place(&self, uri: &str) -> Result<Place, StoreError> {
         let place = uri::parse(uri)?;
-        let Place::Local(path) = &place else { return Ok(place) };
-        let required = {
-            let all = self.required().0.read().unwrap_or_else(PoisonError::into_inner);
-            path.ancestors().find(|above| all.contains(*above))
-        };
-        let is_missing =
-            |directory: &&Path| directory.metadata().is_err_and(|error| error.kind() == ErrorKind::NotFound);
-        match required.filter(is_missing) {
-            Some(directory) => Err(StoreError::Away { directory: directory.to_owned() }),
-            None => Ok(place),
+        if let Place::Local(path) = &place
+            && let Some(directory) = self.required_above(path)
+        {
+            check_mounted(&directory)?;
         }
+        Ok(place)
+    }
+
+    /// Has a file written in a directory that is made for it. A disk may go at any moment, so a required one is not.
+    pub(super) async fn write<T: Send + 'static>(
+        &self,
+        path: PathBuf,
+        write: impl FnOnce(&Path) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let required = self.required_above(&path);
+        blocking(move || local::make_parent(required.as_deref(), &path).and_then(|()| write(&path))).await
+    }
+}
+
+/// Looks whether a directory that has to be there is.
+///
+/// # Errors
+/// [`StoreError::Away`].
+pub fn check_mounted(directory: &Path) -> Result<(), StoreError> {
+    match directory.metadata() {
+        Err(error) if error.kind() == ErrorKind::NotFound => Err(StoreError::Away { directory: directory.to_owned() }),
+        _ => Ok(()),
     }
 }
 
@@ -65,6 +89,8 @@ mod tests {
             store.list(&inside).map(drop),
         ];
         assert!(outcomes.iter().all(|outcome| matches!(outcome, Err(StoreError::Away { .. }))), "{outcomes:?}");
+        // For whoever has looked just before it went.
+        store.write(directory.join("r/data/f"), |path| local::put(path, b"x")).await.expect_err("no directory");
         assert!(!directory.exists());
         store.put(&beside, "x".into()).await.expect("another stream's");
         std::fs::create_dir(&directory).expect("mounted");

@@ -142,7 +142,7 @@ impl Store {
     /// When it was not written, or, [`StoreError::Ambiguous`], may have been.
     pub async fn put(&self, uri: &str, bytes: Bytes) -> Result<(), StoreError> {
         match self.place(uri)? {
-            Place::Local(path) => blocking(move || local::put(&path, &bytes)).await,
+            Place::Local(path) => self.write(path, move |path| local::put(path, &bytes)).await,
             Place::S3 { bucket, key } => self.bucket(&bucket)?.put(&key, bytes).await,
         }
     }
@@ -155,9 +155,9 @@ impl Store {
     pub async fn put_if_absent(&self, uri: &str, bytes: Bytes) -> Result<Placed, StoreError> {
         match self.place(uri)? {
             Place::Local(path) => {
-                blocking(move || {
-                    let created = local::put_if_absent(&path, &bytes)?;
-                    let ours = created || local::get(&path)?.is_some_and(|there| there == bytes);
+                self.write(path, move |path| {
+                    let created = local::put_if_absent(path, &bytes)?;
+                    let ours = created || local::get(path)?.is_some_and(|there| there == bytes);
                     Ok(if ours { Placed::Ours } else { Placed::Taken })
                 })
                 .await
@@ -215,7 +215,7 @@ impl Store {
     /// When the file cannot be made or locked.
     pub async fn lock(&self, uri: &str) -> Result<Lock, StoreError> {
         match self.place(uri)? {
-            Place::Local(path) => Ok(Lock { _held: Some(blocking(move || local::lock(&path)).await?) }),
+            Place::Local(path) => Ok(Lock { _held: Some(self.write(path, local::lock).await?) }),
             Place::S3 { .. } => Ok(Lock { _held: None }),
         }
     }

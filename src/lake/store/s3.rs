@@ -427,7 +427,8 @@ impl Bucket {
         let location = self.key(key)?;
         let size_bytes = self.shared.client.head(&location).await.map_err(self.fail(Attempt::Read, key))?.size;
         let target = to.to_owned();
-        let temporary = blocking(move || local::temporary_for(&target)).await?;
+        let temporary =
+            blocking(move || local::make_parent(None, &target).and_then(|()| local::temporary_for(&target))).await?;
         let write = |source| StoreError::Io { action: "write", uri: uri::local_uri(to), source };
         let filled = async {
             let mut file = tokio::fs::File::create_new(&temporary).await.map_err(write)?;

@@ -16,7 +16,7 @@ impl Store {
     pub async fn upload(&self, from: &Path, uri: &str) -> Result<u64, StoreError> {
         let from = from.to_owned();
         match self.place(uri)? {
-            Place::Local(to) => blocking(move || local::copy(&from, &to)).await,
+            Place::Local(to) => self.write(to, move |to| local::copy(&from, to)).await,
             Place::S3 { bucket, key } => self.bucket(&bucket)?.upload(&from, &key).await,
         }
     }
@@ -32,7 +32,7 @@ impl Store {
             Place::Local(from) => {
                 let uri = uri.to_owned();
                 blocking(move || match local::head(&from)? {
-                    Some(_) => local::copy(&from, &to),
+                    Some(_) => local::make_parent(None, &to).and_then(|()| local::copy(&from, &to)),
                     None => Err(StoreError::NotFound { uri }),
                 })
                 .await
