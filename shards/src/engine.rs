@@ -12,6 +12,7 @@ use slab::Slab;
 use crate::buffers::Buffers;
 use crate::conn::{Chunk, Conn, ConnId, Ended, MAX_GENERATION, Phase};
 use crate::deflate::Deflating;
+use crate::feed::Ring;
 use crate::frame;
 use crate::linger::Lingering;
 use crate::meter::Meter;
@@ -104,6 +105,14 @@ pub(crate) struct Slot {
 }
 
 impl Slot {
+    /// Frames that it has begun to take since this was last asked. The shard knows by them that it is saturated, so
+    /// they must not wait for a subscriber to catch up.
+    pub(crate) fn count_taken(&mut self, ring: &Ring) -> u64 {
+        let new = (ring.frames_total() - ring.lag_frames(self.position) as u64).saturating_sub(self.counted_frames);
+        self.counted_frames += new;
+        new
+    }
+
     /// The subscriber as one that is too far behind.
     pub(crate) fn lagging(&self, accepted_frames: usize) -> Lagging {
         Lagging { conn: self.conn, held: self.flags & HELD != 0, accepted_frames }

@@ -362,7 +362,7 @@ impl<S> Engine<S> {
         let mut failed = Vec::new();
         let mut used_up = Vec::new();
         let found = &mut self.feeds[feed as usize];
-        let (end, frames) = (found.ring.end(), found.ring.frames_total());
+        let end = found.ring.end();
         self.counts.sends_total += results.len() as u64;
         self.pace.sends_total += results.len() as u64;
         for send in results {
@@ -389,6 +389,7 @@ impl<S> Engine<S> {
                 }
             };
             slot.position += taken as u64;
+            self.counts.delivered_frames_total += slot.count_taken(&found.ring);
             if slot.flags & KERNEL != 0
                 && let Some(keys) = self.conns.get_mut(slot.conn.index as usize).and_then(|conn| conn.kernel.as_mut())
                 && keys.spend(taken)
@@ -397,10 +398,7 @@ impl<S> Engine<S> {
             }
             if !whole {
                 full.push(slot.conn);
-            } else if slot.position == end {
-                self.counts.delivered_frames_total += frames - slot.counted_frames;
-                slot.counted_frames = frames;
-            } else {
+            } else if slot.position < end {
                 more = true;
                 let position = slot.position;
                 found.passed(position);

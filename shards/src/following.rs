@@ -138,9 +138,7 @@ impl<S> Engine<S> {
     pub fn unsubscribe(&mut self, id: ConnId) {
         let Some((feed, slot)) = self.conn_mut(id).and_then(|conn| conn.sub.take()) else { return };
         let found = &mut self.feeds[feed as usize];
-        let left = found.slots.swap_remove(slot as usize);
-        let taken = found.ring.frames_total() - found.ring.lag_frames(left.position) as u64;
-        self.counts.delivered_frames_total += taken.saturating_sub(left.counted_frames);
+        self.counts.delivered_frames_total += found.slots.swap_remove(slot as usize).count_taken(&found.ring);
         if let Some(moved) = found.slots.get(slot as usize).map(|slot| slot.conn)
             && let Some(conn) = self.conn_mut(moved)
         {

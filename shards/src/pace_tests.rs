@@ -4,6 +4,7 @@ use std::os::unix::net::UnixStream;
 use super::*;
 use crate::conn::Phase;
 use crate::engine::{Engine, FeedId, Settings};
+use crate::flush::SEND_BYTES;
 use crate::shared::SharedCore;
 
 const LIMITS: FeedLimits = FeedLimits { max_backlog_frames: 1_000, max_backlog_bytes: 1 << 20 };
@@ -238,6 +239,20 @@ fn follow(engine: &mut Engine<()>, feed: FeedId, count: usize) -> Vec<UnixStream
         theirs
     };
     (0..count).map(connect).collect()
+}
+
+#[test]
+fn frames_count_although_their_subscribers_stay_behind() {
+    let mut engine = Engine::new(Settings::default()).unwrap();
+    let feed = engine.create_feed(LIMITS);
+    let _peers = follow(&mut engine, feed, 2);
+    let ends: Vec<u32> = (1..=100).map(|frame| frame * 1024).collect();
+    assert_eq!(engine.append(feed, &[0; 100 * 1024], &ends), []);
+    // One pass each.
+    for frames in [SEND_BYTES as u64 / 1024, 100] {
+        engine.flush(Instant::now(), None).unwrap();
+        assert_eq!(engine.counts.delivered_frames_total, 2 * frames);
+    }
 }
 
 #[test]
