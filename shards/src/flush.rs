@@ -8,7 +8,7 @@ use crate::cipher::BATCH_BYTES;
 use crate::conn::{Chunk, ConnId, Ended, Phase};
 use crate::engine::{BLOCKED, Engine, HELD, KERNEL, OWN_BYTES, SECURED, Slot};
 use crate::mirror;
-use crate::sender::{BATCH_SENDS, SHARED_BATCH_SENDS, Sent};
+use crate::sender::{BATCH_SENDS, SATURATED_BATCH_SENDS, SHARED_BATCH_SENDS, Sent};
 use crate::shared::SharedCore;
 
 /// The most bytes of one send: enough to pay for the system call, little enough to be fair. And so few that the kernel makes
@@ -284,8 +284,11 @@ impl<S> Engine<S> {
             self.sealed.clear();
             let found = &self.feeds[feed as usize];
             let (end, count) = (found.ring.end(), found.slots.len());
-            let working = hurried.is_some_and(SharedCore::is_working);
-            let most = if working { SHARED_BATCH_SENDS } else { BATCH_SENDS };
+            let most = match shared {
+                Some(_) if hurried.is_none() => SATURATED_BATCH_SENDS,
+                Some(shared) if shared.is_working() => SHARED_BATCH_SENDS,
+                _ => BATCH_SENDS,
+            };
             while index < count && results.len() < most && self.sealed.len() < BATCH_BYTES {
                 let slot = &found.slots[index];
                 if slot.flags & (HELD | BLOCKED | OWN_BYTES) == 0

@@ -305,6 +305,19 @@ fn batches_are_small_while_the_neighbour_works_and_the_core_has_time() {
 }
 
 #[test]
+fn a_saturated_shard_gives_way_after_half_a_batch() {
+    for (saturated, batches) in [(false, 2), (true, 4)] {
+        let (mut engine, shared) = (Engine::new(Settings::default()).unwrap(), SharedCore::default());
+        engine.pace.busy_windows = if saturated { BUSY_WINDOWS } else { 0 };
+        let feed = engine.create_feed(LIMITS);
+        let _peers = follow(&mut engine, feed, 64);
+        frames(&mut engine, feed, 1);
+        engine.flush(Instant::now() + ms(60_000), Some(&shared)).unwrap();
+        assert_eq!((engine.counts.sends_total, shared.batches()), (64, batches));
+    }
+}
+
+#[test]
 fn pages_of_replays_stand_behind_what_came_live() {
     let mut engine = Engine::new(Settings::default()).unwrap();
     let mut open = || {
