@@ -5,8 +5,11 @@ use cel::common::types::{CelDuration, CelString};
 use cel::parser::Macro;
 use cel::{Env, ExecutionError};
 
-/// A function that no expression can name itself.
-const WHOLE: &str = "@whole";
+/// A function that no expression can name itself. Errors may.
+pub(super) const WHOLE: &str = "@duration";
+
+/// What a duration is.
+pub(super) const FORM: &str = "write numbers with the units h, m, s, ms, us or ns, as in 1h30m";
 
 /// The longer ones first.
 const UNITS: [&str; 6] = ["ms", "us", "ns", "h", "m", "s"];
@@ -28,7 +31,7 @@ fn whole<'t>(text: &CelString<'t>) -> Result<CelString<'t>, ExecutionError> {
     if is_whole(text.inner()) {
         return Ok(text.clone());
     }
-    Err(ExecutionError::function_error("duration", "write numbers with the units h, m, s, ms, us or ns, as in 1h30m"))
+    Err(ExecutionError::function_error("duration", FORM))
 }
 
 fn same(duration: &CelDuration) -> CelDuration {
@@ -36,7 +39,7 @@ fn same(duration: &CelDuration) -> CelDuration {
 }
 
 /// Whether it is a zero, or nothing but numbers with units; either may have a sign.
-fn is_whole(text: &str) -> bool {
+pub(super) fn is_whole(text: &str) -> bool {
     let mut rest = text.strip_prefix(['-', '+']).unwrap_or(text);
     if rest == "0" {
         return true;

@@ -47,7 +47,7 @@ const SMALL: [&str; 33] = [
     "timestamp",
     "@utc",
     "duration",
-    "@whole",
+    "@duration",
     "hasValue",
     "bool",
 ];

@@ -318,14 +318,25 @@ impl Measuring {
             Expr::Call(call) => {
                 let name = call.func_name.as_str();
                 self.measure.grows |= !(growth::is_small(name) || ["_?_:_", "_[_]"].contains(&name));
+                let text = match call.args.last().map(|last| &last.expr) {
+                    Some(Expr::Literal(LiteralValue::String(text))) => Some(text.inner()),
+                    _ => None,
+                };
                 if name == "matches" {
                     self.measure.matches = true;
-                    if let Some(Expr::Literal(LiteralValue::String(pattern))) = call.args.last().map(|last| &last.expr)
-                    {
-                        self.patterns.push(pattern.inner().to_owned());
+                    self.patterns.extend(text.map(str::to_owned));
+                }
+                if name == duration::WHOLE {
+                    // Nobody has written this step.
+                    self.measure.steps -= 1;
+                    if let Some(text) = text.filter(|text| !duration::is_whole(text)) {
+                        self.refuse(format!("has the duration {text:?}; {}", duration::FORM));
                     }
                 }
-                if name.starts_with(|first: char| first.is_ascii_alphabetic()) && !FUNCTIONS.contains(&name) {
+                // With a dot before it, a function would be called past all that is looked at here.
+                if name.starts_with(|first: char| first == '.' || first.is_ascii_alphabetic())
+                    && !FUNCTIONS.contains(&name)
+                {
                     self.refuse(format!("calls {name:?}, which is not a function"));
                 }
                 if let Some(target) = &call.target {

@@ -73,6 +73,8 @@ fn a_duration_is_read_to_its_end() {
     for text in ["", "1h1ns", "1h999d", "1h30", "1hour", "1s ", "2h-1h", "1.2.3s", "h"] {
         assert_eq!(failing(short, &[&row(text)]), [0], "{text}");
     }
+    let many = format!("duration(entry.d) in [{}]", ["duration('1s')"; 200].join(","));
+    assert!(failing(&many, &[&row("1s")]).is_empty(), "two steps each");
 }
 
 #[test]
@@ -90,6 +92,8 @@ fn what_does_not_compile_is_refused() {
         "google.a",
         "min(1, 2) == 1",
         "entry.a.matches('(')",
+        "duration('1h 30m') > duration(entry.d)",
+        ".duration(entry.d) > duration('1h')",
     ]
     .into_iter()
     .chain([deep, &long, &many])
