@@ -137,16 +137,22 @@ impl Ends {
         ends.slot(streams.iter().map(|record| record.id).max().unwrap_or(0));
         let Ok(file) = File::open(&ends.path) else { return ends };
         for record in streams.iter().filter(|record| matches!(noted(&file, record), Ok(None))) {
-            ends.note(record.id, Tag::of(record), record.end_offset);
+            // Of one that has rows nobody knows yet where it took them.
+            ends.write(record.id, Tag::of(record), record.end_offset, record.end_offset == record.first_offset);
         }
         ends
     }
 
     /// The rows of a stream before `end` are on disk. No system call, but for a number beyond those so far.
     pub(super) fn note(&mut self, stream: u32, tag: Tag, end: i64) {
+        self.write(stream, tag, end, true);
+    }
+
+    fn write(&mut self, stream: u32, tag: Tag, end: i64, is_original: bool) {
         if let Some(slot) = self.slot(stream) {
+            let identity = if is_original { self.identity } else { 0 };
             // SAFETY: the slot is within the mapping, and nobody has a reference to that.
-            unsafe { slot.write_volatile(tag.slot(end, self.identity)) };
+            unsafe { slot.write_volatile(tag.slot(end, identity)) };
         }
     }
 
@@ -233,7 +239,9 @@ mod tests {
         let streams = [record(1, "a"), record(2, "b"), record(3, "never served")];
         let copied = |root: &Path| streams.each_ref().map(|record| may_be_copied(root, record));
         assert_eq!(copied(original.path()), [true; 3]);
-        Ends::open(original.path(), &streams[..2]);
+        Ends::open(original.path(), &[StreamRecord { end_offset: 1, ..record(1, "a") }, record(2, "b")]);
+        assert_eq!(copied(original.path()), [false, true, true], "the second has rows from who knows where");
+        note_original(original.path(), &streams[1]);
         fs::copy(original.path().join(ENDS_FILE), copy.path().join(ENDS_FILE)).unwrap();
         assert_eq!((copied(original.path()), copied(copy.path())), ([false, false, true], [true; 3]));
         Ends::open(copy.path(), &streams[..2]).note(1, Tag::of(&streams[0]), 6);

@@ -115,7 +115,7 @@ class Unmounted(Case):
             shutil.copytree(broker.root, broker.home / "copy")
             shutil.rmtree(broker.root)
             (broker.home / "copy").rename(broker.root)
-            with unmounted(broker), self.assertRaisesRegex(StartFailed, "tables/r is missing; mount it"):
+            with unmounted(broker), self.assertRaisesRegex(StartFailed, "may be a copy.*mount its disk"):
                 await broker.start()
             # Once they have said that it is no old one, it is the original.
             await broker.start()

@@ -88,6 +88,15 @@ pub enum MoverError {
         /// The offset of the next row.
         end: i64,
     },
+    /// Nobody knows whether the data root is older than the table.
+    #[error(
+        "this data root may be a copy, and only the table {location} can tell whether it is an old one; mount its disk, then start \
+         or serve the stream again"
+    )]
+    MayBeBehind {
+        /// The table.
+        location: String,
+    },
     /// The journal is older than the catalog.
     #[error(
         "lake.db has everything of stream {stream:?} before offset {sealed_end} in files, and the next row in journal.db gets \

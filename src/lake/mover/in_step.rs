@@ -84,7 +84,9 @@ pub(super) async fn check_table_first(
     let open = || Table::open(&shared.store, &stream.location);
     if stream.is_local() {
         if journal::may_be_copied(&shared.root, record) {
-            shared.store.check_there(&stream.location)?;
+            if shared.store.check_there(&stream.location).is_err() {
+                return Err(MoverError::MayBeBehind { location: stream.location.clone() });
+            }
             if let Ok(table) = open().await {
                 return check(table).map(|()| journal::note_original(&shared.root, record));
             }
