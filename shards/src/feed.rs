@@ -124,6 +124,9 @@ impl Ring {
         if bytes.is_empty() {
             return;
         }
+        if bytes.len() > self.room() {
+            self.slide();
+        }
         let mut base = self.end;
         let mut done = 0usize;
         let mut ends = ends.peekable();
@@ -157,6 +160,19 @@ impl Ring {
             done += take;
             base += take as u64;
             self.end += take as u64;
+        }
+    }
+
+    /// Makes room in the last segment by giving up what everybody has taken of it, if that is worth moving the rest. A send
+    /// ends where its segment does, and what lies behind that would wait for the next pass over all subscribers.
+    fn slide(&mut self) {
+        let Some(last) = self.segments.back_mut().and_then(Rc::get_mut) else { return };
+        let taken = self.start.saturating_sub(last.start) as usize;
+        if taken >= SEGMENT_BYTES / 4 {
+            let bytes = last.bytes.get_mut();
+            bytes.drain(..taken);
+            last.charge.set(bytes.len());
+            last.start = self.start;
         }
     }
 
@@ -332,6 +348,23 @@ mod tests {
         }
         assert!(ring.segments[0].bytes.borrow().capacity() < 1024);
         assert_eq!(ring.frames_total(), 10_000);
+    }
+
+    #[test]
+    fn who_is_always_a_little_behind_gets_everything_in_one_piece() {
+        const BEHIND: u64 = 100_000;
+        let (meter, mut model) = (Meter::default(), Vec::new());
+        let mut ring = Ring::new(meter.clone());
+        for number in 0..1_000u32 {
+            let frame = number.to_le_bytes().repeat(250);
+            append(&mut ring, &[&frame]);
+            model.extend(frame);
+            let low = ring.end().saturating_sub(BEHIND);
+            ring.trim(low);
+            assert_eq!(ring.runs(low, ring.end()).len(), 1);
+            assert!(read(&ring, low, ring.end()) == model[low as usize..]);
+            assert_eq!(meter.bytes(), ring.end() - ring.segments[0].start);
+        }
     }
 
     #[test]
