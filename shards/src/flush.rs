@@ -12,7 +12,7 @@ use crate::sender::{BATCH_SENDS, SATURATED_BATCH_SENDS, SHARED_BATCH_SENDS, Sent
 use crate::shared::SharedCore;
 
 /// The most bytes of one send: enough to pay for the system call, little enough to be fair. And so few that the kernel makes
-/// one packet of them, wherever in a page they begin: 64 KiB make a second one of some bytes, which costs nearly as much.
+/// one packet of them, wherever in a page they begin: 64 KiB make a second one, and cost 15 to 50 % more a byte.
 pub(crate) const SEND_BYTES: usize = 60 * 1024;
 
 /// Sends of replays' pages in one turn while feeds wait, and the most bytes of each: the kernel carries out a send as a

@@ -18,7 +18,7 @@ pub const BATCH_SENDS: usize = 32;
 /// waits for half a submission.
 pub const SHARED_BATCH_SENDS: usize = 8;
 
-/// The same on a core that is saturated, whether the writer has work or not. Sends are large then and take 10 to 15 us each,
+/// The same on a core that is saturated, whether the writer has work or not. Sends may take 10 to 15 us each then,
 /// and a publisher gets no more frames through than its window for every commit.
 pub const SATURATED_BATCH_SENDS: usize = 16;
 

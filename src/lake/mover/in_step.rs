@@ -71,7 +71,8 @@ pub(super) fn check_table(stream: &Moved, table: &Table) -> Result<(), MoverErro
 }
 
 /// The same before the first row is taken. A bucket is asked only where the data root may be a copy, so that no other start waits
-/// for one; and only such a root needs the disk of its tables to be mounted. A table that cannot be read, or is somebody else's by now, is for publishing to tell of.
+/// for one; and only such a root needs the disk of its tables to be mounted. A table that cannot be read, or is somebody else's by
+/// now, is for publishing to tell of.
 pub(super) async fn check_table_first(
     shared: &Shared,
     stream: &Moved,
@@ -81,17 +82,16 @@ pub(super) async fn check_table_first(
         let ours = table.filter(|table| table.check_owner(stream.owner.as_ref()).is_ok());
         ours.map_or(Ok(()), |table| check_table(stream, &table))
     };
+    let settle = |table| check(table).map(|()| journal::note_original(&shared.root, record));
     let open = || Table::open(&shared.store, &stream.location);
     if stream.is_local() {
-        if journal::may_be_copied(&shared.root, record) {
-            if shared.store.check_there(&stream.location).is_err() {
-                return Err(MoverError::MayBeBehind { location: stream.location.clone() });
-            }
-            if let Ok(table) = open().await {
-                return check(table).map(|()| journal::note_original(&shared.root, record));
-            }
+        if !journal::may_be_copied(&shared.root, record) {
+            return check(open().await.ok().flatten());
         }
-        return check(open().await.ok().flatten());
+        if shared.store.check_there(&stream.location).is_err() {
+            return Err(MoverError::MayBeBehind { location: stream.location.clone() });
+        }
+        return open().await.map_or(Ok(()), settle);
     }
     if !stream.has_tasks() || !journal::may_be_copied(&shared.root, record) {
         return Ok(());
@@ -103,7 +103,7 @@ pub(super) async fn check_table_first(
         shared.asked_buckets_us.fetch_add(began.elapsed().as_micros() as u64, Relaxed);
     }
     match answer {
-        Ok(Ok(table)) => check(table).map(|()| journal::note_original(&shared.root, record)),
+        Ok(Ok(table)) => settle(table),
         _ => {
             tracing::warn!(
                 stream = stream.name,
