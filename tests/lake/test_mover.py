@@ -310,8 +310,10 @@ class Outage(Case):
         """Nothing counts as published that no table has, while the broker runs and when it starts."""
         import s3
 
+        # A merge that is under way meanwhile would write the whole table anew, and nobody would notice that the documents have gone.
+        unmerged = served.EAGER.replace("compact_min_files = 3", "compact_min_files = 64")
         with s3.Server("tables") as store:
-            with Served(head=s3_head(store.endpoint), stream='published = "s3://tables/pre"', env=s3_env()) as broker:
+            with Served(unmerged, s3_head(store.endpoint), 'published = "s3://tables/pre"', s3_env()) as broker:
                 last = await broker.publish(0, 1_000)
                 for stops in (True, False):
                     if stops:
@@ -321,7 +323,8 @@ class Outage(Case):
                         everything = lambda: broker.metrics()[published] == last + 1  # noqa: E731
                         await asyncio.to_thread(until, everything, "nothing is published")
                     client = store.client()
-                    for key in store.keys("tables"):
+                    # The documents first: they are written again as soon as the table is missed.
+                    for key in sorted(store.keys("tables")):
                         client.delete_object(Bucket="tables", Key=key)
                     if stops:
                         await asyncio.to_thread(broker.start)
