@@ -1,9 +1,9 @@
 //! Durations of validators. The interpreter reads a text as far as it understands it, so that `1h999d` would be one hour.
 
-use cel::common::ast::{CallExpr, Expr};
 use cel::common::types::{CelDuration, CelString};
-use cel::parser::Macro;
 use cel::{Env, ExecutionError};
+
+use super::nesting::nested;
 
 /// A function that no expression can name itself. Errors may.
 pub(super) const WHOLE: &str = "@duration";
@@ -16,13 +16,8 @@ const UNITS: [&str; 6] = ["ms", "us", "ns", "h", "m", "s"];
 
 /// Lets `duration` have only texts that it reads to their end.
 pub(super) fn declare(env: &mut Env) {
-    let checked = Macro::global("duration", 1, |helper, _, arguments| {
-        let call = |func_name: &str, args| Expr::Call(CallExpr { func_name: func_name.to_owned(), target: None, args });
-        let whole = helper.next_expr(call(WHOLE, std::mem::take(arguments)));
-        Ok(Some(helper.next_expr(call("duration", vec![whole]))))
-    });
     // panics: the interpreter has none of the three, and a test compiles expressions with all.
-    env.add_macro(checked).expect("its first");
+    env.add_macro(nested("duration", "duration", WHOLE)).expect("its first");
     cel::add_overload!(env, fn whole: (CelString) -> Result<CelString>, name = WHOLE, id = "text").expect("its first");
     cel::add_overload!(env, fn same: (CelDuration) -> CelDuration, name = WHOLE, id = "same").expect("its first");
 }

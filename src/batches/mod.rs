@@ -17,6 +17,7 @@ mod growth;
 mod insert;
 pub mod limits;
 pub mod name;
+mod nesting;
 mod pattern;
 pub mod pieces;
 mod purge;
