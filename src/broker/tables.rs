@@ -11,7 +11,7 @@ use super::{build, remains};
 use crate::config::{self, Config, StreamConfig};
 use crate::journal::{JOURNAL_FILE, StreamRecord};
 use crate::lake::documents::{self, Declared, Documents, Objects};
-use crate::lake::life::{Chosen, Due, GivenUp, LifeError, Root};
+use crate::lake::life::{Chosen, GivenUp, LifeError, Outstanding, Root};
 use crate::lake::mover::{Lake, LakeSettings, LakeStream, MoverSettings};
 use crate::lake::store::{S3Config, StoreConfig};
 use crate::schema::Schema;
@@ -86,10 +86,10 @@ pub(super) fn migrate_declared(config: &Config) -> Result<(), BrokerError> {
     let (known, mut due, mut begins_log) = (root.names(), Vec::new(), false);
     for declared in wanted.into_iter().filter(|declared| known.contains(&declared.name)) {
         let Some(schema) = build::compile(declared, false)? else { continue };
-        match root.due(&declared.name, &schema, declared.order())? {
-            Due::Nothing => continue,
-            Due::Completion => {}
-            Due::NewLog => begins_log = true,
+        match root.outstanding(&declared.name, &schema, declared.order())? {
+            Outstanding::Nothing => continue,
+            Outstanding::Completion => {}
+            Outstanding::NewLog => begins_log = true,
         }
         due.push((declared, schema));
     }

@@ -101,10 +101,11 @@ pub(super) fn run(
     committed: &mut dyn FnMut(i64, i64) -> Result<(), LifeError>,
     progress: &mut dyn FnMut(Loading),
 ) -> Result<Loaded, LoadError> {
+    let directory = directory(target);
     let mut loader = Loader {
         target,
-        options: options(target),
-        directory: directory(target),
+        options: options(target, &directory),
+        directory,
         writer: None,
         next: target.end,
         stamp_us: 0,
@@ -121,9 +122,9 @@ fn directory(target: &Target<'_>) -> PathBuf {
     local_path(&target.log.location).unwrap_or_else(own).join("data").join(Tier::Ingested.as_str())
 }
 
-fn options(target: &Target<'_>) -> WriteOptions {
+fn options(target: &Target<'_>, directory: &Path) -> WriteOptions {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    let required = target.store.required_above(&directory(target));
+    let required = target.store.required_above(directory);
     WriteOptions { threads, required, ..WriteOptions::new(target.live.sort_by.as_deref().unwrap_or_default()) }
 }
 

@@ -42,7 +42,7 @@ pub use report::{FilesReport, LogReport, StreamReport};
 pub use restore::{FENCE, Restored, Wanted, restore};
 pub use retain::{Passed, cutting_pass, deletion_pass, preview, retain, retention, retention_pass};
 pub use retire::{retire, revive};
-pub use root::{Chosen, Due, Published, Root};
+pub use root::{Chosen, Outstanding, Published, Root};
 
 #[cfg(test)]
 mod tests;

@@ -44,7 +44,7 @@ pub struct Chosen {
 
 /// What is to do so that a stream has the columns and the order that are declared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Due {
+pub enum Outstanding {
     /// It has them. What a crash may have left to do in its bucket is done when it is served.
     Nothing,
     /// It has them, and a crash may have cut off the migration that gave them to it.
@@ -162,13 +162,22 @@ impl Root {
     ///
     /// # Errors
     /// As there, but for what a bucket may refuse.
-    pub fn due(&self, stream: &str, schema: &Schema, sort_by: Option<&[String]>) -> Result<Due, LifeError> {
+    pub fn outstanding(
+        &self,
+        stream: &str,
+        schema: &Schema,
+        sort_by: Option<&[String]>,
+    ) -> Result<Outstanding, LifeError> {
         let (record, current) = self.find(stream)?;
         if plan::migration(&current.document, schema, sort_by, record.end_offset)?.is_some() {
-            return Ok(Due::NewLog);
+            return Ok(Outstanding::NewLog);
         }
         let published = current.document.live_log.published.as_deref();
-        Ok(if published.is_some_and(|prefix| prefix.starts_with("s3://")) { Due::Nothing } else { Due::Completion })
+        Ok(if published.is_some_and(|prefix| prefix.starts_with("s3://")) {
+            Outstanding::Nothing
+        } else {
+            Outstanding::Completion
+        })
     }
 
     /// As [`retire`].

@@ -50,9 +50,11 @@ pub(super) fn check_catalog(shared: &Shared, stream: &Moved, record: &StreamReco
 /// Tells of files that the catalog names and that are not there. The stream is served all the same: only whoever needs
 /// their rows is refused.
 pub(super) fn tell_missing(shared: &Shared, stream: &Moved, view: &LogView) {
-    let here = view.files.iter().filter(|file| shared.store.check_there(&file.uri).is_ok());
-    let mut missing =
-        here.filter_map(|file| file.path.as_deref()).filter(|path| matches!(path.try_exists(), Ok(false)));
+    let mut missing = view.files.iter().filter_map(|file| {
+        let path = file.path.as_deref().filter(|path| matches!(path.try_exists(), Ok(false)))?;
+        // Of a disk that is away others tell.
+        shared.store.check_there(&file.uri).is_ok().then_some(path)
+    });
     if let Some(first) = missing.next() {
         tracing::warn!(
             stream = stream.name,
