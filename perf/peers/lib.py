@@ -15,7 +15,7 @@ HOME = Path(__file__).resolve().parents[2]
 
 
 def arguments(*verbs):
-    """`prepare --root DIR --port N --cores LIST --streams FILE`; `streams` becomes the list in the file.
+    """`prepare --root DIR --port N --cores LIST --streams FILE [--host ADDRESS]`; `streams` becomes the list in the file.
 
     `verbs` are commands beside it, on a root that nobody serves: `create`, `flush`, `ingest --source FILE`,
     `restore --from DIR`.
@@ -24,6 +24,7 @@ def arguments(*verbs):
     parser.add_argument("verb")
     parser.add_argument("--root", type=Path, required=True)
     parser.add_argument("--streams", type=Path, required=True)
+    parser.add_argument("--host", default="127.0.0.1")
     parser.add_argument("--port", type=int)
     parser.add_argument("--cores")
     parser.add_argument("--source", type=Path)

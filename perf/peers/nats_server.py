@@ -11,7 +11,7 @@ def serve(wire):
     binary = program("nats-server", "run `perf/peers/install`", HOME / "target/perf/venv/bin/nats-server")
     config = args.root.parent / "nats.conf"
     cores = len(args.cores.split(","))
-    text = f'listen: "127.0.0.1:{args.port}"\nmax_connections: 64000\nmax_pending: 268435456\n'
+    text = f'listen: "{args.host}:{args.port}"\nmax_connections: 64000\nmax_pending: 268435456\n'
     if wire != "nats":
         text += f'jetstream {{ store_dir: "{args.root}", sync_interval: always, max_file_store: 50GB }}\n'
     config.write_text(text)

@@ -14,6 +14,7 @@ LIMITS = ("max_backlog", "max_inbound", "max_in_flight")
 def main():
     parser = argparse.ArgumentParser()
     parser.add_argument("--root", type=Path, required=True)
+    parser.add_argument("--host", required=True)
     parser.add_argument("--port", type=int, required=True)
     parser.add_argument("--streams", type=Path, required=True)
     args = parser.parse_args()
@@ -37,7 +38,7 @@ def main():
     server = uvicorn.Server(
         uvicorn.Config(
             app,
-            host="127.0.0.1",
+            host=args.host,
             port=args.port,
             log_level="error",
             lifespan="on",

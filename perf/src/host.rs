@@ -54,6 +54,12 @@ impl Host {
             filesystem: filesystem(data),
         }
     }
+
+    /// Processor and kernel, for a sentence.
+    #[must_use]
+    pub fn in_short(&self) -> String {
+        format!("{}, {} cores, Linux {}", self.processor, self.cores, self.kernel)
+    }
 }
 
 fn read(path: &str) -> String {

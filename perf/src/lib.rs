@@ -4,6 +4,7 @@
 //! the time a row was *due*, so a server that stalls cannot hide it. See `README.md` for scenarios and peers.
 
 pub mod affinity;
+pub mod agent;
 pub mod cells;
 pub mod clock;
 pub mod distance;

@@ -1,9 +1,11 @@
 //! The command line of the load generator.
 
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::{Args, Parser, Subcommand};
+use streamcast_perf::agent::{self, Place};
 use streamcast_perf::cells::{Options, SenderArguments, run_sender};
 use streamcast_perf::host::Host;
 use streamcast_perf::report;
@@ -54,6 +56,14 @@ enum Command {
     },
     /// Print the hardware and settings that go into result files.
     Host,
+    /// Start and watch servers on this machine for a `run --agent` on another one, which runs this command.
+    Agent {
+        /// The IPv4 address of this machine that servers listen on, open to everybody who reaches it.
+        #[arg(long, value_parser = own_address)]
+        address: Ipv4Addr,
+        #[command(flatten)]
+        folders: Folders,
+    },
     /// The sending side of `floor`.
     #[command(hide = true)]
     FloorSender(SenderArguments),
@@ -74,12 +84,12 @@ struct How {
     /// Folder for result files.
     #[arg(long, default_value = "perf/results/local")]
     out: PathBuf,
-    /// Folder of peer scripts.
-    #[arg(long, default_value = "perf/peers", env = "STREAMCAST_PERF_PEERS")]
-    peers: PathBuf,
-    /// Folder for the servers' data, on the filesystem that is to be measured.
-    #[arg(long, default_value = "target/perf/data")]
-    data: PathBuf,
+    #[command(flatten)]
+    folders: Folders,
+    /// Have the servers on another machine: a shell command that runs `streamcast-perf agent` there, such as
+    /// `ssh rig 'cd streamcast-uring && target/release/streamcast-perf agent --address 10.0.0.2'`.
+    #[arg(long, value_name = "COMMAND", conflicts_with = "near")]
+    agent: Option<String>,
     /// Cores of the server, separated by commas.
     #[arg(long, value_delimiter = ',', default_value = "0")]
     server_cores: Vec<usize>,
@@ -105,6 +115,16 @@ struct How {
     patience: f64,
 }
 
+#[derive(Args)]
+struct Folders {
+    /// Folder of peer scripts.
+    #[arg(long, default_value = "perf/peers", env = "STREAMCAST_PERF_PEERS")]
+    peers: PathBuf,
+    /// Folder for the servers' data, on the filesystem that is to be measured.
+    #[arg(long, default_value = "target/perf/data")]
+    data: PathBuf,
+}
+
 const EXIT_STATUS: &str = "Exit status: 0 measured without doubt; 2 some figure is in doubt (messages lost, connections \
 dropped, a peer failed), which the report tells; 1 nothing measured. perf/README.md tells how things are measured.";
 
@@ -112,6 +132,11 @@ const FLOOR: &str = include_str!("../scenarios/floor.toml");
 
 fn time_scale(text: &str) -> Result<f64, &'static str> {
     text.parse().ok().filter(|factor| (0.001..=1_000.0).contains(factor)).ok_or("write a number from 0.001 to 1000")
+}
+
+fn own_address(text: &str) -> Result<Ipv4Addr, &'static str> {
+    let address = text.parse().ok().filter(|address: &Ipv4Addr| !address.is_unspecified());
+    address.ok_or("write the IPv4 address at which the generator reaches this machine")
 }
 
 fn main() -> ExitCode {
@@ -172,6 +197,11 @@ fn execute(command: Command) -> Result<bool, Box<dyn std::error::Error>> {
             println!("{}", serde_json::to_string_pretty(&Host::look(&std::env::current_dir()?))?);
             Ok(true)
         }
+        Command::Agent { address, folders } => {
+            let place = Place { address: address.into(), scripts: folders.peers, data: folders.data };
+            agent::serve(&place, std::io::stdin().lock(), std::io::stdout().lock())?;
+            Ok(true)
+        }
         Command::FloorSender(arguments) => {
             // Its sockets break when the measurement is over.
             let _ = run_sender(&arguments);
@@ -202,8 +232,9 @@ fn run_all(scenarios: Vec<Scenario>, how: How) -> Result<bool, Box<dyn std::erro
         out: how.out,
         nearness: Nearness { within_ns: how.near.unwrap_or(f64::INFINITY), patience_s: how.patience },
         options: Options {
-            scripts: how.peers,
-            data: how.data,
+            scripts: how.folders.peers,
+            data: how.folders.data,
+            agent: how.agent,
             run: RunSettings {
                 server_cores: how.server_cores,
                 generator_cores: how.generator_cores,

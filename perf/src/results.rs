@@ -32,7 +32,11 @@ pub struct Run {
     pub started_s: u64,
     pub command: String,
     pub settings: RunSettings,
+    /// The server's machine.
     pub host: Host,
+    /// The generator's, if that is another one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub generator_host: Option<Host>,
     pub scenario: Scenario,
     pub outcomes: Vec<Outcome>,
     /// Cases that could not be measured, and why.

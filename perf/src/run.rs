@@ -10,7 +10,7 @@ use crate::host::Host;
 use crate::meanwhile::Meanwhile;
 use crate::results::{CORE_ROUND_TRIP, FORMAT, Outcome, ResultError, Run, RunSettings, STOLEN, Skipped};
 use crate::scenario::{Scenario, ScenarioError, Work};
-use crate::server;
+use crate::server::{self, Agent, AgentError, Question};
 
 /// What to run and where results go.
 #[derive(Debug, Clone)]
@@ -48,6 +48,8 @@ pub enum RunError {
     Cell(#[from] CellError),
     #[error(transparent)]
     Result(#[from] ResultError),
+    #[error(transparent)]
+    Agent(#[from] AgentError),
     #[error("no case of scenario {0} is named `{1}`")]
     NoCase(String, String),
     #[error("nothing of scenario {0} was measured, so no result is written")]
@@ -72,14 +74,7 @@ pub fn run(mut scenario: Scenario, request: &RunRequest) -> Result<(PathBuf, boo
     let chosen = chosen_cases(&scenario, request.cases.as_deref())?;
     crate::affinity::raise_open_files();
     crate::affinity::exact_timers();
-    let RunSettings { server_cores, generator_cores, .. } = &request.options.run;
-    // The server's only to see that they are there.
-    for cores in [server_cores, generator_cores] {
-        crate::affinity::pin(cores).map_err(|error| RunError::Pin(cores.clone(), error))?;
-    }
-    if server_cores.iter().any(|core| generator_cores.contains(core)) {
-        eprintln!("note: the server shares a core with this program, and the figures are of both");
-    }
+    let (host, generator_host) = take_places(&request.options)?;
     std::fs::create_dir_all(&request.out).map_err(|error| ResultError::Write(request.out.clone(), error))?;
 
     let bench = Bench::new(&scenario, &request.options)?;
@@ -114,13 +109,33 @@ pub fn run(mut scenario: Scenario, request: &RunRequest) -> Result<(PathBuf, boo
         started_s: SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs()),
         command: request.command.clone(),
         settings: request.options.run.clone(),
-        host: Host::look(&request.options.data),
+        host,
+        generator_host,
         scenario: scenario.clone(),
         outcomes,
         skipped,
     };
     unknown_figures(&run).for_each(|note| eprintln!("note: {note}"));
     Ok((run.save(&request.out)?, !failed))
+}
+
+/// Sees that the server's cores are there, and goes to the generator's. Returns the server's machine, and this one if it is another.
+fn take_places(options: &Options) -> Result<(Host, Option<Host>), RunError> {
+    let RunSettings { server_cores, generator_cores, .. } = &options.run;
+    let pin = |cores: &[usize]| crate::affinity::pin(cores).map_err(|error| RunError::Pin(cores.to_vec(), error));
+    let here = Host::look(&options.data);
+    let hosts = match &options.agent {
+        Some(command) => (Agent::run(command)?.ask(&Question::Host { cores: server_cores.clone() })?, Some(here)),
+        None => {
+            pin(server_cores)?;
+            if server_cores.iter().any(|core| generator_cores.contains(core)) {
+                eprintln!("note: the server shares a core with this program, and the figures are of both");
+            }
+            (here, None)
+        }
+    };
+    pin(generator_cores)?;
+    Ok(hosts)
 }
 
 /// What targets ask of a case that was measured without giving it: a name may be misspelt.
@@ -140,6 +155,9 @@ fn unknown_figures(run: &Run) -> impl Iterator<Item = String> {
 
 /// Measures a case, and does so again while the cores were too far from each other before or after it.
 fn measure_near(bench: &Bench<'_>, case: &Work, peer: &str, near: Nearness) -> Result<Outcome, CellError> {
+    if bench.options.agent.is_some() {
+        return bench.measure(case, peer);
+    }
     let settings = &bench.options.run;
     let cores = [settings.server_cores.as_slice(), &settings.generator_cores].concat();
     let distinct = cores.iter().collect::<BTreeSet<_>>().len();

@@ -1,10 +1,12 @@
 //! The program itself: a run from scenario to report, and peers that are not there.
 
+use std::net::{Ipv4Addr, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Output};
 
 use streamcast_perf::results::Run;
+use streamcast_perf::server::{Agent, Server, StartRequest};
 
 const SCENARIO: &str = r#"
 name = "small"
@@ -51,8 +53,10 @@ peer = "floor"
 at_most = 1.0
 "#;
 
+const PROGRAM: &str = env!("CARGO_BIN_EXE_streamcast-perf");
+
 fn perf(folder: &Path, arguments: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_streamcast-perf")).current_dir(folder).args(arguments).output().unwrap()
+    Command::new(PROGRAM).current_dir(folder).args(arguments).output().unwrap()
 }
 
 fn script(folder: &Path, name: &str, text: &str) {
@@ -122,6 +126,61 @@ fn a_run_becomes_a_result_file_and_a_report() {
     assert!(std::fs::read_to_string(here.join("page.html")).unwrap().contains("<h2 id=\"small\">"));
 }
 
+/// The command of an agent whose folders are in `there`.
+fn agent(there: &Path, address: &str) -> String {
+    format!("cd '{}' && '{PROGRAM}' agent --address {address} --peers peers --data data", there.display())
+}
+
+#[test]
+fn an_agent_has_the_scripts_and_the_disk_of_a_run() {
+    let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (here, there) = (here.path(), there.path());
+    std::fs::write(here.join("small.toml"), SCENARIO).unwrap();
+    script(there, "absent", "#!/bin/sh\necho \"not installed for $*\" >&2\nexit 69\n");
+    let output = perf(here, &["run", "small.toml", "--generator-cores", "0", "--agent", &agent(there, "127.0.0.2")]);
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+
+    let result = Run::load(&here.join("perf/results/local/small.json")).unwrap();
+    assert!(result.figure("disk", "disk", "p50_ms").unwrap() > 0.0);
+    let [floor, publish] = &result.skipped[..] else { panic!("{:?}", result.skipped) };
+    assert!(floor.why.contains("on one machine"), "{floor:?}");
+    assert!(
+        publish.why.contains("not installed for prepare") && publish.why.ends_with("--host 127.0.0.2"),
+        "{publish:?}"
+    );
+    let tables = perf(here, &["report", "perf/results/local"]).stdout;
+    assert!(String::from_utf8_lossy(&tables).contains("Over a network, from "));
+}
+
+#[test]
+fn a_server_of_an_agent_is_watched_and_ends_with_it() {
+    let there = tempfile::tempdir().unwrap();
+    let argv =
+        format!(r#"["{PROGRAM}","floor-sender","--port=$5","--subscribers=9","--frames=1","--bytes=99","--rate=1"]"#);
+    let describe =
+        format!("#!/bin/sh\ncat <<END\n{{\"wire\":\"streamcast\",\"version\":\"1\",\"argv\":{argv}}}\nEND\n");
+    script(there.path(), "sender", &describe);
+    let request = StartRequest {
+        scripts: Path::new("unused"),
+        name: "sender",
+        root: Path::new("unused"),
+        address: Ipv4Addr::LOCALHOST.into(),
+        cores: &[0],
+        streams: &serde_json::Value::Null,
+        stream: "trades",
+        fanout: true,
+        patience_s: 60.0,
+    };
+    let mut server = Server::start_by(Agent::run(&agent(there.path(), "127.0.0.1")).unwrap(), &request).unwrap();
+    assert!(server.is_running() && server.usage().process_ns > 0 && server.memory().resident_bytes > 0);
+    let roots = || std::fs::read_dir(there.path().join("data")).unwrap().count();
+    assert_eq!(roots(), 1);
+    let address = server.address;
+    drop(server);
+    assert!(TcpStream::connect(address).is_err());
+    assert_eq!(roots(), 0);
+}
+
 #[test]
 fn mistakes_end_with_a_clear_error() {
     let folder = tempfile::tempdir().unwrap();
@@ -138,6 +197,14 @@ fn mistakes_end_with_a_clear_error() {
     fails(&["run", "small.toml", "--repeats", "0"], "--repeats");
     fails(&["run", "small.toml", "--time-scale", "nan"], "from 0.001 to 1000");
     fails(&["run", "small.toml", "--server-cores", "1000"], "cannot pin to cores [1000]");
+    fails(&["run", "small.toml", "--agent", "true"], "the agent `true` ended without an answer");
+    fails(&["run", "small.toml", "--agent", "echo Welcome"], "said `Welcome`");
+    let far = agent(here, "127.0.0.1");
+    fails(
+        &["run", "small.toml", "--agent", &far, "--server-cores", "1000"],
+        "server's machine: cannot pin to cores [1000]",
+    );
+    fails(&["agent", "--address", "0.0.0.0"], "at which the generator reaches this machine");
     fails(&["report", "nowhere"], "cannot read nowhere");
     let case = ["run", "small.toml", "--case", "publish", "--generator-cores", "0"];
     let only = |peer: &'static str| [&case[..], &["--peers", "peers", "--peer", peer]].concat();

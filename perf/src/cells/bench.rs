@@ -1,5 +1,6 @@
 //! What every case needs: options, servers, loads; and the choice of the case.
 
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
@@ -9,7 +10,7 @@ use crate::load::{Group, Load, LoadError, LoadSettings, Order, Plan, Purpose};
 use crate::results::{Outcome, RunSettings};
 use crate::row::RowWriter;
 use crate::scenario::{LakeOptions, STREAM, Scenario, Work};
-use crate::server::{MetricsError, PeerError, Server, ServerError, StartRequest, Task, TaskError};
+use crate::server::{Agent, AgentError, MetricsError, PeerError, Server, ServerError, StartRequest, Task, TaskError};
 use crate::wire::{Ask, WireError};
 
 /// Where things are and how the machine is shared out.
@@ -19,6 +20,8 @@ pub struct Options {
     pub scripts: PathBuf,
     /// Directory for data roots, on the filesystem that is to be measured.
     pub data: PathBuf,
+    /// The shell command that runs an agent, if servers are to run on its machine.
+    pub agent: Option<String>,
     pub run: RunSettings,
 }
 
@@ -35,6 +38,8 @@ pub enum CellError {
     Wire(#[from] WireError),
     #[error(transparent)]
     Metrics(#[from] MetricsError),
+    #[error(transparent)]
+    Agent(#[from] AgentError),
     /// The peer has nothing of the kind.
     #[error("{0}")]
     Unable(String),
@@ -48,6 +53,9 @@ impl CellError {
     /// Whether the peer simply is not there or cannot do this, rather than having failed at it.
     #[must_use]
     pub fn is_unavailable(&self) -> bool {
+        if let Self::Server(ServerError::Agent(AgentError::Refused(refusal))) = self {
+            return refusal.is_unavailable;
+        }
         matches!(
             self,
             Self::Unable(_)
@@ -94,6 +102,9 @@ impl<'b> Bench<'b> {
     /// # Errors
     /// When it cannot be measured at all; doubts are in the outcome's `problems`.
     pub fn measure(&self, work: &Work, peer: &str) -> Result<Outcome, CellError> {
+        if self.options.agent.is_some() && needs_one_machine(work) {
+            return Err(CellError::Unable("this case needs server and generator on one machine".to_owned()));
+        }
         match work {
             Work::Fanout(case) => fanout::measure(self, case, peer),
             Work::Ladder(case) => ladder::measure(self, case, peer),
@@ -145,6 +156,7 @@ impl<'b> Bench<'b> {
             scripts: &self.options.scripts,
             name: peer,
             root,
+            address: Ipv4Addr::LOCALHOST.into(),
             cores: &self.options.run.server_cores,
             streams,
             stream: STREAM,
@@ -166,7 +178,11 @@ impl<'b> Bench<'b> {
         lake: Option<&LakeOptions>,
     ) -> Result<Server, CellError> {
         let (root, streams) = (self.root(peer), self.streams(lake));
-        Ok(Server::start(&self.request(peer, fanout, &root, &streams))?)
+        let request = self.request(peer, fanout, &root, &streams);
+        Ok(match &self.options.agent {
+            None => Server::start(&request)?,
+            Some(command) => Server::start_by(Agent::run(command)?, &request)?,
+        })
     }
 
     /// Stops a server, moves all its rows into files, and starts it again on the same root.
@@ -212,6 +228,17 @@ impl<'b> Bench<'b> {
             purpose: Purpose::Publish,
         };
         Ok(load.open((0..count).map(plan), OPEN_S)?)
+    }
+}
+
+/// Whether a case looks into the server's files or, as the floor does, takes its times from the server's clock.
+fn needs_one_machine(work: &Work) -> bool {
+    match work {
+        Work::Fanout(_) | Work::Ladder(_) | Work::Publish(_) | Work::Idle(_) | Work::Disturb(_) | Work::Fsync(_) => {
+            false
+        }
+        Work::Replay(case) => case.sealed,
+        Work::Moving(_) | Work::Floor(_) | Work::Ingest(_) | Work::Steady(_) | Work::Open(_) => true,
     }
 }
 

@@ -126,8 +126,8 @@ impl Windows {
         let length_s = bench.seconds(case.window_s);
         let run = &bench.options.run;
         let cores = run.server_cores.iter().chain(&run.generator_cores).copied();
-        // A generator that sleeps is not held up by who has the core meanwhile.
-        let watch = Strangers::watch(cores).ok().filter(|_| run.spin);
+        // A generator that sleeps is not held up by who has the core meanwhile, and another machine's cores are not seen.
+        let watch = Strangers::watch(cores).ok().filter(|_| run.spin && bench.options.agent.is_none());
         if watch.is_some() {
             let expected = case.rate * length_s * case.subscribers as f64 * 1.1;
             load.groups[LIVE].latency.keep_events(expected as usize);

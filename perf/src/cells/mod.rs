@@ -19,3 +19,4 @@ mod window;
 
 pub use bench::{Bench, CellError, Options};
 pub use floor::{SenderArguments, run_sender};
+pub use fsync::synced_writes;

@@ -47,9 +47,21 @@ fn protocol(what: impl Display) -> TlsError {
 /// # Errors
 /// When there is no certificate in it.
 pub fn client(certificate: &Path) -> Result<Arc<ClientConfig>, TlsError> {
+    let pem = std::fs::read(certificate);
+    client_of(
+        certificate,
+        &pem.map_err(|error| TlsError::Certificate(certificate.display().to_string(), error.to_string()))?,
+    )
+}
+
+/// As [`client`], with what was read of the file.
+///
+/// # Errors
+/// As [`client`].
+pub fn client_of(certificate: &Path, pem: &[u8]) -> Result<Arc<ClientConfig>, TlsError> {
     let wrong = |error: &dyn Display| TlsError::Certificate(certificate.display().to_string(), error.to_string());
     let mut roots = RootCertStore::empty();
-    let found = CertificateDer::from_pem_file(certificate).map_err(|error| wrong(&error))?;
+    let found = CertificateDer::from_pem_slice(pem).map_err(|error| wrong(&error))?;
     roots.add(found).map_err(|error| wrong(&error))?;
     let mut provider = rustls::crypto::ring::default_provider();
     provider.cipher_suites.retain(|suite| suite.suite() == CipherSuite::TLS13_AES_128_GCM_SHA256);

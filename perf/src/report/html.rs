@@ -62,6 +62,9 @@ fn scenario(out: &mut String, run: &Run) {
         escape(&run.scenario.title),
         escape(&run.command)
     );
+    if let Some(host) = &run.generator_host {
+        let _ = write!(out, "<p>Over a network, from {}.</p>", escape(&host.in_short()));
+    }
     for work in &run.scenario.cases {
         case(out, run, work);
     }

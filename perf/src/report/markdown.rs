@@ -76,6 +76,9 @@ fn scenario(out: &mut String, run: &Run, elsewhere: Option<&str>, picture: Optio
     if let Some(processor) = elsewhere {
         let _ = writeln!(out, "On another machine: {processor}.\n");
     }
+    if let Some(host) = &run.generator_host {
+        let _ = writeln!(out, "Over a network, from {}.\n", host.in_short());
+    }
     if run.settings.time_scale < 1.0 {
         let _ = writeln!(out, "A quick look: all times are {} of the scenario's.\n", run.settings.time_scale);
     }

@@ -131,6 +131,7 @@ mod tests {
                 time_scale: 1.0,
             },
             host: Host::look(std::path::Path::new(".")),
+            generator_host: None,
             scenario: Scenario::parse(text, "x".to_owned()).unwrap(),
             outcomes,
             skipped: Vec::new(),

@@ -1,5 +1,6 @@
 //! The servers that are measured: how they are started, watched and stopped.
 
+mod agent;
 mod metrics;
 mod probe;
 mod process;
@@ -8,6 +9,7 @@ mod table;
 mod task;
 mod usage;
 
+pub use agent::{Agent, AgentError, Question, Refusal, Started};
 pub use metrics::{Metrics, MetricsError};
 pub use process::{Server, ServerError, StartRequest, clear_leftovers};
 pub use script::{Peer, PeerError};

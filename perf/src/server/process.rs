@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use rustls::ClientConfig;
 use serde_json::Value;
 
+use super::agent::{Agent, AgentError, Question, Started};
 use super::probe;
 use super::script::{Peer, PeerError};
 use super::table::Disk;
@@ -28,6 +29,8 @@ pub struct StartRequest<'r> {
     pub name: &'r str,
     /// Directory for this server alone; emptied first, removed at the end.
     pub root: &'r Path,
+    /// Where it listens, on a port that is free.
+    pub address: IpAddr,
     pub cores: &'r [usize],
     /// The declaration of the streams, and the name of the one that is used.
     pub streams: &'r Value,
@@ -45,6 +48,8 @@ pub enum ServerError {
     Peer(#[from] PeerError),
     #[error("cannot use {0}: {1}")]
     Root(PathBuf, io::Error),
+    #[error("cannot listen on {0}: {1}")]
+    Address(IpAddr, io::Error),
     #[error("cannot start {0}: {1}")]
     Start(String, io::Error),
     #[error("{name} ended at once ({status}); its log ends with: {log}")]
@@ -57,6 +62,8 @@ pub enum ServerError {
     Prepare(String, WireError),
     #[error("{0}: {1}")]
     Tls(String, TlsError),
+    #[error(transparent)]
+    Agent(#[from] AgentError),
 }
 
 /// Seconds in which a command between two starts must be through.
@@ -68,14 +75,21 @@ pub struct Server {
     pub address: SocketAddr,
     /// From exec to the first greeting, in milliseconds.
     pub greeting_ms: f64,
-    child: Child,
+    process: Process,
     tls: Option<Arc<ClientConfig>>,
-    cores: Vec<usize>,
     root: PathBuf,
     fanout: bool,
     name: String,
     /// Whether another one goes on with the root.
     succeeded: bool,
+}
+
+/// Who has started a server.
+enum Process {
+    /// This program, on these cores.
+    Own(Child, Vec<usize>),
+    /// An agent on another machine.
+    Elsewhere(Agent),
 }
 
 impl Server {
@@ -89,6 +103,26 @@ impl Server {
         Self::start_on(request).inspect_err(|_| {
             let _ = fs::remove_dir_all(request.root);
         })
+    }
+
+    /// As [`Server::start`], on the machine of an agent, which has scripts, a root and an address of its own.
+    ///
+    /// # Errors
+    /// As [`Server::start`], and when the agent does not answer.
+    pub fn start_by(agent: Agent, request: &StartRequest<'_>) -> Result<Self, ServerError> {
+        let StartRequest { name, fanout, patience_s, .. } = *request;
+        let Started { peer, address, greeting_ms, root, certificate } = agent.ask(&Question::Start {
+            name: name.to_owned(),
+            cores: request.cores.to_vec(),
+            streams: request.streams.clone(),
+            stream: request.stream.to_owned(),
+            fanout,
+            patience_s,
+        })?;
+        let tls = peer.tls.as_deref().zip(certificate).map(|(file, pem)| tls::client_of(file, pem.as_bytes()));
+        let tls = tls.transpose().map_err(|error| ServerError::Tls(name.to_owned(), error))?;
+        let (process, name) = (Process::Elsewhere(agent), name.to_owned());
+        Ok(Self { peer, address, greeting_ms, process, tls, root, fanout, name, succeeded: false })
     }
 
     /// Stops it, has commands run on its root, and starts it again there.
@@ -114,10 +148,10 @@ impl Server {
         let data = request.root.join("data").canonicalize().map_err(fail)?;
         let streams = request.root.join("streams.json");
         fs::write(&streams, request.streams.to_string()).map_err(fail)?;
-        let port = free_port().map_err(fail)?;
+        let address = free_port(request.address)?;
         let cores = request.cores.iter().map(usize::to_string).collect::<Vec<_>>().join(",");
-        let peer = Peer::prepare(request.scripts, request.name, &data, port, &cores, &streams)?;
-        Self::launch(peer, port, request)
+        let peer = Peer::prepare(request.scripts, request.name, &data, address, &cores, &streams)?;
+        Self::launch(peer, address, request)
     }
 
     /// As [`Server::start`], for a program that needs no script.
@@ -133,13 +167,14 @@ impl Server {
     ) -> Result<Self, ServerError> {
         let fail = |error| ServerError::Root(root.to_owned(), error);
         empty_root(root).map_err(fail)?;
-        let port = free_port().map_err(fail)?;
-        let (scripts, streams) = (Path::new(""), &Value::Null);
-        let request = StartRequest { scripts, name, root, cores, streams, stream, fanout: true, patience_s: 10.0 };
-        Self::launch(describe(port), port, &request)
+        let (scripts, streams, address) = (Path::new(""), &Value::Null, Ipv4Addr::LOCALHOST.into());
+        let request =
+            StartRequest { scripts, name, root, address, cores, streams, stream, fanout: true, patience_s: 10.0 };
+        let address = free_port(address)?;
+        Self::launch(describe(address.port()), address, &request)
     }
 
-    fn launch(peer: Peer, port: u16, request: &StartRequest<'_>) -> Result<Self, ServerError> {
+    fn launch(peer: Peer, address: SocketAddr, request: &StartRequest<'_>) -> Result<Self, ServerError> {
         let fail = |error| ServerError::Root(request.root.to_owned(), error);
         let tls = peer.tls.as_deref().map(tls::client).transpose();
         let tls = tls.map_err(|error| ServerError::Tls(request.name.to_owned(), error))?;
@@ -153,14 +188,12 @@ impl Server {
         affinity::pin_child(&mut command, request.cores);
         let started = clock::now_ns();
         let child = command.spawn().map_err(|error| ServerError::Start(program.clone(), error))?;
-        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         let mut server = Self {
             peer,
             address,
             greeting_ms: 0.0,
-            child,
+            process: Process::Own(child, request.cores.to_vec()),
             tls,
-            cores: request.cores.to_vec(),
             root: request.root.to_owned(),
             fanout: request.fanout,
             name: request.name.to_owned(),
@@ -206,32 +239,47 @@ impl Server {
         self.tls.clone()
     }
 
-    /// The processes that it consists of now.
+    /// The processes that it consists of now, on this machine.
     #[must_use]
     pub fn processes(&self) -> Vec<u32> {
-        usage::tree(self.child.id())
+        match &self.process {
+            Process::Own(child, _) => usage::tree(child.id()),
+            Process::Elsewhere(_) => Vec::new(),
+        }
     }
 
-    /// CPU time it has used so far.
+    /// CPU time it has used so far; none if it has ended.
     #[must_use]
     pub fn usage(&self) -> Usage {
-        Usage::of_tree(self.child.id(), &self.cores)
+        match &self.process {
+            Process::Own(child, cores) => Usage::of_tree(child.id(), cores),
+            Process::Elsewhere(agent) => agent.ask(&Question::Usage).unwrap_or_default(),
+        }
     }
 
     /// Memory it holds now.
     #[must_use]
     pub fn memory(&self) -> Memory {
-        Memory::of_tree(self.child.id())
+        match &self.process {
+            Process::Own(child, _) => Memory::of_tree(child.id()),
+            Process::Elsewhere(agent) => agent.ask(&Question::Memory).unwrap_or_default(),
+        }
     }
 
-    /// Whether it is still running.
+    /// Whether it is still running. It ends with its agent.
     pub fn is_running(&mut self) -> bool {
-        matches!(self.child.try_wait(), Ok(None))
+        match &mut self.process {
+            Process::Own(child, _) => matches!(child.try_wait(), Ok(None)),
+            Process::Elsewhere(agent) => agent.ask(&Question::IsRunning).unwrap_or(false),
+        }
     }
 
     /// The end of what it wrote to its log.
     #[must_use]
     pub fn log_tail(&self) -> String {
+        if let Process::Elsewhere(agent) = &self.process {
+            return agent.ask(&Question::LogTail).unwrap_or_else(|error| error.to_string());
+        }
         let text = fs::read(self.root.join("server.log")).unwrap_or_default();
         let tail = &text[text.len().saturating_sub(600)..];
         String::from_utf8_lossy(tail).trim().replace('\n', " | ")
@@ -247,7 +295,9 @@ impl Server {
                 Err(error) => error.to_string(),
             };
             let name = request.name.to_owned();
-            if let Ok(Some(status)) = self.child.try_wait() {
+            if let Process::Own(child, _) = &mut self.process
+                && let Ok(Some(status)) = child.try_wait()
+            {
                 return Err(ServerError::Ended { name, status: status.to_string(), log: self.log_tail() });
             }
             if Instant::now() > until {
@@ -258,25 +308,26 @@ impl Server {
     }
 
     fn stop(&mut self) {
-        if let Ok(pid) = libc::pid_t::try_from(self.child.id())
-            && matches!(self.child.try_wait(), Ok(None))
+        let Process::Own(child, _) = &mut self.process else { return };
+        if let Ok(pid) = libc::pid_t::try_from(child.id())
+            && matches!(child.try_wait(), Ok(None))
         {
             // SAFETY: the child has not been waited for, so the id is still its own.
             unsafe { libc::kill(pid, libc::SIGTERM) };
             let until = Instant::now() + Duration::from_secs(15);
-            while Instant::now() < until && matches!(self.child.try_wait(), Ok(None)) {
+            while Instant::now() < until && matches!(child.try_wait(), Ok(None)) {
                 std::thread::sleep(Duration::from_millis(5));
             }
         }
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        let _ = child.kill();
+        let _ = child.wait();
     }
 }
 
 impl Drop for Server {
     fn drop(&mut self) {
         self.stop();
-        if !self.succeeded {
+        if !self.succeeded && matches!(self.process, Process::Own(..)) {
             let _ = fs::remove_dir_all(&self.root);
         }
     }
@@ -303,6 +354,8 @@ pub fn clear_leftovers(data: &Path) {
     }
 }
 
-fn free_port() -> io::Result<u16> {
-    Ok(TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?.port())
+fn free_port(address: IpAddr) -> Result<SocketAddr, ServerError> {
+    TcpListener::bind((address, 0))
+        .and_then(|free| free.local_addr())
+        .map_err(|error| ServerError::Address(address, error))
 }

@@ -2,16 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process;
 
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 use crate::wire::Kind;
 
 /// What a script prints: one JSON object.
-#[derive(Debug, Clone, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Peer {
     /// The protocol it speaks.
@@ -60,7 +61,7 @@ pub enum PeerError {
 }
 
 impl Peer {
-    /// Asks `scripts`/`name` how to start a server on `root`, `port` and `cores` with the streams of `streams`.
+    /// Asks `scripts`/`name` how to start a server on `root`, `address` and `cores` with the streams of `streams`.
     ///
     /// # Errors
     /// When there is no such script, or it says that the server is not installed, or it fails.
@@ -68,17 +69,21 @@ impl Peer {
         scripts: &Path,
         name: &str,
         root: &Path,
-        port: u16,
+        address: SocketAddr,
         cores: &str,
         streams: &Path,
     ) -> Result<Self, PeerError> {
-        let port = port.to_string();
-        let options: [(&str, &OsStr); 4] = [
+        let (host, port) = (address.ip().to_string(), address.port().to_string());
+        let mut options: Vec<(&str, &OsStr)> = vec![
             ("root", root.as_ref()),
             ("port", port.as_ref()),
             ("cores", cores.as_ref()),
             ("streams", streams.as_ref()),
         ];
+        // A script for one machine need not know of it.
+        if address.ip() != Ipv4Addr::LOCALHOST {
+            options.push(("host", host.as_ref()));
+        }
         ask(scripts, name, "prepare", &options)
     }
 }

@@ -2,10 +2,12 @@
 
 use std::fs;
 
+use serde::{Deserialize, Serialize};
+
 use crate::clock;
 
 /// CPU time so far, in nanoseconds.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Usage {
     /// User and system time of the server's processes and those they started; of those that have ended in steps of 10 ms. Work for sockets that is done in the context of the server is in it.
     pub process_ns: u64,
@@ -32,7 +34,7 @@ impl Usage {
 }
 
 /// Memory of a process tree, in bytes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Memory {
     /// Resident: what the processes have in memory, shared pages counted in each.
     pub resident_bytes: u64,
