@@ -99,7 +99,7 @@ pub(crate) enum Phase {
 /// Why a connection ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ended {
-    /// The peer closed, or its socket failed.
+    /// The peer closed, or its socket failed, before we closed it.
     Peer,
     /// We closed it; the code we sent.
     Closed(u16),

@@ -499,7 +499,9 @@ impl<S> Engine<S> {
         self.counts.tls_shard_connections -= u64::from(conn.secured.is_some());
         self.counts.tls_kernel_connections -= u64::from(conn.kernel.is_some());
         self.gone.push((id, conn.room_watched));
-        self.ended.push((id, conn.session.take(), ended));
+        // Whoever was sent away and goes without a word has not left of its own accord.
+        let sent_away = conn.sent_close.filter(|_| ended == Ended::Peer && conn.peer_close.is_none());
+        self.ended.push((id, conn.session.take(), sent_away.map_or(ended, Ended::Closed)));
         if ended == Ended::Peer && conn.peer_close.is_some() {
             self.lingering.keep(conn.socket, self.wheel.now_s());
         }

@@ -333,6 +333,20 @@ impl SessionApp {
     }
 }
 
+fn cause_of(ended: Ended) -> CloseCause {
+    match ended {
+        Ended::Peer | Ended::HandedOver => CloseCause::Peer,
+        Ended::TimedOut | Ended::Closed(1011) => CloseCause::Keepalive,
+        Ended::Closed(1001) => CloseCause::Stopping,
+        Ended::Closed(1013) => CloseCause::Unfinished,
+        Ended::Closed(4409) => CloseCause::Superseded,
+        Ended::Closed(4429) => CloseCause::TooSlow,
+        Ended::Closed(1002 | 1007 | 1009) => CloseCause::Protocol,
+        Ended::Closed(code) if code >= 4400 => CloseCause::Refused,
+        Ended::Closed(_) => CloseCause::Peer,
+    }
+}
+
 impl App for SessionApp {
     type Session = Session;
     type Remote = Remote;
@@ -401,17 +415,9 @@ impl App for SessionApp {
 
     fn closed(&mut self, engine: &mut Engine<Session>, id: ConnId, session: Session, ended: Ended) {
         self.passes.forget(id);
-        self.count_closed(match ended {
-            Ended::Peer | Ended::HandedOver => CloseCause::Peer,
-            Ended::TimedOut | Ended::Closed(1011) => CloseCause::Keepalive,
-            Ended::Closed(1001) => CloseCause::Stopping,
-            Ended::Closed(1013) => CloseCause::Unfinished,
-            Ended::Closed(4409) => CloseCause::Superseded,
-            Ended::Closed(4429) => CloseCause::TooSlow,
-            Ended::Closed(1002 | 1007 | 1009) => CloseCause::Protocol,
-            Ended::Closed(code) if code >= 4400 => CloseCause::Refused,
-            Ended::Closed(_) => CloseCause::Peer,
-        });
+        if !matches!(&session, Session::Subscriber(subscriber) if subscriber.is_dropped) {
+            self.count_closed(cause_of(ended));
+        }
         match session {
             Session::Publisher(publisher) => self.publisher_gone(engine, id, *publisher),
             Session::Subscriber(subscriber) => self.subscriber_gone(*subscriber),

@@ -15,6 +15,7 @@ use super::served::{ServedStream, end_offset};
 use crate::journal::reader::{Page, PageRequest, RowFilter};
 use crate::schema::{Filter, KeyColumns, Predicate, Schema};
 use crate::stream::replay::{NotReplayable, Requested, Resolution, ResolveRequest};
+use crate::telemetry::CloseCause;
 use crate::wire::row::{bytes_below, offset_of_frame};
 use crate::wire::{CloseReason, Conflate, Greeting, OffsetParam, Target};
 
@@ -42,6 +43,8 @@ pub struct Subscriber {
     offset: Option<OffsetParam>,
     phase: Phase,
     counted: bool,
+    /// Whether it was dropped, and counted as closed then: it may stay for a minute, to take what was accepted for it.
+    pub(super) is_dropped: bool,
     /// Whether the hub counts it among those who are in no feed.
     away: bool,
     /// When it was last in the middle of a replay of several pages.
@@ -167,6 +170,7 @@ impl SessionApp {
                 offset,
                 phase,
                 counted: false,
+                is_dropped: false,
                 away: false,
                 replayed: None,
             };
@@ -409,6 +413,9 @@ impl SessionApp {
             let reason = CloseReason::TooSlow { backlog: u64::from(settings.max_backlog_frames) };
             // The shard has to hear of erasures as long as it has rows for it.
             session.goes_away(&mut self.hubs[session.stream.index as usize]);
+            if !std::mem::replace(&mut session.is_dropped, true) {
+                self.count_closed(CloseCause::TooSlow);
+            }
             engine.drop_lagging(lagging, reason.code(), &reason.reason());
         }
     }

@@ -1,0 +1,48 @@
+"""Connections that the broker ends are counted, when it does and by its reason: docs/operations.md says to alert on that."""
+
+import asyncio
+import unittest
+
+from broker import A, PATIENCE_S, Broker, Case, Closed, row, rows, stream
+from test_backlog import WIDE, Stalled
+
+
+class Causes(Case):
+    async def comes_to(self, broker: Broker, name: str, is_it) -> None:
+        """Waits until the sum of the series that have `name` in theirs is as wanted."""
+        found = None
+        try:
+            async with asyncio.timeout(PATIENCE_S):
+                while not is_it(found := sum(value for key, value in (await broker.metrics()).items() if name in key)):
+                    await asyncio.sleep(0.05)
+        except TimeoutError:
+            self.fail(f"{name} stays at {found}")
+
+    async def closed(self, broker: Broker, cause: str, count: int) -> None:
+        await self.comes_to(broker, f'cause="{cause}"', lambda found: found == count)
+
+    async def test_a_subscriber_counts_when_it_is_dropped_and_not_again_when_it_is_killed(self):
+        async with Broker(stream("r", A, max_backlog=64)) as broker:
+            stalled, _ = await Stalled.open(broker, "r")
+            await broker.publish("r", *(rows(i * 50, 50, WIDE) for i in range(160)))
+            await self.closed(broker, "too_slow", 1)
+            self.assertEqual((await broker.metrics())['streamcast_stream_subscribers{stream="r"}'], 1, "it is not let go yet")
+            stalled.abort()
+            await self.comes_to(broker, "streamcast_stream_subscribers", lambda found: found == 0)
+            await self.closed(broker, "too_slow", 1)
+            await self.closed(broker, "peer", 1)
+
+    async def test_who_is_sent_away_and_goes_without_a_word_has_not_left_by_itself(self):
+        async with Broker(stream("r", A, max_message_bytes=1024)) as broker:
+            publisher, _ = await broker.attach("r", "?publish")
+            publisher.send(row(1, WIDE).encode())
+            with self.assertRaises(Closed) as end:
+                await publisher.take()
+            self.assertEqual(end.exception.code, 1009)
+            publisher.abort()
+            await self.closed(broker, "protocol", 1)
+            await self.closed(broker, "peer", 0)
+
+
+if __name__ == "__main__":
+    unittest.main()
