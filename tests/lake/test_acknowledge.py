@@ -41,6 +41,11 @@ class Acknowledged(Case):
                 want = {writer * 1_000 + turn * 10 + row for writer in range(WRITERS) for turn in range(TURNS) for row in range(ROWS)}
                 self.assertEqual(sorted(found), sorted(want | {1_000_000}))
 
+    async def test_rows_that_were_answered_do_not_age_as_unpublished(self):
+        with Served('acknowledge = "table", publish_every_s = 3600') as broker:
+            self.assertEqual(self.insert(broker, [{"id": 1}])[0], 200)
+            self.assertEqual(broker.metrics()["streamcast_stream_unpublished_seconds"], 0)
+
     def write(self, broker: Served, writer: int):
         for turn in range(TURNS):
             rows = [{"id": writer * 1_000 + turn * 10 + row, "note": "x"} for row in range(ROWS)]

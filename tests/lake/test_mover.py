@@ -53,6 +53,14 @@ class Case(unittest.IsolatedAsyncioTestCase):
         asyncio.get_running_loop().set_debug(False)
 
 
+class Unmaintained(Case):
+    async def test_a_journal_that_nothing_leaves_is_seen_to_grow_and_to_age(self):
+        with Served("maintain = false, clean_every_s = 0.1") as broker:
+            await broker.publish(1, 200_000, per_frame=5_000)
+            until(lambda: broker.metrics()["streamcast_journal_bytes"] > 1 << 20, "the journal does not grow")
+            until(lambda: broker.metrics()["streamcast_stream_unpublished_seconds"] > 0, "its rows do not age")
+
+
 class Older(Case):
     async def test_a_root_that_is_older_than_its_table_adds_nothing_to_it(self):
         """A backup of the data root is put back, and its next rows get offsets that the table has."""

@@ -130,6 +130,11 @@ pub(super) fn start_purging(shared: &Arc<Shared>, stream: &Arc<Moved>, stop: &wa
         let sweep = is_due(&mut swept, look_every * PURGE_LOOKS_PER_SWEEP) || again;
         let over = is_due(&mut over, over_every);
         async move {
+            if !stream.settings.maintain {
+                // No other task does, and it is here that the journal grows.
+                shared.measure();
+                publish::look_at_lag(&shared, &stream)?;
+            }
             holes::complete_documents(&shared, &stream).await?;
             holes::publish_holes(&shared, &stream).await?;
             if over {
