@@ -1,7 +1,9 @@
 //! What the kernel knows of this process, from /proc.
 
 use std::collections::BTreeMap;
+use std::ffi::OsString;
 use std::fs;
+use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
 /// A reading of the process's own use of the machine. A figure the kernel would not tell is absent.
@@ -49,20 +51,38 @@ pub struct ThreadReading {
     pub waiting_s: f64,
 }
 
-/// The threads of this process by name; none where the kernel keeps no such account.
+/// Seconds of running and of waiting.
+type Times = (f64, f64);
+
+/// What was read of threads so far. Threads come and go, and a sum over those that are there would fall.
+struct Account {
+    by_name: BTreeMap<String, Times>,
+    /// The last reading of those that were there, by id.
+    last: BTreeMap<OsString, Times>,
+}
+
+static ACCOUNT: Mutex<Account> = Mutex::new(Account { by_name: BTreeMap::new(), last: BTreeMap::new() });
+
+/// The threads of this process by name, those that have ended with what they had when they were read last; none where the kernel
+/// keeps no such account.
 pub fn threads() -> Vec<ThreadReading> {
-    let mut by_name = BTreeMap::new();
+    let mut account = ACCOUNT.lock().unwrap_or_else(PoisonError::into_inner);
+    let last = std::mem::take(&mut account.last);
     for thread in fs::read_dir("/proc/self/task").into_iter().flatten().flatten() {
         let read = |file| fs::read_to_string(thread.path().join(file)).ok();
         // One may end between the two.
         let times = read("schedstat").and_then(|times| parse_schedstat(&times));
-        if let (Some(name), Some((running_s, waiting_s))) = (read("comm"), times) {
-            let sum = by_name.entry(name.trim_end().to_owned()).or_insert((0.0, 0.0));
-            *sum = (sum.0 + running_s, sum.1 + waiting_s);
-        }
+        let (Some(name), Some(now)) = (read("comm"), times) else { continue };
+        // With less than before it is another thread that has got this id.
+        let before = last.get(&thread.file_name()).filter(|before| before.0 <= now.0 && before.1 <= now.1);
+        let before = before.copied().unwrap_or_default();
+        let sum = account.by_name.entry(name.trim_end().to_owned()).or_default();
+        *sum = (sum.0 + (now.0 - before.0), sum.1 + (now.1 - before.1));
+        account.last.insert(thread.file_name(), now);
     }
-    let reading = |(name, (running_s, waiting_s))| ThreadReading { name, running_s, waiting_s };
-    by_name.into_iter().map(reading).collect()
+    let reading =
+        |(name, &(running_s, waiting_s)): (&String, _)| ThreadReading { name: name.clone(), running_s, waiting_s };
+    account.by_name.iter().map(reading).collect()
 }
 
 /// Time on a processor and time in a queue for one, in seconds (the kernel's Documentation/scheduler/sched-stats).
@@ -132,20 +152,20 @@ mod tests {
     fn threads_are_told_by_name_and_what_they_had_of_a_processor() {
         assert_eq!(parse_schedstat("1500000000 250000000 7\n"), Some((1.5, 0.25)));
         assert_eq!(parse_schedstat("1500000000\n"), None);
-        let busy = |name: &str| {
-            let work = || {
+        let busy_for = |ms: u128| {
+            let work = move || {
                 let begun = Instant::now();
-                while begun.elapsed().as_millis() < 20 {
+                while begun.elapsed().as_millis() < ms {
                     std::hint::spin_loop();
                 }
-                threads()
+                threads().into_iter().find(|thread| thread.name == "a-busy-thread").expect("this kernel tells")
             };
-            std::thread::Builder::new().name(name.to_owned()).spawn(work).unwrap().join().unwrap()
+            std::thread::Builder::new().name("a-busy-thread".to_owned()).spawn(work).unwrap().join().unwrap()
         };
-        let readings = busy("a-busy-thread");
-        let own = readings.iter().find(|thread| thread.name == "a-busy-thread").expect("this kernel tells");
-        assert!(own.running_s > 0.0 && own.waiting_s >= 0.0, "{own:?}");
-        assert!(!threads().contains(own), "one that has ended is not told");
+        let first = busy_for(100);
+        assert!(first.running_s > 0.0 && first.waiting_s >= 0.0, "{first:?}");
+        let second = busy_for(0);
+        assert!(second.running_s >= first.running_s, "what one that has ended had stays: {first:?}, {second:?}");
     }
 
     #[test]
