@@ -218,7 +218,7 @@ type Read<T, C> = (&'static str, &'static str, fn(&T) -> &C);
 const SHARD_COUNTERS: [Read<ShardCounters, AtomicU64>; 15] = [
     ("streamcast_connections_accepted_total", "Connections accepted.", |shard| &shard.accepted_total),
     ("streamcast_accept_errors_total", "Accepts that failed.", |shard| &shard.accept_errors_total),
-    ("streamcast_delivered_frames_total", "Row frames handed to sockets.", |shard| &shard.delivered_frames_total),
+    ("streamcast_delivered_frames_total", "Live row frames handed to sockets.", |shard| &shard.delivered_frames_total),
     ("streamcast_sent_bytes_total", "Bytes handed to sockets.", |shard| &shard.sent_bytes_total),
     ("streamcast_zero_copy_bytes_total", "Bytes handed to sockets without a copy for each.", |shard| {
         &shard.zero_copy_bytes_total
