@@ -20,6 +20,9 @@ const SPARE_BYTES: usize = 16 * 1024;
 /// About what a key takes besides its text: an allocation, and a place in a table that is half full.
 const ENTRY_BYTES: usize = 80;
 
+/// Bytes that are kept from row to row to put a key together in. A longer key does not leave its room behind.
+const KEPT_KEY_BYTES: usize = 1024;
+
 /// Rows between two offers of the core to those that need it for rows on their way.
 const PIECE_ROWS: usize = 64;
 
@@ -66,7 +69,6 @@ impl Latest {
 
     /// Takes in a frame and its row, which `index` was scanned from.
     pub(super) fn take(&mut self, frame: &[u8], row: &[u8], index: &RowIndex) {
-        self.key.clear();
         self.conflation.key.push(row, index, &mut self.key);
         let place = self.spans.len();
         if let Some(before) = self.places.get_mut(&self.key) {
@@ -76,6 +78,8 @@ impl Latest {
             self.places.insert(self.key.clone(), place);
             self.key_bytes += self.key.len() + ENTRY_BYTES;
         }
+        self.key.clear();
+        self.key.shrink_to(KEPT_KEY_BYTES);
         self.spans.push(self.frames.len()..self.frames.len() + frame.len());
         self.frames.extend_from_slice(frame);
         self.live_bytes += frame.len();
@@ -203,6 +207,16 @@ mod tests {
         }
         assert!(latest.live_bytes <= MAX_WAITING_BYTES + 100);
         assert_eq!(offsets(&latest.send(begun).0), (0..offset).collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn a_long_key_leaves_no_room_behind() {
+        let mut frame = Vec::new();
+        RowFramer::default().push(&mut frame, Some(1), 1, format!("{{\"s\":\"{}\"}}", "x".repeat(1 << 20)).as_bytes());
+        let mut latest = Latest::new(by_symbol(Duration::ZERO));
+        take(&mut latest, &frame);
+        assert_eq!(latest.send(Instant::now()).0, frame);
+        assert!(latest.key.capacity() <= KEPT_KEY_BYTES);
     }
 
     #[test]
