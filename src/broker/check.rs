@@ -26,7 +26,7 @@ pub fn check(config: &Config) -> Result<(), BrokerError> {
         if declared.durable {
             documents::default_prefix(&root, &declared.name, &declared.name)?;
             if is_new {
-                documents::check_new(&declared.name, declared.published.as_deref())?;
+                documents::check_new(&root, &declared.name, declared.published.as_deref())?;
             }
         }
     }

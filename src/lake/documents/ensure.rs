@@ -203,9 +203,10 @@ pub(crate) fn default_prefix(root: &Path, stream: &str, log: &str) -> Result<Str
 /// Refuses a place for the tables of a new stream that readers could not open.
 ///
 /// # Errors
-/// [`LakeError::Prefix`], with what is wrong.
-pub fn check_new(stream: &str, published: Option<&str>) -> Result<(), LakeError> {
-    published.map_or(Ok(()), |prefix| check_prefix(&below(prefix, stream)).map(drop))
+/// [`LakeError::Prefix`] or [`LakeError::Root`], with what is wrong.
+pub fn check_new(root: &Path, stream: &str, published: Option<&str>) -> Result<(), LakeError> {
+    let prefix = published.map_or_else(|| default_prefix(root, stream, stream), |prefix| Ok(below(prefix, stream)))?;
+    check_prefix(&prefix).map(drop)
 }
 
 /// Makes sure, before a stream is recorded, that no other has left documents or a table under its name, below `root` or where it is to
@@ -214,7 +215,7 @@ pub fn check_new(stream: &str, published: Option<&str>) -> Result<(), LakeError>
 /// # Errors
 /// As [`check_new`], [`LakeError::Unrecorded`], [`LakeError::Taken`], and when the directory cannot be made or the bucket not be read.
 pub fn prepare_new(root: &Path, stream: &str, declared: &Declared<'_>) -> Result<(), LakeError> {
-    check_new(stream, declared.published)?;
+    check_new(root, stream, declared.published)?;
     if let Some(found) = Documents::read_home(root, stream)? {
         return Err(LakeError::Unrecorded { stream: stream.to_owned(), path: found.source.into() });
     }
@@ -272,9 +273,8 @@ fn check_prefix(prefix: &str) -> Result<String, LakeError> {
         Some(path) if path.contains('%') => "contains a percent sign; write the path as it is, not percent-encoded",
         None if !prefix.starts_with("s3://") => "is neither file:///path nor s3://bucket/prefix",
         // Streams that were made before this was known stay as they are.
-        None if prefix.contains(['#', '?']) => {
-            "has a `#` or `?` in it, where readers of a bucket take the URI to end; call the stream something else, or \
-             publish it to a directory"
+        _ if prefix.contains(['#', '?']) => {
+            "has a `#` or `?` in it, where readers take the URI to end; call the stream, or the directory, something else"
         }
         _ => return Ok(prefix.to_owned()),
     };

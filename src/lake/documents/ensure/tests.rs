@@ -311,9 +311,13 @@ fn a_new_stream_in_a_bucket_has_a_name_that_a_uri_can_have() {
         let declared = Declared { published: Some("s3://b/pre"), first_ts_us: None, bucket };
         let error = ensure(dir.path(), &record(name), &declared).expect_err("nobody could read it").to_string();
         assert!(error.contains(&format!("s3://b/pre/{name}")) && error.contains("call the stream"), "{error}");
-        // On disk it is fine, and one that is there already stays as it is.
+        for published in [None, Some("file:///pub")] {
+            check_new(dir.path(), name, published).expect_err("the official client would find an empty table");
+        }
+        check_new(&dir.path().join(name), "t", None).expect_err("the same for the data root");
+        check_new(&dir.path().join(name), "t", Some("file:///pub")).expect("which its tables are not in");
+        // One that is recorded already stays as it is.
         ensure(dir.path(), &record(name), &Declared::default()).expect("written");
-        check_new(name, Some("file:///pub")).expect("read as it stands");
     }
 }
 
