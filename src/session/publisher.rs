@@ -499,13 +499,15 @@ fn ordered(count: u32) -> Outcome {
 impl ServedStream {
     /// What every greeting of the stream says.
     pub(super) fn greeting(&self) -> Greeting<'_> {
+        // Without columns its table has each row as one text, which readers would mix with the objects that are sent.
+        let metadata = self.metadata.as_ref().filter(|_| self.schema.is_some());
         Greeting {
             stream: &self.name,
             durable: self.durable(),
             group_commit: self.durable() && (self.settings.group_commit || self.retired.is_some()),
             schema: self.schema.as_ref().map(|schema| schema.canonical()),
-            metadata: self.metadata.as_ref().map(|(plain, _)| plain.as_str()),
-            metadata_hint: self.metadata.as_ref().map(|(_, hint)| hint.as_str()),
+            metadata: metadata.map(|(plain, _)| plain.as_str()),
+            metadata_hint: metadata.map(|(_, hint)| hint.as_str()),
             stream_id: self.stream_id.as_deref(),
             ..Greeting::default()
         }
