@@ -121,7 +121,11 @@ pub fn resolve<F: LogFacts>(request: &ResolveRequest, facts: &mut F) -> Result<R
     }
     let distance = frontier.abs_diff(offset);
     let first = facts.first_row_at_or_above(offset, frontier)?;
-    if let Some(max_replay) = request.max_replay.filter(|max_replay| distance > *max_replay)
+    let is_at_erased =
+        matches!(request.offset, Requested::At(_)) && first != Some(offset) && facts.is_erased(offset)?;
+    // The official client catches up from a table only if that has the very row it wants next, and whoever had every row when
+    // some were erased wants the marker.
+    if let Some(max_replay) = request.max_replay.filter(|max_replay| distance > *max_replay && !is_at_erased)
         && let Some(first) = first
     {
         // Rows are dense but for what was skipped, so they need not be counted one by one.
@@ -130,9 +134,7 @@ pub fn resolve<F: LogFacts>(request: &ResolveRequest, facts: &mut F) -> Result<R
             return Ok(Resolution::Refuse(NotReplayable::TooOld { offset, behind, max_replay }));
         }
     }
-    let passes_over = matches!(request.offset, Requested::After(_))
-        || (matches!(request.offset, Requested::At(_)) && first != Some(offset) && facts.is_erased(offset)?);
-    if passes_over {
+    if is_at_erased || matches!(request.offset, Requested::After(_)) {
         let end = first.unwrap_or(frontier);
         return Ok(if facts.skipped_between(offset, end)? == end.abs_diff(offset) {
             Resolution::Serve { start: offset }

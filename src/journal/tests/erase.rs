@@ -112,6 +112,7 @@ fn whoever_was_to_go_on_at_an_erased_row_goes_on_behind_it() {
             assert_eq!(ask(Requested::After(offset), None), Resolution::Serve { start: offset }, "{offset} at {step}");
         }
         assert_eq!(ask(Requested::At(3), Some(2)), Resolution::Serve { start: 3 }, "two rows are left behind it");
+        assert_eq!(ask(Requested::At(3), Some(1)), Resolution::Serve { start: 3 }, "no table has a row to go on at");
         assert!(matches!(ask(Requested::At(2), Some(2)), Resolution::Refuse(NotReplayable::TooOld { .. })));
         assert_eq!(texts(&rig.replay(1, 3, 7, 1 << 20).0), [row(4), row(5)]);
         if step == 0 {
