@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::error::ApiError;
 use super::retention::Retention;
 use crate::journal::Deleted;
-use crate::journal::reader::RowFilter;
+use crate::schema::Predicate;
 use crate::session::{Catalog, ServedStream};
 
 /// The validator that a stream is created with.
@@ -64,7 +64,7 @@ pub trait Directory: Send + Sync {
     ///
     /// # Errors
     /// 503 when they cannot be read.
-    fn find_unreplayed(&self, stream: u32, matches: RowFilter, most: usize) -> Result<Vec<i64>, ApiError>;
+    fn find_unreplayed(&self, stream: u32, filter: Arc<Predicate>, most: usize) -> Result<Vec<i64>, ApiError>;
 
     /// Waits until the rows of a stream below `end` are in its published table, `until` at the latest; `None` if nobody here
     /// publishes them.

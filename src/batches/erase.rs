@@ -11,7 +11,7 @@ use super::body::{broken, members, read, read_key};
 use super::error::ApiError;
 use super::follow::Follower;
 use super::limits::{MAX_ERASED, MAX_PAGE_ROWS};
-use super::read::Wanted;
+use super::read::{Wanted, row_filter};
 use super::render;
 use super::scan::Scanner;
 use super::service::{Service, Stream};
@@ -19,6 +19,7 @@ use super::signature::Signature;
 use super::time::iso_millis;
 use crate::journal::reader::RowFilter;
 use crate::journal::{Erased, Keyed, Marker, Operation};
+use crate::schema::Predicate;
 use crate::schema::json::Json;
 use crate::telemetry::now_us;
 
@@ -27,7 +28,7 @@ enum Erasure {
     /// The entries with these offsets, ascending.
     Entries(Vec<i64>),
     /// Every entry that matches.
-    Matching(RowFilter),
+    Matching(Arc<Predicate>),
 }
 
 /// A request for an erasure.
@@ -47,7 +48,9 @@ impl ErasureBody {
                     return Ok(());
                 }
                 "entryIds" => Erasure::Entries(offsets(stream, &read(body, scanner.value().map_err(broken)?)?)?),
-                "where" => Erasure::Matching(stream.filter(&read(body, scanner.value().map_err(broken)?)?.to_text())?),
+                "where" => {
+                    Erasure::Matching(stream.predicate(&read(body, scanner.value().map_err(broken)?)?.to_text())?)
+                }
                 _ => return Err(ApiError::invalid(format!("unknown member {member:?}"))),
             };
             match erasure.replace(found) {
@@ -155,9 +158,9 @@ impl Service {
     }
 
     /// The offsets of all entries that match, up to the present head, wherever they are.
-    async fn matching(self: &Arc<Self>, stream: &Arc<Stream>, filter: RowFilter) -> Result<Vec<i64>, ApiError> {
+    async fn matching(self: &Arc<Self>, stream: &Arc<Stream>, filter: Arc<Predicate>) -> Result<Vec<i64>, ApiError> {
         self.still_served(stream)?;
-        let mut offsets = self.matching_replayed(stream, Arc::clone(&filter)).await?;
+        let mut offsets = self.matching_replayed(stream, row_filter(Arc::clone(&filter))).await?;
         // Afterwards: what leaves this machine meanwhile is then there.
         let (directory, id) = (self.directory(), stream.journal_id);
         let others = self.in_store_of(stream, move || directory.find_unreplayed(id, filter, MAX_ERASED + 1)).await;

@@ -69,10 +69,14 @@ impl Stream {
     /// # Errors
     /// 400 if it is none, or does not suit the stream.
     pub fn filter(&self, text: &str) -> Result<RowFilter, ApiError> {
+        self.predicate(text).map(row_filter)
+    }
+
+    /// As [`Stream::filter`], before it is made a function.
+    pub(super) fn predicate(&self, text: &str) -> Result<Arc<Predicate>, ApiError> {
         let refuse = |error: &dyn std::error::Error| ApiError::new(400, "invalid_where", error.to_string());
         let filter = Filter::parse(text).map_err(|error| refuse(&error))?;
-        let predicate = Predicate::compile(&filter, self.served.schema.as_ref()).map_err(|error| refuse(&error))?;
-        Ok(Arc::new(move |row: &[u8]| predicate.matches(row)))
+        Predicate::compile(&filter, self.served.schema.as_ref()).map(Arc::new).map_err(|error| refuse(&error))
     }
 
     /// The boundary of a cursor.
@@ -82,6 +86,10 @@ impl Stream {
     pub fn position(&self, cursor: &str) -> Result<i64, ApiError> {
         self.tokens.read_cursor(cursor).ok_or_else(ApiError::cursor)
     }
+}
+
+pub(super) fn row_filter(predicate: Arc<Predicate>) -> RowFilter {
+    Arc::new(move |row: &[u8]| predicate.matches(row))
 }
 
 impl Service {

@@ -13,10 +13,10 @@ use super::{build, remains};
 use crate::batches::retention::Retention;
 use crate::batches::{ApiError, Directory, FirstValidator};
 use crate::config::StreamConfig;
-use crate::journal::reader::RowFilter;
 use crate::journal::{Deleted, JournalError};
 use crate::lake::documents::Documents;
 use crate::lake::life::{self, Gone, delete_published};
+use crate::schema::Predicate;
 use crate::session::{Catalog, ServedStream};
 use crate::telemetry::now_us;
 
@@ -137,8 +137,8 @@ impl Directory for Streams {
         }
     }
 
-    fn find_unreplayed(&self, stream: u32, matches: RowFilter, most: usize) -> Result<Vec<i64>, ApiError> {
-        self.lake().find_unreplayed(stream, matches, most).map_err(|error| match error {
+    fn find_unreplayed(&self, stream: u32, filter: Arc<Predicate>, most: usize) -> Result<Vec<i64>, ApiError> {
+        self.lake().find_unreplayed(stream, filter, most).map_err(|error| match error {
             crate::lake::mover::MoverError::Unknown(_) => ApiError::out_of_service(),
             error => unkept(&error),
         })

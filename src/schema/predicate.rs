@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use super::binary::Encoding;
 use super::columns::{ColumnKind, Schema};
 use super::filter::{Filter, FilterError};
 use super::index::RowIndex;
@@ -73,6 +74,32 @@ impl Predicate {
         Predicate { terms: Vec::new(), key: key(&[]) }
     }
 
+    /// The same filter for the rows of a log from before a migration, with the schema `then`; it was compiled with `now`. A
+    /// column keeps its type, but its bytes may have been written in another way.
+    #[must_use]
+    pub fn for_earlier_log(&self, now: &Schema, then: &Schema) -> Predicate {
+        let mut terms = self.terms.clone();
+        for term in &mut terms {
+            let Some(column) = term.place.map(|place| &now.columns()[place]) else { continue };
+            term.place = then.find(&column.name).filter(|_| !then.is_any_object());
+            let ColumnKind::Binary { encoding, .. } = column.kind else { continue };
+            match term.place.map(|place| &then.columns()[place].kind) {
+                Some(ColumnKind::Binary { encoding: before, .. }) => {
+                    term.texts = term.texts.iter().filter_map(|text| rewritten(text, encoding, *before)).collect();
+                }
+                // Without a schema digits stayed as they were sent.
+                None if encoding == Encoding::Base16 => {
+                    let capitals = term.texts.iter().filter(|text| text.starts_with(b"\""));
+                    let capitals: Vec<Box<[u8]>> = capitals.map(|text| text.to_ascii_uppercase().into()).collect();
+                    term.texts.extend(capitals);
+                }
+                _ => {}
+            }
+            term.texts.sort_unstable();
+        }
+        Predicate { key: key(&terms), terms }
+    }
+
     /// A text that two filters of one stream share exactly if they match the same rows by construction; it is
     /// the same for reordered terms and members and for other forms of a number.
     #[must_use]
@@ -99,6 +126,21 @@ impl Predicate {
     pub fn matches_indexed(&self, row: &[u8], index: &RowIndex) -> bool {
         self.terms.iter().all(|term| term.matches(index.value(row, term.place, &term.name)))
     }
+}
+
+/// The canonical text of bytes.
+fn quoted_bytes(bytes: &[u8], encoding: Encoding) -> Box<[u8]> {
+    let mut quoted = vec![b'"'];
+    encoding.encode(bytes, &mut quoted);
+    quoted.push(b'"');
+    quoted.into()
+}
+
+/// The canonical text of the same bytes in another encoding; `None` for a text that is not one of bytes.
+fn rewritten(text: &[u8], from: Encoding, to: Encoding) -> Option<Box<[u8]>> {
+    let mut bytes = Vec::new();
+    from.decode(str::from_utf8(text.strip_prefix(b"\"")?.strip_suffix(b"\"")?).ok()?, &mut bytes)?;
+    Some(quoted_bytes(&bytes, to))
 }
 
 /// The values that a term compares with.
@@ -146,10 +188,7 @@ impl Term {
                 (Some(ColumnKind::Binary { encoding, .. }), Json::String(text)) => {
                     let mut bytes = Vec::new();
                     encoding.decode(text, &mut bytes).ok_or("the text does not decode as the column's bytes")?;
-                    let mut quoted = vec![b'"'];
-                    encoding.encode(&bytes, &mut quoted);
-                    quoted.push(b'"');
-                    texts.insert(quoted.into_boxed_slice());
+                    texts.insert(quoted_bytes(&bytes, *encoding));
                 }
                 (_, Json::String(text)) => {
                     let mut quoted = Vec::new();

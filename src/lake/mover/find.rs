@@ -11,35 +11,35 @@ use super::replay::readable;
 use super::shared::{Shared, blocking};
 use super::source::source_of;
 use super::stream::Moved;
-use crate::journal::reader::RowFilter;
 use crate::lake::columns::FileRows;
+use crate::schema::Predicate;
 
 /// The offsets of matching rows of a stream that are not erased and that no replay gives, ascending; no more than `most`
-/// of them. A column has one type in all logs, so a filter of the stream compares their rows as well; one that a log
-/// lacks is null there.
+/// of them. A column that a log lacks is null there.
 pub(super) async fn find(
     shared: &Arc<Shared>,
     stream: &Arc<Moved>,
-    matches: RowFilter,
+    filter: Arc<Predicate>,
     most: usize,
 ) -> Result<Vec<i64>, MoverError> {
     // Purged or not, all of them are looked at.
     let mut logs = finished::find(shared, stream, i64::MAX).await?.logs;
     logs.push(Arc::clone(stream));
-    let (shared, current, handle) = (Arc::clone(shared), stream.log, Handle::current());
+    let (shared, current, handle) = (Arc::clone(shared), Arc::clone(stream), Handle::current());
     blocking(move || {
         let mut found = Vec::new();
         shared.read(|reader| {
             for log in &logs {
                 let view = log.view(&shared.catalog)?;
                 let replayed = readable(log);
-                for file in view.files.iter().filter(|file| log.log != current || !replayed(file)) {
+                let filter = filter.for_earlier_log(current.layout.schema(), log.layout.schema());
+                for file in view.files.iter().filter(|file| log.log != current.log || !replayed(file)) {
                     let source = source_of(&shared.store, Some(&handle), file)?;
                     let mut rows = FileRows::open(source, &log.layout, view.start_offset, i64::MAX)?;
                     let mut erased = reader.in_hole(log.id);
                     while let Some(row) = rows.peek()? {
                         let offset = row.offset;
-                        if matches(row.line) && !erased(offset)? {
+                        if filter.matches(row.line) && !erased(offset)? {
                             found.push(offset);
                             if found.len() == most {
                                 return Ok(());

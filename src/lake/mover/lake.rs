@@ -21,12 +21,12 @@ use super::{
     acknowledge, background, clean, compact, evict, find, holes, in_step, publish, purge, recall, remains, repair,
     seal, tasks,
 };
-use crate::journal::reader::RowFilter;
 use crate::journal::{Archive, JobSender, RowReader, StreamRecord};
 use crate::lake::catalog::{Catalog, LogView};
 use crate::lake::documents::Objects;
 use crate::lake::store::Store;
 use crate::lake::table::{Swept, Table};
+use crate::schema::Predicate;
 use crate::telemetry::Telemetry;
 
 /// How long a task that works when it is told to stop may go on, beyond the deadline of the stop.
@@ -368,9 +368,9 @@ impl Lake {
     ///
     /// # Errors
     /// As [`Lake::flush`], and when a file is damaged.
-    pub fn find_unreplayed(&self, stream: u32, matches: RowFilter, most: usize) -> Result<Vec<i64>, MoverError> {
+    pub fn find_unreplayed(&self, stream: u32, filter: Arc<Predicate>, most: usize) -> Result<Vec<i64>, MoverError> {
         let stream = self.shared.stream(stream).ok_or_else(|| MoverError::Unknown(format!("number {stream}")))?;
-        self.block_on(find::find(&self.shared, &stream, matches, most))
+        self.block_on(find::find(&self.shared, &stream, filter, most))
     }
 
     /// What all tasks share.

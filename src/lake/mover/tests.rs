@@ -11,9 +11,9 @@ use streamcast_shards::manner::Manner;
 use super::*;
 use crate::journal::reader::{Page, PageRequest, Readers};
 use crate::journal::{Append, CommitSink, GroupCommit, Job, Journal, JournalSettings, StreamRecord, StreamSpec, open};
-use crate::lake::catalog::Tier;
+use crate::lake::catalog::{Tier, Trash};
 use crate::lake::documents;
-use crate::schema::Schema;
+use crate::schema::{Predicate, Schema};
 use crate::stream::replay::{NotReplayable, Requested, Resolution, ResolveRequest};
 use crate::telemetry::{StreamCounters, Telemetry};
 use crate::wire::RowBatch;
@@ -318,7 +318,7 @@ fn a_stream_that_has_left_is_not_said_to_have_no_matching_row() {
     append(dir.path(), &[], 1..11);
     let here = rig(dir.path(), &[], None, false);
     here.lake.remove(here.record.id);
-    assert!(here.lake.find_unreplayed(here.record.id, Arc::new(|_| true), 1).is_err());
+    assert!(here.lake.find_unreplayed(here.record.id, Arc::new(Predicate::everything()), 1).is_err());
 }
 
 #[test]
