@@ -72,6 +72,18 @@ class Loss(Case):
             await broker.start()
             self.assertEqual(await broker.publish("r", row(5)), [{"ok": [5 + 2 * FENCE]}])
 
+    async def test_a_stream_without_a_schema_comes_back_from_its_table_as_one(self):
+        broker = Broker(stream("r", None, durable=True))
+        tables = broker.config["streams"][0]["published"] = f"file://{broker.home}/tables"
+        async with broker:
+            await broker.publish("r", '{"any":1}')
+            await flushed(broker)
+            shutil.rmtree(broker.root)
+            broker.tool("restore", "r", "--published", tables, "--table-alone")
+            await broker.start()
+            self.assertIn("ok", (await broker.publish("r", '{"other":2}'))[0])
+            self.assertEqual([row for _, _, row in await broker.log_of("r")], [{"any": 1}, {"other": 2}])
+
     async def test_what_files_and_documents_know_is_kept(self):
         async with Broker(stream("r", A)) as broker:
             await broker.publish("r", rows(1, 3))

@@ -13,6 +13,9 @@ use super::error::ColumnsError;
 use super::layout::{ENCODING_KEY, Layout, OFFSET_COLUMN, STAMP_COLUMN, field_id};
 use crate::schema::Schema;
 
+/// The key in the Arrow schema's metadata which says that its one column holds the rows of a stream without a schema.
+const ANY_OBJECT_KEY: &str = "streamcast.any_object";
+
 impl Layout {
     /// The table's schema, with id 0.
     ///
@@ -41,7 +44,8 @@ impl Layout {
     /// [`ColumnsError::Layout`] if the library refuses it.
     pub fn arrow_schema_hex(&self) -> Result<String, ColumnsError> {
         let refused = |error: arrow::error::ArrowError| ColumnsError::Layout(error.to_string());
-        let schema = ArrowSchema::new(self.application_fields());
+        let marks = self.schema().is_any_object().then(|| (ANY_OBJECT_KEY.to_owned(), "true".to_owned()));
+        let schema = ArrowSchema::new_with_metadata(self.application_fields(), marks.into_iter().collect());
         let options = IpcWriteOptions::try_new(8, false, MetadataVersion::V5).map_err(refused)?;
         let mut tracker = DictionaryTracker::new(true);
         let message =
@@ -61,7 +65,9 @@ impl Layout {
             .map_err(|error| recorded(format!("the property litelink.arrow_schema is not hexadecimal: {error}")))?;
         let schema = super::guard::guarded(|| convert::try_schema_from_ipc_buffer(&bytes))
             .map_err(|why| recorded(format!("the property litelink.arrow_schema is damaged: {why}")))?;
-        Self::from_arrow(schema.fields().iter().map(AsRef::as_ref))
+        let layout = Self::from_arrow(schema.fields().iter().map(AsRef::as_ref))?;
+        let any_object = Self::new(&Schema::any_object())?;
+        Ok(if schema.metadata().contains_key(ANY_OBJECT_KEY) && layout == any_object { any_object } else { layout })
     }
 
     /// The layout of a table that some other program has written: binary columns are taken for base64.
