@@ -22,6 +22,7 @@ use crate::batches::{Answers, FirstValidator};
 use crate::config::{Config, StreamConfig};
 use crate::journal::reader::{Page, PageRequest, ReaderHandle};
 use crate::journal::{Errand, Job, JobSender, Office, StreamRecord};
+use crate::lake::documents::check_new;
 use crate::lake::mover::Lake;
 use crate::registry::Registry;
 use crate::session::{Catalog, CatalogCell, Remote, ServedStream};
@@ -257,6 +258,9 @@ impl Streams {
             }
         }
         let is_new = declared.durable && self.clear_the_way(&declared.name)?;
+        if is_new {
+            check_new(&self.root, &declared.name, declared.published.as_deref())?;
+        }
         let schema = build::compile(declared, is_new)?;
         let (record, counters) = match build::spec(declared, schema.as_ref()) {
             None => (None, build::counters_of(declared, None)),

@@ -130,10 +130,12 @@ pub(super) fn all(connection: &Connection, stream: u32) -> rusqlite::Result<Vec<
     holes.collect()
 }
 
-/// How many offsets of every stream are in holes.
+/// How many offsets of every stream are in holes, from its first on: a restore brings those of logs that retention has dropped.
 pub(super) fn totals(connection: &Connection) -> rusqlite::Result<Vec<(u32, i64)>> {
-    let mut statement =
-        connection.prepare("SELECT stream, sum(end_offset - first_offset) FROM skipped GROUP BY stream")?;
+    let mut statement = connection.prepare(
+        "SELECT stream, sum(max(0, hole.end_offset - max(hole.first_offset, streams.first_offset)))
+         FROM skipped AS hole JOIN streams ON streams.id = stream GROUP BY stream",
+    )?;
     let rows = statement.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?;
     rows.collect()
 }

@@ -65,3 +65,54 @@ class Everywhere(ApiCase):
         self.erase(1, name="c")
         await self.offline("flush", "t")
         await self.in_tables([])
+
+
+def hashes(encoding: str) -> dict:
+    return {"type": "object", "properties": {"h": {"type": "string", "contentEncoding": encoding}}, "required": ["h"]}
+
+
+class Lifelong(ApiCase):
+    async def migrate(self, schema: dict) -> None:
+        (self.broker.home / "next.json").write_text(json.dumps(schema))
+        await self.offline("migrate", "t", "--schema", str(self.broker.home / "next.json"))
+
+    def insert(self, *texts: str) -> None:
+        self.assertEqual(self.api.insert("t", [{"h": text} for text in texts]).status, 200)
+
+    async def test_a_filter_means_the_same_bytes_however_a_log_has_written_them(self):
+        self.api.create("t")
+        self.insert("DEADBEEF", "deadbeef", "00")
+        await self.migrate(hashes("base16"))
+        self.insert("deadbeef", "11112222", "0102")
+        self.assertEqual(self.api.erase("t", where={"h": "deadbeef"}).json["erased"], 3)
+        await self.migrate(hashes("base64"))
+        self.insert("AQI=")
+        # Also base64, of other bytes.
+        self.assertEqual(self.api.erase("t", where={"h": "11112222"}).json["erased"], 0)
+        self.assertEqual(self.api.erase("t", where={"h": "AQI="}).json["erased"], 2)
+
+    async def test_holes_in_what_retention_has_dropped_are_not_taken_off_the_count_after_a_restore(self):
+        self.api.create("t", schema=hashes("base16"))
+        self.insert(*["00"] * 8, "01")
+        self.assertEqual(self.api.erase("t", where={"h": "00"}).json["erased"], 8)
+        await self.migrate(hashes("base64"))
+        self.api.close()
+        await self.broker.stop()
+        self.broker.tool("retain", "t", "--max-age", "1s")
+        time.sleep(1.1)
+        self.broker.tool("maintain")
+        self.broker.tool("retain", "t", "--max-age", "none")
+        lost, self.broker.root = self.broker.root, self.broker.home / "new"
+        self.broker.tool("restore", "t", "--published", f"file://{lost}")
+        await self.broker.start()
+        self.insert("AQI=", "AQI=")
+        self.assertEqual(self.api.get("/v1/streams/t").json["entryCount"], 2)
+
+    async def test_no_stream_is_made_whose_table_the_official_client_would_find_empty(self):
+        self.api.close()
+        await self.broker.stop()
+        self.broker.root = self.broker.home / "job#1"
+        await self.broker.start()
+        self.assertGreaterEqual(self.api.create("t").status, 500)
+        self.assertIn("where readers take the URI to end", self.broker.tail())
+        self.assertEqual(self.api.get("/v1/streams/t").status, 404)
