@@ -322,7 +322,8 @@ fn hint(code: &str) -> &'static str {
         }
         "static_stream" => "; the broker's configuration declares this stream: change it there",
         "migration_required" => {
-            "; the stream is there with other columns or another order: give these, then `remote migrate`"
+            "; the stream is there with other columns or another order: give these, then `remote migrate`. One without a \
+             schema cannot be taken up: `migrate` gives it one while the broker is stopped"
         }
         "invalid_name" => {
             "; a name is up to 128 letters, digits, `_`, `.` and `-`, begins with a letter or a digit, and is none of the broker's own"

@@ -215,7 +215,11 @@ pub(super) fn check_names(layout: &Layout, names: &[String]) -> Result<(), OpenE
             return refuse(format!("the column {name:?} is written by the log; leave it out"));
         }
         if layout.place(name).is_none() {
-            return refuse(format!("the stream has no column {name:?}"));
+            let way_out = match layout.schema().is_any_object() {
+                true => "; without a schema it takes lines of JSON, or one column `entry` with the text of an object",
+                false => "",
+            };
+            return refuse(format!("the stream has no column {name:?}{way_out}"));
         }
         if !seen.insert(name.as_str()) {
             return refuse(format!("the column {name:?} is there twice"));
