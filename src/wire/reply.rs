@@ -3,6 +3,9 @@
 use super::publish::Seq;
 use crate::schema::json::{push_i64, push_string};
 
+/// Bytes that are left of each end of a longer detail. It may name a key of a megabyte, and many replies may wait.
+const DETAIL_END_BYTES: usize = 1024;
+
 /// Appends `{"ok":[…]}`: one entry per row.
 ///
 /// `prior` are the offsets, as far as remembered, of an exactly-once frame's leading rows that the log already has;
@@ -69,7 +72,13 @@ fn push_error(out: &mut Vec<u8>, error: &str, detail: &str) {
     out.extend_from_slice(b"{\"error\":\"");
     out.extend_from_slice(error.as_bytes());
     out.extend_from_slice(b"\",\"detail\":");
-    push_string(out, detail);
+    if detail.len() > 2 * DETAIL_END_BYTES {
+        let begin = &detail[..detail.floor_char_boundary(DETAIL_END_BYTES)];
+        let end = &detail[detail.ceil_char_boundary(detail.len() - DETAIL_END_BYTES)..];
+        push_string(out, &format!("{begin}…{end}"));
+    } else {
+        push_string(out, detail);
+    }
     out.push(b'}');
 }
 
@@ -103,5 +112,12 @@ mod tests {
             text(|out| push_gap(out, 1, &huge)),
             "{\"error\":\"gap\",\"expected\":1,\"got\":123456789012345678901}"
         );
+    }
+
+    #[test]
+    fn a_long_detail_keeps_its_ends() {
+        let reply = text(|out| push_rejected(out, &format!("column {} is not declared", "€".repeat(300_000))));
+        assert!(reply.len() < 2_100 && reply.contains("\"column €") && reply.contains("€…€"), "{reply}");
+        assert!(reply.ends_with("€ is not declared\"}"));
     }
 }
