@@ -21,6 +21,7 @@ use super::activity::Activity;
 use super::caller::PeerAddress;
 use super::handed::HandedSocket;
 use super::lent::lend;
+use super::pieces::in_pieces;
 use super::places::Place;
 use super::routes::App;
 use super::spelled::Spelled;
@@ -163,7 +164,7 @@ async fn converse<S>(
                 activity.ends_by_close();
             }
             activity.answered(Instant::now());
-            Ok::<_, Infallible>(response)
+            Ok::<_, Infallible>(response.map(|body| in_pieces(body, ())))
         }
     });
     let connection = http1::Builder::new()

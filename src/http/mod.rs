@@ -21,6 +21,7 @@ mod lookout;
 mod metrics;
 mod openapi;
 mod page;
+mod pieces;
 mod places;
 mod plain;
 mod process;

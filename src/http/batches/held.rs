@@ -1,48 +1,16 @@
-//! Bodies of long answers, given to the connection piece by piece: it would make a copy of what it gets at once, and keep that
-//! for however long nobody reads it.
+//! Bodies of long answers: written already, or while they are taken.
 
-use std::convert::Infallible;
-use std::pin::Pin;
-use std::task::{Context, Poll};
-
-use axum::body::{Body, HttpBody};
+use axum::body::Body;
 use bytes::Bytes;
 use futures_util::stream;
-use hyper::body::{Frame, SizeHint};
 
 use crate::batches::ApiError;
 use crate::batches::room::Taken;
-
-/// Bytes of a piece.
-const PIECE_BYTES: usize = 64 << 10;
-
-struct Held {
-    left: Bytes,
-    _room: Taken,
-}
-
-impl HttpBody for Held {
-    type Data = Bytes;
-    type Error = Infallible;
-
-    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        let length = self.left.len().min(PIECE_BYTES);
-        let piece = self.left.split_to(length);
-        Poll::Ready((length > 0).then(|| Ok(Frame::data(piece))))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.left.is_empty()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        SizeHint::with_exact(self.left.len() as u64)
-    }
-}
+use crate::http::pieces::in_pieces;
 
 /// An answer that is written already, with the room that it has until it is taken.
 pub fn held(answer: Bytes, room: Taken) -> Body {
-    if answer.len() <= PIECE_BYTES { Body::from(answer) } else { Body::new(Held { left: answer, _room: room }) }
+    in_pieces(Body::from(answer), room)
 }
 
 /// An answer that is written while it is taken. One that goes wrong ends without its end, which the reader sees; what is wrong
