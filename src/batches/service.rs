@@ -249,6 +249,7 @@ impl Service {
     /// Forgets a stream that is out of service for ever.
     pub(super) fn forget(&self, stream: &Stream) {
         self.known.write().unwrap_or_else(PoisonError::into_inner).remove(&stream.journal_id);
+        self.recorded.lock().unwrap_or_else(PoisonError::into_inner).validators.remove(&stream.journal_id);
     }
 
     /// The answer for the id of a deleted stream.

@@ -88,6 +88,10 @@ impl Dispatch {
                 column.by_text.remove(text);
             }
         }
+        // One that stays does not keep the room of thousands that have gone.
+        if column.by_text.capacity() > 8 * column.by_text.len() + 64 {
+            column.by_text.shrink_to(2 * column.by_text.len());
+        }
         if column.by_text.is_empty() && column.null.is_empty() {
             self.columns.swap_remove(place);
         }
@@ -149,6 +153,19 @@ mod tests {
                 assert!(asked <= 3, "{asked} of {form}");
             }
         }
+    }
+
+    #[test]
+    fn a_long_list_that_has_gone_leaves_no_room_behind() {
+        let compile =
+            |text: String| Predicate::compile(&Filter::parse(&text).expect("a filter"), None).expect("it compiles");
+        let (short, long) =
+            (compile(json!({"a": -1}).to_string()), compile(json!({"a": Vec::from_iter(0..10_000)}).to_string()));
+        let mut dispatch = Dispatch::new();
+        dispatch.insert(0, &short);
+        dispatch.insert(1, &long);
+        dispatch.remove(1, &long);
+        assert!(dispatch.columns[0].by_text.capacity() < 100);
     }
 
     proptest! {

@@ -328,6 +328,7 @@ impl Hub {
             filtered.ends.clear();
             // A filter that let a large block through once should not hold its memory for ever.
             filtered.bytes.shrink_to(64 * 1024);
+            filtered.ends.shrink_to(4 * 1024);
         }
         behind
     }
@@ -362,6 +363,11 @@ impl Hub {
         }
         if self.gone.len() > gone_before {
             self.by_key.retain(|_, place| self.filtered[*place as usize].is_some());
+        }
+        if !self.filtered.is_empty() && self.free.len() == self.filtered.len() {
+            // A hub outlasts its stream.
+            (self.filtered, self.free, self.gone, self.touched) = Default::default();
+            (self.by_key, self.timers, self.dispatch) = Default::default();
         }
         if self.feed.is_some_and(|feed| engine.remove_feed(feed)) {
             self.feed = None;
