@@ -313,6 +313,8 @@ pub struct ShardCounters {
     pub feed_bytes: AtomicI64,
     /// Bytes of frames that wait for room in the writer's queue, one a publisher, at the last look.
     pub held_bytes: AtomicI64,
+    /// About the memory that the filters of its subscribers take, in bytes.
+    pub filter_bytes: AtomicI64,
     /// Feeds that exist now.
     pub feeds: AtomicI64,
     /// The largest distance of a subscriber from the end of its feed, in frames, at the last look.

@@ -260,6 +260,7 @@ impl Broker {
             inboxes: self.peers.iter().map(|peer| peer.inbox.clone()).collect(),
             gate: self.gate.clone(),
             compression: config.compression,
+            max_shard_filter_bytes: config.max_shard_filter_bytes,
             telemetry: Arc::clone(&self.telemetry),
         };
         let shards = self.plan.shards.len();

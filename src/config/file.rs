@@ -147,6 +147,7 @@ fn server(top: &mut Table<'_>, directory: &Path) -> Result<Config, ConfigError> 
     config.max_shard_backlog_bytes = config.max_shard_backlog_bytes.max(4 * config.max_backlog_bytes);
     set(&mut config.max_shard_backlog_bytes, top.whole("max_shard_backlog_bytes", 4 << 20..=1 << 42, "bytes")?);
     set(&mut config.max_shard_buffer_bytes, top.whole("max_shard_buffer_bytes", 1 << 20..=1 << 40, "bytes")?);
+    set(&mut config.max_shard_filter_bytes, top.whole("max_shard_filter_bytes", 1 << 20..=1 << 40, "bytes")?);
     set(&mut config.max_inbound_bytes, top.whole("max_inbound_bytes", 1 << 20..=1 << 40, "bytes")?);
     set(&mut config.reader_threads, top.whole("reader_threads", 1..=64, "threads")?.map(Some));
     set(&mut config.stop_timeout, top.whole("stop_timeout_s", 1..=3_600, "seconds")?.map(Duration::from_secs));

@@ -37,6 +37,8 @@ pub struct Config {
     pub max_shard_backlog_bytes: u64,
     /// Memory for what the connections of one shard have read and not passed on, and again for their replays and replies, in bytes.
     pub max_shard_buffer_bytes: u64,
+    /// Memory for the filters of one shard's subscribers, in bytes. Beyond it long ones are refused.
+    pub max_shard_filter_bytes: u64,
     /// Most row bytes that may wait for the writer, over all streams. Sockets of publishers are not read meanwhile.
     pub max_inbound_bytes: u64,
     /// Threads that read the journal for replays. `None`: two, or one where background work has a single core.
@@ -79,6 +81,7 @@ impl Default for Config {
             max_backlog_bytes: 256 << 20,
             max_shard_backlog_bytes: 1 << 30,
             max_shard_buffer_bytes: 512 << 20,
+            max_shard_filter_bytes: 1 << 30,
             max_inbound_bytes: 64 << 20,
             reader_threads: None,
             stop_timeout: Duration::from_secs(10),

@@ -55,6 +55,7 @@ fn every_key_arrives() {
         max_backlog_bytes = 2_000_000
         max_shard_backlog_bytes = 5_000_000
         max_shard_buffer_bytes = 6_000_000
+        max_shard_filter_bytes = 7_000_000
         max_inbound_bytes = 3_000_000
         reader_threads = 4
         stop_timeout_s = 1
@@ -107,6 +108,7 @@ fn every_key_arrives() {
         max_backlog_bytes: 2_000_000,
         max_shard_backlog_bytes: 5_000_000,
         max_shard_buffer_bytes: 6_000_000,
+        max_shard_filter_bytes: 7_000_000,
         max_inbound_bytes: 3_000_000,
         reader_threads: Some(4),
         stop_timeout: Duration::from_secs(1),

@@ -241,7 +241,7 @@ const SHARD_COUNTERS: [Read<ShardCounters, AtomicU64>; 15] = [
     ("streamcast_read_waits_total", "Large messages that waited for their turn.", |shard| &shard.read_waits_total),
 ];
 
-const SHARD_GAUGES: [Read<ShardCounters, AtomicI64>; 9] = [
+const SHARD_GAUGES: [Read<ShardCounters, AtomicI64>; 10] = [
     ("streamcast_connections", "Connections open.", |shard| &shard.connections),
     ("streamcast_tls_shard_connections", "Connections whose TLS the shard does.", |shard| &shard.tls_shard_connections),
     ("streamcast_tls_kernel_connections", "Connections whose TLS the kernel does.", |shard| {
@@ -251,6 +251,7 @@ const SHARD_GAUGES: [Read<ShardCounters, AtomicI64>; 9] = [
     ("streamcast_feed_bytes", "Bytes held for subscribers that have not taken them.", |shard| &shard.feed_bytes),
     ("streamcast_incoming_bytes", "Bytes read from peers and not passed on yet.", |shard| &shard.incoming_bytes),
     ("streamcast_outgoing_bytes", "Bytes of replays and replies that wait for peers.", |shard| &shard.outgoing_bytes),
+    ("streamcast_filter_bytes", "About what the filters of subscribers take.", |shard| &shard.filter_bytes),
     ("streamcast_held_bytes", "Bytes of publish frames waiting for room in the queue.", |shard| &shard.held_bytes),
     ("streamcast_feed_max_lag_frames", "Frames the slowest subscriber is behind.", |shard| &shard.max_lag_frames),
 ];

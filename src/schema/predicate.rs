@@ -19,6 +19,10 @@ const MAX_TERMS: usize = 256;
 const HUGE: f64 = 1e38;
 const MAX_HUGE_NUMBERS: usize = 64;
 
+/// About what one text of a filter takes besides its bytes, which are there five times: in its term, in a [`Dispatch`](super::Dispatch)
+/// with a list of its own, in two keys, and as it was requested.
+const TEXT_BYTES: usize = 160;
+
 /// A compiled filter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Predicate {
@@ -105,6 +109,12 @@ impl Predicate {
     #[must_use]
     pub fn key(&self) -> &str {
         &self.key
+    }
+
+    /// About the memory that a subscriber with this filter takes for it, in bytes.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        self.terms.iter().map(|term| (term.texts.len() + 1) * TEXT_BYTES).sum::<usize>() + 5 * self.key.len()
     }
 
     pub(super) fn terms(&self) -> &[Term] {

@@ -9,6 +9,7 @@ use streamcast_shards::inbound::Violation;
 use streamcast_shards::inbox::InboxSender;
 use streamcast_shards::{Admission, App, Command, ConnId, Ended, Engine, Lagging, UpgradeHead, extension, frame};
 
+use super::filter_room::FilterRoom;
 use super::hub::{Hub, Interest};
 use super::outbox::Outbox;
 use super::passes::Passes;
@@ -48,6 +49,8 @@ pub struct Links {
     pub gate: Gate,
     /// Whether subscribers get compressed frames if they offer to take them.
     pub compression: bool,
+    /// Memory for the filters of all subscribers of the shard, in bytes.
+    pub max_shard_filter_bytes: u64,
     /// Counters.
     pub telemetry: Arc<Telemetry>,
 }
@@ -71,6 +74,7 @@ pub struct SessionApp {
     pub(super) catalog: Arc<Catalog>,
     catalog_version: u64,
     pub(super) hubs: Vec<Hub>,
+    pub(super) filter_room: FilterRoom,
     pub(super) parser: FrameParser,
     pub(super) index: RowIndex,
     /// Replies are put together here.
@@ -90,6 +94,7 @@ impl SessionApp {
     pub fn new(links: Links) -> Self {
         let catalog = links.catalog.current();
         let mut app = Self {
+            filter_room: FilterRoom::new(links.max_shard_filter_bytes),
             links,
             catalog,
             catalog_version: 0,
@@ -545,6 +550,7 @@ impl App for SessionApp {
         counters.incoming_bytes.store(engine.incoming_bytes() as i64, Relaxed);
         counters.outgoing_bytes.store(engine.outgoing_bytes() as i64, Relaxed);
         counters.feed_bytes.store((engine.backlog_bytes() + self.conflated_bytes) as i64, Relaxed);
+        counters.filter_bytes.store(self.filter_room.taken_bytes() as i64, Relaxed);
         counters.feeds.store(engine.feeds() as i64, Relaxed);
         counters.turns_total.store(counts.turns_total, Relaxed);
         counters.tls_shard_connections.store(counts.tls_shard_connections as i64, Relaxed);

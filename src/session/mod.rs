@@ -7,6 +7,7 @@ mod app;
 mod append;
 mod arrears;
 mod conflated;
+mod filter_room;
 mod hub;
 mod outbox;
 mod passes;

@@ -9,6 +9,7 @@ use streamcast_shards::{Charge, Command, ConnId, Engine, Lagging, PAGE_BYTES};
 
 use super::app::{Session, SessionApp, text_frame};
 use super::conflated::{Conflation, conflate_page};
+use super::filter_room::Taken;
 use super::hub::{Hub, Interest, Wanted};
 use super::remote::Remote;
 use super::served::{ServedStream, end_offset};
@@ -37,7 +38,8 @@ const STALLED_REPLAY: Duration = Duration::from_secs(2);
 /// A connection that gets rows.
 pub struct Subscriber {
     stream: Arc<ServedStream>,
-    filter: Option<Filter>,
+    /// Its filter as the greeting has it, and the room for all that is made of it.
+    filter: Option<(Box<str>, Taken)>,
     conflate: Option<Conflate>,
     wanted: Wanted,
     offset: Option<OffsetParam>,
@@ -159,6 +161,9 @@ impl SessionApp {
         if offset.is_some() && !stream.durable() {
             return Err(CloseReason::NotDurable);
         }
+        let filter = filter.zip(wanted.predicate.as_ref());
+        let filter = filter.map(|(filter, predicate)| Ok((filter.text().into(), self.filter_room.take(predicate)?)));
+        let filter = filter.transpose().map_err(|detail| CloseReason::BadRequest { detail })?;
         let place = stream.index;
         if let Some(session) = engine.session(id) {
             let phase = Phase::Waiting;
@@ -263,7 +268,7 @@ impl SessionApp {
         let greeting = Greeting {
             end_offset: frontier.map(told),
             replay: replay.map(|(start, end)| (start, told(end))),
-            filter: session.filter.as_ref().map(Filter::text),
+            filter: session.filter.as_ref().map(|(text, _)| &**text),
             conflate: session.conflate.as_ref().map(|conflate| (conflate.columns.as_slice(), conflate.every_ms)),
             ..session.stream.greeting()
         };

@@ -3,8 +3,9 @@
 import asyncio
 import json
 import unittest
+from urllib.parse import quote
 
-from broker import A, PATIENCE_S, Broker, Case, row, rows, stream
+from broker import A, PATIENCE_S, Broker, Case, Closed, row, rows, stream
 from harness.ws import PING, TEXT, frame
 from test_backlog import TINY, Stalled, drain
 from test_shedding import ONE_SHARD, peak_bytes
@@ -92,6 +93,33 @@ class Buffers(Case):
                 peer.transport.write(pings)
             self.assertLess(await settled(broker, "outgoing_bytes"), BOUND + len(peers) * (64 << 10))
             self.assertEqual(await broker.publish("r", row(0)), [{"ok": [1]}])
+
+
+class Filters(Case):
+    """`max_shard_filter_bytes`."""
+
+    async def test_long_filters_are_refused_while_others_have_the_room(self):
+        def where(name: str, values: int) -> str:
+            return "?where=" + quote(json.dumps({name: list(range(values))}, separators=(",", ":")), safe=",")
+
+        async with Broker(stream("r"), args=ONE_SHARD, max_shard_filter_bytes=32 << 20) as broker:
+            before, peers = broker.resident_bytes(), []
+            with self.assertRaises(Closed) as end:
+                while len(peers) < 100:
+                    peers.append((await broker.attach("r", where(f"c{len(peers)}", 5_000)))[0])
+            self.assertEqual(end.exception.code, 4400)
+            self.assertIn("fewer values", end.exception.reason)
+            self.assertGreater(await settled(broker, "filter_bytes"), 29 << 20)
+            self.assertLess(broker.resident_bytes() - before, 48 << 20, "they take much more than is counted")
+            short, _ = await broker.attach("r", where("c", 50))
+            await broker.publish("r", '{"c":7}')
+            self.assertEqual(json.loads(await short.first())[2], {"c": 7})
+            for peer in peers:
+                peer.close()
+            async with asyncio.timeout(PATIENCE_S):
+                while await figure(broker, "filter_bytes") > 1 << 20:
+                    await asyncio.sleep(0.05)
+            await broker.attach("r", where("again", 5_000))
 
 
 if __name__ == "__main__":
