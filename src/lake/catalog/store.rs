@@ -166,7 +166,7 @@ impl Catalog {
     pub fn intents(&self) -> Result<Vec<Intent>, CatalogError> {
         let connection = self.lock();
         let read = || -> rusqlite::Result<Vec<_>> {
-            let mut statement = connection.prepare(
+            let mut statement = connection.prepare_cached(
                 "SELECT log, tier, path, description, created_us, start_offset, end_offset FROM intents
                           ORDER BY created_us",
             )?;

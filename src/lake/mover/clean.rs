@@ -29,8 +29,9 @@ const AWAY_PAUSE: Duration = Duration::from_secs(60);
 /// Files younger than this are not taken for left-overs: they may be in the making.
 pub(super) const SAFETY_AGE: Duration = Duration::from_secs(3600);
 
-/// Deletes files that are due.
+/// Deletes files that are due, unless the task of another stream is at it.
 pub(super) async fn empty_trash(shared: &Arc<Shared>) -> Result<usize, MoverError> {
+    let Ok(_turn) = shared.emptying.try_acquire() else { return Ok(0) };
     let due = shared.catalog.due_trash(MAX_TRASH)?;
     for trash @ Trash { uri, .. } in &due {
         match shared.store.delete(uri).await {

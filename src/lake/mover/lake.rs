@@ -173,6 +173,10 @@ impl Lake {
             return Some(first.ts_us.0);
         }
         let from = record.floor.unwrap_or(record.first_offset);
+        if from >= record.end_offset {
+            // After each new stream a reader would go through the definitions of all.
+            return None;
+        }
         let read = |reader: &RowReader| {
             let mut first = None;
             reader.rows(record.id, from, i64::MAX, |_, ts_us, _| {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::PoisonError;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use streamcast_shards::manner::{Manner, in_manner};
 
@@ -75,7 +75,7 @@ pub(super) async fn seal_all(
     until: i64,
     awaited: bool,
 ) -> Result<u64, MoverError> {
-    let (awaited_from, mut rows) = (Instant::now() + if awaited { Duration::ZERO } else { BURST }, 0);
+    let (awaited_from, mut rows) = ((!awaited).then(|| Instant::now() + BURST), 0);
     while let Some(sealed) = seal_one(shared, stream, until, awaited_from).await? {
         rows += sealed.rows;
         if !sealed.full {
@@ -87,27 +87,32 @@ pub(super) async fn seal_all(
 
 /// Seals as long as there are rows for a whole file.
 pub(super) async fn seal_full(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), MoverError> {
-    let awaited_from = Instant::now() + BURST;
+    let awaited_from = Some(Instant::now() + BURST);
     while is_enough(stream) && seal_one(shared, stream, i64::MAX, awaited_from).await?.is_some() {}
     Ok(())
 }
 
-/// Seals one file of rows below `until`; `None` if there are none.
+/// Seals one file of rows below `until`; `None` if there are none. A seal that nobody awaits yet is left out once the stream stops.
 async fn seal_one(
     shared: &Arc<Shared>,
     stream: &Arc<Moved>,
     until: i64,
-    awaited_from: Instant,
+    awaited_from: Option<Instant>,
 ) -> Result<Option<Sealed>, MoverError> {
     // panics: never, the semaphore is not closed
     let _permit = shared.seals.acquire().await.expect("the semaphore is open");
+    if awaited_from.is_some() && stream.stopped.load(Relaxed) {
+        // Thousands may have waited here, and would use up the time of a stop without a row being published.
+        return Ok(None);
+    }
     check_place(shared, stream).await?;
     let (shared, stream) = (Arc::clone(shared), Arc::clone(stream));
     blocking(move || {
         let overdue_bytes = overdue_bytes(&shared);
         let _slowed = shared.telemetry.get().map(|telemetry| Slowed::begin(telemetry, &shared.slowing, overdue_bytes));
         // Not before its turn: with many streams most of the time goes into waiting for that.
-        in_manner(manner(overdue_bytes, Instant::now() >= awaited_from), || seal(&shared, &stream, until))
+        let awaited = awaited_from.is_none_or(|from| Instant::now() >= from);
+        in_manner(manner(overdue_bytes, awaited), || seal(&shared, &stream, until))
     })
     .await
 }

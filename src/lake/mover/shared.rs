@@ -40,6 +40,8 @@ pub(super) struct Shared {
     /// Gatherings one at a time: they do not wait for merges, which take longer, and have a bound of their own.
     pub gathers: Semaphore,
     pub seals: Semaphore,
+    /// The trash is that of all streams, and one empties it for all.
+    pub emptying: Semaphore,
     /// Seals that are under way and let the writer know what is overdue.
     pub slowing: AtomicUsize,
     /// How long buckets were waited for to learn whether the data root is an older copy, in microseconds.
@@ -62,6 +64,7 @@ impl Shared {
             merges: Semaphore::new(1),
             gathers: Semaphore::new(1),
             seals: Semaphore::new(MAX_SEALS),
+            emptying: Semaphore::new(1),
             slowing: AtomicUsize::new(0),
             asked_buckets_us: AtomicU64::new(0),
             cursors: Cursors::default(),

@@ -460,6 +460,32 @@ fn missing_rows_stop_the_seal() {
 }
 
 #[test]
+fn a_stop_waits_for_no_seal_that_nobody_waited_for() {
+    let dir = tempfile::tempdir().expect("a directory");
+    append(dir.path(), &[], 1..251);
+    let here = rig(dir.path(), &[], None, false);
+    let (shared, moved) = (here.lake.shared(), here.lake.moved("t"));
+    moved.stopped.store(true, Relaxed);
+    let seal = |awaited| here.lake.block_on(seal::seal_all(&shared, &moved, i64::MAX, awaited)).expect("no error");
+    assert_eq!((seal(false), seal(true)), (0, 250));
+}
+
+#[test]
+fn the_trash_is_emptied_once_however_many_streams_look() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let here = rig(dir.path(), &[], None, false);
+    let (shared, log) = (here.lake.shared(), here.lake.moved("t").log);
+    for number in 0..50 {
+        let path = dir.path().join(format!("{number}.parquet"));
+        std::fs::write(&path, "").expect("written");
+        shared.catalog.discard(&Trash { uri: format!("file://{}", path.display()), log }, 0).expect("noted");
+    }
+    let all = futures_util::future::try_join_all((0..8).map(|_| clean::empty_trash(&shared)));
+    assert_eq!(here.lake.block_on(all).expect("deleted").iter().sum::<usize>(), 50);
+    assert!(!dir.path().join("49.parquet").exists());
+}
+
+#[test]
 fn what_waits_for_the_table_becomes_one_file_first() {
     for sort_by in [&[][..], &["id"]] {
         let dir = tempfile::tempdir().expect("a directory");

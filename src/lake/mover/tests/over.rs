@@ -6,7 +6,6 @@ use tokio::sync::watch;
 
 use super::purge::{data_files, erase, next_log};
 use super::*;
-use crate::lake::catalog::Trash;
 use crate::lake::documents::Documents;
 use crate::lake::life::{Passed, Root, cutting_pass, deletion_pass};
 use crate::lake::table::Table;
