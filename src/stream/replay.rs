@@ -121,20 +121,19 @@ pub fn resolve<F: LogFacts>(request: &ResolveRequest, facts: &mut F) -> Result<R
     }
     let distance = frontier.abs_diff(offset);
     let first = facts.first_row_at_or_above(offset, frontier)?;
-    let is_at_erased =
-        matches!(request.offset, Requested::At(_)) && first != Some(offset) && facts.is_erased(offset)?;
-    // The official client catches up from a table only if that has the very row it wants next, and whoever had every row when
-    // some were erased wants the marker.
-    if let Some(max_replay) = request.max_replay.filter(|max_replay| distance > *max_replay && !is_at_erased)
+    let is_at = matches!(request.offset, Requested::At(_));
+    if let Some(max_replay) = request.max_replay.filter(|max_replay| distance > *max_replay)
         && let Some(first) = first
     {
         // Rows are dense but for what was skipped, so they need not be counted one by one.
         let behind = frontier.abs_diff(first).saturating_sub(facts.skipped_between(first, frontier)?);
-        if behind > max_replay {
+        // The official client catches up from a table only if that has the very row it wants next, and whoever had every row
+        // when some were erased wants the marker.
+        if behind > max_replay && !(is_at && facts.is_erased(offset)?) {
             return Ok(Resolution::Refuse(NotReplayable::TooOld { offset, behind, max_replay }));
         }
     }
-    if is_at_erased || matches!(request.offset, Requested::After(_)) {
+    if matches!(request.offset, Requested::After(_)) || (is_at && first != Some(offset) && facts.is_erased(offset)?) {
         let end = first.unwrap_or(frontier);
         return Ok(if facts.skipped_between(offset, end)? == end.abs_diff(offset) {
             Resolution::Serve { start: offset }
