@@ -18,10 +18,12 @@ SlowDown, `error` answers 500, `lose` lets the server do it and then closes the 
 answers after `seconds`.
 """
 
+import contextlib
 import http.client
 import http.server
 import json
 import os
+import random
 import re
 import shutil
 import signal
@@ -44,11 +46,13 @@ VERSION = "4.18"
 
 
 def free_ports(count: int) -> list[int]:
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [each.getsockname()[1] for each in sockets]
-    for each in sockets:
-        each.close()
-    return ports
+    """Below those that Linux gives out by itself: other tests would get one of these before the server has it, or during an outage."""
+    ports: set[int] = set()
+    while len(ports) < count:
+        port = random.SystemRandom().randrange(10_000, 32_000)
+        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
+            ports.add(port)
+    return list(ports)
 
 
 class Server:
