@@ -135,16 +135,18 @@ class History(checks.Page):
         with self.page(calm=False, prepare=samples.watch) as page:
             self.choose(page, "twice")
             expect(page.locator("#tail-status")).to_contain_text("Subscribed")
-            # The page is not to hear that the name was free in between, nor that there are rows.
+            # No sample is to tell the page that the name was free in between, nor that there are rows.
             samples.held = True
             self.broker.stop()
             self.broker.start()
             self.broker.insert("twice", [{"of": "first"}] * 2)
             self.assertEqual([shown["offset"] for shown in self.rows(page, 2)], ["2", "1"])
             self.broker.call("DELETE", "/v1/streams/twice")
+            expect(page.locator("#tail-status")).to_contain_text("4404 no such stream")
             self.broker.call("POST", "/v1/streams", {"name": "twice"})
             self.broker.insert("twice", [{"of": "second"}] * 5)
             expect(page.locator("#tail-table")).not_to_contain_text("first")
+            expect(page.locator("#tail-status")).to_contain_text("Subscribed")
 
     def test_streams_that_are_left_at_once_are_left_silently(self):
         with self.page() as page:

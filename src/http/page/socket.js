@@ -2,8 +2,8 @@
 
 const RETRY_FIRST_MS = 500, RETRY_LAST_MS = 8000;
 const CREDENTIALS_EXPIRED = 4401;
-/** Refusals that asking again does not change. */
-const FINAL = new Set([4400, 4404, 4410, 4412, 4416]);
+/** Refusals that asking again does not change. 4404 is none of them: a stream may be started again, or made anew. */
+const FINAL = new Set([4400, 4410, 4412, 4416]);
 
 function streamPath(name) {
   return "/" + encodeURIComponent(name).replace(/'/g, "%27");
