@@ -52,7 +52,7 @@ pub use conn::{ConnId, Ended};
 pub use core::{Admission, App, Command, Handoff, Peer};
 pub use engine::{Counts, Engine, FeedId, FeedLimits, Lagging, Settings};
 pub use head::{Pass, UpgradeHead};
-pub use meter::Charge;
+pub use meter::{Charge, Meter};
 pub use sender::{BATCH_SENDS, Sender, Sent};
 pub use shared::SharedCore;
 pub use shedding::Shedding;

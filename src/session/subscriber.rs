@@ -9,7 +9,6 @@ use streamcast_shards::{Charge, Command, ConnId, Engine, Lagging, PAGE_BYTES};
 
 use super::app::{Session, SessionApp, text_frame};
 use super::conflated::{Conflation, conflate_page};
-use super::filter_room::Taken;
 use super::hub::{Hub, Interest, Wanted};
 use super::remote::Remote;
 use super::served::{ServedStream, end_offset};
@@ -39,7 +38,7 @@ const STALLED_REPLAY: Duration = Duration::from_secs(2);
 pub struct Subscriber {
     stream: Arc<ServedStream>,
     /// Its filter as the greeting has it, and the room for all that is made of it.
-    filter: Option<(Box<str>, Taken)>,
+    filter: Option<(Box<str>, Charge)>,
     conflate: Option<Conflate>,
     wanted: Wanted,
     offset: Option<OffsetParam>,
