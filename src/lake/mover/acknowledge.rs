@@ -81,7 +81,6 @@ async fn pass(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), MoverErro
     holes::complete_documents(shared, stream).await?;
     seal::seal_all(shared, stream, i64::MAX, true).await?;
     publish::publish(shared, stream).await?;
-    publish::look_at_lag(shared, stream)?;
     // A table that was gone has been made again, and then they are as well.
     holes::complete_documents(shared, stream).await
 }

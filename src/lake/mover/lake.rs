@@ -251,7 +251,6 @@ impl Lake {
         self.block_on(async {
             let rows = seal::seal_all(&self.shared, &stream, i64::MAX, true).await?;
             publish::publish(&self.shared, &stream).await?;
-            publish::look_at_lag(&self.shared, &stream)?;
             let view = stream.view(&self.shared.catalog)?;
             Ok(Flushed { sealed_end: view.sealed_end, published_end: view.published_end, rows })
         })
@@ -285,7 +284,7 @@ impl Lake {
     /// As [`Lake::flush`].
     pub fn publish(&self, stream: &str) -> Result<(), MoverError> {
         let stream = self.shared.named(stream)?;
-        self.block_on(async { publish::publish(&self.shared, &stream).await.map(|_| ()) })
+        self.block_on(publish::publish(&self.shared, &stream))
     }
 
     /// Merges files until nothing is left to merge.
@@ -476,8 +475,7 @@ impl Lake {
                 seal::seal_all(&self.shared, stream, i64::MAX, true).await?;
             }
             publish::publish(&self.shared, stream).await?;
-            holes::publish_holes(&self.shared, stream).await?;
-            publish::look_at_lag(&self.shared, stream)
+            holes::publish_holes(&self.shared, stream).await
         };
         match tokio::time::timeout(left, work).await {
             Ok(outcome) => outcome,

@@ -22,8 +22,8 @@ const MAX_FILES_PER_COMMIT: usize = 512;
 /// Bytes of them, about: what was uploaded for a commit that does not come about is uploaded again.
 const MAX_BYTES_PER_COMMIT: u64 = 1 << 30;
 
-/// Publishes everything that is sealed. Returns whether the table changed.
-pub(super) async fn publish(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<bool, MoverError> {
+/// Publishes everything that is sealed, and notes since when the rest waits.
+pub(super) async fn publish(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), MoverError> {
     let mut table = stream.table.lock().await;
     let outcome = publish_all(shared, stream, &mut table).await;
     stream.reachable.store(outcome.is_ok(), Relaxed);
@@ -31,11 +31,10 @@ pub(super) async fn publish(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result
         // Whatever it was, the next attempt looks at the table anew.
         *table = None;
     }
-    outcome
+    outcome.and_then(|()| look_at_lag(shared, stream))
 }
 
-async fn publish_all(shared: &Arc<Shared>, stream: &Arc<Moved>, slot: &mut Option<Table>) -> Result<bool, MoverError> {
-    let mut changed = false;
+async fn publish_all(shared: &Arc<Shared>, stream: &Arc<Moved>, slot: &mut Option<Table>) -> Result<(), MoverError> {
     loop {
         if stream.view(&shared.catalog)?.files.iter().all(|file| file.published) {
             break;
@@ -88,9 +87,8 @@ async fn publish_all(shared: &Arc<Shared>, stream: &Arc<Moved>, slot: &mut Optio
         let view = shared.catalog.mark_published(stream.log, &starts, published_end)?;
         step("publish: the catalog knows");
         stream.counters.lake.saw(&view_numbers(&view));
-        changed = true;
     }
-    Ok(changed)
+    Ok(())
 }
 
 /// The table, opened or created.

@@ -69,7 +69,6 @@ pub(super) fn start(shared: &Arc<Shared>, stream: &Arc<Moved>, stop: &watch::Rec
         let gathered = gather::gather(&shared, &stream).await;
         // Where files cannot be gathered they are published as they are.
         publish::publish(&shared, &stream).await?;
-        publish::look_at_lag(&shared, &stream)?;
         gathered.map(|_| ())
     });
     let merging = run(shared, stream, stop, "merging", every.compact_every, |shared, stream, _| async move {
