@@ -68,7 +68,6 @@ fn answer(place: &Place, server: &mut Option<Server>, question: Question) -> Res
                 peer: started.peer.clone(),
                 address: started.address,
                 greeting_ms: started.greeting_ms,
-                root: started.root().to_owned(),
                 certificate: certificate.map_err(|error| CellError::Io("cannot read the certificate", error))?,
             })
         }

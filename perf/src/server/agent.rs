@@ -4,7 +4,6 @@
 use std::cell::RefCell;
 use std::io::{self, BufRead, BufReader, Write};
 use std::net::SocketAddr;
-use std::path::PathBuf;
 use std::process::{Child, ChildStdout, Command, Stdio};
 
 use serde::de::DeserializeOwned;
@@ -41,7 +40,6 @@ pub struct Started {
     pub address: SocketAddr,
     /// From exec to the first greeting over there, in milliseconds.
     pub greeting_ms: f64,
-    pub root: PathBuf,
     /// What is in the file that `peer.tls` names.
     pub certificate: Option<String>,
 }

@@ -111,7 +111,7 @@ impl Server {
     /// As [`Server::start`], and when the agent does not answer.
     pub fn start_by(agent: Agent, request: &StartRequest<'_>) -> Result<Self, ServerError> {
         let StartRequest { name, fanout, patience_s, .. } = *request;
-        let Started { peer, address, greeting_ms, root, certificate } = agent.ask(&Question::Start {
+        let Started { peer, address, greeting_ms, certificate } = agent.ask(&Question::Start {
             name: name.to_owned(),
             cores: request.cores.to_vec(),
             streams: request.streams.clone(),
@@ -121,7 +121,7 @@ impl Server {
         })?;
         let tls = peer.tls.as_deref().zip(certificate).map(|(file, pem)| tls::client_of(file, pem.as_bytes()));
         let tls = tls.transpose().map_err(|error| ServerError::Tls(name.to_owned(), error))?;
-        let (process, name) = (Process::Elsewhere(agent), name.to_owned());
+        let (process, name, root) = (Process::Elsewhere(agent), name.to_owned(), request.root.to_owned());
         Ok(Self { peer, address, greeting_ms, process, tls, root, fanout, name, succeeded: false })
     }
 
