@@ -66,17 +66,13 @@ async fn purge_log(
     let log = stream.log;
     let begun = shared.catalog.rewritten_through(log)?.is_some_and(|through| through >= newest);
     if !begun {
-        let changes = is_over && next_with_holes(shared, stream, i64::MIN).await?.is_some();
-        if changes {
-            finished::before(shared, stream).await?;
-        }
-        rewrite_all(shared, stream).await?;
+        let changed = rewrite_all(shared, stream, is_over).await?;
         if is_over {
             // What a crash left half written. A start looks only after the log that takes rows.
             let rewriting = stream.rewriting.lock().await;
             sweep_here(shared, stream, Duration::ZERO, false).await?;
             drop(rewriting);
-            finished::after(shared, stream, changes).await?;
+            finished::after(shared, stream, changed).await?;
         }
         condemn(shared, stream, newest).await?;
     }
@@ -88,7 +84,8 @@ async fn purge_log(
     Ok(shared.catalog.first_condemned(log)?.map_or(newest, |marker| marker - 1))
 }
 
-async fn rewrite_all(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), MoverError> {
+/// Returns whether a file was written anew. Erasures that are made meanwhile count, so that cannot be known before.
+async fn rewrite_all(shared: &Arc<Shared>, stream: &Arc<Moved>, is_over: bool) -> Result<bool, MoverError> {
     let worker = Arc::clone(stream);
     // A seal that read rows before they were erased records its file before this goes on.
     blocking(move || {
@@ -98,13 +95,16 @@ async fn rewrite_all(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), Mo
     .await?;
     // A file that the table may or may not have cannot be exchanged.
     publish(shared, stream).await?;
-    let mut from = i64::MIN;
+    let (mut from, mut changed) = (i64::MIN, false);
     loop {
         let _rewriting = stream.rewriting.lock().await;
         repair(shared, stream, Asks::Table).await?;
-        let Some(file) = next_with_holes(shared, stream, from).await? else { return Ok(()) };
+        let Some(file) = next_with_holes(shared, stream, from).await? else { return Ok(changed) };
+        if is_over && !changed {
+            finished::before(shared, stream).await?;
+        }
         rewrite(shared, stream, &file).await?;
-        from = file.end;
+        (from, changed) = (file.end, true);
     }
 }
 
