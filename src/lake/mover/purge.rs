@@ -47,7 +47,7 @@ pub(super) async fn purge(shared: &Arc<Shared>, stream: &Arc<Moved>, look: bool)
     if has_dropped {
         return Ok(true);
     }
-    if through >= newest {
+    if through > stream.purged_through.load(Relaxed) {
         shared.cursors.close(id);
         let worker = Arc::clone(shared);
         blocking(move || Ok(worker.catalog.empty_log()?)).await?;

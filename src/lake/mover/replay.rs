@@ -47,6 +47,7 @@ struct Cursor {
     next: i64,
     /// The offset from which another has to go on: that after the file's last row, unless the file was let go.
     end: i64,
+    file: Arc<SealedFile>,
     rows: FileRows,
 }
 
@@ -108,7 +109,12 @@ impl LakeArchive {
     /// The place at which reading goes on from `from`: one that was kept, or a newly opened file. `None` where no file
     /// reaches that far.
     fn cursor(&self, stream: u32, from: i64) -> Result<Option<Cursor>, String> {
-        if let Some(kept) = self.shared.cursors.take(stream, from) {
+        // A file that was merged or purged is deleted after a while, however slowly it is read.
+        let is_in_log = |kept: &Cursor| {
+            let view = self.view(stream);
+            view.is_some_and(|(_, view)| view.file_at_or_above(from, |file| file.uri == kept.file.uri).is_some())
+        };
+        if let Some(kept) = self.shared.cursors.take(stream, from).filter(is_in_log) {
             return Ok(Some(kept));
         }
         let mut failure = String::new();
@@ -117,7 +123,9 @@ impl LakeArchive {
             let readable = readable(&moved);
             let Some((_, file)) = view.file_at_or_above(from, readable) else { return Ok(None) };
             match self.open(&moved, file, from) {
-                Ok(rows) => return Ok(Some(Cursor { stream, next: from, end: file.end, rows })),
+                Ok(rows) => {
+                    return Ok(Some(Cursor { stream, next: from, end: file.end, file: Arc::clone(file), rows }));
+                }
                 // It may have been merged or evicted meanwhile: then the catalog names another.
                 Err(error) => failure = error.to_string(),
             }

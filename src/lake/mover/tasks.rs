@@ -132,6 +132,7 @@ pub(super) fn start_purging(shared: &Arc<Shared>, stream: &Arc<Moved>, stop: &wa
             if !stream.settings.maintain {
                 // No other task does, and it is here that the journal grows.
                 shared.measure();
+                shared.cursors.close_idle();
                 publish::look_at_lag(&shared, &stream)?;
             }
             holes::complete_documents(&shared, &stream).await?;
