@@ -1,9 +1,12 @@
 """What is erased leaves the journal, the files and the bucket; readers of the table find what is left."""
 
 import asyncio
+import contextlib
 import io
 import json
+import re
 import secrets
+import sqlite3
 import sys
 import unittest
 from pathlib import Path
@@ -12,7 +15,7 @@ import pyarrow.parquet
 import readers
 import served
 from served import EAGER, Served, offsets_of
-from test_mover import Case, until
+from test_mover import Case, s3_head, until
 
 TESTS = Path(__file__).resolve().parents[1]
 sys.path[:0] = [str(TESTS / "support"), str(TESTS / "batches")]
@@ -146,6 +149,61 @@ class Purged(Case):
         self.assertEqual(len(erasures), 1, json.dumps(erasures))
         until(lambda: api.get("/v1/streams/t/erasures").json["erasures"][0]["purgedAt"], "it is not purged again", 150)
         api.close()
+
+
+class FailingBucket(unittest.TestCase):
+    """Erasures while the bucket fails."""
+
+    def setUp(self):
+        self.store = self.enterContext(s3.Server("tables"))
+        self.proxy = self.enterContext(s3.FaultProxy(self.store.endpoint))
+        env = {"AWS_ACCESS_KEY_ID": s3.ACCESS_KEY, "AWS_SECRET_ACCESS_KEY": s3.SECRET_KEY}
+        self.broker = self.enterContext(
+            Served(lake=LAKE, head=s3_head(self.proxy.endpoint), stream='published = "s3://tables/pre"', env=env))
+        self.api = Api(self.broker.port)
+        self.addCleanup(self.api.close)
+        self.entries = self.api.insert("t", [{"id": i, "note": None} for i in range(20)]).json["entries"]
+        until(lambda: self.broker.metrics()["streamcast_stream_published_end_offset"] > 20, "it is not published")
+
+    def offline(self, *words: str) -> None:
+        self.api.close()
+        command = [served.BINARY, *words, "--config", str(self.broker.config)]
+        done = served.subprocess.run(command, capture_output=True, text=True, env=self.broker.env, timeout=120)
+        self.assertEqual(done.returncode, 0, done.stderr)
+
+    def erase(self) -> None:
+        self.assertEqual(self.api.erase("t", entryIds=[self.entries[3]["id"]]).json["erased"], 1)
+
+    def test_a_flush_tells_the_bucket_what_was_erased(self):
+        self.proxy.fail("refuse")
+        self.erase()
+        self.broker.kill()
+        self.proxy.heal()
+        self.offline("flush", "t")
+        self.assertIn("pre/t/t.metadata/holes.json", self.store.keys("tables", "pre/t/"))
+
+    def test_what_a_failed_purge_of_a_finished_log_has_written_is_deleted(self):
+        self.broker.stop()
+        wider = self.broker.home / "wider.json"
+        wider.write_text(json.dumps({"type": "object", "required": ["id"], "properties": {
+            "id": {"type": "integer"}, "note": {"type": ["string", "null"]}, "more": {"type": ["string", "null"]}}}))
+        self.offline("migrate", "t", "--schema", str(wider))
+        self.broker.config.write_text(re.sub("schema = .*", f"schema = '{wider.read_text()}'", self.broker.config.read_text()))
+        self.broker.start()
+        self.proxy.fail("error", method="PUT", path="/data/compacted/")
+        self.erase()
+        until(lambda: "purging failed" in self.broker.log(), "the purge does not fail", 150)
+        self.proxy.heal()
+        until(self.is_rewritten, "it is not tried again", 150)
+        # The process that wrote a file keeps it for two minutes, in case the table comes to know it.
+        self.api.close()
+        self.broker.stop()
+        self.broker.start()
+        until(lambda: self.api.get("/v1/streams/t/erasures").json["erasures"][0]["purgedAt"], "it is not purged", 150)
+
+    def is_rewritten(self) -> bool:
+        with contextlib.closing(sqlite3.connect(f"file:{self.broker.root}/lake.db?mode=ro", uri=True)) as catalog:
+            return catalog.execute("SELECT count(*) FROM condemned").fetchone()[0] > 0
 
 
 class Deleted(Case):

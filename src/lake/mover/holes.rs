@@ -2,7 +2,6 @@
 //! journal, so that a stream that is restored knows what was erased.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
 
 use super::error::MoverError;
 use super::repair::{Asks, repair};
@@ -34,8 +33,9 @@ pub(super) async fn complete_documents(shared: &Arc<Shared>, stream: &Arc<Moved>
 /// Publishes which offsets of a stream hold no rows, if that has changed.
 pub(super) async fn publish_holes(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), MoverError> {
     let id = stream.id;
+    let mut published = stream.holes_published.lock().await;
     let Some(last) = shared.read(|reader| Ok(reader.last_hole(id)?))? else { return Ok(()) };
-    if stream.holes_published.load(Relaxed) == last && !stream.holes_due.is_due() {
+    if *published == last && !stream.holes_due.is_due() {
         return Ok(());
     }
     let begun = stream.holes_due.begin();
@@ -45,7 +45,7 @@ pub(super) async fn publish_holes(shared: &Arc<Shared>, stream: &Arc<Moved>) -> 
     let (holes, erasures) = blocking(move || worker.read(|reader| Ok(reader.holes(id)?))).await?;
     let holes = Holes { stream_id: current.document.stream_id.clone(), holes, erasures };
     documents.write_holes(&current.document, &holes).await.map_err(MoverError::documents)?;
-    stream.holes_published.store(last, Relaxed);
+    *published = last;
     stream.holes_due.end(&begun);
     Ok(())
 }

@@ -241,8 +241,8 @@ impl Lake {
         self.block_on(async { Ok(Table::open(&self.shared.store, &stream.location).await?) })
     }
 
-    /// Seals everything that is in the journal now and publishes everything that is sealed. Where no writer runs, the
-    /// journal keeps the rows until the caller deletes those before [`Flushed::sealed_end`].
+    /// Seals everything that is in the journal now, and publishes everything that is sealed and the holes. Where no writer runs,
+    /// the journal keeps the rows until the caller deletes those before [`Flushed::sealed_end`].
     ///
     /// # Errors
     /// When the stream is not in the lake, or something could not be done; what was done is complete in itself.
@@ -251,6 +251,7 @@ impl Lake {
         self.block_on(async {
             let rows = seal::seal_all(&self.shared, &stream, i64::MAX, true).await?;
             publish::publish(&self.shared, &stream).await?;
+            holes::publish_holes(&self.shared, &stream).await?;
             let view = stream.view(&self.shared.catalog)?;
             Ok(Flushed { sealed_end: view.sealed_end, published_end: view.published_end, rows })
         })

@@ -77,6 +77,10 @@ async fn purge_log(
         condemn(shared, stream, newest).await?;
     }
     if (look || !begun) && shared.catalog.first_condemned(log)?.is_some() {
+        // What a failed attempt has written is condemned, and kept for a while. Where no rows move nobody else comes back for it.
+        let rewriting = stream.rewriting.lock().await;
+        repair(shared, stream, Asks::Table).await?;
+        drop(rewriting);
         empty_trash(shared).await?;
         expire(shared, stream).await?;
         acquit(shared, stream).await?;

@@ -84,8 +84,8 @@ pub(super) struct Moved {
     pub erased: tokio::sync::Notify,
     /// Whether the bucket may lack documents that the data root has, and a crash may have left something there.
     pub documents_due: Due,
-    /// The end of the last hole that the document of holes has, as far as this process knows.
-    pub holes_published: AtomicI64,
+    /// The end of the last hole that the document of holes has, as far as this process knows. Held while it is written.
+    pub holes_published: tokio::sync::Mutex<i64>,
     /// Whether that document may be gone.
     pub holes_due: Due,
     /// Whether its tasks are ending.
@@ -151,7 +151,7 @@ impl Moved {
             cleared: Mutex::default(),
             erased: tokio::sync::Notify::new(),
             documents_due: Due::new(stream.published.starts_with("s3://")),
-            holes_published: AtomicI64::new(i64::MIN),
+            holes_published: tokio::sync::Mutex::new(i64::MIN),
             holes_due: Due::new(false),
             stopped: AtomicBool::new(false),
             left: tokio::sync::Notify::new(),
