@@ -271,7 +271,7 @@ class Console(Page):
         with self.page(permissions=["clipboard-read", "clipboard-write"]) as page:
             self.rows(page)
             for label, expected in [
-                ("wscat", f"wscat -c 'ws://{self.address}/trades?offset=0'"),
+                ("wscat", f"wscat -c 'ws://{self.address}/trades"),
                 ("Command line", f"streamcast-uring subscribe 'ws://{self.address}/trades' --offset earliest"),
                 ("Python", f'uri = "ws://{self.address}/trades"'),
                 ("Statistics", f"curl 'http://{self.address}/stats'"),

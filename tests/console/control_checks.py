@@ -50,8 +50,8 @@ class Control(checks.Page):
             found = self.rows(page)
             self.assertEqual((found[0]["id"], found[0]["note"]), ("7", "by hand"))
             with urllib.request.urlopen(f"http://{self.address}/metrics", timeout=60) as answer:
-                made = re.search(r"^streamcast_deflate_made_bytes_total\S* (\d+)", answer.read().decode(), re.MULTILINE)
-            self.assertGreater(int(made[1]), 0, "the browser gets compressed rows")
+                made = re.findall(r"^streamcast_deflate_made_bytes_total\S* (\d+)", answer.read().decode(), re.MULTILINE)
+            self.assertGreater(sum(map(int, made)), 0, "the browser gets compressed rows")
             self.picture(page, "control-light")
             # The page asks every ten seconds how long rows are kept, and may do so before it has heard that the stream has stopped.
             samples.held = True

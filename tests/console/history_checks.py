@@ -119,15 +119,26 @@ class History(checks.Page):
     def test_odd_rows_are_shown_as_they_are_and_harm_no_shell(self):
         self.broker.call("POST", "/v1/streams", {"name": "odd"})
         row = {"text": "\x7f\x7f';\n\\n", "nested": [9007199254740993]}
-        self.broker.insert("odd", [{"wide": "x" * 100_000}, row])
+        self.broker.insert("odd", [row])
         with self.page() as page:
             self.choose(page, "odd")
-            newest, wide = (shown["row"] for shown in self.rows(page, 2))
-            self.assertEqual(json.loads(newest), row)
-            self.assertLess(len(wide), 1_100)
+            self.assertEqual(json.loads(self.rows(page)[0]["row"]), row)
+            expect(page.locator("#connect")).to_contain_text(f"wscat -c 'ws://{self.address}/odd?offset=0'")
             line = page.locator("#connect code", has_text="streamcast-uring publish").text_content()
             self.assertTrue(line.isprintable(), line)
             self.assertEqual(json.loads(subprocess.check_output(["sh", "-c", line.split(" | ")[0]])), row)
+            self.broker.insert("odd", [{"wide": "x" * 100_000}])
+            self.assertLess(len(self.rows(page, 2)[0]["row"]), 1_100)
+
+    def test_rows_that_come_before_the_tail_of_an_empty_stream_is_subscribed_are_shown(self):
+        self.broker.call("POST", "/v1/streams", {"name": "early"})
+        samples = checks.Samples()
+        with self.page(prepare=samples.watch) as page:
+            expect(page.locator("#streams-table").get_by_role("button", name="early", exact=True)).to_be_visible()
+            samples.held = True
+            self.broker.insert("early", [{"n": 1}])
+            self.choose(page, "early")
+            self.assertEqual([shown["offset"] for shown in self.rows(page)], ["1"])
 
     def test_the_tail_misses_nothing_over_a_restart_and_mixes_no_streams(self):
         self.broker.call("POST", "/v1/streams", {"name": "twice"})
@@ -153,6 +164,8 @@ class History(checks.Page):
             page.evaluate("""async () => {
                 for (let turn = 0; turn < 10; turn += 1) {
                     for (const button of document.querySelectorAll("#streams-table button.name")) {
+                        // Its history is asked for in vain, which browsers tell.
+                        if (button.textContent === "moved") continue;
                         button.click();
                         await new Promise((done) => setTimeout(done));
                     }

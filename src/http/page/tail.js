@@ -149,7 +149,7 @@ class Tail {
     const parts = [];
     if (this.next !== null) parts.push(`offset=${this.next}`);
     else if (end !== null && this.from === "earliest") parts.push("offset=0");
-    else if (end !== null && this.from === "recent" && end > 1) parts.push(`offset=${Math.max(1, end - 100)}`);
+    else if (end !== null && this.from === "recent") parts.push(`offset=${Math.max(1, end - 100)}`);
     this.asked = parts.length > 0;
     if (this.where !== null) parts.push(`where=${encodeURIComponent(this.where)}`);
     return parts.length ? `?${parts.join("&")}` : "";
