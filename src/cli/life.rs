@@ -87,6 +87,7 @@ pub fn failed(error: &LifeError) -> Exit {
         | LifeError::SortBy { .. }
         | LifeError::TypeChange { .. }
         | LifeError::Exists { .. }
+        | LifeError::Deleting { .. }
         | LifeError::Replica { .. }
         | LifeError::Buffered { .. }
         | LifeError::Journal(JournalError::Name(_) | JournalError::Differs { .. }) => Exit::Usage,

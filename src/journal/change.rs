@@ -71,8 +71,9 @@ impl Office<'_> {
     pub fn delete(&mut self, deleted: &Deleted) -> Result<(), JournalError> {
         let Deleted { stream_id, stream, name, deleted_us, .. } = deleted;
         self.change("delete a stream", |connection| {
+            // It may have been deleted before, and restored from a copy.
             connection.execute(
-                "INSERT INTO deleted (stream_id, stream, name, deleted_us) VALUES (?1, ?2, ?3, ?4)",
+                "INSERT OR REPLACE INTO deleted (stream_id, stream, name, deleted_us) VALUES (?1, ?2, ?3, ?4)",
                 params![stream_id, stream, name, deleted_us],
             )?;
             for table in ["marks", "skipped", "validators", "erasures"] {

@@ -152,7 +152,7 @@ class Purged(Case):
 
 
 class FailingBucket(unittest.TestCase):
-    """Erasures while the bucket fails."""
+    """Erasures, deletions and other changes while the bucket fails."""
 
     def setUp(self):
         self.store = self.enterContext(s3.Server("tables"))
@@ -165,11 +165,12 @@ class FailingBucket(unittest.TestCase):
         self.entries = self.api.insert("t", [{"id": i, "note": None} for i in range(20)]).json["entries"]
         until(lambda: self.broker.metrics()["streamcast_stream_published_end_offset"] > 20, "it is not published")
 
-    def offline(self, *words: str) -> None:
+    def offline(self, *words: str, status: int = 0) -> str:
         self.api.close()
         command = [served.BINARY, *words, "--config", str(self.broker.config)]
         done = served.subprocess.run(command, capture_output=True, text=True, env=self.broker.env, timeout=120)
-        self.assertEqual(done.returncode, 0, done.stderr)
+        self.assertEqual(done.returncode, status, done.stderr)
+        return done.stderr
 
     def erase(self) -> None:
         self.assertEqual(self.api.erase("t", entryIds=[self.entries[3]["id"]]).json["erased"], 1)
@@ -200,6 +201,17 @@ class FailingBucket(unittest.TestCase):
         self.broker.stop()
         self.broker.start()
         until(lambda: self.api.get("/v1/streams/t/erasures").json["erasures"][0]["purgedAt"], "it is not purged", 150)
+
+    def test_nothing_is_restored_where_its_deletion_is_going_to_go_on(self):
+        self.api.close()
+        self.broker.stop()
+        self.broker.config.write_text(self.broker.config.read_text().split("[[stream]]")[0])
+        self.broker.start()
+        self.proxy.fail("refuse")
+        self.assertEqual(self.api.call("DELETE", "/v1/streams/t").status, 202)
+        self.broker.kill()
+        self.proxy.heal()
+        self.assertIn("another data root", self.offline("restore", "t", "--published", "s3://tables/pre", status=2))
 
     def is_rewritten(self) -> bool:
         with contextlib.closing(sqlite3.connect(f"file:{self.broker.root}/lake.db?mode=ro", uri=True)) as catalog:

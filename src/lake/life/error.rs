@@ -148,6 +148,15 @@ pub enum LifeError {
         /// The stream.
         stream: String,
     },
+    /// A broker would go on with the deletion, and take the restored stream for what is left.
+    #[error(
+        "stream {stream:?} was deleted in this data root, and a broker goes on deleting its tables when it starts; restore it \
+         into another data root before that"
+    )]
+    Deleting {
+        /// The stream.
+        stream: String,
+    },
     /// It ended before it was lost.
     #[error("stream {stream:?} is retired; say `--revive` to take it up again")]
     RetiredThere {

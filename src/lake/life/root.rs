@@ -203,8 +203,12 @@ impl Root {
     /// As [`restore`].
     ///
     /// # Errors
-    /// As there.
+    /// As there, and while a stream of that name is being deleted.
     pub fn restore(&mut self, wanted: &Wanted<'_>) -> Result<Restored, LifeError> {
+        let deleted = self.journal.recorded()?.deleted;
+        if deleted.iter().any(|deleted| deleted.name == wanted.stream && deleted.purged_us.is_none()) {
+            return Err(LifeError::Deleting { stream: wanted.stream.to_owned() });
+        }
         self.with(async |estate| restore(estate, wanted).await)
     }
 
