@@ -188,11 +188,13 @@ impl Directory for Streams {
         self.check_unguarded(&stream.name)?;
         let _claim = self.claim_of(stream)?;
         let documents = self.documents(&stream.name);
-        self.lake().block_on(life::retain(&documents, &stream.name, max_age_us)).map_err(|error| unkept(&error))?;
-        if let Some(journal_id) = stream.journal_id {
-            self.lake().retain_soon(journal_id);
+        let outcome = self.lake().block_on(life::retain(&documents, &stream.name, max_age_us));
+        match stream.journal_id {
+            Some(journal_id) if outcome.is_ok() => self.lake().retain_soon(journal_id),
+            Some(journal_id) => self.lake().documents_may_differ(journal_id),
+            None => {}
         }
-        Ok(())
+        outcome.map_err(|error| unkept(&error))
     }
 
     fn clear(&self, deleted: &Deleted) -> Result<(), ApiError> {

@@ -213,6 +213,20 @@ class FailingBucket(unittest.TestCase):
         self.proxy.heal()
         self.assertIn("another data root", self.offline("restore", "t", "--published", "s3://tables/pre", status=2))
 
+    def test_a_retention_that_was_refused_does_not_stay_in_the_bucket(self):
+        until(lambda: "pre/t/t.metadata.json" in self.store.keys("tables", "pre/t/"), "the bucket has no document")
+        self.proxy.fail("error", method="PUT", path=r"t\.metadata\.json")
+        self.assertEqual(self.api.call("PUT", "/v1/streams/t/retention", {"maxAgeS": 1}).status, 503)
+        self.proxy.heal()
+        until(lambda: self.document().get("retention") is None, "a restore would cut off every row", 150)
+
+    def document(self) -> dict:
+        """The current one of the bucket."""
+        def read(name: str) -> bytes:
+            return self.store.client().get_object(Bucket="tables", Key=f"pre/t/t.metadata/{name}")["Body"].read()
+
+        return json.loads(read(read("version-hint.text").decode().strip()))
+
     def is_rewritten(self) -> bool:
         with contextlib.closing(sqlite3.connect(f"file:{self.broker.root}/lake.db?mode=ro", uri=True)) as catalog:
             return catalog.execute("SELECT count(*) FROM condemned").fetchone()[0] > 0

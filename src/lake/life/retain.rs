@@ -63,9 +63,10 @@ async fn note(documents: &Documents, stream: &str, change: impl Fn(&mut Document
         let mut document = current.document.clone();
         change(&mut document);
         if document == current.document {
-            return Ok(());
+            // A change that failed may have reached the bucket all the same, and this takes it back.
+            return Ok(documents.complete_current().await?);
         }
-        // The data root last: where the bucket cannot be written nothing has changed, and the same may be asked for again.
+        // The data root last: where the bucket cannot be written nothing has changed here, and the same may be asked for again.
         match documents.commit(document, Change::Keep, Some(&current), Order::BucketFirst).await {
             Err(LakeError::Changed { .. }) if attempt < ATTEMPTS => {}
             done => return Ok(done.map(|_| ())?),

@@ -98,6 +98,7 @@ fn tell(stream: &Moved, passed: Result<Passed, LifeError>) {
             stream.retain_due.store(true, Relaxed);
         }
         Err(error) => {
+            stream.documents_may_differ();
             tracing::warn!(stream = stream.name, %error, "retention failed and is tried again later");
         }
     }

@@ -151,6 +151,13 @@ impl Lake {
         self.shared.stream(stream).is_some_and(|stream| stream.settings.maintain)
     }
 
+    /// A change of a stream's document has failed, perhaps after it reached the bucket: that gets the data root's again.
+    pub fn documents_may_differ(&self, stream: u32) {
+        if let Some(moved) = self.shared.stream(stream) {
+            moved.documents_may_differ();
+        }
+    }
+
     /// Has rows that are kept no longer cut off soon and not within the hour, after what is kept has changed.
     pub fn retain_soon(&self, stream: u32) {
         if let Some(moved) = self.shared.stream(stream) {

@@ -117,9 +117,7 @@ async fn recall(shared: &Arc<Shared>, stream: &Arc<Moved>, table: Option<&mut Ta
         stream.counters.lake.saw(&view_numbers(&view));
         // Where files went, documents may have gone as well.
         stream.holes_due.ask();
-        if !stream.is_local() {
-            stream.documents_due.ask();
-        }
+        stream.documents_may_differ();
         let (table, files) = (&stream.location, here.len());
         tracing::warn!(
             stream = stream.name,

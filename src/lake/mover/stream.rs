@@ -190,6 +190,13 @@ impl Moved {
         format!("{}/data/{}/{name}", self.location, tier.as_str())
     }
 
+    /// The bucket may have other documents than the data root, and gets these again.
+    pub(super) fn documents_may_differ(&self) {
+        if !self.is_local() {
+            self.documents_due.ask();
+        }
+    }
+
     /// Whether the table names the files as they lie here.
     pub(super) fn is_local(&self) -> bool {
         self.location.starts_with("file://")
