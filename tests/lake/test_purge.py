@@ -191,7 +191,7 @@ class FailingBucket(unittest.TestCase):
         self.offline("migrate", "t", "--schema", str(wider))
         self.broker.config.write_text(re.sub("schema = .*", f"schema = '{wider.read_text()}'", self.broker.config.read_text()))
         self.broker.start()
-        self.proxy.fail("error", method="PUT", path="/data/compacted/")
+        self.proxy.fail("deny", method="PUT", path="/data/compacted/")
         self.erase()
         until(lambda: "purging failed" in self.broker.log(), "the purge does not fail", 150)
         self.proxy.heal()
@@ -215,10 +215,25 @@ class FailingBucket(unittest.TestCase):
 
     def test_a_retention_that_was_refused_does_not_stay_in_the_bucket(self):
         until(lambda: "pre/t/t.metadata.json" in self.store.keys("tables", "pre/t/"), "the bucket has no document")
-        self.proxy.fail("error", method="PUT", path=r"t\.metadata\.json")
+        self.proxy.fail("deny", method="PUT", path=r"t\.metadata\.json")
         self.assertEqual(self.api.call("PUT", "/v1/streams/t/retention", {"maxAgeS": 1}).status, 503)
         self.proxy.heal()
         until(lambda: self.document().get("retention") is None, "a restore would cut off every row", 150)
+
+    def test_commands_complete_what_another_could_not_write_to_the_bucket(self):
+        self.broker.stop()
+        (self.broker.home / "rows.ndjson").write_text('{"id":1}\n')
+        for words, status in (
+            (("revive", "t"), 2), (("flush", "t"), 0), (("maintain",), 0), (("ingest", "t", str(self.broker.home / "rows.ndjson")), 0),
+        ):
+            with self.subTest(words[0]):
+                self.offline("retire", "t")
+                self.proxy.fail("deny", method="PUT", path=r"t\.metadata/\d")
+                self.offline("revive", "t", status=4)
+                self.proxy.heal()
+                self.assertTrue(self.document().get("retirement"))
+                self.offline(*words, status=status)
+                self.assertFalse(self.document().get("retirement"))
 
     def document(self) -> dict:
         """The current one of the bucket."""

@@ -160,6 +160,10 @@ class Server:
             shutil.rmtree(self.directory, ignore_errors=True)
 
 
+#: Faults that are answers. Clients try again after all but the last.
+REFUSALS = {"throttle": (503, "SlowDown"), "error": (500, "InternalError"), "deny": (403, "AccessDenied")}
+
+
 class FaultProxy:
     """Passes requests on to `upstream`, but for those that a fault is set for."""
 
@@ -220,8 +224,8 @@ class FaultProxy:
             request.connection.close()
             return
         body = request.rfile.read(int(request.headers.get("content-length", 0)))
-        if kind in ("throttle", "error"):
-            status, code = (503, "SlowDown") if kind == "throttle" else (500, "InternalError")
+        if kind in REFUSALS:
+            status, code = REFUSALS[kind]
             answer = f"<?xml version=\"1.0\"?><Error><Code>{code}</Code><Message>told to</Message></Error>".encode()
             headers = [("content-type", "application/xml")]
         else:

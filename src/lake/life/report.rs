@@ -163,6 +163,7 @@ impl Root {
             self.lake.compact(stream)?;
             self.lake.publish(stream)?;
         }
+        self.lake.complete_documents(stream)?;
         told.extend(tell(&self.retention_pass(stream)?, "are"));
         self.lake.clean(stream)?;
         if self.lake.purge(stream)? {

@@ -49,7 +49,8 @@ pub async fn retire(estate: &mut Estate<'_>, stream: &str) -> Result<Retirement,
 /// When the stream is not there or not retired, or documents cannot be written.
 pub async fn revive(estate: &mut Estate<'_>, stream: &str) -> Result<LiveLog, LifeError> {
     let (record, documents, current) = estate.find(stream).await?;
-    // What a crash in the middle of the retirement left to do; the new log must not be kept waiting by it later.
+    // What a crash in the middle of the retirement left to do, or one of this; the new log must not be kept waiting by it later.
+    documents.complete_current().await?;
     finish::mark_finished(estate.grounds.store, &current.document, now_us()).await?;
     let document = revived(estate.grounds, &current.document)?;
     let done = documents.commit(document, Change::Keep, Some(&current), Order::HomeFirst).await?;

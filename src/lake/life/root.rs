@@ -197,6 +197,7 @@ impl Root {
     /// # Errors
     /// As there.
     pub fn revive(&mut self, stream: &str) -> Result<LiveLog, LifeError> {
+        self.add(stream)?;
         self.with(async |estate| revive(estate, stream).await)
     }
 
@@ -237,10 +238,8 @@ impl Root {
     /// # Errors
     /// As there.
     pub fn retain(&mut self, stream: &str, window_us: Option<i64>) -> Result<(), LifeError> {
-        self.with(async |estate| {
-            let (_, documents, _) = estate.find(stream).await?;
-            retain(&documents, stream, window_us).await
-        })
+        self.add(stream)?;
+        self.with(async |estate| retain(&estate.grounds.documents(stream), stream, window_us).await)
     }
 
     /// What a retention pass would do now, under `window_us` or what is set.
@@ -271,6 +270,7 @@ impl Root {
         self.lake.recall(stream)?;
         let flushed = self.lake.flush(stream)?;
         self.journal.evict(record.id, flushed.sealed_end)?;
+        self.lake.complete_documents(stream)?;
         if evict {
             self.lake.evict(stream)?;
         }
@@ -295,6 +295,7 @@ impl Root {
         // Files follow each other in offsets, so what is in the journal goes first.
         let flushed = self.lake.flush(load.stream)?;
         self.journal.evict(record.id, flushed.sealed_end)?;
+        self.lake.complete_documents(load.stream)?;
         let log = self.lake.view(load.stream)?;
         let target = Target {
             root: &self.root,

@@ -332,6 +332,15 @@ impl Lake {
         })
     }
 
+    /// Writes what the bucket lacks of a stream's documents, as a broker does after its start.
+    ///
+    /// # Errors
+    /// As [`Lake::flush`].
+    pub fn complete_documents(&self, stream: &str) -> Result<(), MoverError> {
+        let stream = self.shared.named(stream)?;
+        self.block_on(holes::complete_documents(&self.shared, &stream))
+    }
+
     /// Purges files of erased rows as far as it can be done now, and publishes which offsets hold none. Returns whether
     /// files that may hold such rows still wait to be deleted.
     ///
