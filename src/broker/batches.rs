@@ -76,8 +76,7 @@ impl Directory for Streams {
                 format!("the stream {name:?} is declared in the broker's configuration, which decides about it"),
             ));
         }
-        let guards = self.config().registry.as_ref().map(|registry| &registry.history_guards);
-        if guards.is_some_and(|guards| guards.iter().any(|guard| guard.name == *name)) {
+        if self.config().guards(name) {
             return Err(ApiError::new(
                 409,
                 "stream_is_configured",
@@ -176,8 +175,7 @@ impl Directory for Streams {
     }
 
     fn check_unguarded(&self, name: &str) -> Result<(), ApiError> {
-        let guards = self.config().registry.iter().flat_map(|registry| &registry.history_guards);
-        if guards.into_iter().any(|guard| guard.name == name) {
+        if self.config().guards(name) {
             let message = format!("the whole history of {name:?} is guarded by the broker's configuration");
             return Err(ApiError::new(409, "history_is_guarded", message));
         }

@@ -38,6 +38,11 @@ pub fn run(args: Args) -> Exit {
             Err(error) => failed(&error),
         };
     }
+    if window_us.flatten().is_some()
+        && let Err(exit) = args.root.refuse_guarded(&args.name)
+    {
+        return exit;
+    }
     match root.retain(&args.name, window_us.flatten()) {
         Ok(()) => match window_us.flatten() {
             Some(us) => tell(format_args!("{} keeps rows for {}", args.name, span(us))),

@@ -28,6 +28,12 @@ impl Config {
         file::load(path)
     }
 
+    /// Whether the history of a stream has to stay whole.
+    #[must_use]
+    pub fn guards(&self, stream: &str) -> bool {
+        self.registry.iter().flat_map(|registry| &registry.history_guards).any(|guard| guard.name == stream)
+    }
+
     /// Checks the finished configuration, after options of the command line took the place of values of the file.
     ///
     /// # Errors

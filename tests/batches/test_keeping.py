@@ -106,6 +106,10 @@ class Declared(ApiCase):
             refused = (409, "history_is_guarded")
             self.assertEqual(self.api.erase("g", where={"id": 2}).code, refused)
             self.assertEqual(self.api.call("PUT", RETENTION.format("g"), {"maxAgeS": 1}, {}).code, refused)
+        self.api.close()
+        await self.broker.stop()
+        with self.assertRaisesRegex(AssertionError, "is guarded"):
+            self.broker.tool("retain", "g", "--max-age", "1s", "--config", str(self.broker.home / "streamcast.toml"))
 
     async def test_an_insert_is_for_the_service_that_it_began_in(self):
         self.control("s", self.declaration, If_None_Match="*")

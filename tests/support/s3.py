@@ -14,7 +14,7 @@ stdin is a call of `fail` or `heal`, and the end of stdin ends the server:
     {"call": "fail", "kind": "throttle", "times": 3}
 
 What a fault does to a request that fits: `refuse` closes the connection before anything is read, `throttle` answers 503
-SlowDown, `error` answers 500, `lose` lets the server do it and then closes the connection without an answer, `stall`
+SlowDown, `error` answers 500, `deny` 403, `lose` lets the server do it and then closes the connection without an answer, `stall`
 answers after `seconds`.
 """
 
