@@ -348,6 +348,7 @@ impl Streams {
             self.errand(|_| ())?;
             // What cannot be published now waits in the journal; the stream stops nevertheless.
             let flushed = if self.lake.maintains(id) { self.lake.flush(name).map(|_| ()) } else { Ok(()) };
+            self.lake.leave(id, Instant::now() + patience);
             self.let_go(&stream);
             self.errand(move |office| office.detach(id))?;
             flushed?;

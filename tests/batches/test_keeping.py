@@ -6,6 +6,7 @@ import socket
 import time
 from contextlib import contextmanager
 
+import streamcast
 from api import until
 from api_case import ApiCase
 from broker import A, stream
@@ -133,6 +134,23 @@ class Declared(ApiCase):
             self.assertEqual(self.api.get("/v1/streams/s").json["entryCount"], 3)
         self.assertIn(b" 200 ", answer[0])
         self.assertEqual((self.api.get("/v1/streams/s").json["entryCount"], len(self.api.everything("s"))), (1, 1))
+
+    async def test_a_stream_that_is_stopped_has_no_erased_row_in_its_table(self):
+        self.api.close()
+        self.broker.config |= {"maintenance": {"clean_every": 3600}}
+        await self.broker.restart()
+        self.control("s", self.declaration, If_None_Match="*")
+        self.control("s", {"state": "serving"}, "desired", If_Match='"1"')
+        self.api.insert("s", [{"id": number, "price": 1.5} for number in range(3)])
+        self.control("s", {"state": "stopped"}, "desired", If_Match='"2"')
+        self.control("s", {"state": "serving"}, "desired", If_Match='"3"')
+        # The first is purged at once, and the second within an hour.
+        self.assertEqual(self.api.erase("s", where={"id": 0}).json["erased"], 1)
+        until(lambda: list(self.broker.root.glob("s/s/**/compacted/*.parquet")))
+        self.assertEqual(self.api.erase("s", where={"id": 1}).json["erased"], 1)
+        self.control("s", {"state": "stopped"}, "desired", If_Match='"4"')
+        async with await streamcast.Stream.snapshot(f"file://{self.broker.root}/s/s.metadata/version-hint.text") as snapshot:
+            self.assertEqual((await snapshot.scan(columns=["id"]).read_all())["id"].to_pylist(), [2])
 
     @contextmanager
     def slowly(self, path: str, body: dict):

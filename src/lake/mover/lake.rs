@@ -145,6 +145,16 @@ impl Lake {
         self.shared.cursors.close(stream);
     }
 
+    /// As [`Lake::remove`], for a stream that may stay away for long: what was erased is purged, until `deadline` at the latest.
+    pub fn leave(&self, stream: u32, deadline: Instant) {
+        let moved = self.shared.stream(stream);
+        // First, for no log is purged by two at once.
+        self.remove(stream);
+        if let Some(moved) = moved.filter(|moved| moved.settings.purge) {
+            self.finish_purging(&moved, deadline);
+        }
+    }
+
     /// Whether this process moves the rows of a stream by itself.
     #[must_use]
     pub fn maintains(&self, stream: u32) -> bool {
