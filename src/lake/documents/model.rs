@@ -118,6 +118,17 @@ pub struct Pending {
     pub dropped: Vec<Dropped>,
 }
 
+impl Pending {
+    /// How long files outlive the floor that cuts them off, in microseconds.
+    const GRACE_US: i64 = 3_600_000_000;
+
+    /// Whether its files may be deleted at that moment.
+    #[must_use]
+    pub fn is_due(&self, now_us: i64) -> bool {
+        now_us >= self.at.saturating_add(Self::GRACE_US)
+    }
+}
+
 /// A log that is not in the document any more and whose files are still there.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Dropped {

@@ -18,9 +18,6 @@ use crate::lake::steps::step;
 use crate::lake::table::{Commit, Table, delete_all};
 use crate::telemetry::now_us;
 
-/// How long files outlive the floor that cuts them off, in microseconds.
-const GRACE_US: i64 = 3_600_000_000;
-
 /// How often a change of the window is tried when others commit in between.
 const ATTEMPTS: usize = 5;
 
@@ -149,7 +146,7 @@ async fn pass(
 ) -> Result<Passed, LifeError> {
     current.document.require_directory(grounds.store);
     if let Some(pending) = current.document.pending.clone() {
-        if now_us < pending.at.saturating_add(GRACE_US) {
+        if !pending.is_due(now_us) {
             return Ok(Passed::Nothing);
         }
         return delete(grounds, documents, current, pending, dry_run).await;

@@ -13,7 +13,7 @@ use crate::lake::life;
 use crate::lake::table::Table;
 use crate::schema::Schema;
 use crate::stream::record::StreamRecord;
-use crate::telemetry::StreamCounters;
+use crate::telemetry::{StreamCounters, now_us};
 
 /// What there is of a stream besides its current log.
 #[derive(Default)]
@@ -22,7 +22,7 @@ pub(super) struct Finished {
     pub logs: Vec<Arc<Moved>>,
     /// Whether the stream's last log is over as well.
     pub is_retired: bool,
-    /// Whether retention has dropped logs whose files are still there.
+    /// Whether retention has dropped logs or files that are still there.
     pub has_dropped: bool,
 }
 
@@ -39,7 +39,8 @@ pub(super) async fn find(shared: &Arc<Shared>, stream: &Arc<Moved>, newest: i64)
             logs.push(finished(shared, stream, log).await?);
         }
     }
-    let has_dropped = document.pending.is_some_and(|pending| !pending.dropped.is_empty());
+    // Files that are being deleted leave the catalog before they leave the table.
+    let has_dropped = document.pending.is_some_and(|pending| !pending.dropped.is_empty() || pending.is_due(now_us()));
     Ok(Finished { logs, is_retired: document.retirement.is_some(), has_dropped })
 }
 

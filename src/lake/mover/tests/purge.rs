@@ -305,3 +305,21 @@ fn a_replay_lets_go_of_a_file_that_another_has_replaced() {
     assert!(!is_open());
     assert_eq!(offsets, Vec::from_iter(1..21));
 }
+
+#[test]
+fn nothing_counts_as_purged_while_retention_has_yet_to_take_files_out_of_the_table() {
+    let dir = tempfile::tempdir().expect("a directory");
+    append(dir.path(), &[], 1..301);
+    rig(dir.path(), &[], None, true).flush();
+    Root::open(dir.path(), &LakeSettings::default()).expect("opens").retain("t", Some(1)).expect("set");
+    erase(dir.path(), &[], Vec::new());
+    let here = rig_with(dir.path(), &[], None, true, eager());
+    let shared = here.lake.shared();
+    let pass = |now_us| here.lake.block_on(retention_pass(shared.grounds(), "t", now_us)).expect("passed");
+    assert!(matches!(pass(now_us() - 7_200_000_000), Passed::CutOff { .. }));
+    assert!(here.lake.purge("t").expect("purged"));
+    assert_eq!(here.lake.purged_through(here.record.id), None);
+    assert!(matches!(pass(now_us()), Passed::Deleted { .. }));
+    purge(&here.lake);
+    assert_eq!(here.lake.purged_through(here.record.id), Some(301));
+}
