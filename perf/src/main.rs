@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use clap::{Args, Parser, Subcommand};
 use streamcast_perf::agent::{self, Place};
-use streamcast_perf::cells::{Options, SenderArguments, run_sender};
+use streamcast_perf::cells::{Comparison, Options, Resampled, SenderArguments, run_sender};
 use streamcast_perf::host::Host;
 use streamcast_perf::report;
 use streamcast_perf::results::{Run, RunSettings};
@@ -30,6 +30,23 @@ enum Command {
         scenarios: Vec<PathBuf>,
         #[command(flatten)]
         how: How,
+    },
+    /// Compare how many rows two peers store, in turns of 0.1 s: that tells a few percent apart on a noisy machine.
+    Compare {
+        /// A scenario file with cases of the kind `publish`.
+        scenario: PathBuf,
+        /// The peer to compare with.
+        base: String,
+        /// The peer that is compared with it.
+        peer: String,
+        /// A case to measure instead of all; may be given again.
+        #[arg(long)]
+        case: Option<Vec<String>>,
+        /// How often each case is measured, with fresh servers.
+        #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u32).range(2..=100))]
+        repeats: u32,
+        #[command(flatten)]
+        rig: Rig,
     },
     /// Measure what plain sends to sockets and fdatasync cost on this machine.
     Floor {
@@ -85,11 +102,25 @@ struct How {
     #[arg(long, default_value = "perf/results/local")]
     out: PathBuf,
     #[command(flatten)]
-    folders: Folders,
+    rig: Rig,
     /// Have the servers on another machine: a shell command that runs `streamcast-perf agent` there, such as
     /// `ssh rig 'cd streamcast-uring && target/release/streamcast-perf agent --address 10.0.0.2'`.
     #[arg(long, value_name = "COMMAND", conflicts_with = "near")]
     agent: Option<String>,
+    /// Measure only while a cache line goes from the server's cores to this program's and back in no more than so many
+    /// nanoseconds, and again what ended farther apart. For virtual machines, whose processors the host moves about: all
+    /// peers are then measured on the same machine.
+    #[arg(long, value_name = "NS")]
+    near: Option<f64>,
+    /// Seconds to wait for that, each case and peer; what is measured then is in doubt.
+    #[arg(long, value_name = "SECONDS", default_value_t = 300.0, requires = "near")]
+    patience: f64,
+}
+
+#[derive(Args)]
+struct Rig {
+    #[command(flatten)]
+    folders: Folders,
     /// Cores of the server, separated by commas.
     #[arg(long, value_delimiter = ',', default_value = "0")]
     server_cores: Vec<usize>,
@@ -105,14 +136,17 @@ struct How {
     /// Factor on all times of the scenario, for quick looks.
     #[arg(long, default_value_t = 1.0, value_parser = time_scale)]
     time_scale: f64,
-    /// Measure only while a cache line goes from the server's cores to this program's and back in no more than so many
-    /// nanoseconds, and again what ended farther apart. For virtual machines, whose processors the host moves about: all
-    /// peers are then measured on the same machine.
-    #[arg(long, value_name = "NS")]
-    near: Option<f64>,
-    /// Seconds to wait for that, each case and peer; what is measured then is in doubt.
-    #[arg(long, value_name = "SECONDS", default_value_t = 300.0, requires = "near")]
-    patience: f64,
+}
+
+impl Rig {
+    /// Makes the folder for data ready.
+    fn prepare(self, agent: Option<String>) -> std::io::Result<Options> {
+        let Self { folders, server_cores, generator_cores, sleep, read_bytes, time_scale } = self;
+        std::fs::create_dir_all(&folders.data)?;
+        streamcast_perf::server::clear_leftovers(&folders.data);
+        let run = RunSettings { server_cores, generator_cores, spin: !sleep, read_bytes, time_scale };
+        Ok(Options { scripts: folders.peers, data: folders.data, agent, run })
+    }
 }
 
 #[derive(Args)]
@@ -165,6 +199,15 @@ fn execute(command: Command) -> Result<bool, Box<dyn std::error::Error>> {
             let scenarios: Vec<Scenario> =
                 scenarios.iter().map(|path| Scenario::load(path)).collect::<Result<_, _>>()?;
             run_all(scenarios, how)
+        }
+        Command::Compare { scenario, base, peer, case, repeats, rig } => {
+            let tell = |case: &str, Comparison { rows_per_s, ratio: Resampled { value, low, high } }| {
+                let [of_base, of_peer] = rows_per_s.map(report::number);
+                println!("{case}: {base} {of_base}, {peer} {of_peer} rows/s; {value:.3} times ({low:.3} to {high:.3})");
+            };
+            let scenario = Scenario::load(&scenario)?;
+            run::compare(&scenario, case.as_deref(), [&base, &peer], repeats, &rig.prepare(None)?, tell)?;
+            Ok(true)
         }
         Command::Floor { how } => run_all(vec![Scenario::parse(FLOOR, "floor".into())?], how),
         Command::Report { results, markdown, into, html, pictures } => {
@@ -231,22 +274,9 @@ fn run_all(scenarios: Vec<Scenario>, how: How) -> Result<bool, Box<dyn std::erro
         repeats: how.repeats,
         out: how.out,
         nearness: Nearness { within_ns: how.near.unwrap_or(f64::INFINITY), patience_s: how.patience },
-        options: Options {
-            scripts: how.folders.peers,
-            data: how.folders.data,
-            agent: how.agent,
-            run: RunSettings {
-                server_cores: how.server_cores,
-                generator_cores: how.generator_cores,
-                spin: !how.sleep,
-                read_bytes: how.read_bytes,
-                time_scale: how.time_scale,
-            },
-        },
+        options: how.rig.prepare(how.agent)?,
         command: std::env::args().collect::<Vec<_>>().join(" "),
     };
-    std::fs::create_dir_all(&request.options.data)?;
-    streamcast_perf::server::clear_leftovers(&request.options.data);
     let (mut well, mut is_any_measured) = (true, false);
     for scenario in scenarios {
         eprintln!("# {}: {}", scenario.name, scenario.title);

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use crate::cells::{Bench, CellError, Options};
+use crate::cells::{self, Bench, CellError, Comparison, Options};
 use crate::distance;
 use crate::host::Host;
 use crate::meanwhile::Meanwhile;
@@ -54,6 +54,10 @@ pub enum RunError {
     NoCase(String, String),
     #[error("nothing of scenario {0} was measured, so no result is written")]
     Nothing(String),
+    #[error("only cases of the kind `publish` can be compared, and none of scenario {0} is chosen")]
+    NotComparable(String),
+    #[error("name two different peers; `streamcast-uring-other` is a second build of this server")]
+    SamePeer,
     #[error("cannot pin to cores {0:?}: {1}")]
     Pin(Vec<usize>, std::io::Error),
 }
@@ -72,8 +76,6 @@ pub fn run(mut scenario: Scenario, request: &RunRequest) -> Result<(PathBuf, boo
         scenario.repeats = repeats;
     }
     let chosen = chosen_cases(&scenario, request.cases.as_deref())?;
-    crate::affinity::raise_open_files();
-    crate::affinity::exact_timers();
     let (host, generator_host) = take_places(&request.options)?;
     std::fs::create_dir_all(&request.out).map_err(|error| ResultError::Write(request.out.clone(), error))?;
 
@@ -119,8 +121,39 @@ pub fn run(mut scenario: Scenario, request: &RunRequest) -> Result<(PathBuf, boo
     Ok((run.save(&request.out)?, !failed))
 }
 
+/// Has two peers take turns at the `publish` cases of a scenario, or at those of them that are named, and tells of each.
+///
+/// # Errors
+/// When there is no such case, or one cannot be measured.
+pub fn compare(
+    scenario: &Scenario,
+    cases: Option<&[String]>,
+    peers: [&str; 2],
+    repeats: u32,
+    options: &Options,
+    mut tell: impl FnMut(&str, Comparison),
+) -> Result<(), RunError> {
+    if peers[0] == peers[1] {
+        return Err(RunError::SamePeer);
+    }
+    let chosen = chosen_cases(scenario, cases)?.into_iter();
+    let chosen: Vec<_> =
+        chosen.filter_map(|case| if let Work::Publish(case) = case { Some(case) } else { None }).collect();
+    if chosen.is_empty() {
+        return Err(RunError::NotComparable(scenario.name.clone()));
+    }
+    take_places(options)?;
+    let bench = Bench::new(scenario, options)?;
+    for case in chosen {
+        tell(&case.name, cells::compare(&bench, case, peers, repeats)?);
+    }
+    Ok(())
+}
+
 /// Sees that the server's cores are there, and goes to the generator's. Returns the server's machine, and this one if it is another.
 fn take_places(options: &Options) -> Result<(Host, Option<Host>), RunError> {
+    crate::affinity::raise_open_files();
+    crate::affinity::exact_timers();
     let RunSettings { server_cores, generator_cores, .. } = &options.run;
     let pin = |cores: &[usize]| crate::affinity::pin(cores).map_err(|error| RunError::Pin(cores.to_vec(), error));
     let here = Host::look(&options.data);

@@ -220,3 +220,19 @@ fn mistakes_end_with_a_clear_error() {
         assert_eq!(std::fs::read_dir(here.join(left)).unwrap().count(), 0, "{left}");
     }
 }
+
+#[test]
+fn what_cannot_be_compared_is_refused() {
+    let folder = tempfile::tempdir().unwrap();
+    let here = folder.path();
+    std::fs::write(here.join("small.toml"), SCENARIO).unwrap();
+    for (arguments, why) in [
+        (&["one", "one"][..], "two different peers"),
+        (&["one", "other", "--case", "disk"], "of the kind `publish`"),
+        (&["one", "other", "--case", "none"], "is named `none`"),
+    ] {
+        let done = perf(here, &[&["compare", "small.toml"], arguments].concat());
+        let told = String::from_utf8_lossy(&done.stderr);
+        assert!(done.status.code() == Some(1) && done.stdout.is_empty() && told.contains(why), "{told}");
+    }
+}

@@ -15,8 +15,11 @@ mod publish;
 mod replay;
 mod resample;
 mod steady;
+mod turns;
 mod window;
 
 pub use bench::{Bench, CellError, Options};
 pub use floor::{SenderArguments, run_sender};
 pub use fsync::synced_writes;
+pub use resample::Resampled;
+pub use turns::{Comparison, compare};

@@ -12,7 +12,7 @@ const TAIL: f64 = 0.025;
 
 /// A ratio, and how sure it is.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) struct Resampled {
+pub struct Resampled {
     /// Of the pairs as they were measured.
     pub value: f64,
     /// The range of 95 % of the draws.
@@ -39,9 +39,13 @@ pub(super) fn ratio_of_all(pairs: &[(Recorder, Recorder)], quantile: f64) -> Res
 
 /// The median over the pairs of the ratio of a quantile of the second window to that of the first.
 pub(super) fn median_ratio(pairs: &[(Recorder, Recorder)], quantile: f64) -> Resampled {
-    let ratios = ratios(pairs, quantile);
-    resampled(pairs.len(), |times| {
-        let drawn = ratios.iter().zip(times).flat_map(|(ratio, times)| std::iter::repeat_n(*ratio, *times as usize));
+    median_of(&ratios(pairs, quantile))
+}
+
+/// The median of one value of each pair.
+pub(super) fn median_of(values: &[f64]) -> Resampled {
+    resampled(values.len(), |times| {
+        let drawn = values.iter().zip(times).flat_map(|(value, times)| std::iter::repeat_n(*value, *times as usize));
         median(drawn.collect()).unwrap_or(f64::NAN)
     })
 }

@@ -2,6 +2,7 @@
 
 mod agent;
 mod metrics;
+mod pause;
 mod probe;
 mod process;
 mod script;
@@ -11,6 +12,7 @@ mod usage;
 
 pub use agent::{Agent, AgentError, Question, Refusal, Started};
 pub use metrics::{Metrics, MetricsError};
+pub use pause::Paused;
 pub use process::{Server, ServerError, StartRequest, clear_leftovers};
 pub use script::{Peer, PeerError};
 pub use table::{Disk, TableState};
