@@ -252,10 +252,12 @@ impl Broker {
         receiver: inbox::Inbox<Command<Remote>>,
         catalog: &Arc<CatalogCell>,
     ) -> Result<(), BrokerError> {
+        let shares_core = self.plan.shards[index] == self.plan.writer;
         let links = Links {
             shard: index,
             catalog: Arc::clone(catalog),
             jobs: self.writer.sender(),
+            shares_core,
             readers: self.readers.handle(),
             inboxes: self.peers.iter().map(|peer| peer.inbox.clone()).collect(),
             gate: self.gate.clone(),
@@ -285,7 +287,7 @@ impl Broker {
             peers: self.peers.clone(),
             handoff: handoff(&self.http),
             handed: Box::new(move || http.connections()),
-            shared: (self.plan.shards[index] == self.plan.writer).then(|| self.writer.core()),
+            shared: shares_core.then(|| self.writer.core()),
         };
         let thread = shard::spawn(setup, move |_| SessionApp::new(links)).map_err(BrokerError::Thread)?;
         self.threads.push(thread);

@@ -41,6 +41,8 @@ pub struct Links {
     pub catalog: Arc<CatalogCell>,
     /// The writer.
     pub jobs: JobSender,
+    /// Whether the writer is on the shard's core.
+    pub shares_core: bool,
     /// The readers.
     pub readers: ReaderHandle,
     /// Every shard's inbox, this one's included.
@@ -95,6 +97,7 @@ impl SessionApp {
         let catalog = links.catalog.current();
         let mut app = Self {
             filter_room: FilterRoom::new(links.max_shard_filter_bytes),
+            outbox: Outbox::new(links.shares_core),
             links,
             catalog,
             catalog_version: 0,
@@ -106,7 +109,6 @@ impl SessionApp {
             passes: Passes::default(),
             in_arrears: Vec::new(),
             conflated_bytes: 0,
-            outbox: Outbox::default(),
         };
         app.look_up();
         app

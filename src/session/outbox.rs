@@ -2,19 +2,28 @@
 
 use crate::journal::{Append, Job};
 
-/// Bytes of rows at which jobs go without those that are still to be read. A shard reads so much in about the time of a
-/// sync, so that the writer waits for the disk while the rest is read, and not before and after.
+/// Bytes of rows at which jobs go without those that are still to be read, so that the writer commits while the rest is read.
 const FULL_BYTES: usize = 32 << 10;
 
+/// The same on the writer's own core. Only its waits for the disk overlap with reading there, and another transaction costs more
+/// than that saves.
+const FULL_SHARED_BYTES: usize = 256 << 10;
+
 /// Whoever was readable at the same time shares the writer's next transaction.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Outbox {
     jobs: Vec<Job>,
     /// What their rows take.
     bytes: usize,
+    full_bytes: usize,
 }
 
 impl Outbox {
+    /// An empty one, for a shard that has its core for itself or together with the writer.
+    pub(super) fn new(shares_core: bool) -> Self {
+        Self { jobs: Vec::new(), bytes: 0, full_bytes: if shares_core { FULL_SHARED_BYTES } else { FULL_BYTES } }
+    }
+
     /// Takes a frame of a plain publisher together with the one before it, if that is of the same connection and still here.
     /// Otherwise gives it back. Returns whether the jobs should go now.
     pub(super) fn merge(&mut self, append: Append) -> Result<bool, Append> {
@@ -29,7 +38,7 @@ impl Outbox {
         last.frames += append.frames;
         // None of the rows is older than its stamp says.
         last.ts_us = append.ts_us;
-        Ok(self.bytes >= FULL_BYTES)
+        Ok(self.bytes >= self.full_bytes)
     }
 
     /// Takes a job; returns whether the jobs should go now.
@@ -38,7 +47,7 @@ impl Outbox {
             self.bytes += append.rows.body.len();
         }
         self.jobs.push(job);
-        self.bytes >= FULL_BYTES
+        self.bytes >= self.full_bytes
     }
 
     /// The jobs, in order.
@@ -64,7 +73,7 @@ mod tests {
             Job::Append(append) => outbox.merge(append).ok(),
             _ => None,
         };
-        let mut outbox = Outbox::default();
+        let mut outbox = Outbox::new(false);
         assert_eq!(merge(&mut outbox, append(1, 5)), None, "nothing is there");
         outbox.push(append(1, 5));
         assert_eq!(merge(&mut outbox, append(1, 7)), Some(false));
@@ -85,7 +94,7 @@ mod tests {
 
     #[test]
     fn small_frames_go_together_and_many_bytes_at_once() {
-        let mut outbox = Outbox::default();
+        let mut outbox = Outbox::new(false);
         for token in 0..200 {
             assert!(!outbox.push(append(token, 100)));
         }
@@ -100,5 +109,12 @@ mod tests {
         });
         assert_eq!(tokens.collect::<Vec<_>>(), [1, 2]);
         assert!(outbox.push(append(3, FULL_BYTES)));
+    }
+
+    #[test]
+    fn on_the_writers_core_more_goes_together() {
+        let mut outbox = Outbox::new(true);
+        assert!(!outbox.push(append(1, FULL_SHARED_BYTES - 1)));
+        assert!(outbox.push(append(2, 1)));
     }
 }
