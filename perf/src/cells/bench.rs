@@ -256,8 +256,13 @@ pub(super) fn open_subscribers(
     Ok(group)
 }
 
-/// Says so if the server is gone.
+/// Ends a server, and says so if it was gone before.
 pub(super) fn note_end(mut server: Server, outcome: &mut Outcome) {
+    note_if_ended(&mut server, outcome);
+}
+
+/// Says so if the server is gone.
+pub(super) fn note_if_ended(server: &mut Server, outcome: &mut Outcome) {
     if !server.is_running() {
         outcome.problems.push(format!("the server ended; its log ends with: {}", server.log_tail()));
     }

@@ -1,6 +1,6 @@
 //! A table of very many files: starting on it, replaying it, restoring it on an empty root.
 
-use super::bench::{Bench, CellError, OPEN_S, note_end, note_problems};
+use super::bench::{Bench, CellError, OPEN_S, note_if_ended, note_problems};
 use super::replay::{PATIENCE_S, from_the_start, store};
 use crate::clock;
 use crate::load::{Group, Load, Order};
@@ -46,8 +46,10 @@ pub(super) fn measure(bench: &Bench<'_>, case: &Open, peer: &str) -> Result<Outc
     outcome.set("first_row_ms", median(firsts).unwrap_or(f64::NAN));
     outcome.set("rows_per_s", median(rates).unwrap_or(f64::NAN));
     outcome.set("memory_mib", median(resident).unwrap_or(f64::NAN));
+    note_if_ended(&mut server, &mut outcome);
+    // Tables are not taken from a broker that runs.
+    server.stop();
     restore(bench, case, &server, peer, &mut outcome)?;
-    note_end(server, &mut outcome);
     Ok(outcome)
 }
 

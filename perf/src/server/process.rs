@@ -307,7 +307,8 @@ impl Server {
         }
     }
 
-    fn stop(&mut self) {
+    /// Ends it, if it is on this machine. Its root stays until it is dropped.
+    pub fn stop(&mut self) {
         let Process::Own(child, _) = &mut self.process else { return };
         if let Ok(pid) = libc::pid_t::try_from(child.id())
             && matches!(child.try_wait(), Ok(None))
