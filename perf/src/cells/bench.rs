@@ -256,11 +256,6 @@ pub(super) fn open_subscribers(
     Ok(group)
 }
 
-/// Ends a server, and says so if it was gone before.
-pub(super) fn note_end(mut server: Server, outcome: &mut Outcome) {
-    note_if_ended(&mut server, outcome);
-}
-
 /// Says so if the server is gone.
 pub(super) fn note_if_ended(server: &mut Server, outcome: &mut Outcome) {
     if !server.is_running() {

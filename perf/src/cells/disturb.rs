@@ -1,7 +1,7 @@
 //! A fan-out that is quiet, then disturbed: one subscriber stops reading, another connection replays the log, others read
 //! over HTTP and change streams.
 
-use super::bench::{Bench, CellError, OPEN_S, note_end, open_subscribers};
+use super::bench::{Bench, CellError, OPEN_S, note_if_ended, open_subscribers};
 use super::pairs::Pairs;
 use super::replay::{from_the_start, store};
 use crate::clock;
@@ -39,7 +39,7 @@ const PATIENCE_S: f64 = 120.0;
 
 /// Alternates quiet and disturbed windows under one schedule, which begins anew behind rows that a stalled subscriber misses.
 pub(super) fn measure(bench: &Bench<'_>, case: &Disturb, peer: &str) -> Result<Outcome, CellError> {
-    let server = bench.start(peer, true)?;
+    let mut server = bench.start(peer, true)?;
     let mut load = bench.load(&server)?;
     bench.open_publishers(&mut load, STREAM, 1)?;
     if case.replay {
@@ -103,7 +103,7 @@ pub(super) fn measure(bench: &Bench<'_>, case: &Disturb, peer: &str) -> Result<O
         outcome.problems.push(format!("{} live subscribers were dropped; the first: {why}", live.dropped));
     }
     outcome.problems.extend(live.first_fault.clone());
-    note_end(server, &mut outcome);
+    note_if_ended(&mut server, &mut outcome);
     Ok(outcome)
 }
 

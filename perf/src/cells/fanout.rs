@@ -1,6 +1,6 @@
 //! Rows at a fixed rate to many subscribers: latency from due to received, and what a delivery costs the server.
 
-use super::bench::{Bench, CellError, OPEN_S, note_end, note_problems, open_subscribers};
+use super::bench::{Bench, CellError, OPEN_S, note_if_ended, note_problems, open_subscribers};
 use super::window::{Observed, observe};
 use crate::clock;
 use crate::load::{Group, Load, Order, Pace, Plan, Purpose};
@@ -13,7 +13,7 @@ use crate::wire::Ask;
 
 /// Measures one fan-out.
 pub(super) fn measure(bench: &Bench<'_>, case: &Fanout, peer: &str) -> Result<Outcome, CellError> {
-    let server = bench.start_moving(peer, true, case.lake.as_ref())?;
+    let mut server = bench.start_moving(peer, true, case.lake.as_ref())?;
     if case.filter.is_some() && !server.wire().filters() {
         return Err(CellError::Unable(format!("{peer} has no filters")));
     }
@@ -47,7 +47,7 @@ pub(super) fn measure(bench: &Bench<'_>, case: &Fanout, peer: &str) -> Result<Ou
     outcome.set("memory_mib", Memory::mib(memory.resident_bytes));
     outcome.set("peak_mib", Memory::mib(memory.peak_bytes));
     note_problems(&load, &mut outcome.problems);
-    note_end(server, &mut outcome);
+    note_if_ended(&mut server, &mut outcome);
     Ok(outcome)
 }
 
@@ -96,12 +96,11 @@ pub(super) fn run(
     load.open_window(start..end);
     load.set_pace(Pace::Rate(schedule))?;
 
-    let broken = |load: &Load| load.drops().0 > 0 || load.publishing.choked;
-    let observed = observe(load, usage, (start, end), broken)?;
+    let observed = observe(load, usage, (start, end), Load::is_broken)?;
     let all = |load: &Load| {
         let wanted = expected(load.publishing.next_index - index);
         let caught_up = load.groups[group].messages - messages >= wanted && load.publishing.in_flight() == 0;
-        (caught_up && load.now_ns >= end) || broken(load)
+        (caught_up && load.now_ns >= end) || load.is_broken()
     };
     load.run_until(end + clock::seconds_ns(timing.drain_s), all)?;
     load.publishing.pace = Pace::Stopped;

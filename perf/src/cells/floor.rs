@@ -9,6 +9,7 @@ use socket2::SockRef;
 use super::bench::{Bench, CellError, open_subscribers};
 use super::window::observe;
 use crate::clock;
+use crate::load::Load;
 use crate::results::Outcome;
 use crate::scenario::{Floor, STREAM};
 use crate::server::{Peer, Server};
@@ -65,7 +66,7 @@ pub(super) fn measure(bench: &Bench<'_>, case: &Floor, peer: &str) -> Result<Out
     let start = clock::now_ns() + clock::seconds_ns(bench.seconds(case.warm_s));
     let end = start + clock::seconds_ns(bench.seconds(case.measure_s));
     load.open_window(start..end);
-    let observed = observe(&mut load, || server.usage(), (start, end), |load| load.drops().0 > 0)?;
+    let observed = observe(&mut load, || server.usage(), (start, end), Load::is_broken)?;
     load.run_until(end + clock::seconds_ns(0.5), |_| false)?;
 
     let mut outcome = Outcome::new(&case.name, peer);

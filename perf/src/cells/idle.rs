@@ -1,6 +1,6 @@
 //! What a server costs before it does anything: start, memory, connections.
 
-use super::bench::{Bench, CellError, QUIET, note_end, note_problems, open_subscribers};
+use super::bench::{Bench, CellError, QUIET, note_if_ended, note_problems, open_subscribers};
 use super::fanout::{self, Timing};
 use crate::clock;
 use crate::load::Load;
@@ -19,7 +19,7 @@ pub(super) fn measure(bench: &Bench<'_>, case: &Idle, peer: &str) -> Result<Outc
     for _ in 1..case.starts {
         greetings.push(bench.start(peer, true)?.greeting_ms);
     }
-    let server = bench.start(peer, true)?;
+    let mut server = bench.start(peer, true)?;
     greetings.push(server.greeting_ms);
     outcome.version.clone_from(&server.peer.version);
     outcome.set("greeting_ms", median(greetings).unwrap_or(f64::NAN));
@@ -64,7 +64,7 @@ pub(super) fn measure(bench: &Bench<'_>, case: &Idle, peer: &str) -> Result<Outc
     outcome.set("connect_generator_busy_pct", (1.0 - load.idle_ns as f64 / 1e9 / took) * 100.0);
     settle(&mut load)?;
     outcome.set("memory_after_connects_mib", mib(server.memory()));
-    note_end(server, &mut outcome);
+    note_if_ended(&mut server, &mut outcome);
     Ok(outcome)
 }
 

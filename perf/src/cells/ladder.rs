@@ -1,6 +1,6 @@
 //! Rising rates: the most deliveries a second that are sustained within a bound on p99.
 
-use super::bench::{Bench, CellError, note_end, note_problems, open_subscribers};
+use super::bench::{Bench, CellError, note_if_ended, note_problems, open_subscribers};
 use super::fanout::{self, Timing};
 use crate::load::Load;
 use crate::results::{KEPT_UP, Outcome, Step};
@@ -12,7 +12,7 @@ const LEAST_REQUESTS_PER_S: f64 = 10.0;
 
 /// Climbs until a step fails, then narrows the gap between the last good and the first bad one.
 pub(super) fn measure(bench: &Bench<'_>, case: &Ladder, peer: &str) -> Result<Outcome, CellError> {
-    let server = bench.start(peer, true)?;
+    let mut server = bench.start(peer, true)?;
     let mut outcome = Outcome::new(&case.name, peer);
     outcome.version.clone_from(&server.peer.version);
     let mut load = None;
@@ -38,7 +38,7 @@ pub(super) fn measure(bench: &Bench<'_>, case: &Ladder, peer: &str) -> Result<Ou
         }
         None => outcome.problems.push("no step was sustained".into()),
     }
-    note_end(server, &mut outcome);
+    note_if_ended(&mut server, &mut outcome);
     Ok(outcome)
 }
 

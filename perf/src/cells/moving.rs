@@ -6,7 +6,7 @@
 
 use std::cell::RefCell;
 
-use super::bench::{Bench, CellError, STILL, note_end, note_problems, open_subscribers};
+use super::bench::{Bench, CellError, STILL, note_if_ended, note_problems, open_subscribers};
 use super::fanout::{self, Timing};
 use super::pairs::Pairs;
 use crate::clock;
@@ -32,7 +32,7 @@ const MOVED: usize = 1;
 
 /// Alternates windows of both kinds, and which of them is first in a pair.
 pub(super) fn measure(bench: &Bench<'_>, case: &Moving, peer: &str) -> Result<Outcome, CellError> {
-    let server = bench.start_moving(peer, true, Some(&case.lake))?;
+    let mut server = bench.start_moving(peer, true, Some(&case.lake))?;
     if server.peer.table.is_none() {
         return Err(CellError::Unable(format!("{peer} does not say where its table is")));
     }
@@ -60,12 +60,12 @@ pub(super) fn measure(bench: &Bench<'_>, case: &Moving, peer: &str) -> Result<Ou
             let seen = window(case, &server, &mut load, kind, &timing)?;
             sums[kind].add(&seen);
             latencies[kind] = seen.latency;
-            if broken(&load) {
+            if load.is_broken() {
                 break;
             }
             rests.push(rest(case, &server, &mut load)?);
         }
-        if broken(&load) {
+        if load.is_broken() {
             break;
         }
         let [still, moved] = latencies;
@@ -93,12 +93,8 @@ pub(super) fn measure(bench: &Bench<'_>, case: &Moving, peer: &str) -> Result<Ou
     outcome.set("peak_mib", Memory::mib(memory.peak_bytes));
     outcome.set("journal_mib", Memory::mib(server.disk().journal_bytes));
     note_problems(&load, &mut outcome.problems);
-    note_end(server, &mut outcome);
+    note_if_ended(&mut server, &mut outcome);
     Ok(outcome)
-}
-
-fn broken(load: &Load) -> bool {
-    load.drops().0 > 0 || load.publishing.choked
 }
 
 fn timing(bench: &Bench<'_>, case: &Moving, group: usize) -> Timing {

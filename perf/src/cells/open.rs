@@ -60,9 +60,9 @@ fn replay(load: &mut Load, rows: u64) -> Result<(f64, f64), CellError> {
     let begin = clock::now_ns();
     let until = begin + clock::seconds_ns(PATIENCE_S);
     load.open([from_the_start(group)], OPEN_S)?;
-    load.run_until(until, |load| load.groups[group].messages > 0 || load.drops().0 > 0)?;
+    load.run_until(until, |load| load.groups[group].messages > 0 || load.is_broken())?;
     let first_ns = clock::now_ns();
-    load.run_until(until, |load| load.groups[group].messages >= rows || load.drops().0 > 0)?;
+    load.run_until(until, |load| load.groups[group].messages >= rows || load.is_broken())?;
     let read = load.groups[group].messages;
     if read != rows {
         let mut why = vec![format!("{read} of {rows} rows were read")];

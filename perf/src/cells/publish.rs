@@ -1,6 +1,6 @@
 //! Publishing without subscribers: how fast rows become durable, and how long an acknowledgement takes.
 
-use super::bench::{Bench, CellError, note_end, note_problems};
+use super::bench::{Bench, CellError, note_if_ended, note_problems};
 use super::window::observe;
 use crate::clock;
 use crate::load::{Load, LoadError, Pace};
@@ -10,12 +10,12 @@ use crate::server::Server;
 
 /// Keeps every publisher's window full.
 pub(super) fn measure(bench: &Bench<'_>, case: &Publish, peer: &str) -> Result<Outcome, CellError> {
-    let (server, mut load) = connect(bench, case, peer)?;
+    let (mut server, mut load) = connect(bench, case, peer)?;
     let start = clock::now_ns() + clock::seconds_ns(bench.seconds(case.warm_s));
     let end = start + clock::seconds_ns(bench.seconds(case.measure_s));
     load.open_window(start..end);
     load.set_pace(Pace::Window(case.window))?;
-    let observed = observe(&mut load, || server.usage(), (start, end), is_broken)?;
+    let observed = observe(&mut load, || server.usage(), (start, end), Load::is_broken)?;
 
     let mut outcome = Outcome::new(&case.name, peer);
     drain(&mut load, &mut outcome.problems)?;
@@ -27,7 +27,7 @@ pub(super) fn measure(bench: &Bench<'_>, case: &Publish, peer: &str) -> Result<O
     outcome.set("server_busy_pct", observed.server_busy() * 100.0);
     outcome.set("generator_busy_pct", observed.generator_busy * 100.0);
     outcome.set_distribution("ack_", load.publishing.acks.distribution("ack"));
-    note_end(server, &mut outcome);
+    note_if_ended(&mut server, &mut outcome);
     Ok(outcome)
 }
 
@@ -40,15 +40,11 @@ pub(super) fn connect(bench: &Bench<'_>, case: &Publish, peer: &str) -> Result<(
     Ok((server, load))
 }
 
-pub(super) fn is_broken(load: &Load) -> bool {
-    load.drops().0 > 0
-}
-
 /// Sends no more, waits for the answers that are owed, and notes what has gone wrong.
 pub(super) fn drain(load: &mut Load, problems: &mut Vec<String>) -> Result<(), LoadError> {
     load.publishing.pace = Pace::Stopped;
     let until = clock::now_ns() + clock::seconds_ns(5.0);
-    load.run_until(until, |load| load.publishing.in_flight() == 0 || is_broken(load))?;
+    load.run_until(until, |load| load.publishing.in_flight() == 0 || load.is_broken())?;
     if load.publishing.in_flight() > 0 {
         problems.push(format!("{} frames were never answered", load.publishing.in_flight()));
     }

@@ -1,6 +1,6 @@
 //! Reading a stored log: rows a second from the first request to the last row.
 
-use super::bench::{Bench, CellError, OPEN_S, note_end, note_problems};
+use super::bench::{Bench, CellError, OPEN_S, note_if_ended, note_problems};
 use crate::clock;
 use crate::load::{Group, Load, Order, Pace, Plan, Purpose};
 use crate::results::{Outcome, median};
@@ -36,7 +36,7 @@ pub(super) fn measure(bench: &Bench<'_>, case: &Replay, peer: &str) -> Result<Ou
         let (before, usage) = (load.groups[0].messages, server.usage());
         load.open(std::iter::repeat_n(from_the_start(0), case.subscribers), OPEN_S)?;
         firsts.push((clock::now_ns() - begin) as f64 / 1e6);
-        let all = |load: &Load| load.groups[0].messages - before >= wanted || load.drops().0 > 0;
+        let all = |load: &Load| load.groups[0].messages - before >= wanted || load.is_broken();
         load.run_until(begin + clock::seconds_ns(PATIENCE_S), all)?;
         let read = load.groups[0].messages - before;
         if read != wanted {
@@ -57,7 +57,7 @@ pub(super) fn measure(bench: &Bench<'_>, case: &Replay, peer: &str) -> Result<Ou
     outcome.set("greeting_ms", median(firsts).unwrap_or(f64::NAN));
     outcome.set("peak_mib", Memory::mib(server.memory().peak_bytes));
     note_problems(&load, &mut outcome.problems);
-    note_end(server, &mut outcome);
+    note_if_ended(&mut server, &mut outcome);
     Ok(outcome)
 }
 
@@ -76,7 +76,7 @@ pub(super) fn store(load: &mut Load, rows: u64) -> Result<(), CellError> {
     let wanted = load.publishing.acked_rows + rows;
     load.set_pace(Pace::Window(8))?;
     let until = clock::now_ns() + clock::seconds_ns(PATIENCE_S);
-    let done = load.run_until(until, |load| load.publishing.acked_rows >= wanted || load.drops().0 > 0)?;
+    let done = load.run_until(until, |load| load.publishing.acked_rows >= wanted || load.is_broken())?;
     load.set_pace(Pace::Stopped)?;
     load.publishing.row_limit = u64::MAX;
     load.publishing.batch = 1;

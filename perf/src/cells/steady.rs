@@ -1,6 +1,6 @@
 //! A fixed rate for long: what lies on the disk, what is in memory, and how far the table trails.
 
-use super::bench::{Bench, CellError, note_end, note_problems};
+use super::bench::{Bench, CellError, note_if_ended, note_problems};
 use crate::clock;
 use crate::load::{Load, Pace};
 use crate::results::{Outcome, median};
@@ -24,7 +24,7 @@ struct Look {
 
 /// Publishes on schedule and looks at the server's root every so often.
 pub(super) fn measure(bench: &Bench<'_>, case: &Steady, peer: &str) -> Result<Outcome, CellError> {
-    let server = bench.start_moving(peer, false, case.lake.as_ref())?;
+    let mut server = bench.start_moving(peer, false, case.lake.as_ref())?;
     let mut load = bench.load(&server)?;
     bench.open_publishers(&mut load, STREAM, 1)?;
     let begin = clock::now_ns() + 20_000_000;
@@ -36,17 +36,16 @@ pub(super) fn measure(bench: &Bench<'_>, case: &Steady, peer: &str) -> Result<Ou
     load.open_window(begin..end);
     let before = server.usage();
     load.set_pace(Pace::Rate(schedule))?;
-    let broken = |load: &Load| load.drops().0 > 0 || load.publishing.choked;
     let mut looks = Vec::new();
     let mut next = begin;
-    while next < end && !broken(&load) {
+    while next < end && !load.is_broken() {
         next = end.min(next + clock::seconds_ns(case.look_every_s));
-        load.run_until(next, broken)?;
+        load.run_until(next, Load::is_broken)?;
         looks.push(look(&server, case, begin, next));
     }
     let (used, seconds) = (server.usage().since(before), (clock::now_ns() - begin) as f64 / 1e9);
     load.run_until(clock::now_ns() + clock::seconds_ns(DRAIN_S), |load| {
-        load.publishing.in_flight() == 0 || broken(load)
+        load.publishing.in_flight() == 0 || load.is_broken()
     })?;
     load.publishing.pace = Pace::Stopped;
 
@@ -66,7 +65,7 @@ pub(super) fn measure(bench: &Bench<'_>, case: &Steady, peer: &str) -> Result<Ou
         outcome.problems.push("the peer does not say where its table is".into());
     }
     note_problems(&load, &mut outcome.problems);
-    note_end(server, &mut outcome);
+    note_if_ended(&mut server, &mut outcome);
     Ok(outcome)
 }
 

@@ -2,7 +2,7 @@
 //! runs, and by little within a turn.
 
 use super::bench::{Bench, CellError};
-use super::publish::{connect, drain, is_broken};
+use super::publish::{connect, drain};
 use super::resample::{Resampled, median_of};
 use crate::clock;
 use crate::load::{Load, Pace};
@@ -75,7 +75,7 @@ impl Side {
         let took_ns = self.paused.let_run(|| {
             let begun = clock::now_ns();
             load.set_pace(Pace::Window(case.window))?;
-            load.run_until(begun + clock::seconds_ns(TURN_S), is_broken)?;
+            load.run_until(begun + clock::seconds_ns(TURN_S), Load::is_broken)?;
             drain(load, &mut problems).map(|()| clock::now_ns() - begun)
         })?;
         if !problems.is_empty() {

@@ -239,6 +239,12 @@ impl Load {
         groups.chain([publishers]).fold((0, None), |(sum, first), (count, why)| (sum + count, first.or(why)))
     }
 
+    /// Whether there is no use in going on: the server has ended a connection, or publishing was given up.
+    #[must_use]
+    pub fn is_broken(&self) -> bool {
+        self.drops().0 > 0 || self.publishing.choked
+    }
+
     /// Runs until `stop` holds (true) or `until_ns` is reached (false).
     ///
     /// # Errors
