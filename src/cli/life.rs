@@ -43,16 +43,6 @@ impl RootArgs {
         }
     }
 
-    /// Refuses a stream whose history the configuration guards.
-    pub fn refuse_guarded(&self, stream: &str) -> Result<(), Exit> {
-        if self.place.config()?.guards(stream) {
-            return Err(Exit::Usage.because(format_args!(
-                "the whole history of {stream:?} is guarded; take [registry.history_guards.{stream}] out of the configuration first"
-            )));
-        }
-        Ok(())
-    }
-
     /// The configuration of a data root that has to be there. Logging begins.
     pub fn configured(&self) -> Result<Config, Exit> {
         let config = self.place.config()?;
@@ -81,7 +71,8 @@ impl RootArgs {
     }
 }
 
-fn opened(config: &Config) -> Result<Root, Exit> {
+/// Opens the data root of a configuration.
+pub fn opened(config: &Config) -> Result<Root, Exit> {
     open_root(&config.root, config).map_err(|error| failed(&error))
 }
 

@@ -1,7 +1,7 @@
 //! `retain`: how long the rows of a stream are kept.
 
 use super::exit::Exit;
-use super::life::{Kept, RootArgs, failed, span_or_none};
+use super::life::{Kept, RootArgs, failed, opened, span_or_none};
 use super::tell::tell;
 use super::times::span;
 use crate::lake::life::Passed;
@@ -27,8 +27,8 @@ pub struct Args {
 
 /// Runs the command.
 pub fn run(args: Args) -> Exit {
-    let mut root = match args.root.open() {
-        Ok(root) => root,
+    let (mut root, config) = match args.root.configured().and_then(|config| Ok((opened(&config)?, config))) {
+        Ok(both) => both,
         Err(exit) => return exit,
     };
     let window_us = args.max_age.map(|Kept(age)| age.map(|age| i64::try_from(age.as_micros()).unwrap_or(i64::MAX)));
@@ -38,10 +38,11 @@ pub fn run(args: Args) -> Exit {
             Err(error) => failed(&error),
         };
     }
-    if window_us.flatten().is_some()
-        && let Err(exit) = args.root.refuse_guarded(&args.name)
-    {
-        return exit;
+    if window_us.flatten().is_some() && config.guards(&args.name) {
+        let stream = &args.name;
+        return Exit::Usage.because(format_args!(
+            "the whole history of {stream:?} is guarded; take [registry.history_guards.{stream}] out of the configuration first"
+        ));
     }
     match root.retain(&args.name, window_us.flatten()) {
         Ok(()) => match window_us.flatten() {

@@ -268,14 +268,19 @@ impl Root {
             return Err(LifeError::NothingToFlush { stream: stream.to_owned() });
         }
         self.lake.recall(stream)?;
-        let flushed = self.lake.flush(stream)?;
-        self.journal.evict(record.id, flushed.sealed_end)?;
-        self.lake.complete_documents(stream)?;
+        self.empty_journal(&record)?;
         if evict {
             self.lake.evict(stream)?;
         }
         let log = self.lake.view(stream)?;
         Ok(Published { rows: log.rows(), end: log.published_end })
+    }
+
+    /// Moves what the journal has of a stream into its table, and completes the documents beside that.
+    fn empty_journal(&mut self, record: &StreamRecord) -> Result<(), LifeError> {
+        let flushed = self.lake.flush(&record.name)?;
+        self.journal.evict(record.id, flushed.sealed_end)?;
+        Ok(self.lake.complete_documents(&record.name)?)
     }
 
     /// Loads files into a stream; their rows follow those that are there. `progress` is told now and then.
@@ -293,9 +298,7 @@ impl Root {
         let bytes_total = ingest::check(load, &layout)?;
         self.add(load.stream)?;
         // Files follow each other in offsets, so what is in the journal goes first.
-        let flushed = self.lake.flush(load.stream)?;
-        self.journal.evict(record.id, flushed.sealed_end)?;
-        self.lake.complete_documents(load.stream)?;
+        self.empty_journal(&record)?;
         let log = self.lake.view(load.stream)?;
         let target = Target {
             root: &self.root,
