@@ -11,7 +11,7 @@ use streamcast_perf::host::Host;
 use streamcast_perf::report;
 use streamcast_perf::results::{Run, RunSettings};
 use streamcast_perf::run::{self, Nearness, RunError, RunRequest};
-use streamcast_perf::scenario::Scenario;
+use streamcast_perf::scenario::{Scenario, Work};
 
 /// Open-loop load generator for streamcast servers and their peers.
 #[derive(Parser)]
@@ -31,9 +31,9 @@ enum Command {
         #[command(flatten)]
         how: How,
     },
-    /// Compare how many rows two peers store, in turns of 0.1 s: that tells a few percent apart on a noisy machine.
+    /// Compare two peers in turns of less than a second: that tells a few percent apart on a noisy machine.
     Compare {
-        /// A scenario file with cases of the kind `publish`.
+        /// A scenario file with cases of the kind `publish` or `fanout`.
         scenario: PathBuf,
         /// The peer to compare with.
         base: String,
@@ -201,9 +201,10 @@ fn execute(command: Command) -> Result<bool, Box<dyn std::error::Error>> {
             run_all(scenarios, how)
         }
         Command::Compare { scenario, base, peer, case, repeats, rig } => {
-            let tell = |case: &str, Comparison { rows_per_s, ratio: Resampled { value, low, high } }| {
-                let [of_base, of_peer] = rows_per_s.map(report::number);
-                println!("{case}: {base} {of_base}, {peer} {of_peer} rows/s; {value:.3} times ({low:.3} to {high:.3})");
+            let tell = |case: &Work, Comparison { figure, values, ratio: Resampled { value, low, high } }| {
+                let [of_base, of_peer] = values.map(report::number);
+                let what = format!("{}: {}", case.name(), report::label(case, figure));
+                println!("{what}: {base} {of_base}, {peer} {of_peer}; {value:.3} times ({low:.3} to {high:.3})");
             };
             let scenario = Scenario::load(&scenario)?;
             run::compare(&scenario, case.as_deref(), [&base, &peer], repeats, &rig.prepare(None)?, tell)?;

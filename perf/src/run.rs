@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use crate::cells::{self, Bench, CellError, Comparison, Options};
+use crate::cells::{Bench, CellError, Comparable, Comparison, Options};
 use crate::distance;
 use crate::host::Host;
 use crate::meanwhile::Meanwhile;
@@ -54,7 +54,7 @@ pub enum RunError {
     NoCase(String, String),
     #[error("nothing of scenario {0} was measured, so no result is written")]
     Nothing(String),
-    #[error("only cases of the kind `publish` can be compared, and none of scenario {0} is chosen")]
+    #[error("only cases of the kinds `publish` and `fanout` can be compared, and none of scenario {0} is chosen")]
     NotComparable(String),
     #[error("name two different peers; `streamcast-uring-other` is a second build of this server")]
     SamePeer,
@@ -121,7 +121,7 @@ pub fn run(mut scenario: Scenario, request: &RunRequest) -> Result<(PathBuf, boo
     Ok((run.save(&request.out)?, !failed))
 }
 
-/// Has two peers take turns at the `publish` cases of a scenario, or at those of them that are named, and tells of each.
+/// Has two peers take turns at the cases of a scenario that allow it, or at those of them that are named, and tells each figure.
 ///
 /// # Errors
 /// When there is no such case, or one cannot be measured.
@@ -131,21 +131,20 @@ pub fn compare(
     peers: [&str; 2],
     repeats: u32,
     options: &Options,
-    mut tell: impl FnMut(&str, Comparison),
+    mut tell: impl FnMut(&Work, Comparison),
 ) -> Result<(), RunError> {
     if peers[0] == peers[1] {
         return Err(RunError::SamePeer);
     }
     let chosen = chosen_cases(scenario, cases)?.into_iter();
-    let chosen: Vec<_> =
-        chosen.filter_map(|case| if let Work::Publish(case) = case { Some(case) } else { None }).collect();
+    let chosen: Vec<_> = chosen.filter_map(|work| Some((work, Comparable::of(work)?))).collect();
     if chosen.is_empty() {
         return Err(RunError::NotComparable(scenario.name.clone()));
     }
     take_places(options)?;
     let bench = Bench::new(scenario, options)?;
-    for case in chosen {
-        tell(&case.name, cells::compare(&bench, case, peers, repeats)?);
+    for (work, case) in chosen {
+        case.compare(&bench, peers, repeats)?.into_iter().for_each(|comparison| tell(work, comparison));
     }
     Ok(())
 }

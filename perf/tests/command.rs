@@ -228,7 +228,7 @@ fn what_cannot_be_compared_is_refused() {
     std::fs::write(here.join("small.toml"), SCENARIO).unwrap();
     for (arguments, why) in [
         (&["one", "one"][..], "two different peers"),
-        (&["one", "other", "--case", "disk"], "of the kind `publish`"),
+        (&["one", "other", "--case", "disk"], "of the kinds `publish` and `fanout`"),
         (&["one", "other", "--case", "none"], "is named `none`"),
     ] {
         let done = perf(here, &[&["compare", "small.toml"], arguments].concat());

@@ -8,12 +8,29 @@ use crate::results::Outcome;
 use crate::row::Column;
 use crate::scenario::{Fanout, Filter, STREAM};
 use crate::schedule::Schedule;
-use crate::server::{Memory, Usage};
+use crate::server::{Memory, Server, Usage};
 use crate::wire::Ask;
 
 /// Measures one fan-out.
 pub(super) fn measure(bench: &Bench<'_>, case: &Fanout, peer: &str) -> Result<Outcome, CellError> {
-    let mut server = bench.start_moving(peer, true, case.lake.as_ref())?;
+    let (mut server, mut load) = connect(bench, case, peer)?;
+    let times_s = (bench.seconds(case.warm_s), bench.seconds(case.measure_s));
+    let measured = run_case(bench, case, &server, &mut load, times_s)?;
+
+    let mut outcome = Outcome::new(&case.name, peer);
+    outcome.version.clone_from(&server.peer.version);
+    measured.report(&load, &mut outcome);
+    let memory = server.memory();
+    outcome.set("memory_mib", Memory::mib(memory.resident_bytes));
+    outcome.set("peak_mib", Memory::mib(memory.peak_bytes));
+    note_problems(&load, &mut outcome.problems);
+    note_if_ended(&mut server, &mut outcome);
+    Ok(outcome)
+}
+
+/// A fresh server with the subscribers and publishers of a case.
+pub(super) fn connect(bench: &Bench<'_>, case: &Fanout, peer: &str) -> Result<(Server, Load), CellError> {
+    let server = bench.start_moving(peer, true, case.lake.as_ref())?;
     if case.filter.is_some() && !server.wire().filters() {
         return Err(CellError::Unable(format!("{peer} has no filters")));
     }
@@ -25,30 +42,25 @@ pub(super) fn measure(bench: &Bench<'_>, case: &Fanout, peer: &str) -> Result<Ou
         Some(filter) => open_filtered(&mut load, case, filter)?,
     }
     bench.open_publishers(&mut load, STREAM, case.publishers)?;
-    let timing = Timing {
-        rate: case.rate,
-        batch: case.batch,
-        group: 0,
-        warm_s: bench.seconds(case.warm_s),
-        measure_s: bench.seconds(case.measure_s),
-        drain_s: case.drain_s,
-    };
-    let columns = &bench.scenario.columns;
-    let expected = |rows: u64| match &case.filter {
-        None => rows * case.subscribers as u64,
-        Some(filter) => matching(filter, columns, case.subscribers as u64, rows),
-    };
-    let measured = run(&mut load, &timing, || server.usage(), expected)?;
+    Ok((server, load))
+}
 
-    let mut outcome = Outcome::new(&case.name, peer);
-    outcome.version.clone_from(&server.peer.version);
-    measured.report(&load, &mut outcome);
-    let memory = server.memory();
-    outcome.set("memory_mib", Memory::mib(memory.resident_bytes));
-    outcome.set("peak_mib", Memory::mib(memory.peak_bytes));
-    note_problems(&load, &mut outcome.problems);
-    note_if_ended(&mut server, &mut outcome);
-    Ok(outcome)
+/// [`run`] with the rows of a case, behind those that were published before.
+pub(super) fn run_case(
+    bench: &Bench<'_>,
+    case: &Fanout,
+    server: &Server,
+    load: &mut Load,
+    (warm_s, measure_s): (f64, f64),
+) -> Result<Measured, CellError> {
+    let timing = Timing { rate: case.rate, batch: case.batch, group: 0, warm_s, measure_s, drain_s: case.drain_s };
+    let of_first = |rows: u64| match &case.filter {
+        None => rows * case.subscribers as u64,
+        Some(filter) => matching(filter, &bench.scenario.columns, case.subscribers as u64, rows),
+    };
+    let rows_before = load.publishing.next_index;
+    let before = of_first(rows_before);
+    run(load, &timing, || server.usage(), |rows| of_first(rows_before + rows) - before)
 }
 
 /// One stretch of publishing.
@@ -141,15 +153,16 @@ impl Measured {
         distribution.max_us = group.max_us();
         outcome.set_distribution("", distribution);
         outcome.set_distribution("ack_", load.publishing.acks.distribution("ack"));
+        self.note_problems(&mut outcome.problems);
+    }
+
+    /// Notes frames too many or too few.
+    pub fn note_problems(&self, problems: &mut Vec<String>) {
         if self.surplus > 0 {
-            outcome.problems.push(format!("{} frames arrived that nobody published", self.surplus));
+            problems.push(format!("{} frames arrived that nobody published", self.surplus));
         }
         if self.missing > 0 {
-            outcome.problems.push(format!(
-                "{} of {} frames did not arrive",
-                self.missing,
-                self.missing + self.delivered
-            ));
+            problems.push(format!("{} of {} frames did not arrive", self.missing, self.missing + self.delivered));
         }
     }
 }

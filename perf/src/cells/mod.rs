@@ -22,4 +22,4 @@ pub use bench::{Bench, CellError, Options};
 pub use floor::{SenderArguments, run_sender};
 pub use fsync::synced_writes;
 pub use resample::Resampled;
-pub use turns::{Comparison, compare};
+pub use turns::{Comparable, Comparison};

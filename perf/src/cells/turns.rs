@@ -1,86 +1,163 @@
-//! Two servers that take short turns at a `publish` case. A machine changes by tens of percent within the seconds between two
+//! Two servers that take short turns at a case. A machine changes by tens of percent within the seconds between two
 //! runs, and by little within a turn.
 
-use super::bench::{Bench, CellError};
-use super::publish::{connect, drain};
+use super::bench::{Bench, CellError, note_problems};
 use super::resample::{Resampled, median_of};
+use super::{fanout, publish};
 use crate::clock;
 use crate::load::{Load, Pace};
-use crate::scenario::Publish;
+use crate::record::Recorder;
+use crate::results::median;
+use crate::scenario::{Fanout, Publish, Work};
 use crate::server::{Paused, Server};
 
-/// A turn is one period of a host's budget of processor time, so that each meets one of the pauses that enforce it.
-const TURN_S: f64 = 0.1;
+/// One period of a host's budget of processor time. Turns are whole periods, so that all meet as many of the pauses that enforce it.
+const PERIOD_S: f64 = 0.1;
 
-/// Rows a second of two peers.
+/// What is measured of a turn of fan-out. A period goes before it, in which the server's queues fill as they do in a long run.
+const FANOUT_S: f64 = 4.0 * PERIOD_S;
+
+/// One figure of two peers.
 #[derive(Debug, Clone, Copy)]
 pub struct Comparison {
+    /// Its name in result files.
+    pub figure: &'static str,
     /// Of each, as the median of the repeats.
-    pub rows_per_s: [f64; 2],
+    pub values: [f64; 2],
     /// The second to the first, as the median of the repeats.
     pub ratio: Resampled,
 }
 
-/// Measures a case on two different peers, with fresh servers for each of the `repeats`.
-///
-/// # Errors
-/// When a server does not start, or does not store every row.
-pub fn compare(bench: &Bench<'_>, case: &Publish, peers: [&str; 2], repeats: u32) -> Result<Comparison, CellError> {
-    let mut rates = Vec::new();
-    for repeat in 0..repeats as usize {
-        // Neither is always the one that begins.
-        let (first, second) = (repeat % 2, 1 - repeat % 2);
-        let mut sides = [Side::start(bench, case, peers[first])?, Side::start(bench, case, peers[second])?];
-        take_turns(&mut sides, case, bench.seconds(case.warm_s))?;
-        let measured = take_turns(&mut sides, case, bench.seconds(case.measure_s))?;
-        rates.push([measured[first], measured[second]]);
-    }
-    let of = |figure: fn(&[f64; 2]) -> f64| median_of(&rates.iter().map(figure).collect::<Vec<_>>());
-    Ok(Comparison {
-        rows_per_s: [of(|pair| pair[0]).value, of(|pair| pair[1]).value],
-        ratio: of(|pair| pair[1] / pair[0]),
-    })
+/// A case that can be measured in turns.
+#[derive(Debug, Clone, Copy)]
+pub enum Comparable<'c> {
+    Publish(&'c Publish),
+    Fanout(&'c Fanout),
 }
 
-/// Takes turns for `seconds` in all; returns the rows a second of each.
-fn take_turns(sides: &mut [Side; 2], case: &Publish, seconds: f64) -> Result<[f64; 2], CellError> {
-    let mut sums = [(0, 0); 2];
-    for _ in 0..(seconds / 2.0 / TURN_S).ceil() as u64 {
-        for (side, sum) in sides.iter_mut().zip(&mut sums) {
-            let (rows, took_ns) = side.turn(case)?;
-            *sum = (sum.0 + rows, sum.1 + took_ns);
+/// The name of a figure, and how it follows from a peer's turns.
+type Figure = (&'static str, fn(&Sums) -> f64);
+
+/// What the turns of a peer add up to.
+#[derive(Default)]
+struct Sums {
+    /// Rows that were stored, and the time up to their last answer.
+    rows: u64,
+    took_ns: u64,
+    /// Frames that were delivered, and the server's processor time meanwhile.
+    frames: u64,
+    cpu_ns: u64,
+    latency: Recorder,
+}
+
+impl<'c> Comparable<'c> {
+    /// The case, if it is of such a kind.
+    #[must_use]
+    pub fn of(work: &'c Work) -> Option<Self> {
+        match work {
+            Work::Publish(case) => Some(Self::Publish(case)),
+            Work::Fanout(case) => Some(Self::Fanout(case)),
+            _ => None,
         }
     }
-    Ok(sums.map(|(rows, took_ns)| rows as f64 * 1e9 / took_ns as f64))
+
+    /// Measures it on two different peers, with fresh servers for each of the `repeats`.
+    ///
+    /// # Errors
+    /// When a server does not start, or does not store and deliver every row.
+    pub fn compare(self, bench: &Bench<'_>, peers: [&str; 2], repeats: u32) -> Result<Vec<Comparison>, CellError> {
+        let (warm_s, measure_s, turn_s) = match self {
+            Self::Publish(case) => (case.warm_s, case.measure_s, PERIOD_S),
+            Self::Fanout(case) => (case.warm_s, case.measure_s, FANOUT_S),
+        };
+        let turns = |seconds: f64| (bench.seconds(seconds) / 2.0 / turn_s).ceil() as u64;
+        let mut pairs = Vec::new();
+        for repeat in 0..repeats as usize {
+            // Neither is always the one that begins.
+            let first = repeat % 2;
+            let mut sides = [self.start(bench, peers[first])?, self.start(bench, peers[1 - first])?];
+            self.take_turns(bench, &mut sides, turns(warm_s))?;
+            let mut pair = self.take_turns(bench, &mut sides, turns(measure_s))?;
+            pair.rotate_left(first);
+            pairs.push(pair);
+        }
+        Ok(self.figures().iter().map(|figure| compared(*figure, &pairs)).collect())
+    }
+
+    fn figures(self) -> &'static [Figure] {
+        match self {
+            Self::Publish(_) => &[("rows_per_s", |sums| sums.rows as f64 * 1e9 / sums.took_ns as f64)],
+            Self::Fanout(_) => &[
+                ("p50_ms", |sums| sums.latency.quantile_us(0.5) / 1e3),
+                ("p99_ms", |sums| sums.latency.quantile_us(0.99) / 1e3),
+                ("cpu_us_per_frame", |sums| sums.cpu_ns as f64 / 1e3 / sums.frames as f64),
+            ],
+        }
+    }
+
+    fn start(self, bench: &Bench<'_>, peer: &str) -> Result<Side, CellError> {
+        let (server, load) = match self {
+            Self::Publish(case) => publish::connect(bench, case, peer)?,
+            Self::Fanout(case) => fanout::connect(bench, case, peer)?,
+        };
+        let paused = Paused::new(server.processes()).map_err(|error| CellError::Io("pausing a server", error))?;
+        Ok(Side { paused, load, server })
+    }
+
+    /// Gives each side so many `turns`.
+    fn take_turns(self, bench: &Bench<'_>, sides: &mut [Side; 2], turns: u64) -> Result<[Sums; 2], CellError> {
+        let mut pair = <[Sums; 2]>::default();
+        for _ in 0..turns {
+            for (Side { paused, load, server }, sums) in sides.iter_mut().zip(&mut pair) {
+                let problems = paused.let_run(|| self.turn(bench, server, load, sums))?;
+                if !problems.is_empty() {
+                    return Err(CellError::Failed(format!("{}: {}", server.name(), problems.join("; "))));
+                }
+            }
+        }
+        Ok(pair)
+    }
+
+    /// Adds one turn to `sums`; returns what has gone wrong in it.
+    fn turn(
+        self,
+        bench: &Bench<'_>,
+        server: &Server,
+        load: &mut Load,
+        sums: &mut Sums,
+    ) -> Result<Vec<String>, CellError> {
+        let mut problems = Vec::new();
+        match self {
+            Self::Publish(case) => {
+                let (before, begun) = (load.publishing.acked_rows, clock::now_ns());
+                load.set_pace(Pace::Window(case.window))?;
+                load.run_until(begun + clock::seconds_ns(PERIOD_S), Load::is_broken)?;
+                publish::drain(load, &mut problems)?;
+                sums.took_ns += clock::now_ns() - begun;
+                sums.rows += load.publishing.acked_rows - before;
+            }
+            Self::Fanout(case) => {
+                let measured = fanout::run_case(bench, case, server, load, (PERIOD_S, FANOUT_S))?;
+                sums.frames += measured.in_window;
+                sums.cpu_ns += measured.observed.usage.process_ns;
+                sums.latency.merge(&load.groups[0].latency);
+                measured.note_problems(&mut problems);
+                note_problems(load, &mut problems);
+            }
+        }
+        Ok(problems)
+    }
 }
 
-/// A server and its publishers, dropped in this order: it has to run in order to end.
+/// A server and its clients, dropped in this order: it has to run in order to end.
 struct Side {
     paused: Paused,
     load: Load,
     server: Server,
 }
 
-impl Side {
-    fn start(bench: &Bench<'_>, case: &Publish, peer: &str) -> Result<Self, CellError> {
-        let (server, load) = connect(bench, case, peer)?;
-        let paused = Paused::new(server.processes()).map_err(|error| CellError::Io("pausing a server", error))?;
-        Ok(Self { paused, load, server })
-    }
-
-    /// Returns the rows that were stored, and the nanoseconds up to the last answer.
-    fn turn(&mut self, case: &Publish) -> Result<(u64, u64), CellError> {
-        let (load, mut problems) = (&mut self.load, Vec::new());
-        let before = load.publishing.acked_rows;
-        let took_ns = self.paused.let_run(|| {
-            let begun = clock::now_ns();
-            load.set_pace(Pace::Window(case.window))?;
-            load.run_until(begun + clock::seconds_ns(TURN_S), Load::is_broken)?;
-            drain(load, &mut problems).map(|()| clock::now_ns() - begun)
-        })?;
-        if !problems.is_empty() {
-            return Err(CellError::Failed(format!("{}: {}", self.server.name(), problems.join("; "))));
-        }
-        Ok((load.publishing.acked_rows - before, took_ns))
-    }
+fn compared((figure, of): Figure, pairs: &[[Sums; 2]]) -> Comparison {
+    let of_side = |side: usize| median(pairs.iter().map(|pair| of(&pair[side])).collect()).unwrap_or(f64::NAN);
+    let ratios: Vec<f64> = pairs.iter().map(|[base, peer]| of(peer) / of(base)).collect();
+    Comparison { figure, values: [0, 1].map(of_side), ratio: median_of(&ratios) }
 }

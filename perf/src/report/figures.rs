@@ -21,7 +21,8 @@ pub(super) fn shown(work: &Work) -> &'static [(&'static str, &'static str)] {
 }
 
 /// The label of a figure, or its name.
-pub(super) fn label<'n>(work: &Work, figure: &'n str) -> &'n str {
+#[must_use]
+pub fn label<'n>(work: &Work, figure: &'n str) -> &'n str {
     shown(work).iter().find(|(name, _)| *name == figure).map_or(figure, |(_, label)| label)
 }
 

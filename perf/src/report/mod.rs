@@ -9,6 +9,7 @@ mod sheet;
 mod svg;
 mod targets;
 
+pub use figures::label;
 pub use format::number;
 pub use html::page;
 pub use markdown::{document, put_between_marks};
