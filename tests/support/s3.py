@@ -154,7 +154,14 @@ class Server:
         return self.start()
 
     def __exit__(self, *_) -> None:
+        # An orderly stop takes ten seconds, for data that nobody wants any more.
+        if self.process:
+            self.process.kill()
         self.stop()
+        # It has no option for where these are.
+        for port in self.ports:
+            for left in Path("/tmp").glob(f"seaweedfs-*-grpc-{port}.sock"):
+                left.unlink(missing_ok=True)
         if self.directory:
             self.log.close()
             shutil.rmtree(self.directory, ignore_errors=True)
