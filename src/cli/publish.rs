@@ -195,16 +195,16 @@ fn conclude(
         } else {
             "interrupted; rows that were on their way may be stored as well"
         }),
-        Some(Err(FeedError::Stopped)) => match trouble {
+        Some(Err(stopped @ FeedError::Stopped { .. })) => match trouble {
             Some(error) => Exit::File.because(format_args!("the file for refused rows cannot be written: {error}")),
-            None if plan.continued => Exit::Failed.because(
-                "stopped at the refused row, because numbered rows have no holes; put it right and go on with the input from \
+            None if plan.continued => Exit::Failed.because(format_args!(
+                "{stopped}, because numbered rows have no holes; put it right and go on with the input from \
                  that line: with --continue the lines before it would be stored twice. --refused FILE sets such rows aside",
-            ),
-            None => Exit::Failed.because(
-                "stopped at the refused row, because numbered rows have no holes; put it right and run the same input \
+            )),
+            None => Exit::Failed.because(format_args!(
+                "{stopped}, because numbered rows have no holes; put it right and run the same input \
                  again, or set such rows aside with --refused FILE",
-            ),
+            )),
         },
         Some(Err(FeedError::Client(error @ ClientError::Address { .. }))) => Exit::Usage.because(error),
         Some(Err(FeedError::Client(error))) => Exit::Broker.because(error),

@@ -72,9 +72,12 @@ pub enum FeedError {
     /// The input broke.
     #[error("the input cannot be read: {0}")]
     Input(String),
-    /// The caller ended it at a refused row.
-    #[error("stopped at a refused row")]
-    Stopped,
+    /// The caller ended it at a refused row. Those before it are settled.
+    #[error("stopped at the refused row in line {line}")]
+    Stopped {
+        /// Where it stands in the input.
+        line: u64,
+    },
 }
 
 /// A run.
@@ -86,8 +89,8 @@ struct Feeder<'f, F> {
     begun: bool,
     /// No more input is taken.
     ended: bool,
-    /// The caller stopped the run: what was read before is settled still.
-    stopped: bool,
+    /// Why, if the input has more: what comes before that is settled still.
+    stopped: Option<FeedError>,
     report: F,
 }
 
@@ -101,27 +104,23 @@ where
 {
     let window = Window::new(feed.publisher.is_some(), feed.window_frames);
     let backoff = Backoff::new(Some(feed.wait), seed());
-    let mut feeder = Feeder { feed, batches, window, backoff, begun: false, ended: false, stopped: false, report };
+    let mut feeder = Feeder { feed, batches, window, backoff, begun: false, ended: false, stopped: None, report };
     loop {
         let error = match feeder.connect().await {
             Ok(mut publisher) => match feeder.run(&mut publisher).await {
                 Ok(()) => {
                     publisher.close().await;
-                    return Ok(());
+                    break;
                 }
-                Err(FeedError::Client(error)) => error,
-                Err(FeedError::Stopped) => {
-                    publisher.close().await;
-                    return Err(FeedError::Stopped);
-                }
-                Err(error) => return Err(error),
+                Err(error) => error,
             },
             Err(error) => error,
         };
         if feeder.recover(error).await?.is_break() {
-            return Ok(());
+            break;
         }
     }
+    feeder.stopped.map_or(Ok(()), Err)
 }
 
 impl<F> Feeder<'_, F>
@@ -159,7 +158,7 @@ where
     }
 
     /// Until everything is settled or the connection ends.
-    async fn run(&mut self, publisher: &mut Publisher) -> Result<(), FeedError> {
+    async fn run(&mut self, publisher: &mut Publisher) -> Result<(), ClientError> {
         let mut held_until: Option<Instant> = None;
         loop {
             while held_until.is_none()
@@ -168,7 +167,7 @@ where
                 publisher.send(frame);
             }
             if self.ended && self.window.is_settled() {
-                return if self.stopped { Err(FeedError::Stopped) } else { Ok(()) };
+                return Ok(());
             }
             let wants_input = !self.ended && self.window.has_room();
             tokio::select! {
@@ -176,72 +175,69 @@ where
                     let outcome = self.window.reply(reply?)?;
                     held_until = self.settle(outcome)?.or(held_until);
                 }
-                next = self.batches.next(), if wants_input => self.accept(next)?,
+                next = self.batches.next(), if wants_input => self.accept(next),
                 () = sleep_until(held_until.unwrap_or_else(Instant::now)), if held_until.is_some() => held_until = None,
             }
         }
     }
 
     /// Takes what the input has next.
-    fn accept(&mut self, next: Next) -> Result<(), FeedError> {
+    fn accept(&mut self, next: Next) {
         match next {
             Next::Batch(lines) => {
                 let refused = self.window.push(lines);
-                self.refuse(&refused)
+                self.refuse(&refused);
             }
-            Next::Refused(refused) => {
-                // Every row in the window was read before this line.
-                if self.refuse(&[refused]).is_err() {
-                    self.stopped = true;
-                    self.ended = true;
-                }
-                Ok(())
-            }
-            Next::End => {
-                self.ended = true;
-                Ok(())
-            }
-            Next::Failed(error) => Err(FeedError::Input(error)),
+            Next::Refused(refused) => self.refuse(&[refused]),
+            Next::End => self.ended = true,
+            Next::Failed(error) => self.stop(FeedError::Input(error)),
         }
     }
 
+    fn stop(&mut self, why: FeedError) {
+        (self.ended, self.stopped) = (true, Some(why));
+    }
+
     /// Takes what a reply came to; the time until which nothing may be sent, if there is one.
-    fn settle(&mut self, outcome: Outcome) -> Result<Option<Instant>, FeedError> {
+    fn settle(&mut self, outcome: Outcome) -> Result<Option<Instant>, ClientError> {
         match outcome {
             Outcome::Stored { rows, dup } => {
                 self.backoff.succeeded();
                 let _ = (self.report)(FeedEvent::Stored { rows, dup });
                 Ok(None)
             }
-            Outcome::Refused(refused) => self.refuse(&[refused]).map(|()| None),
+            Outcome::Refused(refused) => {
+                self.refuse(&[refused]);
+                Ok(None)
+            }
             Outcome::Again => Ok(None),
             Outcome::Wait(detail) => {
                 let error = format!("the broker could not store rows: {detail}");
                 let now = Instant::now();
                 let Some(pause) = self.backoff.failed(now.into_std()) else {
-                    return Err(ClientError::Storing(detail).into());
+                    return Err(ClientError::Storing(detail));
                 };
                 let _ = (self.report)(FeedEvent::Retrying { error: &error, pause, unsure: 0 });
                 Ok(Some(now + pause))
             }
-            Outcome::Reconnect(why) => Err(ClientError::Lost(why).into()),
+            Outcome::Reconnect(why) => Err(ClientError::Lost(why)),
         }
     }
 
-    fn refuse(&mut self, refused: &[Refused]) -> Result<(), FeedError> {
-        for refused in refused {
-            if (self.report)(FeedEvent::Refused(refused)).is_break() {
-                return Err(FeedError::Stopped);
-            }
+    /// Reports rows, in the order of their lines, up to one at which the caller stops.
+    fn refuse(&mut self, refused: &[Refused]) {
+        if let Some(refused) = refused.iter().find(|refused| (self.report)(FeedEvent::Refused(refused)).is_break()) {
+            let line = refused.line.number;
+            self.window.give_up_behind(line);
+            self.stop(FeedError::Stopped { line });
         }
-        Ok(())
     }
 
     /// After a lost connection: waits until it is time to try again, or gives up. Break if there is nothing more to store.
     async fn recover(&mut self, error: ClientError) -> Result<ControlFlow<()>, FeedError> {
         let unsure = self.window.disconnected();
-        let is_settled = self.begun && !self.stopped && self.window.is_settled();
-        if is_settled && self.batches.exhausted().now_or_never().is_some() {
+        let is_settled = self.begun && self.window.is_settled();
+        if is_settled && (self.ended || self.batches.exhausted().now_or_never().is_some()) {
             return Ok(ControlFlow::Break(()));
         }
         if let ClientError::Closed(Closed { kind: CloseKind::TooBig { limit, .. }, .. }) = &error {
@@ -249,7 +245,8 @@ where
                 return Err(error.into());
             }
             let refused = self.window.shrink(*limit);
-            return self.refuse(&refused).map(ControlFlow::Continue);
+            self.refuse(&refused);
+            return Ok(ControlFlow::Continue(()));
         }
         if !(error.is_retryable() || self.begun && error.is_retryable_later()) {
             return Err(error.into());

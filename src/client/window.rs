@@ -121,6 +121,12 @@ impl Window {
         refused
     }
 
+    /// Forgets the rows behind a refused line, as far as they are not on their way.
+    pub fn give_up_behind(&mut self, line: u64) {
+        let unsent = self.queue.split_off(self.sent);
+        self.queue.extend(unsent.into_iter().filter(|batch| batch.iter().all(|row| row.number < line)));
+    }
+
     /// The next frame to send, if the window allows one.
     pub fn take(&mut self) -> Option<String> {
         if self.draining || self.owed >= self.most_frames {

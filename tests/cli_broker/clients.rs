@@ -208,6 +208,22 @@ fn a_publisher_whose_rows_are_all_stored_needs_no_broker_to_end() {
 }
 
 #[test]
+fn a_numbered_run_has_stored_exactly_the_lines_before_the_one_it_stops_at() {
+    let large = format!("{{\"id\":0,\"note\":\"{}\"}}\n", "x".repeat(400));
+    let unfit = "{\"id\":\"x\"}\n";
+    for (first, second) in [(&*large, unfit), (unfit, &*large), (unfit, "junk\n"), (&*large, "junk\n")] {
+        for batch in ["1", "100"] {
+            let broker = Broker::with(&CONFIG.replace("name = \"small\"", "name = \"small\"\nexactly_once = true"));
+            let options = ["--publisher", "p", "--continue", "--batch", batch];
+            let (code, told) = broker.publish("small", &options, &(rows(1..=7) + first + &rows(9..=10) + second));
+            assert!(code == 1 && told.contains("stopped at the refused row in line 8,"), "{told}");
+            assert_eq!(broker.publish("small", &options, &rows(8..=20)).0, 0);
+            assert_eq!(broker.ids("small", 12), (1..=12).collect::<Vec<_>>(), "{told}");
+        }
+    }
+}
+
+#[test]
 fn who_continues_is_not_told_to_publish_the_same_input_again() {
     let broker = Broker::start();
     let (code, told) = broker.publish("once", &["--publisher", "p", "--continue"], &(rows(1..=2) + "{\"id\":\"x\"}\n"));
