@@ -110,11 +110,15 @@ impl<S> Engine<S> {
         feed.owed_bytes(&feed.slots[slot as usize])
     }
 
-    /// Whether any subscriber of a feed is [owed](Engine::owed_bytes) more than `bytes`.
+    /// Whether any subscriber of a feed is [owed](Engine::owed_bytes) more than `bytes`. One with bytes of its own does not
+    /// count: these go first, and a peer that pings without a pause never runs out of them.
     #[must_use]
     pub fn owes_more_than(&self, feed: FeedId, bytes: u64) -> bool {
         let mut long = self.with_beside(feed).filter(|feed| feed.ring.retained_bytes() > bytes);
-        long.any(|feed| feed.slots.iter().any(|slot| feed.owed_bytes(slot).is_some_and(|owed| owed > bytes)))
+        long.any(|feed| {
+            let mut ready = feed.slots.iter().filter(|slot| slot.flags & OWN_BYTES == 0);
+            ready.any(|slot| feed.owed_bytes(slot).is_some_and(|owed| owed > bytes))
+        })
     }
 
     /// How many frames the slowest subscriber of all is behind.
@@ -205,6 +209,17 @@ mod tests {
 
     fn flush(engine: &mut Engine<()>) {
         engine.flush(Instant::now() + Duration::from_secs(60), None).unwrap();
+    }
+
+    #[test]
+    fn the_shard_is_in_no_debt_to_one_that_keeps_it_sending_pongs() {
+        let mut engine = Engine::new(Settings::default()).unwrap();
+        let feed = engine.create_feed(LIMITS);
+        let peer = Peer::subscribed(&mut engine, feed);
+        append(&mut engine, feed, 10, 100);
+        assert!(engine.owes_more_than(feed, 500));
+        engine.push_control(peer.id, crate::frame::opcode::PONG, b"again");
+        assert!(!engine.owes_more_than(feed, 500));
     }
 
     #[test]
