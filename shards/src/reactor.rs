@@ -41,8 +41,15 @@ pub(crate) enum Event {
         /// Whether the watch goes on.
         watched: bool,
     },
-    /// A full socket takes bytes again.
-    Room(ConnId),
+    /// A full socket may take bytes again.
+    Room {
+        /// Whose.
+        id: ConnId,
+        /// Whether the peer sends nothing more. That ends every single watch at once, asked for or not, with or without room.
+        hung_up: bool,
+        /// Whether the watch goes on.
+        watched: bool,
+    },
     /// The inbox has rung.
     Bell {
         /// Whether the watch goes on.
@@ -78,9 +85,9 @@ impl Reactor {
         self.push(poll.user_data(word(READ, id)));
     }
 
-    /// Reports once when a socket takes bytes.
-    pub(crate) fn watch_room(&mut self, fd: RawFd, id: ConnId) {
-        let poll = opcode::PollAdd::new(types::Fd(fd), libc::POLLOUT as u32).build();
+    /// Reports when a socket takes bytes: once, or, with `lasting`, whenever it does after it was full.
+    pub(crate) fn watch_room(&mut self, fd: RawFd, id: ConnId, lasting: bool) {
+        let poll = opcode::PollAdd::new(types::Fd(fd), libc::POLLOUT as u32).multi(lasting).build();
         self.push(poll.user_data(word(ROOM, id)));
     }
 
@@ -170,7 +177,7 @@ fn event(entry: &cqueue::Entry) -> Option<Event> {
             let ends = i32::from(libc::POLLRDHUP | libc::POLLHUP | libc::POLLERR);
             Some(Event::Read { id, hung_up: result < 0 || result & ends != 0, watched })
         }
-        ROOM => Some(Event::Room(id)),
+        ROOM => Some(Event::Room { id, hung_up: result > 0 && result & i32::from(libc::POLLRDHUP) != 0, watched }),
         BELL => Some(Event::Bell { watched }),
         _ => None,
     }
@@ -239,8 +246,8 @@ mod tests {
     fn room_is_reported_once() {
         let mut reactor = Reactor::new().unwrap();
         let (server, _client) = pair();
-        reactor.watch_room(server.as_raw_fd(), id(2));
-        assert_eq!(next(&mut reactor), [Event::Room(id(2))]);
+        reactor.watch_room(server.as_raw_fd(), id(2), false);
+        assert_eq!(next(&mut reactor), [Event::Room { id: id(2), hung_up: false, watched: false }]);
         let mut events = Vec::new();
         reactor.wait(Duration::from_millis(5), &mut events).unwrap();
         assert_eq!(events, []);

@@ -253,7 +253,14 @@ impl<A: App> Shard<A> {
                     }
                     self.line_up(id);
                 }
-                Event::Room(id) => self.write(id),
+                Event::Room { id, hung_up, watched } => {
+                    let Some(conn) = self.core.engine.conn_mut(id) else { continue };
+                    conn.room_watched = watched || hung_up;
+                    if hung_up && !watched {
+                        self.reactor.watch_room(conn.fd(), id, true);
+                    }
+                    self.write(id);
+                }
                 Event::Bell { watched: true } => {}
                 Event::Bell { watched: false } => self.reactor.watch_bell(self.bell.as_raw_fd()),
             }
@@ -298,7 +305,7 @@ impl<A: App> Shard<A> {
             if conn.blocked && !conn.room_watched {
                 conn.room_watched = true;
                 let fd = conn.fd();
-                self.reactor.watch_room(fd, id);
+                self.reactor.watch_room(fd, id, false);
             }
             if Instant::now() < until { self.read(id) } else { self.line_up(id) }
         }
@@ -457,7 +464,6 @@ impl<A: App> Shard<A> {
     /// Writes to a socket that was full.
     fn write(&mut self, id: ConnId) {
         let Some(conn) = self.core.engine.conn_mut(id) else { return };
-        conn.room_watched = false;
         if !conn.blocked {
             return;
         }

@@ -109,6 +109,26 @@ class Floods(Case):
                         await publishing
                         self.assertEqual(await asyncio.gather(*reading), [(len(acknowledged), 1001)] * 6)
 
+    async def test_a_full_socket_whose_peer_has_said_all_lets_its_shard_sleep(self):
+        async with Broker(stream("r", A, durable=False), args=SHARDS["one shard"]) as broker:
+
+            async def turns() -> float:
+                return sum(count for name, count in (await broker.metrics()).items() if "turns_total" in name)
+
+            peer, _ = await broker.attach("r", receive_buffer=4096)
+            peer.transport.pause_reading()
+            await broker.publish("r", *[row(1, "x" * 1_000_000)] * 10)
+            await asyncio.sleep(0.5)
+            taken = self.enterContext(peer.transport.get_extra_info("socket").dup())
+            peer.transport.close()
+            taken.send(b"\x88\x82\0\0\0\0\x03\xe8")
+            taken.shutdown(socket.SHUT_WR)
+            before = await turns()
+            await asyncio.sleep(2)
+            self.assertLess(await turns() - before, 1_000)
+            taken.settimeout(PATIENCE_S)
+            self.assertEqual(b"".join(iter(lambda: taken.recv(1 << 20), b""))[-4:], b"\x88\x02\x03\xe8")
+
 
 if __name__ == "__main__":
     unittest.main()
