@@ -57,7 +57,9 @@ impl<S> Engine<S> {
             }
             Phase::Closing => self.abort(id),
             Phase::Open if conn.awaiting_pong && conn.is_unheard() => {
-                // Nobody reads what it says, so its pong may be there. It has its time again once it is read.
+                // Nobody reads what it says, so its pong may be there. It has its time again once it is read,
+                // which may be just before the next look.
+                conn.ping_late = true;
                 conn.deadline_s = now_s + timeout_s;
                 self.wheel.set(id, now_s + timeout_s);
             }
@@ -151,6 +153,25 @@ mod tests {
             engine.tick(begun + second);
         }
         assert!(!open(&engine), "it has never answered");
+    }
+
+    #[test]
+    fn one_that_is_read_again_just_before_a_look_has_its_whole_time() {
+        let mut engine = Engine::<()>::new(Settings { ping_s: 20, pong_timeout_s: 5, ..Settings::default() }).unwrap();
+        let (ours, _theirs) = crate::loopback_tests::pair();
+        let id = engine.insert(ours.into());
+        engine.conn_mut(id).unwrap().phase = Phase::Open;
+        engine.start_keepalive(id);
+        engine.pause_reading(id);
+        let begun = engine.now_s();
+        (1..=29).for_each(|second| engine.tick(begun + second));
+        // Its host has the ping.
+        engine.conn_mut(id).unwrap().ping_end = 0;
+        engine.resume_reading(id);
+        (30..=34).for_each(|second| engine.tick(begun + second));
+        assert!(!engine.is_closing(id));
+        engine.tick(begun + 35);
+        assert!(engine.is_closing(id));
     }
 
     #[test]
