@@ -364,7 +364,7 @@ impl Streams {
         self.catalog.change(|catalog| catalog.without(&stream.name));
         // Inserts over HTTP may have found it already, and be waiting for their bodies.
         stream.counters.is_leaving.store(true, SeqCst);
-        self.stop_publishers(Some(stream.index), LAST_ROWS_PATIENCE);
+        self.stop_publishers(Some(stream), LAST_ROWS_PATIENCE);
         for inbox in &self.inboxes {
             inbox.send(Command::App(Remote::StopSubscribers { stream: Some(stream.index) }), 0);
         }
@@ -373,15 +373,19 @@ impl Streams {
     /// Ends the publishers of a stream, or of all, and waits until their last rows are on the way to every shard, for `patience` at
     /// most. Subscribers that are closed after this have had the whole stream: after a migration, or without a log, they could not
     /// come back for the rest.
-    pub(super) fn stop_publishers(&self, stream: Option<u32>, patience: Duration) {
+    pub(super) fn stop_publishers(&self, stream: Option<&ServedStream>, patience: Duration) {
         let deadline = Instant::now() + patience;
+        if stream.is_none_or(ServedStream::durable) {
+            // A writer that is gone has nothing to pass on, here and below.
+            let _ = self.jobs.send(Job::Hurry(stream.and_then(|stream| stream.journal_id)));
+        }
+        let stream = stream.map(|stream| stream.index);
         // Rows are with the writer or their home shard after one round, and these have passed them on after another.
         for _ in 0..2 {
             let (done, all_done) = mpsc::channel();
             for inbox in &self.inboxes {
                 inbox.send(Command::App(Remote::StopPublishers { stream, done: done.clone() }), 0);
             }
-            // A writer that is gone has nothing to pass on.
             let _ = self.jobs.send(Job::Errand(Errand::new(move |_| drop(done))));
             let _ = all_done.recv_timeout(deadline.saturating_duration_since(Instant::now()));
         }
@@ -404,13 +408,22 @@ impl Streams {
         &self,
         work: impl FnOnce(&mut Office<'_>) -> T + Send + 'static,
     ) -> Result<T, BrokerError> {
+        self.errand_within(ERRAND_TIMEOUT, work)
+    }
+
+    /// As [`Streams::errand`], for whoever has less time.
+    pub(super) fn errand_within<T: Send + 'static>(
+        &self,
+        patience: Duration,
+        work: impl FnOnce(&mut Office<'_>) -> T + Send + 'static,
+    ) -> Result<T, BrokerError> {
         let (answer, answered) = mpsc::sync_channel(1);
         let errand = Errand::new(move |office| {
             // Nobody waits any more after the time-out.
             let _ = answer.send(work(office));
         });
         self.jobs.send(Job::Errand(errand)).map_err(|_| BrokerError::WriterGone)?;
-        answered.recv_timeout(ERRAND_TIMEOUT).map_err(|_| BrokerError::WriterGone)
+        answered.recv_timeout(patience).map_err(|_| BrokerError::WriterGone)
     }
 }
 

@@ -43,11 +43,15 @@ impl Alone {
         self.0.push(Lane::Long(stream), job);
     }
 
-    /// Gives a group its part: all, if what ends it counts on everything before.
+    /// All that wait, those of a stream in order.
+    pub(super) fn drain(&mut self) -> impl Iterator<Item = Job> {
+        std::iter::from_fn(|| self.0.pop())
+    }
+
+    /// Gives a group its part: all, if it is the last.
     pub(super) fn complete(&mut self, group: &mut Group) {
-        let takes_all = group.stop || matches!(group.after, Some(After::Errand(_)));
         let mut frames = 0;
-        while (takes_all || frames < MAX_ALONE_FRAMES)
+        while (group.stop || frames < MAX_ALONE_FRAMES)
             && let Some(job) = self.0.pop()
         {
             frames += usize::from(matches!(job, Job::Append(_)));

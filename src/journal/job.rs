@@ -13,7 +13,7 @@ use crate::wire::publish::Seq;
 pub type ClaimRef = Arc<str>;
 
 /// One thing for the writer to do. Jobs are done in the order they were sent, except that those of a stream without group commit
-/// may be overtaken by anything but an errand and others of their stream.
+/// may be overtaken by anything but others of their stream.
 #[derive(Debug)]
 pub enum Job {
     /// Rows to commit.
@@ -48,7 +48,10 @@ pub enum Job {
     /// Comes back as [`CommitSink::note`] between two transactions, when all that is committed is delivered, and before
     /// anything sent after it is.
     Note(u64, u64, u64),
-    /// Called once everything sent before it is committed and delivered, and before anything sent after it is.
+    /// A stream stops, or all do: its frames share transactions from here on, also those that wait for one of their own. A sync for
+    /// each could take minutes. Not answered.
+    Hurry(Option<u32>),
+    /// Called when all that it does not overtake is committed and delivered, and before anything sent after it is.
     Errand(Errand),
 }
 
@@ -59,7 +62,7 @@ impl Job {
             Self::Append(Append { stream, .. }) | Self::Claim { stream, .. } | Self::Release { stream, .. } => {
                 Some(*stream)
             }
-            Self::Evict { .. } | Self::Note(..) | Self::Errand(_) => None,
+            Self::Evict { .. } | Self::Note(..) | Self::Hurry(_) | Self::Errand(_) => None,
         }
     }
 }

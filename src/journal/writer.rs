@@ -291,6 +291,12 @@ impl Worker {
             Next::Stop => group.stop = true,
             Next::Job(Job::Note(a, b, c)) => group.after = Some(After::Note(a, b, c)),
             Next::Job(Job::Errand(errand)) => group.after = Some(After::Errand(errand)),
+            Next::Job(Job::Hurry(stream)) => {
+                let stopping = self.streams.iter_mut().filter(|state| stream.is_none_or(|stream| state.id == stream));
+                stopping.for_each(|state| state.group_commit = true);
+                // They are taken once more; those of other streams go back to wait.
+                self.backlog = self.alone.drain().chain(self.backlog.drain(..)).collect();
+            }
             Next::Job(job) => {
                 let state = job.stream().and_then(|stream| self.index.get(&stream)).map(|index| &self.streams[*index]);
                 if let Some(state) = state.filter(|state| !state.group_commit) {
@@ -359,7 +365,7 @@ impl Worker {
                 Job::Evict { stream, below } => {
                     self.evictions.ask(stream, below);
                 }
-                Job::Note(..) | Job::Errand(_) => debug_assert!(false, "they end the taking"),
+                Job::Note(..) | Job::Hurry(_) | Job::Errand(_) => debug_assert!(false, "no group has them"),
             }
         }
         self.carry_out(shared, &weights);

@@ -11,6 +11,7 @@ import struct
 import unittest
 
 from broker import A, PATIENCE_S, Broker, Case, Closed, eventually, row, rows, stream
+from harness import ws
 
 CORES = sorted(os.sched_getaffinity(0))[:2]
 SHARDS = {
@@ -128,6 +129,20 @@ class Floods(Case):
             self.assertLess(await turns() - before, 1_000)
             taken.settimeout(PATIENCE_S)
             self.assertEqual(b"".join(iter(lambda: taken.recv(1 << 20), b""))[-4:], b"\x88\x02\x03\xe8")
+
+    async def test_a_stop_does_not_wait_for_a_sync_of_every_queued_frame(self):
+        async with Broker(stream("r", A, group_commit=False, max_in_flight=4096, max_backlog=100_000)) as broker:
+            reading = asyncio.create_task(count_rows((await broker.attach("r"))[0]))
+            publishers = [(await broker.attach("r", "?publish"))[0] for _ in range(15)]
+            for peer in publishers:
+                peer.transport.write(ws.frame(ws.TEXT, row(1).encode()) * 4_000)
+            await eventually(lambda: publishers[0].frames, "answers")
+            await asyncio.sleep(0.5)
+            broker.signal(signal.SIGTERM)
+            async with asyncio.timeout(PATIENCE_S):
+                answers, codes = zip(*await asyncio.gather(*map(count_rows, publishers)))
+                self.assertEqual((await reading, set(codes)), ((sum(answers), 1001), {1001}))
+            self.assertEqual(await asyncio.to_thread(broker.process.wait, PATIENCE_S), 0)
 
 
 if __name__ == "__main__":

@@ -76,7 +76,7 @@ impl Broker {
     /// Has everything that is committed sealed and published, within the time that is left.
     fn finish_tables(&self, deadline: Instant) {
         // What was queued is committed when the errand is run.
-        if let Err(error) = self.streams.errand(|_| ()) {
+        if let Err(error) = self.streams.errand_within(deadline.saturating_duration_since(Instant::now()), |_| ()) {
             tracing::warn!(%error, "the last rows may stay in the journal");
         }
         for left in self.lake.stop(deadline) {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use crossbeam_channel::{bounded, unbounded};
 use rusqlite::Connection;
 
-use super::support::{Event, PATIENCE, Recorder, Rig, errand, ok, request, settings, spec, texts};
+use super::support::{Event, PATIENCE, Recorder, Rig, ok, request, settings, spec, texts};
 use crate::journal::reader::{MAX_WAITING_REQUESTS, Page, PageRequest};
 use crate::journal::{
     Append, CommitSink, Errand, GroupCommit, JOURNAL_FILE, Job, JournalError, JournalSettings, StreamSpec, open,
@@ -118,16 +118,23 @@ fn frames_with_a_transaction_of_their_own_let_others_through() {
 }
 
 #[test]
-fn errands_and_the_stop_wait_for_frames_with_a_transaction_of_their_own() {
+fn an_errand_waits_only_for_such_frames_of_a_stream_that_stops_and_the_stop_for_all() {
     let dir = tempfile::tempdir().expect("a directory");
-    let rig = Rig::start(dir.path(), &[StreamSpec { group_commit: false, ..spec("a") }]);
-    let counters = Arc::clone(&rig.counters[0]);
-    (0..100).for_each(|token| rig.append(1, token, 0, &["{}"]));
-    assert_eq!(errand(&rig, move |_| counters.rows_total.load(Relaxed)), 100);
-    let counters = Arc::clone(&rig.counters[0]);
-    (0..100).for_each(|token| rig.append(1, token, 0, &["{}"]));
+    let rig = Rig::start(dir.path(), &["a", "b"].map(|name| StreamSpec { group_commit: false, ..spec(name) }));
+    let counters = [0, 1].map(|stream| Arc::clone(&rig.counters[stream]));
+    let rows = move || counters.each_ref().map(|counters| counters.rows_total.load(Relaxed));
+    let (release, held) = bounded::<()>(0);
+    rig.send(Job::Errand(Errand::new(move |_| held.recv().unwrap_or_default())));
+    (0..200).for_each(|token| rig.append(1 + token as u32 % 2, token, 0, &["{}"]));
+    rig.send(Job::Hurry(Some(1)));
+    let ((tell, told), rows_then) = (bounded(1), rows.clone());
+    rig.send(Job::Errand(Errand::new(move |_| tell.send(rows_then()).unwrap_or_default())));
+    drop(release);
+    assert_eq!(told.recv(), Ok([100, 16]));
+    let order: Vec<u64> = rig.outcomes(116).into_iter().map(|(token, _)| token).collect();
+    assert_eq!(order, (0..200).step_by(2).chain((1..32).step_by(2)).collect::<Vec<_>>());
     rig.stop();
-    assert_eq!(counters.rows_total.load(Relaxed), 200);
+    assert_eq!(rows(), [100, 100]);
 }
 
 #[test]
