@@ -16,7 +16,7 @@ use super::passes::Passes;
 use super::publisher::Publisher;
 use super::remote::{LIVE_ORIGIN_NONE, Remote, Token};
 use super::served::{Catalog, CatalogCell, ServedStream};
-use super::subscriber::Subscriber;
+use super::subscriber::{STALLED, Subscriber};
 use crate::auth::Gate;
 use crate::journal::reader::ReaderHandle;
 use crate::journal::{Append, Job, JobSender};
@@ -318,13 +318,14 @@ impl SessionApp {
         let reason = CloseReason::StreamStopping;
         for id in engine.open_connections() {
             let keeps_up = engine.owed_bytes(id).is_some_and(|owed| owed <= LAST_BYTES);
+            let reads = !engine.is_stuck(id, STALLED);
             if let Some(session) = engine.session(id)
                 && matches!(session, Session::Subscriber(subscriber) if of(subscriber.stream()))
                 // However long its peer takes to close: the stream need not wait for that.
                 && let Session::Subscriber(subscriber) = std::mem::replace(session, Session::Refused)
             {
-                // Conflated rows that waited for their time have just been sent.
-                if keeps_up || subscriber.conflates() {
+                // Conflated rows that waited for their time have just been sent. Without a log nobody can come back for the rest.
+                if keeps_up || subscriber.conflates() || (reads && !subscriber.stream().durable()) {
                     engine.close_behind_feed(id, reason.code(), &reason.reason());
                 } else {
                     self.close(engine, id, &reason);

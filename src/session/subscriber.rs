@@ -31,8 +31,8 @@ const SETTLED_REPLAY: Duration = Duration::from_secs(1);
 /// still be in its socket, and the feed's frames gather behind these.
 const DRAINING_REPLAY: Duration = Duration::from_secs(30);
 
-/// A replay has stopped moving when its socket is full and its peer took nothing for this long.
-const STALLED_REPLAY: Duration = Duration::from_secs(2);
+/// A subscriber has stopped reading when its socket is full and its peer took nothing for this long.
+pub(super) const STALLED: Duration = Duration::from_secs(2);
 
 /// A connection that gets rows.
 pub struct Subscriber {
@@ -405,7 +405,7 @@ impl SessionApp {
     /// A subscriber has fallen too far behind its feed (wire.md section 8).
     pub(super) fn subscriber_lags(&mut self, engine: &mut Engine<Session>, lagging: Lagging) {
         let id = lagging.conn;
-        let stuck = engine.is_stuck(id, STALLED_REPLAY);
+        let stuck = engine.is_stuck(id, STALLED);
         // Its socket would take more: it is the shard that does not keep up.
         let is_owed = engine.owed_bytes(id).is_some();
         let Some(Session::Subscriber(session)) = engine.session(id) else { return };

@@ -144,6 +144,16 @@ class Floods(Case):
                 self.assertEqual((await reading, set(codes)), ((sum(answers), 1001), {1001}))
             self.assertEqual(await asyncio.to_thread(broker.process.wait, PATIENCE_S), 0)
 
+    async def test_without_a_log_a_reader_that_is_behind_gets_its_backlog_at_a_stop(self):
+        async with Broker(stream("r", A, durable=False), stop_timeout_s=PATIENCE_S) as broker:
+            peer, _ = await broker.attach("r", receive_buffer=4096)
+            peer.transport.pause_reading()
+            await broker.publish("r", *[rows(0, 90, "x" * 10_000)] * 14)
+            peer.transport.resume_reading()
+            await peer.first()
+            broker.signal(signal.SIGTERM)
+            self.assertEqual(await asyncio.wait_for(count_rows(peer), PATIENCE_S), (90 * 14 - 1, 1001))
+
 
 if __name__ == "__main__":
     unittest.main()
