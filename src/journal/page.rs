@@ -144,9 +144,12 @@ pub(super) fn read(
     only_near: bool,
 ) -> Result<Option<Page>, PageError> {
     let mut builder = Builder::new(connection, wanted);
-    scan(connection, wanted.stream, wanted.from, wanted.until, |offset, ts_us, line| {
-        builder.take(offset, ts_us, line)
-    })?;
+    let take = |offset, ts_us, line: &[u8]| builder.take(offset, ts_us, line);
+    match scan(connection, wanted.stream, wanted.from, wanted.until, take) {
+        // The rows before it are good, here or in the archive. The page that begins with it will tell.
+        Err(ScanError::Damaged(offset)) if offset > wanted.from => builder.full |= builder.skip_to(offset),
+        scanned => scanned?,
+    }
     if builder.is_missing_the_first() {
         // Asked after the journal: rows are there before they are deleted from it.
         if only_near && archive.is_far(wanted.stream, wanted.from) {

@@ -61,6 +61,26 @@ class Unmaintained(Case):
             until(lambda: broker.metrics()["streamcast_stream_unpublished_seconds"] > 0, "its rows do not age")
 
 
+class Damaged(Case):
+    async def test_a_replay_gets_all_that_is_before_a_damaged_batch(self):
+        for damaged in (301, 401):
+            with self.subTest(damaged), Served("flush_every_s = 0") as broker:
+                await broker.publish(0, 300)
+                broker.stop()
+                subprocess.run([served.BINARY, "flush", "t", "--config", broker.config], check=True, capture_output=True)
+                broker.start()
+                await broker.publish(300, 300)
+                with contextlib.closing(sqlite3.connect(broker.root / "journal.db")) as journal, journal:
+                    journal.execute("UPDATE batches_1 SET ts_us = 1 WHERE first_offset = ?", [damaged])
+                offsets = []
+                async with asyncio.timeout(PATIENCE), served.websockets.connect(f"ws://127.0.0.1:{broker.port}/t?offset=1") as socket:
+                    await socket.recv()
+                    with self.assertRaisesRegex(served.websockets.ConnectionClosed, "1011"):
+                        async for frame in socket:
+                            offsets.append(json.loads(frame)[0])
+                self.assertEqual(offsets, list(range(1, damaged)))
+
+
 class Older(Case):
     async def test_a_root_that_is_older_than_its_table_adds_nothing_to_it(self):
         """A backup of the data root is put back, and its next rows get offsets that the table has."""
