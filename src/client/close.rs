@@ -93,8 +93,8 @@ pub enum NotReplayable {
     },
     /// No longer in the log.
     #[error(
-        "offset {} is no longer in the broker's log, which begins at {start}. Older rows that are kept are in the stream's tables; to \
-         go on from there ask for offset {start}, with a new cursor if there is one",
+        "offset {} is no longer in the broker's log, which goes on at {start}. Rows between are in the stream's tables, unless \
+         retention took them or a restore left their offsets out; to go on without them ask for offset {start}, with a new cursor if there is one",
         number(.offset),
         start = number(.earliest)
     )]

@@ -232,7 +232,7 @@ fn differences(one: &str, other: &str) -> (String, String) {
     let told = |columns: &Map<String, Value>| {
         let of = |name: &&String| match columns.get(*name) {
             Some(column) => format!("{name:?}: {column}"),
-            None => format!("no {name:?}"),
+            None => format!("{name:?}: absent"),
         };
         names.iter().map(of).collect::<Vec<_>>().join(", ")
     };
