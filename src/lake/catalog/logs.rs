@@ -1,6 +1,7 @@
 //! Logs as they come into the catalog and leave it. A name may be another stream's by then, and its files are none of the
 //! next one's: a log belongs to the stream whose `stream_id` it has.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use rusqlite::{Connection, Transaction, params};
@@ -42,7 +43,7 @@ impl Catalog {
             return Ok(Arc::clone(found));
         }
         let (own, others): (Vec<_>, Vec<_>) = known.iter().partition(|known| known.is_of(log.stream_id));
-        let id = record(&mut connection, log, &others).map_err(self.fail("record a log"))?;
+        let id = record(&mut connection, &self.root, log, &others).map_err(self.fail("record a log"))?;
         others.iter().for_each(|other| self.forget_view(other.id));
         for known in own {
             self.reload(&connection, known.id)?;
@@ -68,7 +69,12 @@ impl Catalog {
 }
 
 /// Writes a log down, and `others` of its name out.
-fn record(connection: &mut Connection, log: &NewLog<'_>, others: &[&Arc<LogView>]) -> rusqlite::Result<LogId> {
+fn record(
+    connection: &mut Connection,
+    root: &Path,
+    log: &NewLog<'_>,
+    others: &[&Arc<LogView>],
+) -> rusqlite::Result<LogId> {
     let transaction = connection.transaction()?;
     for other in others {
         for file in other.files.iter().filter(|file| file.published && !file.is_shared()) {
@@ -80,6 +86,12 @@ fn record(connection: &mut Connection, log: &NewLog<'_>, others: &[&Arc<LogView>
     }
     // Logs that were recorded before there were ids here.
     transaction.execute("UPDATE logs SET stream_id = ?2 WHERE stream = ?1", [log.stream, log.stream_id])?;
+    // A table that was not begun moves with its data root, and so have the files that wait for it.
+    transaction.execute(
+        "UPDATE files SET uri = ?4 || '/' || path WHERE NOT published AND uri LIKE 'file://%' AND path NOT LIKE '/%'
+         AND log IN (SELECT id FROM logs WHERE stream = ?1 AND name = ?2 AND location <> ?3)",
+        [log.stream, log.name, log.location, &local_uri(root)],
+    )?;
     let sql =
         "INSERT INTO logs (stream, stream_id, name, location, start_offset, sealed_end, published_end, created_us)
                VALUES (?1, ?2, ?3, ?4, ?5, ?5, ?5, ?6)

@@ -1,6 +1,6 @@
 //! A log's files at one moment.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 /// The number of a log in the catalog.
@@ -68,16 +68,12 @@ pub struct SealedFile {
 }
 
 impl SealedFile {
-    /// Whether the file that is read here and the one that the table names are the same.
+    /// Whether the file that is read here and the one that the table names are the same. A table on this machine has no copies.
+    /// Their names do not tell: behind a link to a data root that was moved, one file has two.
     #[must_use]
     pub fn is_shared(&self) -> bool {
-        self.path.as_deref().is_some_and(|path| is_uri_of(&self.uri, path))
+        self.path.is_some() && self.uri.starts_with("file://")
     }
-}
-
-/// Whether `uri` names the local file `path`.
-pub(super) fn is_uri_of(uri: &str, path: &Path) -> bool {
-    uri.strip_prefix("file://").is_some_and(|raw| Path::new(raw) == path)
 }
 
 /// A log and its files, as they were after some change.
