@@ -199,12 +199,7 @@ impl Directory for Streams {
         let is_recorded = self.record(&deleted.name).map_err(|error| failed(&error))?.is_some();
         remains::move_away(self.root(), deleted, is_recorded).map_err(|error| failed(&error))?;
         let trash = remains::trash(self.root(), deleted);
-        let gone = Gone {
-            stream: &deleted.name,
-            stream_id: &deleted.stream_id,
-            home: &trash,
-            was: &self.root().join(&deleted.name),
-        };
+        let gone = Gone { stream: &deleted.name, stream_id: &deleted.stream_id, home: &trash, root: self.root() };
         let published = self.lake().block_on(delete_published(self.lake().store(), &gone));
         published.map_err(|error| ApiError::unavailable(error.to_string()))?;
         remains::remove(&trash).map_err(|error| ApiError::unavailable(error.to_string()))

@@ -1,12 +1,13 @@
 """Tables in the data root, which name their files by one path while the root has got another, or is another by now."""
 
 import json
+import shutil
 import sqlite3
 from contextlib import closing
 from pathlib import Path
 
-from broker import A, Broker, Case, eventually, row, rows, stream
-from test_places import WIDER, schema_file
+from broker import A, Broker, Case, eventually, http, row, rows, stream
+from test_places import WIDER, an_hour_passes, document_of, schema_file
 
 
 def move_and_link(broker: Broker) -> None:
@@ -16,6 +17,11 @@ def move_and_link(broker: Broker) -> None:
 def in_catalog(broker: Broker, sql: str) -> list:
     with closing(sqlite3.connect(broker.root / "lake.db")) as catalog, catalog:
         return catalog.execute(sql).fetchall()
+
+
+def load(broker: Broker, number: int) -> None:
+    (broker.home / "rows.json").write_text(row(number))
+    broker.tool("ingest", "r", str(broker.home / "rows.json"))
 
 
 def published(broker: Broker) -> list[int]:
@@ -61,3 +67,44 @@ class Moves(Case):
             old, broker.root = broker.root, broker.root.rename(broker.home / "disk")
             broker.tool("flush", "r")
             self.assertEqual((published(broker), old.exists()), ([1], False))
+
+    async def test_a_log_that_is_dropped_takes_no_later_table_along(self):
+        for is_nested in False, True:
+            with self.subTest(is_nested=is_nested):
+                broker = await self.with_rows()
+                move_and_link(broker)
+                broker.tool("migrate", "r", "--schema", schema_file(broker, WIDER))
+                with document_of(broker.root) as document:
+                    self.assertEqual(document["live_log"]["published"], f"file://{broker.root}/r/r-v2/published")
+                    if is_nested:
+                        document["live_log"]["published"] = document["sealed_logs"][0]["published"]
+                # As when the new disk is mounted in the old place.
+                broker.root.unlink()
+                (broker.home / "disk").rename(broker.root)
+                broker.tool("retain", "r", "--max-age", "1ms")
+                broker.tool("maintain", "r")
+                broker.tool("retain", "r", "--max-age", "1d")
+                load(broker, 4)
+                an_hour_passes(broker.root)
+                broker.tool("maintain", "r")
+                self.assertFalse((broker.root / "r/r/published/r/metadata/version-hint.text").exists())
+                self.assertEqual(published(broker), [4])
+
+    async def test_behind_a_link_a_deletion_spares_the_next_stream_of_the_name(self):
+        broker = await self.with_rows()
+        move_and_link(broker)
+        shutil.copytree(broker.root / "r", broker.home / "kept")
+        with document_of(broker.root) as document:
+            remains = broker.root / ".deleted" / document["stream_id"]
+        await broker.start()
+        self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/r")).code, 202)
+        await broker.stop()
+        # As if the stop had come before anything was cleared away.
+        shutil.copytree(broker.home / "kept", remains / "r", dirs_exist_ok=True)
+        with closing(sqlite3.connect(broker.root / "journal.db")) as journal, journal:
+            journal.execute("UPDATE deleted SET purged_us = NULL")
+        broker.tool("create", "r", "--schema", schema_file(broker, A))
+        load(broker, 7)
+        await broker.start()
+        await eventually(lambda: not remains.exists(), "the end of the deletion")
+        self.assertEqual(published(broker), [7])

@@ -21,6 +21,6 @@ pub(crate) use ensure::{below, default_prefix};
 pub(in crate::lake) use files::at_home;
 pub use holes::Holes;
 pub use model::{Document, Dropped, LiveLog, Pending, Retirement, SealedLog, system_schema};
-pub(in crate::lake) use place::{has_stream, is_same};
+pub(in crate::lake) use place::{has_stream, is_same, lies_in};
 pub use remote::Objects;
 pub use uri::{local_path, uris};

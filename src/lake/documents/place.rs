@@ -53,6 +53,19 @@ impl Document {
         local_path(published).filter(|_| root_of(published, &self.stream).is_none())
     }
 
+    /// Where the table of the next log, called `log`, is to be: with the present one, but not in the directory of an earlier log of
+    /// the data root `root`, which goes with that log. All tables of a stream spell their data root in one way.
+    ///
+    /// # Errors
+    /// When the root cannot be written as a URI.
+    pub fn next_prefix(&self, root: &Path, log: &str) -> Result<String, LakeError> {
+        let Some(published) = &self.live_log.published else { return default_prefix(root, &self.stream, log) };
+        match root_of(published, &self.stream).filter(|spelt| is_same(spelt, root)) {
+            Some(spelt) => default_prefix(&spelt, &self.stream, log),
+            None => Ok(published.clone()),
+        }
+    }
+
     /// Whether the tables below `published` are in the directories of another data root, from which `root` has not taken
     /// them over.
     #[must_use]
@@ -140,6 +153,14 @@ pub(in crate::lake) fn has_stream(root: &Path, document: &Document) -> bool {
     // What cannot be read may be it.
     Documents::read_home(root, &document.stream)
         .map_or(true, |there| there.is_some_and(|there| there.document.stream_id == document.stream_id))
+}
+
+/// Whether the prefix `published` is in `directory` of the data root `root`, by whatever path it gets to that root. The directory need
+/// not be there.
+pub(in crate::lake) fn lies_in(published: &str, root: &Path, directory: &str) -> bool {
+    local_path(published).is_some_and(|path| {
+        path.ancestors().any(|above| path.starts_with(above.join(directory)) && is_same(above, root))
+    })
 }
 
 /// Whether two paths lead to the same directory, over links or mounts.

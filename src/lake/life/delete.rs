@@ -5,7 +5,7 @@ use std::path::Path;
 use super::error::LifeError;
 use super::finish::mark;
 use crate::lake::Owner;
-use crate::lake::documents::{Documents, local_path};
+use crate::lake::documents::{Documents, lies_in};
 use crate::lake::steps::step;
 use crate::lake::store::Store;
 use crate::lake::table::{Table, delete_all, delete_unnamed};
@@ -20,8 +20,8 @@ pub struct Gone<'a> {
     pub stream_id: &'a str,
     /// Where its directory is now: `<home>/<stream>`.
     pub home: &'a Path,
-    /// Where its directory was, with the tables that were in it.
-    pub was: &'a Path,
+    /// The data root that had its directory, with the tables that were in it.
+    pub root: &'a Path,
 }
 
 /// Deletes everything that the stream has published outside of its directory, as its documents tell: tables first, each
@@ -41,8 +41,8 @@ pub async fn delete_published(store: &Store, gone: &Gone<'_>) -> Result<(), Life
     document.require_directory(store);
     for (prefix, log) in document.tables() {
         // What was in its directory has been moved away with it; another stream may be there by now.
-        let moved = local_path(prefix).is_some_and(|path| path.starts_with(gone.was));
-        let anothers = gone.was.parent().is_some_and(|root| document.is_anothers(prefix, root));
+        let moved = lies_in(prefix, gone.root, gone.stream);
+        let anothers = document.is_anothers(prefix, gone.root);
         if !moved && !anothers && documents.is_owned_below(prefix, document).await? {
             delete_table(store, prefix, log, document.owner.as_ref()).await?;
             step("delete: a table is deleted");

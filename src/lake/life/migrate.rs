@@ -6,7 +6,7 @@ use super::error::LifeError;
 use super::estate::Estate;
 use super::{finish, plan, reconcile};
 use crate::lake::columns::Layout;
-use crate::lake::documents::{Document, Documents, Order, default_prefix};
+use crate::lake::documents::{Document, Documents, Order};
 use crate::lake::steps::step;
 use crate::schema::Schema;
 use crate::telemetry::now_us;
@@ -66,12 +66,7 @@ pub async fn migrate(
     let manifest = finish::manifest_with(&documents, &current, finished.statistics.clone()).await?;
     let mut next = plan.live_log;
     next.start_offset = finished.end;
-    // Tables go on where the old ones are, but for the place below a log's own directory.
-    let own = default_prefix(estate.grounds.root, stream, &live.name)?;
-    next.published = match live.published.clone() {
-        Some(published) if published != own => Some(published),
-        _ => Some(default_prefix(estate.grounds.root, stream, &next.name)?),
-    };
+    next.published = Some(current.document.next_prefix(estate.grounds.root, &next.name)?);
     let mut document: Document = current.document.clone();
     let stamps = finished.ts_us;
     document.sealed_logs.push(live.seal(finished.end, stamps.map(|ts| ts.0), stamps.map(|ts| ts.1)));

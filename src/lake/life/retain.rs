@@ -13,7 +13,9 @@ use super::finish::{cut_log, manifest_rows, mark, set_count, written};
 use super::first_newer::{first_newer, first_newer_in_live};
 use crate::lake::LakeError;
 use crate::lake::columns::Layout;
-use crate::lake::documents::{Change, Current, Document, Documents, Dropped, Order, Pending, SealedLog, local_path};
+use crate::lake::documents::{
+    Change, Current, Document, Documents, Dropped, Order, Pending, SealedLog, lies_in, local_path,
+};
 use crate::lake::steps::step;
 use crate::lake::table::{Commit, Table, delete_all};
 use crate::telemetry::now_us;
@@ -264,9 +266,12 @@ async fn drop_log(
     mark(grounds.store, &log.table(), document.owner.as_ref(), through, at_us).await?;
     delete_all(grounds.store, &log.table(), false).await?;
     step("table deleted");
-    let own = grounds.root.join(stream).join(&log.name);
-    if log.name.starts_with(stream) && local_path(published).is_none_or(|path| path.starts_with(&own)) {
-        remove_directory(&own)?;
+    let own = format!("{stream}/{}", log.name);
+    let is_inside = |prefix: &str| lies_in(prefix, grounds.root, &own);
+    // The tables of later logs are in there if these were begun while this was another data root.
+    let has_others = document.tables().any(|(prefix, other)| other != log.name && is_inside(prefix));
+    if log.name.starts_with(stream) && (local_path(published).is_none() || is_inside(published)) && !has_others {
+        remove_directory(&grounds.root.join(&own))?;
     }
     if let Ok(known) = grounds.catalog.find(stream, &log.name) {
         grounds.catalog.remove_log(known.id)?;

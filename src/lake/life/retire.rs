@@ -3,7 +3,7 @@
 use super::error::LifeError;
 use super::estate::{Estate, Grounds};
 use super::{finish, reconcile};
-use crate::lake::documents::{Change, Document, LiveLog, Order, Retirement, default_prefix, system_schema};
+use crate::lake::documents::{Change, Document, LiveLog, Order, Retirement, system_schema};
 use crate::lake::steps::step;
 use crate::telemetry::now_us;
 
@@ -69,11 +69,7 @@ pub(super) fn revived(grounds: Grounds<'_>, document: &Document) -> Result<Docum
     let mut next = document.clone();
     let old = document.live_log.clone();
     let name = document.next_log_name();
-    let own = default_prefix(grounds.root, stream, &old.name)?;
-    let published = match old.published.clone() {
-        Some(published) if published != own => published,
-        _ => default_prefix(grounds.root, stream, &name)?,
-    };
+    let published = document.next_prefix(grounds.root, &name)?;
     next.live_log = LiveLog {
         name,
         published: Some(published),
