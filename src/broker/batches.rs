@@ -97,6 +97,12 @@ impl Directory for Streams {
             return Err(ApiError::new(409, "stream_not_durable", "the stream has no log"));
         };
         let _claim = self.claim_of(stream)?;
+        self.lake().block_on(life::check_own_directory(self.lake().store(), self.root(), name)).map_err(|error| {
+            let message = format!(
+                "the directory of {name:?} has a table of another data root; delete the stream there first: {error}"
+            );
+            ApiError::new(409, "stream_is_taken_over", message)
+        })?;
         // Who waits for rows is told by the caller, once it is recorded what became of the stream.
         self.send_home(stream);
         all_left(stream, STOP_PATIENCE);

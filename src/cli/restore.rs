@@ -66,6 +66,9 @@ pub fn run(args: Args) -> Exit {
                     former.display()
                 ));
             }
+            if restored.needs_former {
+                note("do not delete or move that data root: the stream's tables stay in it, and new rows go there too");
+            }
             if restored.is_of_table_alone {
                 note(
                     "there was only the table, and no document: the stream has another stream_id, keeps its rows for ever, and \

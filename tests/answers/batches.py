@@ -112,6 +112,24 @@ async def coded(broker: Guarded, method: str, target: str, body: dict) -> None:
     assert answer.headers["accept-encoding"] == "identity" and "Content-Encoding" in answer.json["error"]["message"], answer.body
 
 
+async def taken_over() -> None:
+    """A stream whose table is here and belongs to another data root, until that one deletes it."""
+    async with Guarded() as former, Guarded() as heir:
+        await former.wants(201, None, "POST", S, {"name": "e"})
+        await former.wants(200, None, "POST", f"{S}/e/entries", {"entries": [ONE_ROW]})
+        await asyncio.gather(former.stop(), heir.stop())
+        former.tool("flush", "e")
+        heir.tool("restore", "e", "--published", f"file://{former.root}")
+        await asyncio.gather(former.start(), heir.start())
+        await former.wants(409, "stream_is_taken_over", "DELETE", f"{S}/e")
+        assert len((await heir.wants(200, None, "GET", f"{S}/e/entries")).json["entries"]) == 1
+        gone = (await heir.wants(202, None, "DELETE", f"{S}/e")).json["id"]
+        async with asyncio.timeout(PATIENCE_S):
+            while (await heir.wants(410, "stream_deleted", "GET", f"{S}/{gone}")).json["error"]["details"]["state"] != "deleted":
+                await asyncio.sleep(0.02)
+        await former.wants(202, None, "DELETE", f"{S}/e")
+
+
 async def rows_that_left() -> None:
     """Rows that only the published table has, and then nobody."""
     async with Guarded(stream("t", A), stream("p", A, replay_published=True)) as broker:

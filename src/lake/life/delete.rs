@@ -5,10 +5,10 @@ use std::path::Path;
 use super::error::LifeError;
 use super::finish::mark;
 use crate::lake::Owner;
-use crate::lake::documents::{Documents, lies_in};
+use crate::lake::documents::{Current, Documents, lies_in, local_path};
 use crate::lake::steps::step;
-use crate::lake::store::Store;
-use crate::lake::table::{Table, delete_all, delete_unnamed};
+use crate::lake::store::{Store, local_uri};
+use crate::lake::table::{Table, TableError, delete_all, delete_unnamed};
 use crate::telemetry::now_us;
 
 /// A stream that was deleted.
@@ -22,6 +22,23 @@ pub struct Gone<'a> {
     pub home: &'a Path,
     /// The data root that had its directory, with the tables that were in it.
     pub root: &'a Path,
+}
+
+/// Refuses to have the directory of a stream deleted while it has tables of a data root that has restored the stream from this one.
+/// What cannot be read is nobody else's: a damaged stream can be deleted.
+///
+/// # Errors
+/// That of [`Table::check_owner`].
+pub async fn check_own_directory(store: &Store, root: &Path, stream: &str) -> Result<(), TableError> {
+    let Ok(Some(Current { document, .. })) = Documents::read_home(root, stream) else { return Ok(()) };
+    let inside = document.tables().filter(|(prefix, _)| lies_in(prefix, root, stream));
+    // Not only those that the document names: the other one may have begun logs beside them.
+    for entry in inside.filter_map(|(prefix, _)| local_path(prefix)?.read_dir().ok()).flatten().flatten() {
+        if let Ok(Some(table)) = Table::open(store, &local_uri(&entry.path())).await {
+            table.check_owner(document.owner.as_ref())?;
+        }
+    }
+    Ok(())
 }
 
 /// Deletes everything that the stream has published outside of its directory, as its documents tell: tables first, each

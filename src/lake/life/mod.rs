@@ -27,7 +27,7 @@ mod returned;
 mod root;
 mod time;
 
-pub use delete::{Gone, delete_published};
+pub use delete::{Gone, check_own_directory, delete_published};
 pub use error::LifeError;
 pub use estate::{Estate, Grounds, Moving};
 pub(crate) use finish::mark_finished;

@@ -20,7 +20,7 @@ use crate::lake::Owner;
 use crate::lake::catalog::NewLog;
 use crate::lake::columns::Layout;
 use crate::lake::documents::{
-    Change, Current, Document, Documents, LiveLog, below, has_stream, is_same, local_path, system_schema,
+    Change, Current, Document, Documents, LiveLog, below, has_stream, is_same, lies_in, local_path, system_schema,
 };
 use crate::lake::steps::step;
 use crate::lake::store::Store;
@@ -69,6 +69,8 @@ pub struct Restored {
     pub next_offset: i64,
     /// The data root that it was taken from, if that is still there.
     pub former: Option<PathBuf>,
+    /// Whether tables lie in that one: they stay there.
+    pub needs_former: bool,
     /// Whether there was no document, and one was made of what the table says.
     pub is_of_table_alone: bool,
 }
@@ -195,7 +197,9 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     // Last: what the catalog takes for sealed may be deleted from the journal, and until now the journal could go on at another
     // offset if the broker was started in place of this being repeated.
     estate.grounds.catalog.leave_out(log.id, next_offset)?;
-    Ok(Restored { log: live.name.clone(), rows, published_end, next_offset, former, is_of_table_alone })
+    let needs_former =
+        former.as_ref().is_some_and(|root| document.tables().any(|(prefix, _)| lies_in(prefix, root, "")));
+    Ok(Restored { log: live.name.clone(), rows, published_end, next_offset, former, needs_former, is_of_table_alone })
 }
 
 /// The data root that has written the stream so far, if it is on this machine. Nothing is taken from one that somebody uses.
