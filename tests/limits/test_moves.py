@@ -108,3 +108,22 @@ class Moves(Case):
         await broker.start()
         await eventually(lambda: not remains.exists(), "the end of the deletion")
         self.assertEqual(published(broker), [7])
+
+    async def test_rows_that_retention_has_cut_off_are_replayed_and_erased_after_a_restore_as_before(self):
+        broker = await self.with_rows()
+        broker.tool("migrate", "r", "--schema", schema_file(broker, WIDER))
+        await broker.start()
+        await broker.publish("r", rows(4, 4))
+        await broker.stop()
+        broker.tool("flush", "r")
+        with document_of(broker.root) as document:
+            document |= {"sealed_logs": [], "manifest": None}
+            document["live_log"]["start_offset"] = 6
+        former, broker.root = broker.root, broker.home / "new"
+        broker.tool("restore", "r", "--published", f"file://{former}")
+        await broker.start()
+        peer, greeting = await broker.attach("r", "?offset=0")
+        peer.close()
+        self.assertEqual(greeting["replay"][0], 4)
+        answer = await http(broker.port, "POST", "/v1/streams/r/erasures", body=b'{"where":{"id":4}}')
+        self.assertEqual(json.loads(answer.text)["erased"], 1)

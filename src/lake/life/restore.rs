@@ -187,7 +187,7 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
         sort_by: live.sort_by.clone().unwrap_or_default(),
         exactly_once: wanted.exactly_once,
         first_offset: first,
-        floor: document.floor(),
+        floor: document.floor().map(|floor| floor.min(start_offset)),
         holes,
         erasures: recorded.erasures,
         end_offset: next_offset,
