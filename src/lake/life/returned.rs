@@ -72,9 +72,9 @@ fn wanted(location: &str, files: &[DataFile]) -> Vec<(Tier, String)> {
         if local_path(&file.uri).is_none() {
             copied += 1;
             copied_bytes += file.size_bytes;
-        }
-        if file.size_bytes >= FULL_BYTES || copied > MAX_COPIED_FILES || copied_bytes > MAX_COPIED_BYTES {
-            break;
+            if file.size_bytes >= FULL_BYTES || copied > MAX_COPIED_FILES || copied_bytes > MAX_COPIED_BYTES {
+                break;
+            }
         }
         let Some((tier, name)) = place(location, &file.uri) else { break };
         wanted.push((tier, name.to_owned()));
@@ -137,7 +137,7 @@ mod tests {
         assert_eq!(count(s3, &[10, FULL_BYTES, 10, 10]), 2, "a full file stays where it is");
         assert_eq!(wanted(s3, &sealed(s3, [10; 3]))[0], (Tier::Sealed, "2.parquet".to_owned()), "the newest first");
         let here = "file:///root/r/r";
-        assert_eq!(count(here, &[MAX_COPIED_BYTES / 8; 1_000]), 1_000, "nothing is copied");
+        assert_eq!(count(here, &[FULL_BYTES; 1_000]), 1_000, "nothing is copied");
         let mut mixed = sealed(s3, [10; 3]);
         mixed[1].uri = "s3://b/p/r/r/data/1.parquet".to_owned();
         assert_eq!(wanted(s3, &mixed).len(), 1, "what lies elsewhere ends it");
