@@ -256,7 +256,8 @@ impl Service {
     pub(super) fn gone(&self, id: &str) -> Option<ApiError> {
         let uuid = name::uuid_of(id)?;
         let recorded = self.recorded.lock().unwrap_or_else(PoisonError::into_inner);
-        let deleted = recorded.deleted.iter().find(|deleted| deleted.stream_id == uuid)?;
+        // It may have been deleted before, and restored from a copy.
+        let deleted = recorded.deleted.iter().rfind(|deleted| deleted.stream_id == uuid)?;
         let state = if deleted.purged_us.is_some() { "deleted" } else { "deleting" };
         Some(ApiError::deleted(id).with(json!({"id": id, "name": deleted.name, "state": state})))
     }
