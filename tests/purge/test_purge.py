@@ -3,9 +3,11 @@
 import asyncio
 import contextlib
 import io
+import itertools
 import json
 import re
 import secrets
+import signal
 import sqlite3
 import sys
 import unittest
@@ -149,6 +151,25 @@ class Purged(Case):
         self.assertEqual(len(erasures), 1, json.dumps(erasures))
         until(lambda: api.get("/v1/streams/t/erasures").json["erasures"][0]["purgedAt"], "it is not purged again", 150)
         api.close()
+
+
+class Interrupted(Case):
+    async def test_a_log_can_end_wherever_the_purge_of_a_whole_file_was_killed(self):
+        for step in itertools.count(1):
+            with Served("") as broker:
+                await broker.publish(0, 2)
+                broker.stop()
+                broker.env["STREAMCAST_STEPS"] = str(step)
+                with contextlib.suppress(AssertionError, OSError), contextlib.closing(Api(broker.port)) as api:
+                    broker.start()
+                    api.erase("t", where={"id": [0, 1]})
+                    broker.stop()
+                status = broker.process.wait(served.PATIENCE)
+                done = served.subprocess.run([served.BINARY, "retire", "t", "--config", broker.config], capture_output=True, text=True)
+                self.assertEqual(done.returncode, 0, f"step {step}: {done.stderr}")
+                if status != -signal.SIGKILL:
+                    self.assertEqual((status, step > 3), (0, True))
+                    break
 
 
 class FailingBucket(unittest.TestCase):

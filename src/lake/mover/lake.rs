@@ -284,7 +284,7 @@ impl Lake {
     }
 
     /// Makes sure that a table in a bucket has every file that counts as published and is here, or is to get it again: the copies
-    /// of a log that ends are let go of.
+    /// of a log that ends are let go of. And that the catalog counts no file that a purge has taken out of the table.
     ///
     /// # Errors
     /// As [`Lake::flush`].
@@ -292,6 +292,7 @@ impl Lake {
         let stream = self.shared.named(stream)?;
         self.block_on(async {
             let _rewriting = stream.rewriting.lock().await;
+            purge::forget_emptied(&self.shared, &stream).await?;
             recall::confirm(&self.shared, &stream, i64::MAX).await
         })
     }

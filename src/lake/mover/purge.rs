@@ -164,6 +164,22 @@ async fn rewrite(shared: &Arc<Shared>, stream: &Arc<Moved>, file: &Arc<SealedFil
     Ok(())
 }
 
+/// Has the catalog forget files of which a purge has left nothing in the table, if a crash came before it did. Without a rest
+/// nothing was noted that would tell. The caller holds `rewriting`.
+pub(super) async fn forget_emptied(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), MoverError> {
+    for file in stream.view(&shared.catalog)?.files.iter().filter(|file| file.published) {
+        let holes = shared.read(|reader| Ok(reader.skipped_between(stream.id, file.start, file.end)?))?;
+        if holes < file.end.abs_diff(file.start) {
+            continue;
+        }
+        let named = open(shared, stream, &mut *stream.table.lock().await).await?.files().await?;
+        if named.iter().all(|there| there.end <= file.start || there.start >= file.end) {
+            shared.catalog.replace(stream.log, (file.start, file.end), &[], super::evict::due_us(Duration::ZERO))?;
+        }
+    }
+    Ok(())
+}
+
 /// Writes the rows of a file that are not in holes, and notes in the catalog what came of it; `None` if there are none.
 async fn write_rest(
     shared: &Arc<Shared>,
