@@ -17,7 +17,8 @@ def main(directory: Path, doc: str) -> None:
         loader.testNamePatterns = [f"*{pattern}*" for pattern in args.pattern]
     suite = loader.discover(str(directory))
     outcome = unittest.TextTestRunner(verbosity=1 if args.quiet else 2, stream=sys.stdout).run(suite)
-    failed = len(outcome.failures) + len(outcome.errors) + len(outcome.unexpectedSuccesses)
+    # A test counts once, however many of its subtests have failed.
+    failed = len({getattr(test, "test_case", test).id() for test, _ in outcome.failures + outcome.errors}) + len(outcome.unexpectedSuccesses)
     if loader.errors:
         print(*loader.errors, sep="\n")
     print(f"{outcome.testsRun - failed - len(outcome.skipped)} passed, {failed} failed, {len(outcome.skipped)} skipped")
