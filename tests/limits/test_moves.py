@@ -90,6 +90,28 @@ class Moves(Case):
                 self.assertFalse((broker.root / "r/r/published/r/metadata/version-hint.text").exists())
                 self.assertEqual(published(broker), [4])
 
+    async def test_a_log_that_is_dropped_takes_no_table_of_another_data_root_along(self):
+        broker = await self.with_rows()
+        former, heir = broker.root, broker.home / "new"
+
+        def drop_the_first_log():
+            broker.tool("retain", "r", "--max-age", "1ms")
+            broker.tool("maintain", "r")
+            broker.tool("retain", "r", "--max-age", "1d")
+            an_hour_passes(broker.root)
+            broker.tool("maintain", "r")
+
+        broker.tool("retire", "r")
+        broker.root = heir
+        broker.tool("restore", "r", "--published", f"file://{former}", "--revive")
+        drop_the_first_log()
+        load(broker, 4)
+        broker.root = former
+        broker.tool("revive", "r")
+        drop_the_first_log()
+        broker.root = heir
+        self.assertEqual(published(broker), [4])
+
     async def test_behind_a_link_a_deletion_spares_the_next_stream_of_the_name(self):
         broker = await self.with_rows()
         move_and_link(broker)

@@ -268,8 +268,9 @@ async fn drop_log(
     step("table deleted");
     let own = format!("{stream}/{}", log.name);
     let is_inside = |prefix: &str| lies_in(prefix, grounds.root, &own);
-    // The tables of later logs are in there if these were begun while this was another data root.
-    let has_others = document.tables().any(|(prefix, other)| other != log.name && is_inside(prefix));
+    // The tables of later logs are in there if these were begun by another data root, or while this was another one.
+    let has_others = document.tables().any(|(prefix, other)| other != log.name && is_inside(prefix))
+        || may_have_more(&grounds.root.join(&own).join("published"), &log.name);
     if log.name.starts_with(stream) && (local_path(published).is_none() || is_inside(published)) && !has_others {
         remove_directory(&grounds.root.join(&own))?;
     }
@@ -277,6 +278,14 @@ async fn drop_log(
         grounds.catalog.remove_log(known.id)?;
     }
     Ok(())
+}
+
+/// Whether a directory has anything but `name`, or cannot be read.
+fn may_have_more(directory: &Path, name: &str) -> bool {
+    match directory.read_dir() {
+        Ok(mut entries) => entries.any(|entry| !entry.is_ok_and(|entry| entry.file_name() == name)),
+        Err(error) => error.kind() != ErrorKind::NotFound,
+    }
 }
 
 fn remove_directory(path: &Path) -> Result<(), LakeError> {
