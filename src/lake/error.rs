@@ -119,7 +119,7 @@ pub enum LakeError {
     },
     /// Another data root writes the same tables.
     #[error(
-        "the data root {} writes the tables that stream {stream:?} of {} has, so this one is not opened: a copy cannot go on beside the original; if {} is never to run again, move its journal.db away",
+        "the data root {} writes the tables that stream {stream:?} of {} has, so this one is not opened: a copy cannot go on beside the original; if {} is never to run again, move it away and put a link to this one in its place",
         .was.display(),
         .is.display(),
         .was.display()

@@ -112,6 +112,17 @@ class Moves(Case):
         broker.root = heir
         self.assertEqual(published(broker), [4])
 
+    async def test_a_copy_with_tables_goes_on_only_behind_a_link(self):
+        broker = await self.with_rows()
+        original, broker.root = broker.root, shutil.copytree(broker.root, broker.home / "copy")
+        (original / "journal.db").unlink()
+        with self.assertRaisesRegex(AssertionError, "put a link to this one in its place"):
+            broker.tool("flush", "r")
+        shutil.rmtree(original)
+        original.symlink_to(broker.root)
+        load(broker, 4)
+        self.assertEqual(published(broker), [1, 2, 3, 4])
+
     async def test_behind_a_link_a_deletion_spares_the_next_stream_of_the_name(self):
         broker = await self.with_rows()
         move_and_link(broker)

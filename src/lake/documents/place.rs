@@ -93,13 +93,15 @@ pub(super) fn take_along(document: &mut Document, root: &Path) -> Result<bool, L
     for (published, log) in document.tables() {
         let Some(other) = abroad(published) else { continue };
         changed = true;
+        let is_here_too = has_table(&default_prefix(root, &stream, log)?, log);
         let is_restored = match &writer {
             // That one had taken the table over, and has moved since.
             Some(writer) => !is_same(writer, &other),
             // Older documents do not tell a copy from what was restored and left in its place. Only a copy has the table as well.
-            None => has_stream(&other, document) && !has_table(&default_prefix(root, &stream, log)?, log),
+            None => has_stream(&other, document) && !is_here_too,
         };
-        if has_table(published, log) && other.join(JOURNAL_FILE).exists() && !is_restored {
+        // Even without its journal: erasures and retention would reach only one of the two tables.
+        if has_table(published, log) && (is_here_too || other.join(JOURNAL_FILE).exists()) && !is_restored {
             return Err(copied(&other));
         }
     }

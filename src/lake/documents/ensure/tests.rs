@@ -200,6 +200,8 @@ fn a_moved_root_is_written_down_until_it_has_tables() {
     // Tables that are still where they were, below another root, are read there.
     let table = new.join("trades/trades/published/trades/metadata");
     files::write(&table.join("version-hint.text"), b"1").expect("written");
+    assert!(matches!(ensure_local(&old), Err(LakeError::Copied { .. })), "unless they are here as well");
+    fs::remove_dir_all(old.join("trades/trades")).expect("removed");
     let kept = ensure_local(&old).expect("they are there").live_log.published;
     assert_eq!(kept, Some(format!("file://{}/trades/trades/published", new.display())));
 }

@@ -57,6 +57,10 @@ fn a_copy_is_refused_while_the_original_is_there() {
         // It will never run again.
         fs::remove_file(original.join(JOURNAL_FILE)).expect("removed");
         let mut taken = document.clone();
+        if published == own(&original) {
+            assert!(matches!(take_along(&mut taken, &copy), Err(LakeError::Copied { .. })), "the table is there twice");
+            fs::remove_dir_all(copy.join("t")).expect("removed");
+        }
         assert!(take_along(&mut taken, &copy).expect("taken over"));
         assert_eq!(taken.data_root.as_deref(), copy.to_str());
         assert_eq!(taken.live_log, document.live_log);
