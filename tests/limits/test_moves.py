@@ -160,3 +160,4 @@ class Moves(Case):
         self.assertEqual(greeting["replay"][0], 4)
         answer = await http(broker.port, "POST", "/v1/streams/r/erasures", body=b'{"where":{"id":4}}')
         self.assertEqual(json.loads(answer.text)["erased"], 1)
+        self.assertEqual(json.loads((await http(broker.port, "GET", "/v1/streams/r")).text)["entryCount"], 3)

@@ -178,7 +178,7 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     step("document written");
     documents.take_over(&written).await?;
     step("document taken over");
-    let first = document.sealed_logs.first().map_or(live.start_offset, |log| log.start_offset);
+    let first = document.sealed_logs.first().map_or(start_offset, |log| log.start_offset);
     estate.ledger.adopt(&Adopted {
         name: stream.to_owned(),
         stream_id: document.stream_id.clone(),
