@@ -132,7 +132,7 @@ fn server(top: &mut Table<'_>, directory: &Path) -> Result<Config, ConfigError> 
         writer_core: top.whole("writer_core", 0..=MAX_CORE, "")?,
         background_cores: core_list(top, "background_cores")?,
     };
-    set(&mut config.transport_max_bytes, top.whole("transport_max_bytes", 1_024..=MAX_TRANSPORT_BYTES, "bytes")?);
+    set(&mut config.transport_max_bytes, top.whole("transport_max_bytes", 1..=MAX_TRANSPORT_BYTES, "bytes")?);
     set(&mut config.keepalive.ping, top.whole("keepalive_ping_s", 1..=86_400, "seconds")?.map(Duration::from_secs));
     set(
         &mut config.keepalive.timeout,

@@ -123,6 +123,18 @@ class Inbound(Case):
                 event = await peer.recv()
                 self.assertEqual((event.kind, event.code), ("close", 1009), query)
 
+    async def test_the_ceiling_may_be_lower_than_a_ping_is_long(self):
+        async with Broker(stream("r", A), transport_max_bytes=64) as broker:
+            peer = await Conn.open(broker.port, "/r?publish")
+            await peer.recv()
+            peer.send_frame(9, b"p" * 125)
+            peer.send_frame(1, row(1).encode().ljust(64))
+            while (event := await peer.recv()).kind == "pong":
+                pass
+            self.assertEqual(event.text, '{"ok":[1]}')
+            peer.send_frame(1, row(2).encode().ljust(65))
+            self.assertEqual((await peer.recv()).code, 1009)
+
     async def test_an_announced_length_reserves_nothing(self):
         async with Broker(stream("r", A)) as broker:
             before = broker.resident_bytes()
