@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 use crate::manner;
 
 /// What the operator asked for; texts as given on the command line.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct CoreRequest {
     /// `--cores`: a list such as `0-3,6`, or `all`; absent = chosen for the machine.
     pub cores: Option<String>,

@@ -13,7 +13,7 @@ use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime};
 
-use streamcast_shards::cores::{self, CorePlan, CoreRequest, Distance};
+use streamcast_shards::cores::{self, CorePlan, Distance};
 use streamcast_shards::doorbell::Doorbell;
 use streamcast_shards::listen::ListenError;
 use streamcast_shards::{Command, Handoff, Peer, Settings, UpgradeHead, inbox, manner, probe, shard};
@@ -87,7 +87,7 @@ impl Broker {
     pub fn start(config: &Config) -> Result<Self, BrokerError> {
         clock::check(SystemTime::now())?;
         let allowed = cores::allowed_cores();
-        let plan = cores::plan(&core_request(config), &allowed)?;
+        let plan = cores::plan(&config.cores, &allowed)?;
         if plan.shards.len() > MAX_SHARDS {
             return Err(BrokerError::TooManyShards { shards: plan.shards.len() });
         }
@@ -396,14 +396,6 @@ pub fn run(config: Config) -> Result<(), BrokerError> {
     }
     notify::notify("STOPPING=1");
     broker.stop()
-}
-
-fn core_request(config: &Config) -> CoreRequest {
-    CoreRequest {
-        cores: config.cores.cores.clone(),
-        writer_core: config.cores.writer_core,
-        background_cores: config.cores.background_cores.clone(),
-    }
 }
 
 fn report_cores(plan: &CorePlan, allowed: &[usize]) {

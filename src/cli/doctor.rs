@@ -14,7 +14,6 @@ use super::common::CoreArgs;
 use super::exit::Exit;
 use super::place::PlaceArgs;
 use super::tell::tell;
-use crate::config;
 use host::Host;
 use report::{Finding, Level};
 
@@ -41,9 +40,7 @@ pub fn run(args: Args) -> Exit {
         Err(exit) => return exit,
     };
     args.cores.apply(&mut config.cores);
-    let config::CoreRequest { cores, writer_core, background_cores } = config.cores;
-    let request = CoreRequest { cores, writer_core, background_cores };
-    let findings = examine(&Host::new("/"), &request, &config.root);
+    let findings = examine(&Host::new("/"), &config.cores, &config.root);
     let told = if args.json { tell(report::as_json(&findings)) } else { tell(report::as_text(&findings)) };
     match report::worst(&findings) {
         Level::Fail => Exit::Failed,

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use streamcast_shards::cores::{self, CoreError, CoreRequest};
+use streamcast_shards::cores::{self, CoreError};
 
 use super::common::{Overrides, start_logging};
 use super::exit::Exit;
@@ -86,12 +86,7 @@ fn configure(file: Option<PathBuf>, overrides: Overrides) -> Result<(Config, Opt
 
 /// Which core would do what on this machine.
 fn core_plan(config: &Config) -> Result<String, CoreError> {
-    let request = CoreRequest {
-        cores: config.cores.cores.clone(),
-        writer_core: config.cores.writer_core,
-        background_cores: config.cores.background_cores.clone(),
-    };
-    let plan = cores::plan(&request, &cores::allowed_cores())?;
+    let plan = cores::plan(&config.cores, &cores::allowed_cores())?;
     let list = cores::format_list;
     let missing =
         if plan.unavailable.is_empty() { String::new() } else { format!("; not there: {}", list(&plan.unavailable)) };

@@ -7,13 +7,13 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use streamcast_shards::cores;
+use streamcast_shards::cores::{self, CoreRequest};
 use toml::de::{DeTable, DeValue};
 
 use super::access;
 use super::error::{ConfigError, Source};
 use super::lake::{self, Lake};
-use super::model::{Config, CoreRequest, Log, LogLevel, Stats};
+use super::model::{Config, Log, LogLevel, Stats};
 use super::table::{At, Table, describe, nearest, short, whole};
 use super::{registry, stream};
 

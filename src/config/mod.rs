@@ -16,8 +16,9 @@ pub use check::{EXAMPLE, load_schema};
 pub use error::ConfigError;
 pub use file::{MAX_CORE, parse_cores, parse_level, parse_listen, placed};
 pub use lake::{Lake, S3};
-pub use model::{Config, CoreRequest, Keepalive, Limits, Log, LogLevel, Slow, Stats, StreamConfig};
+pub use model::{Config, Keepalive, Limits, Log, LogLevel, Slow, Stats, StreamConfig};
 pub use registry::{HistoryGuard, Registry, StorageProfile};
+pub use streamcast_shards::cores::CoreRequest;
 
 #[cfg(test)]
 mod tests;

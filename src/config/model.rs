@@ -4,6 +4,8 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use streamcast_shards::cores::CoreRequest;
+
 use super::access::{Auth, Tls};
 use super::lake::{Lake, S3};
 use super::registry::Registry;
@@ -96,17 +98,6 @@ impl Default for Config {
             streams: Vec::new(),
         }
     }
-}
-
-/// The cores asked for. Texts are lists and ranges such as `0-3,6`, or `all`. `None` leaves the choice to the machine.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct CoreRequest {
-    /// Cores of the engine; the last one is the writer's unless `writer_core` says otherwise.
-    pub cores: Option<String>,
-    /// Core of the writer.
-    pub writer_core: Option<usize>,
-    /// Cores of HTTP, replay readers and other background work.
-    pub background_cores: Option<String>,
 }
 
 /// Liveness of peers: a ping comes `ping` after the last one was answered, and the connection ends `timeout` after an
