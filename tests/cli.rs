@@ -349,23 +349,95 @@ fn nobody_there_ends_with_3() {
 }
 
 #[test]
-fn a_path_that_cannot_be_used_is_told_with_its_line() {
+fn a_value_that_cannot_be_used_is_told_with_its_line() {
+    let second = |keys: &str| format!("[[stream]]\nname = 'a'\n[[stream]]\ndurable = true\n{keys}\n");
     for (text, told) in [
-        ("\n[auth]\npolicy = 'none'\n", "streamcast.toml:3:10: none: No such file"),
-        ("[tls]\ncert = 'file'\nkey = 'none'\n", "streamcast.toml:3:7: none: No such file"),
-        ("\nroot = 'file'\n", "streamcast.toml:2:8: file: the data root is no directory"),
-        ("stats = '/metrics'\n", "streamcast.toml:1:9: `stats` is /metrics"),
+        ("\n[auth]\npolicy = 'none'\n", "3:10: none: No such file"),
+        ("[tls]\ncert = 'file'\nkey = 'none'\n", "3:7: none: No such file"),
+        ("[tls]\ncert = 'file'\nkey = 'streamcast.toml'\n", "2:8: file: there is no certificate"),
+        ("\nroot = 'file'\n", "2:8: file: the data root is no directory"),
+        ("root = 'file/a/b'\n", "1:8: file/a/b: the data root lies below something that is no directory"),
+        ("root = '/proc/a/b'\n", "1:8: /proc/a/b: the data root lies in a file system of the kernel"),
+        ("root = 'a%b'\n[[stream]]\nname = 'r'\ndurable = true\n", "1:8: the data root"),
+        ("root = 'a#b'\n[[stream]]\nname = 'r'\ndurable = true\n", "1:8: the published location"),
+        ("stats = '/metrics'\n", "1:9: `stats` is /metrics"),
+        ("\ncontrol_listen = '0.0.0.0:0'\n", "2:18: not listening on 0.0.0.0:0"),
+        ("writer_core = 8001\ncores = '8000'\n", "2:9: none of the cores 8000 "),
+        ("cores = 'all'\nwriter_core = 8001\n", "2:15: none of the cores 8001 "),
+        ("cores = 'all'\nbackground_cores = '8000-8001'\n", "2:20: none of the cores 8000-8001 "),
+        ("[[stream]]\nname = 'a'\n[[stream]]\nname = '_console'\n", "4:8: the stream name `_console`"),
+        (&second("name = 'a#b'"), "5:8: the published location"),
+        (
+            &second("name = 'b'\npublished = 'file:///dev/null/t'"),
+            "6:13: /dev/null/t: the directory for tables lies below",
+        ),
     ] {
-        check(&[("streamcast.toml", text), ("file", "")], &["--check"], 2, "", told);
+        for how in [&["--check"][..], &["--listen", "127.0.0.1:0"]] {
+            check(&[("streamcast.toml", text), ("file", "")], how, 2, "", &format!("error: streamcast.toml:{told}"));
+        }
     }
-    let text = "[auth]\npolicy = 'file'\n";
-    check(
-        &[("streamcast.toml", text), ("file", "")],
-        &["--check", "--policy", "none"],
-        2,
-        "",
-        "error: none: No such file",
-    );
+    check(&[("streamcast.toml", "listen = '[::]:0'")], &[], 2, "", "streamcast.toml:1:10: not listening on [::]:0");
+    // An address of no host (RFC 5737).
+    let elsewhere = [("streamcast.toml", "listen = '192.0.2.1:0'")];
+    check(&elsewhere, &["--insecure"], 1, "", "streamcast.toml:1:10: cannot listen on 192.0.2.1:0");
+}
+
+#[test]
+fn the_file_is_not_blamed_for_an_option_in_the_place_of_its_key() {
+    for (text, option, value, told) in [
+        ("[auth]\npolicy = 'file'\n", "--policy", "none", "error: none: No such file"),
+        ("cores = 'all'\n", "--cores", "8000", "error: none of the cores 8000 "),
+        ("root = 'data'\n", "--root", "file", "error: file: the data root is no directory"),
+        ("listen = '127.0.0.1:0'\n", "--listen", "0.0.0.0:0", "error: not listening on"),
+    ] {
+        check(&[("streamcast.toml", text), ("file", "")], &["--check", option, value], 2, "", told);
+    }
+}
+
+#[test]
+fn a_declaration_that_the_data_root_refuses_is_told_with_its_line() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let write = |name, text: &str| std::fs::write(directory.path().join(name), text).expect("a file");
+    write("s.json", SCHEMA);
+    write("other.json", &SCHEMA.replace("note", "remark"));
+    assert!(run(directory.path(), &["create", "r", "--schema", "s.json"]).status.success());
+    for (keys, told) in [
+        ("schema_file = 'other.json'", "3:15: stream \"r\" is declared with schema"),
+        ("schema_file = 's.json'\nsort_by = ['id']", "4:11: stream \"r\" is declared with sort_by"),
+        ("durable = false", "3:11: stream \"r\" has a log"),
+    ] {
+        write("streamcast.toml", &format!("[[stream]]\nname = 'r'\n{keys}\n"));
+        let said = text(&run(directory.path(), &["--listen", "127.0.0.1:0"]).stderr);
+        assert!(said.contains(&format!("error: streamcast.toml:{told}")), "{said}");
+    }
+}
+
+#[test]
+fn the_check_warns_of_a_data_root_that_its_user_cannot_write() {
+    use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+    use std::os::unix::process::CommandExt as _;
+
+    let directory = tempfile::tempdir().expect("a directory");
+    let allow = |path: &Path, mode| std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).expect("set");
+    let (file, locked) = (directory.path().join("streamcast.toml"), directory.path().join("locked"));
+    std::fs::write(&file, "root = 'locked/data'").expect("a file");
+    std::fs::create_dir(&locked).expect("made");
+    allow(directory.path(), 0o755);
+    allow(&file, 0o644);
+    // Through its descriptor: another user may not be let into the directory that it was built in.
+    let program = std::fs::File::open(env!("CARGO_BIN_EXE_streamcast-uring")).expect("the program");
+    for (mode, warns) in [(0o555, true), (0o777, false)] {
+        allow(&locked, mode);
+        let mut command = Command::new("/proc/self/fd/0");
+        command.stdin(program.try_clone().expect("a descriptor")).current_dir(directory.path()).arg("--check");
+        if locked.metadata().expect("it is there").uid() == 0 {
+            command.uid(65_534).gid(65_534);
+        }
+        let output = command.output().expect("the program runs");
+        let said = text(&output.stderr);
+        let warning = "warning: streamcast.toml:1:8: locked/data: this user cannot write the data root";
+        assert_eq!((output.status.code(), said.contains(warning)), (Some(0), warns), "{said}");
+    }
 }
 
 #[test]

@@ -39,6 +39,17 @@ impl CorePlan {
     }
 }
 
+/// What cores are asked for: the parts of a [`CoreRequest`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CoreUse {
+    /// `--cores`.
+    Shards,
+    /// `--writer-core`.
+    Writer,
+    /// `--background-cores`.
+    Background,
+}
+
 /// Why no plan could be made.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CoreError {
@@ -55,6 +66,8 @@ pub enum CoreError {
         "none of the cores {asked} is available to this process, which may use {allowed}; widen its cpuset (taskset, cgroup) or name others"
     )]
     NoneAvailable {
+        /// Which part of the request it was.
+        wanted_for: CoreUse,
         /// What was asked for.
         asked: String,
         /// The cpuset.
@@ -146,12 +159,16 @@ pub fn plan(request: &CoreRequest, allowed: &[usize]) -> Result<CorePlan, CoreEr
             })
             .collect()
     };
-    let none = |asked: &[usize]| CoreError::NoneAvailable { asked: format_list(asked), allowed: format_list(allowed) };
+    let none = |wanted_for, asked: &[usize]| CoreError::NoneAvailable {
+        wanted_for,
+        asked: format_list(asked),
+        allowed: format_list(allowed),
+    };
     let usable = keep(asked.clone());
-    let Some(&last) = usable.last() else { return Err(none(&asked)) };
+    let Some(&last) = usable.last() else { return Err(none(CoreUse::Shards, &asked)) };
     let (writer, shards) = match request.writer_core {
         // A writer placed by hand takes no core from the shards: leave it out of the list to give it one alone.
-        Some(core) => (*keep(vec![core]).first().ok_or_else(|| none(&[core]))?, usable.clone()),
+        Some(core) => (*keep(vec![core]).first().ok_or_else(|| none(CoreUse::Writer, &[core]))?, usable.clone()),
         None if usable.len() == 1 => (last, usable.clone()),
         None => (last, usable.iter().copied().filter(|core| *core != last).collect()),
     };
@@ -160,7 +177,7 @@ pub fn plan(request: &CoreRequest, allowed: &[usize]) -> Result<CorePlan, CoreEr
             let asked = parse_list(list, allowed)?;
             let kept = keep(asked.clone());
             if kept.is_empty() {
-                return Err(none(&asked));
+                return Err(none(CoreUse::Background, &asked));
             }
             kept
         }

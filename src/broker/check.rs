@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use super::error::BrokerError;
-use super::{access, build};
-use crate::config::Config;
+use super::{access, build, directories};
+use crate::config::{Config, Refusal, Setting};
 use crate::lake::documents;
 
 /// Looks at what a configuration names: policy and keys, certificates, addresses, the data root's path, and the columns of
@@ -14,6 +14,7 @@ use crate::lake::documents;
 /// # Errors
 /// The first thing that would keep a broker from starting.
 pub fn check(config: &Config) -> Result<(), BrokerError> {
+    directories::check(config)?;
     access::gate(config)?;
     access::certificates(config, false)?;
     let root = resolved(&config.root);
@@ -33,12 +34,17 @@ pub fn check(config: &Config) -> Result<(), BrokerError> {
     Ok(())
 }
 
-/// What would keep a broker from starting unless a service manager passes it the sockets that streams are served on. It does not
-/// pass them to a check.
-#[must_use]
-pub fn check_without_sockets(config: &Config) -> Option<BrokerError> {
-    let address = config.control_listen.filter(|address| excludes(*address, config.listen))?;
-    Some(BrokerError::OneAddress { address, listen: config.listen })
+/// What would keep a broker from starting here and now, but not one that a service manager starts: that may pass it sockets, and
+/// run it as another user.
+pub fn doubts(config: &Config) -> impl Iterator<Item = Refusal> {
+    let one_address = config.control_listen.filter(|address| excludes(*address, config.listen)).map(|address| {
+        let error = BrokerError::OneAddress { address, listen: config.listen };
+        Refusal {
+            setting: Setting::ControlListen,
+            message: format!("{error}, unless a service manager passes the sockets"),
+        }
+    });
+    one_address.into_iter().chain(directories::unwritable(config))
 }
 
 /// Whether a socket on one address leaves the other to nobody else.

@@ -1,6 +1,7 @@
 //! Why a broker does not start or did not stop in order.
 
 use crate::auth::AuthError;
+use crate::config::Refusal;
 use crate::http::HttpError;
 use crate::journal::JournalError;
 use crate::lake::LakeError;
@@ -25,6 +26,9 @@ pub enum BrokerError {
         "the system clock is before 1970 or after 9999, and no answer over HTTP could have a date; set it, then start again"
     )]
     Clock,
+    /// A setting that this host cannot follow.
+    #[error(transparent)]
+    Refused(#[from] Refusal),
     /// The cores that were asked for.
     #[error(transparent)]
     Cores(#[from] CoreError),

@@ -3,12 +3,14 @@
 mod access;
 mod awake;
 mod batches;
+mod blame;
 mod build;
 mod check;
 mod claims;
 mod clock;
 mod declared;
 mod delivery;
+mod directories;
 mod error;
 mod ground;
 mod limits;
@@ -25,7 +27,8 @@ mod streams_tests;
 mod succession;
 mod tables;
 
-pub use check::{check, check_without_sockets};
+pub use check::{check, doubts};
+pub use directories::nearest_directory;
 pub use error::BrokerError;
 pub use limits::locked_bytes_needed;
 pub use running::{Broker, run};

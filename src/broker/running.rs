@@ -24,7 +24,7 @@ use super::error::BrokerError;
 use super::ground::Ground;
 use super::sockets::Sockets;
 use super::streams::Streams;
-use super::{access, awake, clock, limits, managed, notify, remains, signals, tables};
+use super::{access, awake, clock, directories, limits, managed, notify, remains, signals, tables};
 use crate::auth::{Action, Gate};
 use crate::batches::{Answers, Directory, HTTP_SHARD, Service};
 use crate::config::Config;
@@ -91,6 +91,7 @@ impl Broker {
         if plan.shards.len() > MAX_SHARDS {
             return Err(BrokerError::TooManyShards { shards: plan.shards.len() });
         }
+        directories::check(config)?;
         report_cores(&plan, &allowed);
         let gate = access::gate(config)?;
         let kernel = access::kernel(config);
@@ -363,10 +364,10 @@ impl Broker {
 ///
 /// # Errors
 /// Whatever keeps the broker from starting, serving or stopping in order.
-pub fn run(config: Config) -> Result<(), BrokerError> {
+pub fn run(config: &Config) -> Result<(), BrokerError> {
     let serves = Arc::new(AtomicBool::new(false));
     let signals = signals::listen(&serves).map_err(BrokerError::Thread)?;
-    let mut broker = Broker::start(&config)?;
+    let mut broker = Broker::start(config)?;
     serves.store(true, SeqCst);
     let scheme = if broker.certificates.is_some() { "https" } else { "http" };
     // Whoever started it may not care to read this, and serving goes on.

@@ -60,11 +60,6 @@ pub fn run(args: Args) -> Exit {
             options.listen
         ));
     }
-    let checked = Config { listen: options.listen, insecure: options.insecure, ..Config::default() };
-    let root = options.root.clone().unwrap_or_default();
-    if let Err(error) = (Config { root, ..checked }).check() {
-        return Exit::config(&error);
-    }
     if let Err(error) = start_logging(log) {
         return Exit::Usage.because(error);
     }
@@ -88,7 +83,7 @@ pub fn run(args: Args) -> Exit {
         Ok(()) => Exit::Done,
         Err(error @ DemoError::Rate(_)) => Exit::Usage.because(error),
         Err(error @ DemoError::Root(_)) => Exit::File.because(error),
-        Err(DemoError::Broker(error)) => Exit::broker(&error),
+        Err(DemoError::Broker(error)) => Exit::broker(&error, None),
     }
 }
 

@@ -56,20 +56,27 @@ impl Exit {
     /// Tells why a configuration is refused, with the place.
     #[must_use]
     pub fn config(error: &ConfigError) -> Self {
-        note(format_args!("error: {error}"));
+        Self::Usage.at(error)
+    }
+
+    /// Tells an error with the line that it is about, and ends with this code.
+    fn at(self, error: &ConfigError) -> Self {
+        let exit = self.because(error);
         if let Some(excerpt) = error.excerpt() {
             note(excerpt);
         }
-        Self::Usage
+        exit
     }
 
-    /// Tells why a broker did not start, or did not end in order. What `--check` finds ends with the same code here.
+    /// Tells why a broker did not start, or did not end in order; as `placed` if a line of the configuration is the reason. What
+    /// `--check` finds ends with the same code here.
     #[must_use]
-    pub fn broker(error: &BrokerError) -> Self {
-        match error {
+    pub fn broker(error: &BrokerError, placed: Option<&ConfigError>) -> Self {
+        let exit = match error {
             // Its threads may serve until the process ends, which no reader of this is to put off.
-            _ if !crate::logging::has_room(&std::io::stderr()) => Self::Failed,
-            BrokerError::Cores(_)
+            _ if !crate::logging::has_room(&std::io::stderr()) => return Self::Failed,
+            BrokerError::Refused(_)
+            | BrokerError::Cores(_)
             | BrokerError::TooManyShards { .. }
             | BrokerError::NotLoopback { .. }
             | BrokerError::OneAddress { .. }
@@ -79,9 +86,10 @@ impl Exit {
             | BrokerError::Table { .. }
             | BrokerError::Twice { .. }
             | BrokerError::Reserved { .. }
-            | BrokerError::Lake(LakeError::Root { .. } | LakeError::Prefix { .. }) => Self::Usage.because(error),
-            _ => Self::Failed.because(error),
-        }
+            | BrokerError::Lake(LakeError::Root { .. } | LakeError::Prefix { .. }) => Self::Usage,
+            _ => Self::Failed,
+        };
+        placed.map_or_else(|| exit.because(error), |placed| exit.at(placed))
     }
 
     /// Tells why a client gave up.

@@ -8,8 +8,8 @@ use super::common::{Overrides, start_logging};
 use super::exit::Exit;
 use super::place::chosen_file;
 use super::tell::{counted, note, tell};
-use crate::broker;
-use crate::config::{Config, ConfigError, EXAMPLE, Slow, StreamConfig, placed};
+use crate::broker::{self, BrokerError};
+use crate::config::{Config, ConfigError, ConfigFile, EXAMPLE, Refusal, Setting, Slow, StreamConfig};
 use crate::http::{self, console};
 use crate::schema::Schema;
 
@@ -22,8 +22,8 @@ pub struct Args {
     config: Option<PathBuf>,
     #[command(flatten)]
     overrides: Overrides,
-    /// Check the configuration and the files it names, print the streams it declares, and end. The data root is not looked at:
-    /// whether a stream there has these columns shows at the start
+    /// Check the configuration and the files and directories it names, print the streams it declares, and end. The journal is not
+    /// opened: whether a stream there has these columns shows at the start
     #[arg(long)]
     check: bool,
     /// Print a commented configuration file with every key, and end
@@ -36,52 +36,51 @@ pub fn run(args: Args) -> Exit {
     if args.print_config {
         return tell(EXAMPLE);
     }
-    let (config, file) = match configure(args.config, args.overrides) {
-        Ok(found) => found,
+    let file = match chosen_file(args.config).map(|path| ConfigFile::read(&path)).transpose() {
+        Ok(file) => file,
         Err(error) => return Exit::config(&error),
     };
+    let mut config = file.as_ref().map(ConfigFile::config).cloned().unwrap_or_default();
+    args.overrides.apply(&mut config);
+    let placed = |refusal: Refusal| {
+        let placed = file.as_ref().and_then(|file| file.place(&refusal, &config));
+        placed.unwrap_or_else(|| ConfigError::whole(refusal.message))
+    };
+    if let Err(refusal) = check_settings(&config) {
+        return Exit::config(&placed(refusal));
+    }
     // A check warns of what a start warns of.
     if let Err(error) = start_logging(config.log) {
         return Exit::Usage.because(error);
     }
-    if args.check {
-        if let Err(error) = broker::check(&config) {
-            return Exit::Usage.because(error);
-        }
-        if let Some(error) = broker::check_without_sockets(&config) {
-            note(format_args!("warning: {error}, unless a service manager passes the sockets"));
-        }
-        return match core_plan(&config) {
-            Ok(cores) => tell(describe(&config, file.as_deref(), &cores)),
-            Err(error) => Exit::Usage.because(error),
-        };
+    if !args.check {
+        let failed = |error: BrokerError| Exit::broker(&error, error.refusal(&config).map(placed).as_ref());
+        return broker::run(&config).map_or_else(failed, |()| Exit::Done);
     }
-    match broker::run(config) {
-        Ok(()) => Exit::Done,
-        Err(error) => Exit::broker(&error),
+    match broker::check(&config).and_then(|()| Ok(core_plan(&config)?)) {
+        Ok(cores) => {
+            broker::doubts(&config).for_each(|doubt| note(format_args!("warning: {}", placed(doubt))));
+            tell(describe(&config, file.as_ref().map(ConfigFile::path), &cores))
+        }
+        Err(error) => {
+            Exit::config(&error.refusal(&config).map_or_else(|| ConfigError::whole(error.to_string()), placed))
+        }
     }
 }
 
-/// The configuration of file and options, and the file it came from.
-fn configure(file: Option<PathBuf>, overrides: Overrides) -> Result<(Config, Option<PathBuf>), ConfigError> {
-    let file = chosen_file(file);
-    let mut config = match &file {
-        Some(path) => Config::load(path)?,
-        None => Config::default(),
-    };
-    let said = config.clone();
-    overrides.apply(&mut config);
-    config.check_paths(file.as_deref().map(|file| (file, &said)))?;
+/// What is wrong with file and options together, whatever the machine and the data root are like.
+fn check_settings(config: &Config) -> Result<(), Refusal> {
+    config.check_files()?;
     config.check()?;
-    if let Some(stream) = config.streams.iter().find(|stream| console::is_internal(&stream.name)) {
-        let message = format!("the stream name `{}` is the broker's own; choose another", stream.name);
-        return Err(ConfigError::whole(message));
+    if let Some(StreamConfig { name, .. }) = config.streams.iter().find(|stream| console::is_internal(&stream.name)) {
+        let message = format!("the stream name `{name}` is the broker's own; choose another");
+        return Err(Refusal { setting: Setting::stream(name, "name"), message });
     }
     if let Some(path) = config.stats.path().filter(|path| http::is_taken(path)) {
         let message = format!("`stats` is {path}, and something else is there already; choose another path");
-        return Err(placed(file.as_deref().unwrap_or(Path::new("")), &["stats"], ConfigError::whole(message)));
+        return Err(Refusal { setting: Setting::Stats, message });
     }
-    Ok((config, file))
+    Ok(())
 }
 
 /// Which core would do what on this machine.

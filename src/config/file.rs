@@ -27,29 +27,6 @@ const MAX_TRANSPORT_BYTES: u32 = 1 << 27;
 /// Highest core number that can be named: the kernel's own limit on x86-64.
 pub const MAX_CORE: usize = 8_191;
 
-/// Reads `path`. Relative paths in the file (`root`, `schema_file`) count from the directory the file is in.
-///
-/// # Errors
-/// The first thing wrong with the file, with its line and column.
-pub(super) fn load(path: &Path) -> Result<Config, ConfigError> {
-    parse(path, &read_text(path)?)
-}
-
-/// An error about the value of `key`, which is a path through tables, at the place that this has in the file, if it has one.
-pub fn placed(path: &Path, key: &[&str], error: ConfigError) -> ConfigError {
-    let Ok(text) = read_text(path) else { return error };
-    let span = || {
-        let document = DeTable::parse(&text).ok()?;
-        let (first, rest) = key.split_first()?;
-        let value = rest.iter().try_fold(document.get_ref().get(*first)?, |table, key| table.get_ref().get(*key))?;
-        Some(value.span())
-    };
-    match span() {
-        Some(span) => Source { path, text: &text }.error(span, error.to_string()),
-        None => error,
-    }
-}
-
 /// Reads a text file of bounded size.
 pub(super) fn read_text(path: &Path) -> Result<String, ConfigError> {
     let mut bytes = Vec::new();

@@ -8,16 +8,18 @@ mod lake;
 mod model;
 mod registry;
 mod schema;
+mod setting;
 mod stream;
 mod table;
 
 pub use access::{Auth, KernelUse, Tls};
 pub use check::{EXAMPLE, load_schema};
 pub use error::ConfigError;
-pub use file::{MAX_CORE, parse_cores, parse_level, parse_listen, placed};
+pub use file::{MAX_CORE, parse_cores, parse_level, parse_listen};
 pub use lake::{Lake, S3};
 pub use model::{Config, Keepalive, Limits, Log, LogLevel, Slow, Stats, StreamConfig};
 pub use registry::{HistoryGuard, Registry, StorageProfile};
+pub use setting::{ConfigFile, Refusal, Setting};
 pub use streamcast_shards::cores::CoreRequest;
 
 #[cfg(test)]

@@ -411,17 +411,6 @@ fn only_loopback_is_served_without_a_word() {
     }
 }
 
-#[test]
-fn a_root_that_is_a_file_is_refused() {
-    let file = tempfile::NamedTempFile::new().expect("a file");
-    let check = |root: PathBuf| Config { root, ..Config::default() }.check();
-    for root in [file.path().to_owned(), file.path().join("below")] {
-        let error = check(root).expect_err("not a directory").to_string();
-        assert!(error.contains("no directory"), "{error}");
-    }
-    assert_eq!(check(file.path().with_extension("new")), Ok(()));
-}
-
 proptest! {
     #[test]
     fn any_text_is_judged_without_a_panic(text in "\\PC{0,200}") {

@@ -149,7 +149,7 @@ class Loss(Case):
             await broker.stop()
             (broker.home / "file").touch()
             broker.config["streams"].append(stream("new", A, published=f"file://{broker.home}/file/tables"))
-            with self.assertRaisesRegex(StartFailed, "cannot make the directory for tables"):
+            with self.assertRaisesRegex(StartFailed, "the directory for tables lies below something that is no directory"):
                 await broker.start()
             broker.config["streams"][-1]["published"] = f"file://{broker.home}/tables"
             await broker.start()

@@ -2,10 +2,11 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Seek, SeekFrom, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::report::Finding;
+use crate::broker::nearest_directory;
 
 /// Syncs that are measured, of each kind.
 const SYNCS: usize = 200;
@@ -15,7 +16,7 @@ const WRITE_BYTES: usize = 4_096;
 const MEASURE_TIME: Duration = Duration::from_secs(5);
 
 pub fn check(root: &Path) -> Vec<Finding> {
-    let place = match existing(root) {
+    let place = match nearest_directory(root) {
         Ok(place) => place,
         Err(error) => {
             let found = format!("{}: {error}", root.display());
@@ -41,20 +42,6 @@ pub fn check(root: &Path) -> Vec<Finding> {
         }
     });
     findings
-}
-
-/// The root, or the directory it would be made in.
-fn existing(root: &Path) -> io::Result<PathBuf> {
-    let root = std::path::absolute(root)?;
-    for place in root.ancestors() {
-        match std::fs::metadata(place) {
-            Ok(found) if found.is_dir() => return Ok(place.to_owned()),
-            Ok(_) => return Err(io::ErrorKind::NotADirectory.into()),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(error),
-        }
-    }
-    Err(io::ErrorKind::NotFound.into())
 }
 
 struct Space {

@@ -1,0 +1,77 @@
+//! The directories that a start writes into, looked at before anything is made.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{Access, PROC_SUPER_MAGIC, access, statfs};
+
+use super::error::BrokerError;
+use crate::config::{Config, Refusal, Setting};
+use crate::lake::documents::local_path;
+
+/// The number that statfs(2) has for /sys.
+const SYSFS_MAGIC: rustix::fs::FsWord = 0x6265_6572;
+
+/// A directory that a configuration names, and that is made if it is not there.
+struct Directory {
+    setting: Setting,
+    path: PathBuf,
+    /// What it is called in messages.
+    what: &'static str,
+}
+
+/// The data root, and where streams that it does not know yet are to publish on this host. The tables of others may be away for a
+/// while: the broker serves without them.
+fn directories(config: &Config) -> impl Iterator<Item = Directory> {
+    let root = Directory { setting: Setting::Root, path: config.root.clone(), what: "the data root" };
+    let new = config.streams.iter().filter(|stream| !config.root.join(&stream.name).exists());
+    let tables = new.filter_map(|stream| {
+        let path = local_path(stream.published.as_deref()?)?;
+        Some(Directory { setting: Setting::stream(&stream.name, "published"), path, what: "the directory for tables" })
+    });
+    std::iter::once(root).chain(tables)
+}
+
+/// A directory itself, or the one that it would be made in.
+///
+/// # Errors
+/// [`io::ErrorKind::NotADirectory`] where something else is in the way, and when the way there cannot be looked at.
+pub fn nearest_directory(path: &Path) -> io::Result<PathBuf> {
+    for place in std::path::absolute(path)?.ancestors() {
+        match place.metadata() {
+            Ok(found) if found.is_dir() => return Ok(place.to_owned()),
+            Ok(_) => return Err(io::ErrorKind::NotADirectory.into()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Err(io::ErrorKind::NotFound.into())
+}
+
+/// Refuses a directory that no user could have.
+pub(super) fn check(config: &Config) -> Result<(), BrokerError> {
+    let is_the_kernels =
+        |place: &Path| statfs(place).is_ok_and(|it| matches!(it.f_type, PROC_SUPER_MAGIC | SYSFS_MAGIC));
+    for Directory { setting, path, what } in directories(config) {
+        let why = match nearest_directory(&path) {
+            Err(error) if error.kind() != io::ErrorKind::NotADirectory => continue,
+            Err(_) if path.exists() => "is no directory",
+            Err(_) => "lies below something that is no directory",
+            Ok(place) if is_the_kernels(&place) => "lies in a file system of the kernel, which keeps no files",
+            Ok(_) => continue,
+        };
+        let message = format!("{}: {what} {why}; name another", path.display());
+        return Err(Refusal { setting, message }.into());
+    }
+    Ok(())
+}
+
+/// The directories that this user cannot write. The broker's may be another one.
+pub(super) fn unwritable(config: &Config) -> impl Iterator<Item = Refusal> {
+    directories(config).filter_map(|Directory { setting, path, what }| {
+        let enter = |place| Ok(access(place, Access::WRITE_OK | Access::EXEC_OK)?);
+        let error = nearest_directory(&path).and_then(enter).err()?;
+        let message = format!("{}: this user cannot write {what}: {error}; a start by it would fail", path.display());
+        Some(Refusal { setting, message })
+    })
+}
