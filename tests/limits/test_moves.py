@@ -24,6 +24,14 @@ def load(broker: Broker, number: int) -> None:
     broker.tool("ingest", "r", str(broker.home / "rows.json"))
 
 
+def drop_the_first_log(broker: Broker) -> None:
+    broker.tool("retain", "r", "--max-age", "1ms")
+    broker.tool("maintain", "r")
+    broker.tool("retain", "r", "--max-age", "1d")
+    an_hour_passes(broker.root)
+    broker.tool("maintain", "r")
+
+
 def published(broker: Broker) -> list[int]:
     """The ids in all tables of `r`, as PyIceberg reads them."""
     from pyiceberg.table import StaticTable
@@ -90,25 +98,31 @@ class Moves(Case):
                 self.assertFalse((broker.root / "r/r/published/r/metadata/version-hint.text").exists())
                 self.assertEqual(published(broker), [4])
 
-    async def test_a_log_that_is_dropped_takes_no_table_of_another_data_root_along(self):
+    async def taken_over(self) -> tuple[Broker, Path, Path]:
+        """A retired stream that a second data root has revived, and whose first log it has dropped; and the two roots."""
         broker = await self.with_rows()
         former, heir = broker.root, broker.home / "new"
-
-        def drop_the_first_log():
-            broker.tool("retain", "r", "--max-age", "1ms")
-            broker.tool("maintain", "r")
-            broker.tool("retain", "r", "--max-age", "1d")
-            an_hour_passes(broker.root)
-            broker.tool("maintain", "r")
-
         broker.tool("retire", "r")
         broker.root = heir
         broker.tool("restore", "r", "--published", f"file://{former}", "--revive")
-        drop_the_first_log()
+        drop_the_first_log(broker)
         load(broker, 4)
+        return broker, former, heir
+
+    async def test_a_stream_that_another_data_root_has_revived_is_not_revived_again(self):
+        broker, broker.root, _ = await self.taken_over()
+        with self.assertRaisesRegex(AssertionError, "belongs to"):
+            broker.tool("revive", "r")
+
+    async def test_a_log_that_is_dropped_takes_no_table_of_another_data_root_along(self):
+        broker, former, heir = await self.taken_over()
+        # As if it had been revived before the other one had published anything.
+        table = former / "r/r/published/r-v2"
+        aside = table.rename(broker.home / "aside")
         broker.root = former
         broker.tool("revive", "r")
-        drop_the_first_log()
+        aside.rename(table)
+        drop_the_first_log(broker)
         broker.root = heir
         self.assertEqual(published(broker), [4])
 

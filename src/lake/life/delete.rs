@@ -24,7 +24,7 @@ pub struct Gone<'a> {
     pub root: &'a Path,
 }
 
-/// Refuses to have the directory of a stream deleted while it has tables of a data root that has restored the stream from this one.
+/// Refuses a stream whose directory has tables of a data root that has restored the stream from this one.
 /// What cannot be read is nobody else's: a damaged stream can be deleted.
 ///
 /// # Errors

@@ -1,5 +1,6 @@
 //! A stream ends, and is taken up again.
 
+use super::delete::check_own_directory;
 use super::error::LifeError;
 use super::estate::{Estate, Grounds};
 use super::{finish, reconcile};
@@ -46,9 +47,11 @@ pub async fn retire(estate: &mut Estate<'_>, stream: &str) -> Result<Retirement,
 /// begin at 1 again. Returns the new log.
 ///
 /// # Errors
-/// When the stream is not there or not retired, or documents cannot be written.
+/// When the stream is not there, not retired or another data root's by now, or documents cannot be written.
 pub async fn revive(estate: &mut Estate<'_>, stream: &str) -> Result<LiveLog, LifeError> {
     let (record, documents, current) = estate.find(stream).await?;
+    // The table that says who has taken the stream over may be gone with its retention; those that he began beside it say so too.
+    check_own_directory(estate.grounds.store, estate.grounds.root, stream).await?;
     // What a crash in the middle of the retirement left to do, or one of this; the new log must not be kept waiting by it later.
     documents.complete_current().await?;
     finish::mark_finished(estate.grounds.store, &current.document, now_us()).await?;
