@@ -229,14 +229,14 @@ impl Service {
 
     /// Waits for room in the writer's queue.
     async fn reserve(&self, served: &ServedStream, rows: i64, bytes: usize) -> Result<(), ApiError> {
-        let deadline = Instant::now() + MAX_QUEUE_WAIT;
+        let begun = Instant::now();
         let mut pause = Duration::from_millis(1);
         loop {
-            if self.directory.catalog().has_room_for(bytes) && served.reserve(rows) {
+            if self.directory.catalog().reserve(served, rows, bytes, begun.elapsed()) {
                 self.telemetry.writer.queued_bytes.fetch_add(bytes as i64, Relaxed);
                 return Ok(());
             }
-            if Instant::now() + pause > deadline {
+            if begun.elapsed() + pause > MAX_QUEUE_WAIT {
                 return Err(ApiError::busy("the stream's queue is full; try again"));
             }
             tokio::time::sleep(pause).await;

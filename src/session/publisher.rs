@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
 
 use streamcast_shards::frame::{self, opcode};
 use streamcast_shards::{ConnId, Engine};
@@ -73,6 +74,8 @@ pub struct Publisher {
     stashed: Option<Stashed>,
     /// Whether it is among its hub's `waiting_publishers`.
     waits_for_room: bool,
+    /// When its stashed frame first found no room.
+    waits_since: Option<Instant>,
     ending: Option<Ending>,
     counted: bool,
 }
@@ -151,6 +154,7 @@ impl SessionApp {
             replies: Vec::new(),
             stashed: None,
             waits_for_room: false,
+            waits_since: None,
             ending: None,
             counted: true,
         };
@@ -241,8 +245,9 @@ impl SessionApp {
         if session.owed.len() >= stream.settings.max_in_flight_frames as usize {
             return false;
         }
+        let waited = session.waits_since.map_or(Duration::ZERO, |since| since.elapsed());
         let takes_room = || match stream.durable() {
-            true => self.catalog.has_room_for(size.bytes) && stream.reserve(size.rows as i64),
+            true => self.catalog.reserve(stream, size.rows as i64, size.bytes, waited),
             false => !stream.is_in_arrears(),
         };
         if !takes_room() {
@@ -253,6 +258,7 @@ impl SessionApp {
                 self.hubs[stream.index as usize].waiting_publishers.push(id);
             }
         }
+        session.waits_since = session.waits_for_room.then(|| session.waits_since.unwrap_or_else(Instant::now));
         !session.waits_for_room
     }
 

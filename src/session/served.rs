@@ -3,9 +3,13 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use crate::schema::Schema;
 use crate::telemetry::StreamCounters;
+
+/// After this wait for room a frame need not fit: shorter ones may take whatever is freed, for ever.
+const OVERDUE: Duration = Duration::from_secs(1);
 
 /// What is chosen for a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -76,19 +80,6 @@ impl ServedStream {
     #[must_use]
     pub fn durable(&self) -> bool {
         self.journal_id.is_some()
-    }
-
-    /// Takes room for `rows` in the queue of the writer, unless there are others and the bound would be passed:
-    /// a batch larger than the bound goes in alone (wire.md section 4.2).
-    #[must_use]
-    pub fn reserve(&self, rows: i64) -> bool {
-        let limit = i64::from(self.settings.max_inbound_rows);
-        self.counters
-            .queued_rows
-            .fetch_update(Ordering::AcqRel, Ordering::Acquire, |queued| {
-                (queued <= 0 || queued + rows <= limit).then_some(queued + rows)
-            })
-            .is_ok()
     }
 
     /// The shards that asked for room since the last call.
@@ -289,11 +280,18 @@ impl Catalog {
         }
     }
 
-    /// Whether the writer's queue has room for `bytes` more; anything may enter an empty queue.
+    /// Takes room for a frame's `rows` in the queue of the writer, if there is room for its `bytes` too; the caller counts those.
+    /// Anything may enter an empty queue (wire.md section 4.2). A frame that has `waited` for a second may enter one that is within
+    /// its bounds, and others wait until it is so again.
     #[must_use]
-    pub fn has_room_for(&self, bytes: usize) -> bool {
-        let queued = (self.bounds.queued_bytes)();
-        queued <= 0 || queued as u64 + bytes as u64 <= self.bounds.max_inbound_bytes
+    pub fn reserve(&self, stream: &ServedStream, rows: i64, bytes: usize, waited: Duration) -> bool {
+        let fits = |queued: i64, more: u64, limit: u64| {
+            queued <= 0 || queued as u64 + if waited < OVERDUE { more } else { 0 } <= limit
+        };
+        let max_rows = u64::from(stream.settings.max_inbound_rows);
+        let take = |queued| fits(queued, rows as u64, max_rows).then_some(queued + rows);
+        fits((self.bounds.queued_bytes)(), bytes as u64, self.bounds.max_inbound_bytes)
+            && stream.counters.queued_rows.fetch_update(Ordering::AcqRel, Ordering::Acquire, take).is_ok()
     }
 }
 

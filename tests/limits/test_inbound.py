@@ -46,6 +46,33 @@ class Inbound(Case):
             offsets = await self.flood(broker, "r", publishers=3, frames=10, batch=100)
             self.assertEqual(sorted(offsets), list(range(1, 3001)))
 
+    async def test_a_long_frame_is_not_starved_by_short_ones(self):
+        for bound, settings, short, long in [
+            (dict(max_inbound=40), {}, row(1), rows(0, 100)),
+            ({}, dict(max_inbound_bytes=1 << 20), row(1, "x" * 20_000), row(2, "x" * 1_000_000)),
+        ]:
+            with self.subTest(bound or settings):
+                async with Broker(stream("r", A, group_commit=False, **bound), **settings) as broker:
+                    others = [(await broker.attach("r", "?publish"))[0] for _ in range(2)]
+
+                    async def go_on(peer) -> None:
+                        for _ in range(2_000 if bound else 200):
+                            peer.send(short.encode())
+                        while True:
+                            for _ in await peer.take():
+                                peer.send(short.encode())
+
+                    busy = [asyncio.create_task(go_on(peer)) for peer in others]
+                    try:
+                        await asyncio.sleep(0.2)
+                        async with asyncio.timeout(PATIENCE_S):
+                            self.assertIn("ok", (await broker.publish("r", long))[0])
+                        self.assertFalse(any(task.done() for task in busy), "the others still publish")
+                    finally:
+                        for task, peer in zip(busy, others):
+                            task.cancel()
+                            peer.close()
+
     async def test_max_inbound_bytes_throttles_and_refuses_nothing(self):
         async with Broker(stream("r", A), stream("s", A), max_inbound_bytes=1 << 20) as broker:
             before = broker.resident_bytes()
