@@ -17,7 +17,7 @@ use crate::telemetry::now_us;
 use crate::wire::row::build_block;
 use crate::wire::{CloseReason, Greeting, Numbering, PublishFrame, PublisherMark, Refusal, reply};
 
-/// A short frame whose rows come to more than this with all their columns has had its turn.
+/// A publisher of short frames whose rows come to more than this with all their columns has had its turn.
 const GROWN_BYTES: usize = 256 * 1024;
 
 /// What ends a publisher once its replies are queued.
@@ -76,6 +76,8 @@ pub struct Publisher {
     waits_for_room: bool,
     /// When its stashed frame first found no room.
     waits_since: Option<Instant>,
+    /// Bytes that its short frames have come to since it last gave way for them.
+    grown_bytes: usize,
     ending: Option<Ending>,
     counted: bool,
 }
@@ -155,6 +157,7 @@ impl SessionApp {
             stashed: None,
             waits_for_room: false,
             waits_since: None,
+            grown_bytes: 0,
             ending: None,
             counted: true,
         };
@@ -211,7 +214,9 @@ impl SessionApp {
                 let size = Size { rows: frame.rows.count(), bytes: frame.rows.body.len() };
                 let has_grown = size.bytes > 4 * payload.len();
                 if self.take_room(session, id, size) {
-                    if has_grown && size.bytes > GROWN_BYTES {
+                    session.grown_bytes += if has_grown { size.bytes } else { 0 };
+                    if session.grown_bytes > GROWN_BYTES {
+                        session.grown_bytes = 0;
                         engine.yield_reading(id);
                     }
                     return self.submit(engine, id, frame);

@@ -4,6 +4,7 @@ transport's ceiling (wire.md sections 4.2, 4.5, 4.6)."""
 import asyncio
 import contextlib
 import json
+import signal
 import unittest
 
 from broker import A, PATIENCE_S, Broker, Case, Closed, Conn, row, rows, stream
@@ -80,6 +81,22 @@ class Inbound(Case):
             answers = await asyncio.gather(*(broker.publish(name, *wide) for name in "rsrs"))
             self.assertTrue(all("ok" in reply for replies in answers for reply in replies))
             self.assertLess(broker.resident_bytes() - before, 96 << 20)
+
+    async def test_short_frames_of_a_wide_stream_give_way_to_other_publishers(self):
+        wide = {"type": "object", "properties": {f"c{i}": {"type": ["integer", "null"]} for i in range(500)}}
+        async with Broker(stream("w", wide, durable=False)) as broker:
+            marks, _ = await broker.attach("w", "?where=%7B%22c0%22:%5B1,2%5D%7D")
+            first, second = [(await broker.attach("w", "?publish"))[0] for _ in range(2)]
+            broker.signal(signal.SIGSTOP)
+            for text in [b"{}"] * 2_000 + [b'{"c0":1}']:
+                first.send(text)
+            second.send(b'{"c0":2}')
+            await asyncio.sleep(0.2)
+            broker.signal(signal.SIGCONT)
+            frames = []
+            while len(frames) < 2:
+                frames += await marks.take()
+            self.assertEqual([json.loads(frame)[-1]["c0"] for frame in frames], [2, 1])
 
     async def test_max_in_flight_stops_reading_a_publisher_that_does_not(self):
         async with Broker(stream("r", A, max_in_flight=4)) as broker:
