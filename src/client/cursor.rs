@@ -134,7 +134,7 @@ impl Cursor {
     /// Replaces the saved position; it is on disk when this returns.
     ///
     /// # Errors
-    /// When the file cannot be written; the old position is there still.
+    /// When the file cannot be written or synced; it has the old position then, or the new one.
     pub fn save(&self, position: &Position) -> Result<(), CursorError> {
         // First, so that an offset never stands beside the identity that a removed cursor has left.
         if read(&self.identity)? != position.stream_id {
@@ -152,7 +152,10 @@ impl Cursor {
         let mut file = File::create(&self.temporary)?;
         file.write_all(format!("{line}\n").as_bytes())?;
         file.sync_data()?;
-        fs::rename(&self.temporary, path)
+        fs::rename(&self.temporary, path)?;
+        let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
+        // One that may be written and not read cannot be synced.
+        File::open(directory.unwrap_or(Path::new("."))).map_or(Ok(()), |directory| directory.sync_all())
     }
 }
 
