@@ -99,11 +99,13 @@ class Broker(Server):
             command = [*self.adapter.command, "--config", config, "--root", self.root]
             command += ["--listen", f"127.0.0.1:{self.port}", *self.adapter.args]
         command = [*self.prefix, *map(str, command)]
+        earlier = self.log_path.stat().st_size if self.log_path.exists() else 0
         self.process = spawn(command, self.log_path)
         deadline = asyncio.get_running_loop().time() + timeout
         while asyncio.get_running_loop().time() < deadline:
             if self.process.poll() is not None:
-                raise StartFailed(f"exited {self.process.returncode}: {self.tail()}")
+                said = self.log_path.read_bytes()[earlier:].decode(errors="replace").strip()
+                raise StartFailed(f"exited {self.process.returncode}: {said}")
             try:
                 _, writer = await asyncio.open_connection("127.0.0.1", self.port)
             except OSError:
