@@ -73,10 +73,12 @@ fn a_file_that_could_not_take_all_rows_has_each_of_them_once_in_the_end() {
 #[test]
 fn an_output_that_takes_nothing_does_not_keep_a_subscriber_that_shall_end() {
     let broker = Broker::start();
-    assert_eq!(broker.publish("r", &[], &rows(1..=20_000)).0, 0);
+    // Once its first byte has come, a row that is longer than a pipe is sure to be half written, whenever the signal comes.
+    let long = format!("{{\"id\":1,\"note\":\"{}\"}}\n", "x".repeat(512 << 10));
+    assert_eq!(broker.publish("r", &[], &long).0, 0);
     let mut subscriber = broker.command("subscribe", "r", &["--offset", "0"]).spawn().expect("it runs");
-    let mut out = BufReader::new(subscriber.stdout.take().expect("an output"));
-    assert_eq!(id(&next_line(&mut out)), 1);
+    let mut out = subscriber.stdout.take().expect("an output");
+    out.read_exact(&mut [0]).expect("a byte");
     signal(&subscriber, "-TERM");
     assert_eq!(ended(&mut subscriber).code(), Some(130));
 }
