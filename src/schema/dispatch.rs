@@ -13,6 +13,8 @@ use super::predicate::{Predicate, Term};
 #[derive(Debug, Default)]
 pub struct Dispatch {
     columns: Vec<Column>,
+    /// Their places by their names. Where none are declared, every filter may bring another.
+    places: HashMap<Box<[u8]>, usize>,
     /// Filters without a term: every row matches.
     always: Vec<u32>,
     /// The place among its terms of the one that a filter is listed under.
@@ -41,8 +43,7 @@ impl Dispatch {
         let Some(at) = self.rarest(predicate) else { return enlist(&mut self.always, number) };
         self.terms.insert(number, at);
         let term = &predicate.terms()[at];
-        let known = self.columns.iter().position(|column| column.name == term.name);
-        let place = known.unwrap_or_else(|| {
+        let place = *self.places.entry(term.name.clone()).or_insert_with(|| {
             let column =
                 Column { name: term.name.clone(), place: term.place, by_text: HashMap::new(), null: Vec::new() };
             self.columns.push(column);
@@ -65,7 +66,7 @@ impl Dispatch {
         }
         let company = |term: &Term| {
             let values = term.texts.len() + usize::from(term.null);
-            let listed = self.columns.iter().find(|column| column.name == term.name).map_or(0, |column| {
+            let listed = self.places.get(&term.name).map(|place| &self.columns[*place]).map_or(0, |column| {
                 let by_text = term.texts.iter().filter_map(|text| column.by_text.get(text)).map(Vec::len);
                 by_text.sum::<usize>() + if term.null { column.null.len() } else { 0 }
             });
@@ -78,7 +79,7 @@ impl Dispatch {
     pub fn remove(&mut self, number: u32, predicate: &Predicate) {
         let Some(at) = self.terms.remove(&number) else { return delist(&mut self.always, number) };
         let term = &predicate.terms()[at];
-        let Some(place) = self.columns.iter().position(|column| column.name == term.name) else { return };
+        let Some(&place) = self.places.get(&term.name) else { return };
         let column = &mut self.columns[place];
         delist(&mut column.null, number);
         for text in &term.texts {
@@ -93,7 +94,10 @@ impl Dispatch {
             column.by_text.shrink_to(2 * column.by_text.len());
         }
         if column.by_text.is_empty() && column.null.is_empty() {
-            self.columns.swap_remove(place);
+            self.places.remove(&self.columns.swap_remove(place).name);
+            if let Some(moved) = self.columns.get(place).and_then(|column| self.places.get_mut(&column.name)) {
+                *moved = place;
+            }
         }
     }
 
@@ -219,7 +223,8 @@ mod tests {
             for (number, predicate) in &predicates {
                 dispatch.remove(*number, predicate);
             }
-            prop_assert!(dispatch.columns.is_empty() && dispatch.always.is_empty() && dispatch.terms.is_empty());
+            prop_assert!(dispatch.columns.is_empty() && dispatch.places.is_empty());
+            prop_assert!(dispatch.always.is_empty() && dispatch.terms.is_empty());
         }
     }
 }

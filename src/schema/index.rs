@@ -10,6 +10,9 @@ const FEW: usize = 32;
 /// A span of bytes in a row.
 type Span = (u32, u32);
 
+/// The canonical texts of a key, with its quotes, and of its value.
+pub(super) type Member<'r> = (&'r [u8], &'r [u8]);
+
 /// The spans of the top-level values of one canonical row.
 ///
 /// With declared columns every value is found by its column's place; otherwise by its key's canonical text.
@@ -60,15 +63,17 @@ impl RowIndex {
         self.keys.clear();
         self.values.clear();
         (self.searches, self.sorted) = Default::default();
-        let mut at = 1;
-        while row.get(at) == Some(&b'"') {
-            let key_end = string_end(row, at);
-            let value_start = (key_end + 1).min(row.len());
-            let end = value_end(row, value_start);
-            self.keys.push((at as u32, key_end as u32));
-            self.values.push((value_start as u32, end as u32));
-            at = end + 1;
+        for (key, value) in spans(row) {
+            self.keys.push(key);
+            self.values.push(value);
         }
+    }
+
+    /// The keys of the row with their values, unless it has exactly the declared columns.
+    #[inline]
+    pub(super) fn members<'r>(&self, row: &'r [u8]) -> Option<impl Iterator<Item = Member<'r>>> {
+        let spans = self.keys.iter().zip(&self.values);
+        (self.keys.len() == self.values.len()).then(|| spans.map(|(key, value)| (slice(row, *key), slice(row, *value))))
     }
 
     /// The text of the value of a column: `place` is its place in the schema the row was scanned with, `key` its
@@ -95,6 +100,27 @@ impl RowIndex {
         });
         sorted.binary_search_by_key(&key, text).ok().map(|at| sorted[at] as usize)
     }
+}
+
+/// The top-level keys of a canonical row with their values, each found when it is asked for.
+#[inline]
+pub(super) fn members(row: &[u8]) -> impl Iterator<Item = Member<'_>> {
+    spans(row).map(|(key, value)| (slice(row, key), slice(row, value)))
+}
+
+#[inline]
+fn spans(row: &[u8]) -> impl Iterator<Item = (Span, Span)> {
+    let mut at = 1;
+    std::iter::from_fn(move || {
+        if row.get(at) != Some(&b'"') {
+            return None;
+        }
+        let (key_start, key_end) = (at, string_end(row, at));
+        let value_start = (key_end + 1).min(row.len());
+        let end = value_end(row, value_start);
+        at = end + 1;
+        Some(((key_start as u32, key_end as u32), (value_start as u32, end as u32)))
+    })
 }
 
 #[inline]
@@ -150,4 +176,23 @@ fn nested_end(row: &[u8], at: usize) -> usize {
         at += 1;
     }
     row.len()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::schema::{Filter, Predicate};
+
+    #[test]
+    fn a_row_is_not_searched_for_each_of_many_columns_that_it_lacks() {
+        let object = |name: &str, count: usize, value: &str| {
+            let members: Vec<String> = (0..count).map(|at| format!(r#""{name}{at}":{value}"#)).collect();
+            format!("{{{}}}", members.join(","))
+        };
+        let filter = Filter::parse(&object("absent", 256, "null")).expect("a filter");
+        let (row, mut index) = (object("key", FEW + 1, "1"), RowIndex::new());
+        index.scan(None, row.as_bytes());
+        assert!(Predicate::compile(&filter, None).expect("it compiles").matches_indexed(row.as_bytes(), &index));
+        assert_eq!(index.searches.get(), 0);
+    }
 }

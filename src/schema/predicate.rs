@@ -4,16 +4,20 @@
 //! filter's value becomes the few texts that are equal to it, and matching is comparing bytes. Numbers stay
 //! mathematically exact: a text is only added for a double that equals the filter's number without rounding.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 
 use super::binary::Encoding;
 use super::columns::{ColumnKind, Schema};
 use super::filter::{Filter, FilterError};
-use super::index::RowIndex;
+use super::index::{self, Member, RowIndex};
 use super::json::{Json, push_f64, push_string};
 
-/// Terms of a filter. Each is searched for among the keys of every row, where columns are not declared and in replays.
+/// Terms of a filter.
 const MAX_TERMS: usize = 256;
+
+/// Up to so many terms are each searched for among the keys of a row. Of more, each key of the row is looked up among the terms:
+/// `null` holds for every key that a row does not have, so that the work would otherwise grow with the filter and not with the row.
+const FEW_TERMS: usize = 8;
 
 /// Doubles from here on do not fit 128 bits. Writing out all digits of one takes up to 45 µs, so a filter may have only some.
 const HUGE: f64 = 1e38;
@@ -27,6 +31,10 @@ const TEXT_BYTES: usize = 160;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Predicate {
     terms: Vec<Term>,
+    /// The places of the terms by their names, if they are more than [`FEW_TERMS`].
+    by_name: HashMap<Box<[u8]>, usize>,
+    /// How many of the terms fail for a row without their column.
+    required: usize,
     key: String,
 }
 
@@ -68,14 +76,23 @@ impl Predicate {
                 .map_err(|why| FilterError::Column { column: column.clone(), why })?;
             terms.push(term);
         }
-        let key = key(&terms);
-        Ok(Predicate { terms, key })
+        Ok(Predicate::of(terms))
+    }
+
+    fn of(terms: Vec<Term>) -> Predicate {
+        let named = if terms.len() > FEW_TERMS { terms.as_slice() } else { &[] };
+        Predicate {
+            by_name: named.iter().enumerate().map(|(at, term)| (term.name.clone(), at)).collect(),
+            required: terms.iter().filter(|term| !term.null).count(),
+            key: key(&terms),
+            terms,
+        }
     }
 
     /// What every row matches.
     #[must_use]
     pub fn everything() -> Predicate {
-        Predicate { terms: Vec::new(), key: key(&[]) }
+        Predicate::of(Vec::new())
     }
 
     /// The same filter for the rows of a log from before a migration, with the schema `then`; it was compiled with `now`. A
@@ -101,7 +118,7 @@ impl Predicate {
             }
             term.texts.sort_unstable();
         }
-        Predicate { key: key(&terms), terms }
+        Predicate::of(terms)
     }
 
     /// A text that two filters of one stream share exactly if they match the same rows by construction; it is
@@ -121,12 +138,10 @@ impl Predicate {
         &self.terms
     }
 
-    /// Whether a canonical row matches.
+    /// Whether a canonical row matches. It is read only as far as it takes to know.
     #[must_use]
     pub fn matches(&self, row: &[u8]) -> bool {
-        let mut index = RowIndex::new();
-        index.scan(None, row);
-        self.terms.iter().all(|term| term.matches(index.value(row, None, &term.name)))
+        self.matches_members(index::members(row))
     }
 
     /// Whether the canonical row that `index` was scanned from matches; `index` must have been scanned with the
@@ -134,7 +149,37 @@ impl Predicate {
     #[inline]
     #[must_use]
     pub fn matches_indexed(&self, row: &[u8], index: &RowIndex) -> bool {
+        if self.terms.len() > FEW_TERMS
+            && let Some(members) = index.members(row)
+        {
+            return self.matches_members(members);
+        }
         self.terms.iter().all(|term| term.matches(index.value(row, term.place, &term.name)))
+    }
+
+    /// Goes by the keys of a row, which has none of them twice.
+    fn matches_members<'r>(&self, mut members: impl Iterator<Item = Member<'r>>) -> bool {
+        let (mut unseen, mut required) = (self.terms.len(), self.required);
+        while unseen > 0
+            && let Some((name, value)) = members.next()
+        {
+            let Some(term) = self.term(name) else { continue };
+            if !term.matches(Some(value)) {
+                return false;
+            }
+            unseen -= 1;
+            required = required.saturating_sub(usize::from(!term.null));
+        }
+        required == 0
+    }
+
+    #[inline]
+    fn term(&self, name: &[u8]) -> Option<&Term> {
+        if self.terms.len() > FEW_TERMS {
+            self.by_name.get(name).map(|at| &self.terms[*at])
+        } else {
+            self.terms.iter().find(|term| *term.name == *name)
+        }
     }
 }
 

@@ -117,6 +117,29 @@ proptest! {
     }
 
     #[test]
+    fn many_terms_match_as_defined(
+        terms in proptest::collection::btree_map(
+            0..24,
+            prop_oneof![12 => Just("[null,0]"), 6 => Just("null"), 1 => Just("0"), 1 => Just("[0,1]")],
+            0..20,
+        ),
+        members in proptest::collection::vec((0..24, prop_oneof![Just("null"), Just("0"), Just("0"), Just("1")]), 0..5),
+    ) {
+        let object = |members: Vec<(i32, &str)>| {
+            let members: Vec<String> = members.iter().map(|(key, value)| format!("\"k{key}\":{value}")).collect();
+            format!("{{{}}}", members.join(","))
+        };
+        let (filter, row) = (object(terms.into_iter().collect()), object(members));
+        let columns = object((0..24).map(|key| (key, r#"{"type":["integer","null"]}"#)).collect());
+        let schema = Schema::compile_text(&format!(r#"{{"properties":{columns}}}"#), true).unwrap();
+        // The last is a row from before the stream had columns.
+        for (of_filter, of_row) in [(None, None), (Some(&schema), Some(&schema)), (Some(&schema), None)] {
+            let (predicate, row) = (compile(&filter, of_filter).unwrap(), canonical(of_row, &row).unwrap());
+            prop_assert_eq!(matches(&predicate, of_filter, &row), slow_matches(&filter, of_filter, &row));
+        }
+    }
+
+    #[test]
     fn filters_with_one_key_match_the_same_rows(
         one in filter(), other in filter(), rows in proptest::collection::vec(generate::row(), 8)
     ) {
