@@ -365,7 +365,7 @@ fn a_value_that_cannot_be_used_is_told_with_its_line() {
         ("writer_core = 8001\ncores = '8000'\n", "2:9: none of the cores 8000 "),
         ("cores = 'all'\nwriter_core = 8001\n", "2:15: none of the cores 8001 "),
         ("cores = 'all'\nbackground_cores = '8000-8001'\n", "2:20: none of the cores 8000-8001 "),
-        ("[[stream]]\nname = 'a'\n[[stream]]\nname = '_console'\n", "4:8: the stream name `_console`"),
+        ("[[stream]]\nname = 'a'\n[[stream]]\nname = '_console'\n", "4:8: stream \"_console\": the name is"),
         (&second("name = 'a#b'"), "5:8: the published location"),
         (
             &second("name = 'b'\npublished = 'file:///dev/null/t'"),

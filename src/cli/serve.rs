@@ -68,12 +68,12 @@ pub fn run(args: Args) -> Exit {
     }
 }
 
-/// What is wrong with file and options together, whatever the machine and the data root are like.
+/// What is wrong with file and options together, or with the files that they name. The data root is not touched.
 fn check_settings(config: &Config) -> Result<(), Refusal> {
     config.check_files()?;
     config.check()?;
     if let Some(StreamConfig { name, .. }) = config.streams.iter().find(|stream| console::is_internal(&stream.name)) {
-        let message = format!("the stream name `{name}` is the broker's own; choose another");
+        let message = BrokerError::Reserved { name: name.clone() }.to_string();
         return Err(Refusal { setting: Setting::stream(name, "name"), message });
     }
     if let Some(path) = config.stats.path().filter(|path| http::is_taken(path)) {
