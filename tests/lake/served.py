@@ -85,10 +85,10 @@ max_replay = "unbounded"
         else:
             shutil.rmtree(self.home, ignore_errors=True)
 
-    def metrics(self) -> dict[str, float]:
+    def metrics(self, stream: str = "t") -> dict[str, float]:
         with urllib.request.urlopen(f"http://127.0.0.1:{self.port}/metrics", timeout=PATIENCE) as answer:
             text = answer.read().decode()
-        found = re.findall(r'^(streamcast_\w+)(?:\{stream="t"\})? ([-+.\deE]+)$', text, re.M)
+        found = re.findall(rf'^(streamcast_\w+)(?:\{{stream="{stream}"\}})? ([-+.\deE]+)$', text, re.M)
         return {name: float(value) for name, value in found}
 
     async def publish(self, first: int, count: int, per_frame: int = 100) -> int:

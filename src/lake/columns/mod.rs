@@ -3,6 +3,7 @@
 //! Everything here is synchronous and bounded in memory. A [`Layout`] says which columns a log's files have; a
 //! [`Sealer`] writes lines to a file of that layout, and [`FileRows`] reads them, or those that another program wrote.
 
+mod bands;
 mod bounds;
 mod build;
 mod checksum;

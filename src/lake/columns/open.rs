@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use arrow::array::{AsArray as _, RecordBatch};
-use arrow::datatypes::{DataType, Int64Type};
+use arrow::datatypes::{DataType, Int64Type, Schema};
+use arrow::error::ArrowError;
 use parquet::arrow::ProjectionMask;
 use parquet::arrow::arrow_reader::{
     ArrowReaderMetadata, ArrowReaderOptions, ParquetRecordBatchReader, ParquetRecordBatchReaderBuilder, RowSelection,
@@ -14,7 +15,7 @@ use streamcast_shards::manner::give_way;
 
 use super::layout::{Layout, OFFSET_COLUMN, STAMP_COLUMN};
 use super::source::Source;
-use super::{checksum, conform, facts, plan};
+use super::{bands, checksum, conform, facts, plan};
 use crate::lake::DataFile;
 
 /// An open file.
@@ -23,7 +24,28 @@ pub(super) struct Opened {
     source: Source,
     metadata: ArrowReaderMetadata,
     layout: Layout,
-    mask: ProjectionMask,
+    /// The places in the file of the columns that the layout has, ascending.
+    known: Vec<usize>,
+}
+
+/// The batches of a row group.
+#[derive(Debug)]
+pub(super) enum GroupRows {
+    /// Decoded when they are asked for.
+    Streamed(ParquetRecordBatchReader),
+    /// One, which is decoded already.
+    Whole(Option<RecordBatch>),
+}
+
+impl Iterator for GroupRows {
+    type Item = Result<RecordBatch, ArrowError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        match self {
+            Self::Streamed(reader) => reader.next(),
+            Self::Whole(rows) => rows.take().map(Ok),
+        }
+    }
 }
 
 /// What a look at the offsets of a row group told.
@@ -62,8 +84,8 @@ impl Opened {
             return Err(format!("its footer names a column {name:?}, which the log does not have"));
         }
         let known = schema.fields().iter().enumerate().filter(|(_, field)| layout.place(field.name()).is_some());
-        let mask = ProjectionMask::roots(metadata.parquet_schema(), known.map(|(place, _)| place));
-        Ok(Self { source, metadata, layout: layout.clone(), mask })
+        let known = known.map(|(place, _)| place).collect();
+        Ok(Self { source, metadata, layout: layout.clone(), known })
     }
 
     pub fn layout(&self) -> &Layout {
@@ -84,20 +106,55 @@ impl Opened {
 
     /// Reads a row group in its own order, without the first `skipped` rows. The batches are to be given to
     /// [`Opened::conform`].
-    pub fn group(&self, group: usize, skipped: usize) -> Result<ParquetRecordBatchReader, String> {
+    pub fn group(&self, group: usize, skipped: usize) -> Result<GroupRows, String> {
         let facts = self.metadata().row_group(group);
         let rows = usize::try_from(facts.num_rows()).map_err(|_| "it has a negative number of rows".to_owned())?;
-        let mut builder =
-            ParquetRecordBatchReaderBuilder::new_with_metadata(self.source.clone(), self.metadata.clone())
-                .with_row_groups(vec![group])
-                .with_projection(self.mask.clone())
-                .with_batch_size(plan::batch_rows(facts));
-        if skipped > 0 {
-            let selectors =
-                vec![RowSelector::skip(skipped.min(rows)), RowSelector::select(rows.saturating_sub(skipped))];
-            builder = builder.with_row_selection(RowSelection::from(selectors));
+        let reader = |places: &[usize], batch_rows: usize| {
+            let mut builder =
+                ParquetRecordBatchReaderBuilder::new_with_metadata(self.source.clone(), self.metadata.clone())
+                    .with_row_groups(vec![group])
+                    .with_projection(ProjectionMask::roots(self.metadata.parquet_schema(), places.iter().copied()))
+                    .with_batch_size(batch_rows);
+            if skipped > 0 {
+                let selectors =
+                    vec![RowSelector::skip(skipped.min(rows)), RowSelector::select(rows.saturating_sub(skipped))];
+                builder = builder.with_row_selection(RowSelection::from(selectors));
+            }
+            builder.build().map_err(|error| error.to_string())
+        };
+        if skipped < rows
+            && plan::is_read_whole(facts)
+            && let Some(whole) = self.in_bands(rows - skipped, |places| reader(places, rows))?
+        {
+            return Ok(GroupRows::Whole(Some(whole)));
         }
-        builder.build().map_err(|error| error.to_string())
+        reader(&self.known, plan::batch_rows(facts)).map(GroupRows::Streamed)
+    }
+
+    /// All that `reader` gives for the columns of one band after another, side by side. `None` unless that is one batch of `rows` rows
+    /// each time: no checksum covers the footer that has this number, and it is the pages that say which rows there are.
+    fn in_bands(
+        &self,
+        rows: usize,
+        reader: impl Fn(&[usize]) -> Result<ParquetRecordBatchReader, String>,
+    ) -> Result<Option<RecordBatch>, String> {
+        let (mut fields, mut columns) = (Vec::new(), Vec::new());
+        for band in bands::of(self.metadata.parquet_schema()) {
+            let [start, end] = [band.start, band.end].map(|edge| self.known.partition_point(|place| *place < edge));
+            if start == end {
+                continue;
+            }
+            let mut parts = reader(&self.known[start..end])?;
+            let first = parts.next().transpose().map_err(|error| error.to_string())?;
+            let Some(part) = first.filter(|part| part.num_rows() == rows && parts.next().is_none()) else {
+                return Ok(None);
+            };
+            let (schema, arrays, _) = part.into_parts();
+            fields.extend(schema.fields().iter().cloned());
+            columns.extend(arrays);
+            give_way();
+        }
+        RecordBatch::try_new(Arc::new(Schema::new(fields)), columns).map(Some).map_err(|error| error.to_string())
     }
 
     /// A batch as the layout has it.

@@ -4,11 +4,10 @@ use std::collections::VecDeque;
 
 use arrow::array::RecordBatch;
 use arrow::compute::concat_batches;
-use parquet::arrow::arrow_reader::ParquetRecordBatchReader;
 use streamcast_shards::manner::give_way;
 
 use super::layout::{Layout, OFFSET_COLUMN};
-use super::open::Opened;
+use super::open::{GroupRows, Opened};
 use super::plan::{self, Cluster};
 use super::sort;
 use super::source::Source;
@@ -20,7 +19,7 @@ pub(super) struct Ordered {
     clusters: VecDeque<Cluster>,
     from: i64,
     /// The rest of the row group that is being read.
-    reader: Option<ParquetRecordBatchReader>,
+    reader: Option<GroupRows>,
 }
 
 /// Rows of which some may lie outside of the offsets asked for.
@@ -45,6 +44,12 @@ impl Ordered {
 
     pub fn opened(&self) -> &Opened {
         &self.opened
+    }
+
+    /// How many decoders of columns it holds.
+    pub fn decoders(&self) -> usize {
+        let columns = self.opened.metadata().file_metadata().schema_descr().num_columns();
+        if matches!(self.reader, Some(GroupRows::Streamed(_))) { columns } else { 0 }
     }
 
     /// The next rows; none at the end.

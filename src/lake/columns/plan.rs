@@ -44,6 +44,25 @@ pub(super) fn batch_rows(group: &RowGroupMetaData) -> usize {
     wanted.clamp(1, BATCH_ROWS) as usize
 }
 
+/// About what the decoder of one column takes before it has a page; measured with a thousand of them.
+pub(super) const DECODER_BYTES: usize = 32 << 10;
+
+/// Up to so many decoders are not worth avoiding.
+const FEW_DECODERS: usize = 256;
+
+/// Whether all rows of a group take less memory than the decoders that would give them some at a time.
+pub(super) fn is_read_whole(group: &RowGroupMetaData) -> bool {
+    if group.num_columns() <= FEW_DECODERS || may_repeat_texts(group) {
+        return false;
+    }
+    // Nulls and what a dictionary has take next to nothing in pages, and their full width in arrays.
+    let slots = group.columns().iter().map(|chunk| {
+        let values = chunk.num_values().max(group.num_rows()).unsigned_abs();
+        values.saturating_mul(chunk.column_descr().type_length().max(8).unsigned_abs().into())
+    });
+    slots.fold(decoded_bytes(group), u64::saturating_add) < (group.num_columns() * DECODER_BYTES) as u64
+}
+
 /// Whether a group may have texts that are longer together than [`decoded_bytes`] says.
 pub(super) fn may_repeat_texts(group: &RowGroupMetaData) -> bool {
     group.columns().iter().any(|chunk| {

@@ -9,6 +9,7 @@ use super::guard::guarded;
 use super::layout::Layout;
 use super::open::Opened;
 use super::ordered::{Ordered, OrderedBatch};
+use super::plan::DECODER_BYTES;
 use super::print::Printer;
 use super::source::Source;
 use crate::lake::DataFile;
@@ -17,7 +18,7 @@ use crate::lake::DataFile;
 /// maps, with narrower integers, without columns that may be null.
 ///
 /// Rows of a file that is sorted by something else come in the order of offsets too. Then a row group is in memory,
-/// otherwise no more than a few pages and some lines.
+/// as it is where it has many columns and few rows; otherwise no more than a few pages and some lines.
 #[derive(Debug)]
 pub struct FileRows {
     name: String,
@@ -66,9 +67,6 @@ struct Lines {
 /// Rows and bytes that are printed at a time: some tens of microseconds, in which whoever asks cannot give way.
 const LINES_ROWS: usize = 64;
 const LINES_BYTES: usize = 16 << 10;
-
-/// About what the decoder of one column takes before it has a page; measured with a thousand of them.
-const DECODER_BYTES: usize = 32 << 10;
 
 /// Describes a file for the catalog and the table, from its footer. Offsets and stamps are read if the footer does not
 /// say them.
@@ -139,8 +137,8 @@ impl FileRows {
     /// Bytes of decoded rows and of decoders that it holds; `None` once the file is let go.
     #[must_use]
     pub fn decoded_bytes(&self) -> Option<usize> {
-        let columns = self.batches.as_ref()?.opened().metadata().file_metadata().schema_descr().num_columns();
-        Some(columns * DECODER_BYTES + self.batch.as_ref().map_or(0, |batch| batch.rows.get_array_memory_size()))
+        let decoders = self.batches.as_ref()?.decoders();
+        Some(decoders * DECODER_BYTES + self.batch.as_ref().map_or(0, |batch| batch.rows.get_array_memory_size()))
     }
 
     /// Keeps the next rows, about `bytes` of them, and lets go of the file and of all that was decoded. Returns the offset of the

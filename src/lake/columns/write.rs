@@ -2,19 +2,23 @@
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use arrow::array::{AsArray as _, RecordBatch};
-use arrow::datatypes::Int64Type;
+use arrow::compute::concat_batches;
+use arrow::datatypes::{Int64Type, Schema};
 use parquet::arrow::ArrowWriter;
 use parquet::arrow::arrow_writer::{
     ArrowColumnWriter, ArrowLeafColumn, ArrowRowGroupWriterFactory, ArrowWriterOptions, compute_leaves,
 };
 use parquet::errors::ParquetError;
 use parquet::file::writer::SerializedFileWriter;
+use parquet::schema::types::Type;
 
 use streamcast_shards::manner::give_way;
 use streamcast_shards::writeback::Pieces;
 
+use super::bands;
 use super::checksum::Summing;
 use super::encodings;
 use super::error::ColumnsError;
@@ -86,6 +90,9 @@ pub const UNFINISHED_SUFFIX: &str = ".parquet.tmp";
 /// Batches from this many rows on are encoded by several threads, if there may be several.
 const PARALLEL_ROWS: usize = 8192;
 
+/// About what an array takes besides its values. Batches that are held are put together until their values are more.
+const ARRAY_BYTES: u64 = 512;
+
 /// What every Parquet file begins with.
 const MAGIC_BYTES: u64 = 4;
 
@@ -108,15 +115,58 @@ pub(super) struct FileWriter {
 /// What writes the file.
 struct Started {
     writer: SerializedFileWriter<Summing<Pieces<File>>>,
+    bands: Vec<Band>,
+}
+
+/// Columns that are encoded together.
+struct Band {
+    places: Vec<usize>,
     factory: ArrowRowGroupWriterFactory,
 }
 
+impl Band {
+    /// The columns at `places` of the file that `writer` writes. A factory makes writers for all columns of its file, so it is
+    /// that of a file with no others, which goes nowhere.
+    fn new<W: std::io::Write + Send>(
+        writer: &SerializedFileWriter<W>,
+        schema: &Schema,
+        places: Vec<usize>,
+    ) -> Result<Self, ParquetError> {
+        let root = writer.schema_descr().root_schema();
+        let fields = places.iter().map(|place| root.get_fields()[*place].clone()).collect();
+        let root = Type::group_type_builder(root.name()).with_fields(fields).build()?;
+        let narrow = SerializedFileWriter::new(std::io::sink(), Arc::new(root), writer.properties().clone())?;
+        Ok(Self { factory: ArrowRowGroupWriterFactory::new(&narrow, Arc::new(schema.project(&places)?)), places })
+    }
+}
+
 /// A row group in the making.
+#[derive(Default)]
 struct Group {
-    columns: Vec<ArrowColumnWriter>,
     bytes: u64,
-    /// The rows of a group that has yet to be sorted.
-    unsorted: Vec<RecordBatch>,
+    /// What encodes rows as they come, if they need no sorting and their columns are one band.
+    columns: Option<Vec<ArrowColumnWriter>>,
+    /// Otherwise the rows, until the group ends.
+    held: Vec<RecordBatch>,
+    /// What the last of these batches takes.
+    last_bytes: u64,
+}
+
+impl Group {
+    /// Keeps rows that take `bytes` as Arrow.
+    fn hold(&mut self, batch: RecordBatch, bytes: u64) -> Result<(), ParquetError> {
+        match self.held.last_mut() {
+            Some(last) if self.last_bytes < ARRAY_BYTES * batch.num_columns() as u64 => {
+                *last = concat_batches(batch.schema_ref(), [&*last, &batch])?;
+                self.last_bytes += bytes;
+            }
+            _ => {
+                self.held.push(batch);
+                self.last_bytes = bytes;
+            }
+        }
+        Ok(())
+    }
 }
 
 impl FileWriter {
@@ -155,8 +205,11 @@ impl FileWriter {
         let started =
             ArrowWriter::try_new_with_options(Summing::new(Pieces::new(file)), self.layout.arrow().clone(), options)
                 .and_then(ArrowWriter::into_serialized_writer);
-        let (writer, factory) = started.map_err(ColumnsError::write(&self.temporary))?;
-        Ok(Started { writer, factory })
+        let (writer, _) = started.map_err(ColumnsError::write(&self.temporary))?;
+        let bands = bands::of(writer.schema_descr()).into_iter();
+        let bands: Result<_, _> =
+            bands.map(|places| Band::new(&writer, self.layout.arrow(), places.collect())).collect();
+        Ok(Started { writer, bands: bands.map_err(ColumnsError::write(&self.temporary))? })
     }
 
     /// Takes rows in the order of their offsets, which take `bytes` as Arrow. A row group ends behind the batch that
@@ -170,23 +223,19 @@ impl FileWriter {
             Some(started) => started,
             None => self.start(&batch)?,
         };
-        let Started { writer, factory } = self.started.insert(started);
-        let group = match &mut self.group {
-            Some(group) => group,
-            none => {
-                let columns = factory.create_column_writers(writer.flushed_row_groups().len());
-                let columns = columns.map_err(ColumnsError::write(&self.temporary))?;
-                none.insert(Group { columns, bytes: 0, unsorted: Vec::new() })
-            }
-        };
-        group.bytes += bytes;
-        let full = group.bytes >= self.row_group_bytes;
-        if self.sort_places.is_empty() {
-            encode(&mut group.columns, &batch, self.threads).map_err(ColumnsError::write(&self.temporary))?;
-        } else {
-            group.unsorted.push(batch);
+        let Started { writer, bands } = self.started.insert(started);
+        let group = self.group.get_or_insert_default();
+        if let ([band], [], None) = (&bands[..], &self.sort_places[..], &group.columns) {
+            let columns = band.factory.create_column_writers(writer.flushed_row_groups().len());
+            group.columns = Some(columns.map_err(ColumnsError::write(&self.temporary))?);
         }
-        if full { self.end_group() } else { Ok(()) }
+        let taken = match &mut group.columns {
+            Some(columns) => encode(columns, &batch, self.threads),
+            None => group.hold(batch, bytes),
+        };
+        taken.map_err(ColumnsError::write(&self.temporary))?;
+        group.bytes += bytes;
+        if group.bytes >= self.row_group_bytes { self.end_group() } else { Ok(()) }
     }
 
     fn note(&mut self, batch: &RecordBatch) -> Result<(), ColumnsError> {
@@ -212,17 +261,23 @@ impl FileWriter {
     }
 
     fn write_group(&mut self, mut group: Group) -> Result<(), ParquetError> {
-        if !group.unsorted.is_empty() {
-            let batches = std::mem::take(&mut group.unsorted);
-            let sorted = sort::by_columns(self.layout.arrow(), batches, &self.sort_places)?;
-            encode(&mut group.columns, &sorted, self.threads)?;
+        if !self.sort_places.is_empty() {
+            group.held = vec![sort::by_columns(self.layout.arrow(), group.held, &self.sort_places)?];
         }
-        let Some(Started { writer, .. }) = &mut self.started else { return Ok(()) };
+        let Some(Started { writer, bands }) = &mut self.started else { return Ok(()) };
         writer.flush()?;
         writer.inner_mut().begin_group();
+        let number = writer.flushed_row_groups().len();
         let mut row_group = writer.next_row_group()?;
-        for column in group.columns {
-            column.close()?.append_to_row_group(&mut row_group)?;
+        for band in bands {
+            let mut columns = group.columns.take().map_or_else(|| band.factory.create_column_writers(number), Ok)?;
+            for batch in &group.held {
+                encode(&mut columns, &batch.project(&band.places)?, self.threads)?;
+            }
+            for column in columns {
+                column.close()?.append_to_row_group(&mut row_group)?;
+                give_way();
+            }
         }
         row_group.close()?;
         writer.flush()?;

@@ -7,3 +7,4 @@ mod manifest;
 mod merge;
 mod round_trip;
 mod support;
+mod wide;

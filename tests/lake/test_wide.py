@@ -1,0 +1,49 @@
+"""A stream of thousands of columns is sealed, merged and replayed in little memory, and others read its files."""
+
+import asyncio
+import json
+import re
+import unittest
+from pathlib import Path
+
+import duckdb
+import websockets
+
+from served import PATIENCE, Served
+from test_mover import Case, until
+
+COLUMNS, ROWS = 3_000, 16
+LAKE = "target_seal_rows = 2, seal_every_s = 0.05, publish_every_s = 0.1, compact_every_s = 0.1, compact_min_files = 4"
+
+
+class Wide(Case):
+    async def test_memory_goes_by_the_rows_and_not_by_the_columns(self):
+        schema = {"properties": {f"c{at}": {"type": ["integer", "null"]} for at in range(COLUMNS)}}
+        sent = [{f"c{at}": at * ROWS + row for at in range(COLUMNS)} for row in range(ROWS)]
+        with Served(LAKE, f"[[stream]]\nname = 'w'\nschema = '{json.dumps(schema)}'") as broker:
+            uri = f"ws://127.0.0.1:{broker.port}/w"
+            async with websockets.connect(f"{uri}?publish") as socket:
+                await socket.recv()
+                for row in sent:
+                    await socket.send(json.dumps(row))
+                    self.assertIn("ok", json.loads(await socket.recv()))
+
+            def has_moved() -> bool:
+                figures = broker.metrics("w")
+                return figures["streamcast_stream_sealed_rows_total"] == ROWS and figures["streamcast_stream_merged_files_total"] > 0
+
+            await asyncio.to_thread(until, has_moved, "rows are not sealed and merged")
+            async with websockets.connect(f"{uri}?offset=0") as socket:
+                await socket.recv()
+                self.assertEqual([json.loads(await asyncio.wait_for(socket.recv(), PATIENCE))[2] for _ in sent], sent)
+            peak_kib = int(re.search(r"VmHWM:\s+(\d+)", Path(f"/proc/{broker.process.pid}/status").read_text())[1])
+            self.assertLess(peak_kib, 400 << 10)
+            broker.kill()
+            # Those that a merge has replaced are still there.
+            files = [str(path) for path in (broker.root / "w").rglob("*.parquet")]
+            found = duckdb.execute("SELECT * EXCLUDE (litelink_offset, streamcast_ts) FROM read_parquet(?)", [files]).fetchall()
+            self.assertTrue(set(found) == {tuple(row.values()) for row in sent}, "DuckDB finds other rows")
+
+
+if __name__ == "__main__":
+    unittest.main()
