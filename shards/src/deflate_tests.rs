@@ -101,6 +101,11 @@ fn append(engine: &mut Engine<()>, feed: FeedId, numbers: std::ops::Range<usize>
     engine.append(feed, &bytes, &ends)
 }
 
+/// The next piece of frames is compressed, however long the machine has held up those before.
+fn allow_time(engine: &mut Engine<()>) {
+    engine.deflating.allowance = Allowance { left_ns: MOST_AT_ONCE_NS, seen: Instant::now() };
+}
+
 fn flush(engine: &mut Engine<()>) {
     engine.flush(Instant::now() + Duration::from_secs(60), None).unwrap();
 }
@@ -119,6 +124,7 @@ fn everybody_gets_every_row_whenever_they_join() {
         if number % 100 == 0 && number < 2_000 {
             peers.push((number, Peer::subscribed(&mut engine, feed, number % 300 != 0)));
         }
+        allow_time(&mut engine);
         append(&mut engine, feed, number..number + 1);
         if number % 7 == 0 {
             flush(&mut engine);
@@ -227,16 +233,17 @@ fn who_changes_over_after_it_was_found_lagging_gets_whole_frames() {
 fn frames_go_as_they_are_when_compressing_has_had_its_time() {
     let (mut engine, feed) = engine();
     let mut peer = Peer::subscribed(&mut engine, feed, true);
-    append(&mut engine, feed, 0..100);
+    // Fewer than a piece each time, so that the clock has no say.
+    append(&mut engine, feed, 0..50);
     engine.deflating.allowance = Allowance { left_ns: 0, seen: Instant::now() + Duration::from_secs(9) };
-    append(&mut engine, feed, 100..200);
+    append(&mut engine, feed, 50..150);
     assert_eq!(engine.counts.undeflated_frames_total, 100);
-    engine.deflating.allowance = Allowance { left_ns: MOST_AT_ONCE_NS, seen: Instant::now() };
-    append(&mut engine, feed, 200..300);
+    allow_time(&mut engine);
+    append(&mut engine, feed, 150..200);
     flush(&mut engine);
     peer.read(&mut engine);
-    assert_eq!(peer.messages(), rows(0..300));
-    assert_eq!(peer.inflater.compressed, 200);
+    assert_eq!(peer.messages(), rows(0..200));
+    assert_eq!(peer.inflater.compressed, 100);
 }
 
 #[test]
@@ -268,6 +275,7 @@ fn so_many_feeds_have_a_compressor_and_no_more() {
     for _ in 0..MAX_DEFLATED_FEEDS + 3 {
         let feed = engine.create_feed(LIMITS);
         peers.push((feed, Peer::subscribed(&mut engine, feed, true)));
+        allow_time(&mut engine);
         append(&mut engine, feed, 0..5);
     }
     flush(&mut engine);
@@ -282,6 +290,7 @@ fn so_many_feeds_have_a_compressor_and_no_more() {
     engine.unsubscribe(first.id);
     assert!(engine.remove_feed(*feed));
     let (feed, last) = &mut peers[MAX_DEFLATED_FEEDS + 2];
+    allow_time(&mut engine);
     append(&mut engine, *feed, 5..9);
     flush(&mut engine);
     last.read(&mut engine);
