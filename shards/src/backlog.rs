@@ -2,8 +2,8 @@
 //!
 //! A subscriber is to blame for what it does not take, and for nothing else. So one whose socket takes bytes waits for its
 //! turn and is bound by bytes only. One whose socket is full may be `max_backlog_frames` behind, but neither what has just
-//! come counts, which it had no chance to take, nor the rest of a batch that is larger than the backlog by itself: it could
-//! not be in the middle of such a batch otherwise.
+//! come counts, which it had no chance to take, nor what it has yet to take of one batch that is larger than the backlog by
+//! itself, the next: it could not get through such a batch otherwise.
 
 use std::collections::VecDeque;
 
@@ -16,10 +16,10 @@ use crate::pace::Feed;
 pub(crate) struct LargeBatches(VecDeque<(u64, u64)>);
 
 impl LargeBatches {
-    /// The end of the batch that `position` is in the middle of, or `position`.
-    fn leave(&self, position: u64) -> u64 {
+    /// What is left from `position` on of the batch that it is in the middle of, or that comes next.
+    fn rest_of_next(&self, position: u64) -> Option<(u64, u64)> {
         let next = self.0.partition_point(|(_, end)| *end <= position);
-        self.0.get(next).filter(|(start, _)| *start < position).map_or(position, |(_, end)| *end)
+        self.0.get(next).map(|(start, end)| (position.max(*start), *end))
     }
 }
 
@@ -53,8 +53,9 @@ impl Feed {
         let frames = if held {
             self.ring.lag_frames(slot.position)
         } else if slot.flags & BLOCKED != 0 {
-            let from = self.large.leave(slot.position);
-            self.ring.lag_frames(from).saturating_sub(self.ring.lag_frames(offered))
+            let offered_from = |position| self.ring.lag_frames(position).saturating_sub(self.ring.lag_frames(offered));
+            let large = self.large.rest_of_next(slot.position);
+            offered_from(slot.position) - large.map_or(0, |(start, end)| offered_from(start) - offered_from(end))
         } else {
             0
         };
@@ -262,6 +263,20 @@ mod tests {
             flush(&mut engine);
         }
         assert_eq!(append(&mut engine, feed, 1, 1_000), [stalls.id], "70 frames behind the batch it is in");
+    }
+
+    #[test]
+    fn who_reads_may_be_a_little_before_such_a_batch() {
+        let mut engine = Engine::new(Settings::default()).unwrap();
+        let feed = engine.create_feed(LIMITS);
+        let peer = Peer::subscribed(&mut engine, feed);
+        // A few rows that fill the socket.
+        assert_eq!(append(&mut engine, feed, 5, 1_000_000), []);
+        flush(&mut engine);
+        assert_eq!(append(&mut engine, feed, 200, 10), []);
+        assert_eq!(append(&mut engine, feed, 1, 10), []);
+        assert_eq!(append(&mut engine, feed, 200, 10), []);
+        assert_eq!(append(&mut engine, feed, 1, 10), [peer.id], "a second one counts");
     }
 
     #[test]
