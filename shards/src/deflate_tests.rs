@@ -234,16 +234,21 @@ fn frames_go_as_they_are_when_compressing_has_had_its_time() {
     let (mut engine, feed) = engine();
     let mut peer = Peer::subscribed(&mut engine, feed, true);
     // Fewer than a piece each time, so that the clock has no say.
-    append(&mut engine, feed, 0..50);
+    let in_time = |engine: &mut Engine<()>, first: usize| {
+        for start in [first, first + 50] {
+            allow_time(engine);
+            append(engine, feed, start..start + 50);
+        }
+    };
+    in_time(&mut engine, 0);
     engine.deflating.allowance = Allowance { left_ns: 0, seen: Instant::now() + Duration::from_secs(9) };
-    append(&mut engine, feed, 50..150);
+    append(&mut engine, feed, 100..200);
     assert_eq!(engine.counts.undeflated_frames_total, 100);
-    allow_time(&mut engine);
-    append(&mut engine, feed, 150..200);
+    in_time(&mut engine, 200);
     flush(&mut engine);
     peer.read(&mut engine);
-    assert_eq!(peer.messages(), rows(0..200));
-    assert_eq!(peer.inflater.compressed, 100);
+    assert_eq!(peer.messages(), rows(0..300));
+    assert_eq!(peer.inflater.compressed, 200);
 }
 
 #[test]
