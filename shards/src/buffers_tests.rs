@@ -1,7 +1,7 @@
 use std::os::unix::net::UnixStream;
 
 use super::*;
-use crate::conn::Chunk;
+use crate::chunk::Chunk;
 use crate::engine::Settings;
 
 const MIB: usize = 1 << 20;

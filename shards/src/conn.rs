@@ -6,8 +6,8 @@ use std::os::fd::{AsRawFd, OwnedFd, RawFd};
 use std::time::Duration;
 
 use crate::buffers::{Buffers, Intake};
+use crate::chunk::{Chunk, MERGED_BYTES};
 use crate::cipher::Secured;
-use crate::feed::Run;
 use crate::inbound::Inbound;
 use crate::kernel::Keys;
 use crate::meter::Charge;
@@ -42,48 +42,8 @@ const INDEX_BITS: u32 = 28;
 /// Generations wrap around after this one.
 pub(crate) const MAX_GENERATION: u32 = (1 << 28) - 1;
 
-/// Bytes on their way to one socket, besides those of its feed.
-#[derive(Debug)]
-pub(crate) enum Chunk {
-    /// Whole frames of this connection alone: greeting, replies, control frames.
-    Own(Vec<u8>),
-    /// A page of a replay; control frames may overtake it while it has not begun.
-    Page(Vec<u8>),
-    /// Frames of a feed that this connection has left, for good or for another.
-    Shared(Run),
-}
-
-impl Chunk {
-    pub(crate) fn len(&self) -> usize {
-        match self {
-            Chunk::Own(bytes) | Chunk::Page(bytes) => bytes.len(),
-            Chunk::Shared(run) => (run.end - run.start) as usize,
-        }
-    }
-
-    /// Its bytes, unless a feed counts them.
-    fn own_bytes(&self) -> usize {
-        if matches!(self, Chunk::Shared(_)) { 0 } else { self.len() }
-    }
-
-    pub(crate) fn with<R>(&self, from: usize, limit_bytes: usize, read: impl FnOnce(&[u8]) -> R) -> R {
-        match self {
-            Chunk::Own(bytes) | Chunk::Page(bytes) => {
-                read(&bytes[from..bytes.len().min(from.saturating_add(limit_bytes))])
-            }
-            Chunk::Shared(run) => {
-                let left = (run.end - run.start) as usize - from;
-                run.segment.with(run.start + from as u64, left.min(limit_bytes), read)
-            }
-        }
-    }
-}
-
 /// Bytes of a page by which it is known: the beginning of its first frame.
 const HEAD_BYTES: usize = 64;
-
-/// Frames of its own are put together up to this many bytes.
-const MERGED_BYTES: usize = 16 * 1024;
 
 /// Where a connection is in its life.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -345,7 +305,7 @@ impl<S> Conn<S> {
 
     /// Forgets what has not begun, but for frames of its own when `keep_own`.
     pub(crate) fn discard_queued(&mut self, keep_own: bool) {
-        self.retain_unbegun(|chunk| keep_own && matches!(chunk, Chunk::Own(_)));
+        self.retain_unbegun(|chunk| keep_own && !chunk.has_rows());
         self.tail = None;
     }
 
@@ -359,7 +319,7 @@ impl<S> Conn<S> {
     /// Takes these back; it still gets its close.
     pub(crate) fn take_back_accepted(&mut self) {
         if let Some(tail) = self.tail.take() {
-            self.tail = Some(tail.into_iter().filter(|chunk| matches!(chunk, Chunk::Own(_))).collect());
+            self.tail = Some(tail.into_iter().filter(|chunk| !chunk.has_rows()).collect());
         } else if self.phase == Phase::Closing {
             self.discard_queued(true);
         }
@@ -368,13 +328,12 @@ impl<S> Conn<S> {
     /// Takes back rows that have not begun, pages of a replay or what is left of another feed, if the first of them are wanted
     /// back by their first bytes, which are given.
     pub(crate) fn take_back_pages(&mut self, is_wanted: impl FnOnce(&[u8]) -> bool) -> Option<Vec<u8>> {
-        let has_rows = |chunk: &Chunk| !matches!(chunk, Chunk::Own(_));
-        let page = self.out.iter().skip(self.begun()).find(|chunk| has_rows(chunk))?;
+        let page = self.out.iter().skip(self.begun()).find(|chunk| chunk.has_rows())?;
         let first = page.with(0, HEAD_BYTES, <[u8]>::to_vec);
         if !is_wanted(&first) {
             return None;
         }
-        self.retain_unbegun(|chunk| !has_rows(chunk));
+        self.retain_unbegun(|chunk| !chunk.has_rows());
         Some(first)
     }
 
@@ -488,6 +447,29 @@ mod tests {
         conn.push(Chunk::Own(vec![b'x'; MERGED_BYTES]));
         assert_eq!((conn.out.len(), conn.out_bytes), (3, 24 + MERGED_BYTES));
         assert!(queued(&conn).starts_with(b"01 greeting reply reply xxx"));
+    }
+
+    #[test]
+    fn a_frame_with_a_common_text_goes_out_whole_and_costs_its_own_bytes() {
+        let common: std::sync::Arc<str> = "s".repeat(MERGED_BYTES).into();
+        let mut whole = Vec::new();
+        crate::frame::push_frame(&mut whole, crate::frame::opcode::TEXT, format!("<<{common}>").as_bytes());
+        for (sent, keep_own) in [(0, true), (1, false), (6, false), (100, false), (whole.len() - 1, false)] {
+            let mut conn = conn();
+            conn.push(Chunk::text(b"<<", &common, b">"));
+            conn.push(Chunk::Page(b"page".to_vec()));
+            conn.advance_out(sent);
+            assert_eq!(conn.take_back_pages(|_| true).as_deref(), Some(&b"page"[..]));
+            conn.discard_queued(keep_own);
+            assert_eq!(conn.queued.bytes(), whole.len() - common.len());
+            conn.push_control(b"ping".to_vec());
+            let mut rest = Vec::new();
+            while let Some(piece) = conn.out.front().map(|chunk| chunk.with(conn.out_sent, 5000, <[u8]>::to_vec)) {
+                conn.advance_out(piece.len());
+                rest.extend(piece);
+            }
+            assert!(rest == [&whole[sent..], b"ping"].concat(), "after {sent} bytes");
+        }
     }
 
     #[test]

@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 
 use flate2::{Compress, Compression, FlushCompress};
 
-use crate::conn::{Chunk, ConnId};
+use crate::chunk::Chunk;
+use crate::conn::ConnId;
 use crate::engine::{Engine, FeedId, HELD, INFLATES, Lagging, Slot};
 use crate::extension::WINDOW_BITS;
 use crate::frame;

@@ -5,12 +5,14 @@
 
 use std::collections::VecDeque;
 use std::os::fd::{OwnedFd, RawFd};
+use std::sync::Arc;
 use std::time::Instant;
 
 use slab::Slab;
 
 use crate::buffers::Buffers;
-use crate::conn::{Chunk, Conn, ConnId, Ended, MAX_GENERATION, Phase};
+use crate::chunk::Chunk;
+use crate::conn::{Conn, ConnId, Ended, MAX_GENERATION, Phase};
 use crate::deflate::Deflating;
 use crate::feed::Ring;
 use crate::frame;
@@ -279,6 +281,11 @@ impl<S> Engine<S> {
     /// Queues whole frames for this connection alone, after what is queued already.
     pub fn queue(&mut self, id: ConnId, frames: Vec<u8>) {
         self.push(id, Chunk::Own(frames));
+    }
+
+    /// Queues one text frame of three parts. However many wait for a long `common`, it is in memory once.
+    pub fn queue_text(&mut self, id: ConnId, before: &[u8], common: &Arc<str>, after: &[u8]) {
+        self.push(id, Chunk::text(before, common, after));
     }
 
     /// Queues a page of a replay.

@@ -4,8 +4,9 @@
 use std::ops::Range;
 use std::time::Instant;
 
+use crate::chunk::Chunk;
 use crate::cipher::BATCH_BYTES;
-use crate::conn::{Chunk, ConnId, Ended, Phase};
+use crate::conn::{ConnId, Ended, Phase};
 use crate::engine::{BLOCKED, Engine, HELD, KERNEL, OWN_BYTES, SECURED, Slot};
 use crate::mirror;
 use crate::sender::{BATCH_SENDS, SATURATED_BATCH_SENDS, SHARED_BATCH_SENDS, Sent};

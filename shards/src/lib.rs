@@ -8,6 +8,7 @@
 mod backlog;
 mod block;
 mod buffers;
+mod chunk;
 mod cipher;
 #[cfg(test)]
 mod closing_tests;

@@ -1,6 +1,7 @@
 //! A compiled schema: the columns of a stream (wire.md section 12.2).
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
 use super::binary::Encoding;
 use super::json::push_string;
@@ -140,7 +141,7 @@ impl Columns {
 #[derive(Debug, Clone, PartialEq)]
 pub struct Schema {
     pub(super) columns: Columns,
-    pub(super) canonical: String,
+    pub(super) canonical: Arc<str>,
 }
 
 /// The canonical text of the schema of a stream whose rows are any objects: the table has them as text in one column.
@@ -152,13 +153,13 @@ impl Schema {
     #[must_use]
     pub fn any_object() -> Self {
         let columns = Columns::new(vec![("entry".to_owned(), ColumnKind::String, false)]);
-        Schema { columns, canonical: ANY_OBJECT.to_owned() }
+        Schema { columns, canonical: ANY_OBJECT.into() }
     }
 
     /// Whether it is [`Schema::any_object`].
     #[must_use]
     pub fn is_any_object(&self) -> bool {
-        self.canonical == ANY_OBJECT
+        self.canonical() == ANY_OBJECT
     }
 
     /// The columns in declared order.
@@ -202,6 +203,12 @@ impl Schema {
     /// The schema as the greeting publishes it: compact JSON text (wire.md section 12.4).
     #[must_use]
     pub fn canonical(&self) -> &str {
+        &self.canonical
+    }
+
+    /// [`Schema::canonical`] for those who keep it.
+    #[must_use]
+    pub fn shared_canonical(&self) -> &Arc<str> {
         &self.canonical
     }
 }

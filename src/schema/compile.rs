@@ -140,7 +140,7 @@ impl Rules {
         }
         // Everything pushed comes from `str`s and ASCII literals.
         let canonical = String::from_utf8(canonical).map_err(|_| root("has a name that is not utf-8"))?;
-        Ok(Schema { columns, canonical })
+        Ok(Schema { columns, canonical: canonical.into() })
     }
 
     /// Names that the log could not hold or tell apart, and those it uses itself. A name must fail here, not when

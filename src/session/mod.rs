@@ -8,6 +8,7 @@ mod append;
 mod arrears;
 mod conflated;
 mod filter_room;
+mod greeting;
 mod hub;
 mod outbox;
 mod passes;

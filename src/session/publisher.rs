@@ -9,6 +9,7 @@ use streamcast_shards::frame::{self, opcode};
 use streamcast_shards::{ConnId, Engine};
 
 use super::app::{Session, SessionApp, text_frame};
+use super::greeting::Prepared;
 use super::hub::Interest;
 use super::remote::{LIVE_ORIGIN_NONE, LiveRows, Remote, Token};
 use super::served::{ServedStream, end_offset};
@@ -185,7 +186,7 @@ impl SessionApp {
     ) {
         let greeting =
             Greeting { end_offset: end_offset(&stream.counters.end_offset), publisher: mark, ..stream.greeting() };
-        engine.queue(id, text_frame(greeting.to_json().as_bytes()));
+        Prepared::of(&greeting).queue(engine, id);
     }
 
     pub(super) fn claimed(
@@ -505,22 +506,4 @@ impl SessionApp {
 /// The outcome of rows that have no offsets.
 fn ordered(count: u32) -> Outcome {
     Outcome::Ok { prior: Vec::new(), first: 0, count }
-}
-
-impl ServedStream {
-    /// What every greeting of the stream says.
-    pub(super) fn greeting(&self) -> Greeting<'_> {
-        // Without columns its table has each row as one text, which readers would mix with the objects that are sent.
-        let metadata = self.metadata.as_ref().filter(|_| self.schema.is_some());
-        Greeting {
-            stream: &self.name,
-            durable: self.durable(),
-            group_commit: self.durable() && (self.settings.group_commit || self.retired.is_some()),
-            schema: self.schema.as_ref().map(|schema| schema.canonical()),
-            metadata: metadata.map(|(plain, _)| plain.as_str()),
-            metadata_hint: metadata.map(|(_, hint)| hint.as_str()),
-            stream_id: self.stream_id.as_deref(),
-            ..Greeting::default()
-        }
-    }
 }

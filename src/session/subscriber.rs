@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 use streamcast_shards::deflate::deflate_page;
 use streamcast_shards::{Charge, Command, ConnId, Engine, Lagging, PAGE_BYTES};
 
-use super::app::{Session, SessionApp, text_frame};
+use super::app::{Session, SessionApp};
 use super::conflated::{Conflation, conflate_page};
+use super::greeting::Prepared;
 use super::hub::{Hub, Interest, Wanted};
 use super::remote::Remote;
 use super::served::{ServedStream, end_offset};
@@ -271,7 +272,7 @@ impl SessionApp {
             conflate: session.conflate.as_ref().map(|conflate| (conflate.columns.as_slice(), conflate.every_ms)),
             ..session.stream.greeting()
         };
-        let frame = text_frame(greeting.to_json().as_bytes());
+        let greeting = Prepared::of(&greeting);
         session.stream.counters.subscribers.fetch_add(1, Relaxed);
         session.counted = true;
         let empty = replay.is_none_or(|(start, frontier)| start >= frontier);
@@ -280,7 +281,7 @@ impl SessionApp {
             _ => Phase::Live,
         };
         let wanted = session.wanted.clone();
-        engine.queue(id, frame);
+        greeting.queue(engine, id);
         let feed = hub.feed(engine, &wanted);
         engine.subscribe(id, feed, !empty);
         if !empty {

@@ -1,5 +1,7 @@
 //! The first frame of every accepted connection (wire.md section 2.1).
 
+use std::sync::Arc;
+
 use crate::schema::json::{push_i64, push_string};
 
 /// The wire protocol this server speaks.
@@ -19,7 +21,7 @@ pub struct Greeting<'a> {
     /// Whether publish frames may share a transaction.
     pub group_commit: bool,
     /// The canonical schema, JSON text.
-    pub schema: Option<&'a str>,
+    pub schema: Option<&'a Arc<str>>,
     /// URI of the plain metadata copy.
     pub metadata: Option<&'a str>,
     /// URI of the metadata's version hint.
@@ -47,10 +49,11 @@ pub struct PublisherMark<'a> {
 }
 
 impl Greeting<'_> {
-    /// The greeting's JSON: the payload of a text frame.
+    /// The greeting's JSON without the text of its schema, which may be long and is the same for all, and the byte at which that
+    /// belongs. Without a schema it is whole.
     #[must_use]
-    pub fn to_json(&self) -> String {
-        let mut out = Vec::with_capacity(512 + self.schema.map_or(0, str::len));
+    pub fn to_json_around_schema(&self) -> (Vec<u8>, usize) {
+        let mut out = Vec::with_capacity(512);
         out.extend_from_slice(b"{\"streamcast\":");
         out.extend_from_slice(PROTOCOL.as_bytes());
         key(&mut out, "stream");
@@ -73,7 +76,10 @@ impl Greeting<'_> {
         key(&mut out, "group_commit");
         boolean(&mut out, self.group_commit);
         key(&mut out, "schema");
-        out.extend_from_slice(self.schema.unwrap_or("null").as_bytes());
+        let schema_at = out.len();
+        if self.schema.is_none() {
+            out.extend_from_slice(b"null");
+        }
         for (name, text) in
             [("metadata", self.metadata), ("metadata_hint", self.metadata_hint), ("stream_id", self.stream_id)]
         {
@@ -106,8 +112,7 @@ impl Greeting<'_> {
             out.push(b'}');
         }
         out.push(b'}');
-        // Everything pushed comes from `str`s and ASCII literals.
-        String::from_utf8(out).unwrap_or_default()
+        (out, schema_at)
     }
 }
 
@@ -132,11 +137,18 @@ fn boolean(out: &mut Vec<u8>, value: bool) {
 mod tests {
     use super::*;
 
+    fn json(greeting: &Greeting<'_>) -> String {
+        let (json, schema_at) = greeting.to_json_around_schema();
+        let mut json = String::from_utf8(json).unwrap();
+        json.insert_str(schema_at, greeting.schema.map_or("", |schema| schema));
+        json
+    }
+
     #[test]
     fn a_live_only_stream() {
         let greeting = Greeting { stream: "live", ..Greeting::default() };
         assert_eq!(
-            greeting.to_json(),
+            json(&greeting),
             "{\"streamcast\":4,\"stream\":\"live\",\"end_offset\":null,\"replay\":null,\"durable\":false,\
              \"group_commit\":false,\"schema\":null,\"metadata\":null,\"metadata_hint\":null,\"stream_id\":null,\
              \"where\":null}"
@@ -151,7 +163,7 @@ mod tests {
             replay: Some((2, 6)),
             durable: true,
             group_commit: true,
-            schema: Some("{}"),
+            schema: Some(&"{}".into()),
             metadata: Some("file:///t.metadata.json"),
             metadata_hint: Some("file:///hint"),
             stream_id: Some("79c6ab49-7ea5-482d-8bb0-9eef7a4b4b14"),
@@ -160,7 +172,7 @@ mod tests {
             publisher: Some(PublisherMark { id: "en r/1", last_seq: u64::MAX, last_offset: Some(5) }),
         };
         assert_eq!(
-            greeting.to_json(),
+            json(&greeting),
             "{\"streamcast\":4,\"stream\":\"a\\\"b\",\"end_offset\":6,\"replay\":[2,6],\"durable\":true,\
              \"group_commit\":true,\"schema\":{},\"metadata\":\"file:///t.metadata.json\",\"metadata_hint\":\
              \"file:///hint\",\"stream_id\":\"79c6ab49-7ea5-482d-8bb0-9eef7a4b4b14\",\"where\":{\"a\":1.0},\

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import socket
 import unittest
 from urllib.parse import quote
 
@@ -26,6 +27,26 @@ async def settled(broker: Broker, name: str) -> float:
             before = now
             await asyncio.sleep(1)
     return now
+
+
+def deaf(broker: Broker, query: str) -> socket.socket:
+    """Asks for an upgrade and reads nothing. With the packets of an Ethernet the broker's socket takes far less than on loopback."""
+    peer = socket.socket()
+    peer.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, TINY)
+    peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 1460)
+    peer.settimeout(PATIENCE_S)
+    peer.connect(("127.0.0.1", broker.port))
+    upgrade = "Upgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: " + "A" * 22 + "=="
+    peer.sendall(f"GET /r{query} HTTP/1.1\r\nHost: 127.0.0.1\r\n{upgrade}\r\n\r\n".encode())
+    return peer
+
+
+def greeting_of(peer: socket.socket) -> dict:
+    """What a `deaf` peer was sent first, if that is more than 64 KiB."""
+    with peer.makefile("rb") as bytes_in:
+        while bytes_in.readline().strip():
+            pass
+        return json.loads(bytes_in.read(int.from_bytes(bytes_in.read(10)[2:])))
 
 
 class Buffers(Case):
@@ -83,6 +104,17 @@ class Buffers(Case):
             Stalled.wake(peers[-1])
             for peer in (quick, peers[-1]):
                 self.assertEqual(await drain(peer, 4000), (list(range(1, 4001)), None))
+
+    async def test_greetings_that_nobody_takes_share_their_schema(self):
+        columns = {f"c{i}_{'x' * 100}": {"type": ["integer", "null"]} for i in range(3200)}
+        declared = stream("r", {"type": "object", "properties": columns})
+        async with Broker(declared, args=ONE_SHARD, max_shard_buffer_bytes=BOUND) as broker:
+            peers = [deaf(broker, query) for query in ["", "?publish", "?offset=0"] * 30]
+            self.assertLess(await settled(broker, "outgoing_bytes"), len(peers) << 10)
+            for peer in peers[:3]:
+                self.assertEqual(list((await asyncio.to_thread(greeting_of, peer))["schema"]["properties"]), list(columns))
+            for peer in peers:
+                peer.close()
 
     async def test_pongs_that_nobody_reads_count(self):
         pings = frame(PING, b"x" * 125) * 50_000
