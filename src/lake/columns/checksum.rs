@@ -16,7 +16,7 @@ use super::source::Source;
 
 /// The key. Its value is the CRC-32 of each row group, from its first page to its last, as eight hexadecimal digits.
 const KEY: &str = "streamcast.crc32";
-const DIGITS: usize = 8;
+pub(super) const DIGITS: usize = 8;
 
 /// Bytes that are checked in one go: some tens of microseconds.
 const PIECE_BYTES: u64 = 128 << 10;

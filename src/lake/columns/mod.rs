@@ -12,6 +12,7 @@ mod describe;
 mod encodings;
 mod error;
 mod facts;
+mod footer;
 mod guard;
 pub mod ingest;
 mod ipc;

@@ -15,7 +15,7 @@ use streamcast_shards::manner::give_way;
 
 use super::layout::{Layout, OFFSET_COLUMN, STAMP_COLUMN};
 use super::source::Source;
-use super::{bands, checksum, conform, facts, plan};
+use super::{bands, checksum, conform, facts, footer, plan};
 use crate::lake::DataFile;
 
 /// An open file.
@@ -55,8 +55,8 @@ pub(super) struct Probe {
     pub rising: bool,
     /// How many of the first rows lie below the offset asked for.
     pub below: usize,
-    /// The lowest and the highest, if there are rows.
-    pub extent: Option<(i64, i64)>,
+    /// How many there are.
+    pub rows: usize,
 }
 
 /// Rows that are decoded at a time when only the offsets are looked at.
@@ -67,7 +67,8 @@ impl Opened {
     pub fn open(source: Source, layout: &Layout) -> Result<Self, String> {
         // What the writer noted of its own types is of no interest: values become those of the layout.
         let options = ArrowReaderOptions::new().with_skip_arrow_metadata(true);
-        let metadata = ArrowReaderMetadata::load(&source, options).map_err(|error| error.to_string())?;
+        let metadata = ArrowReaderMetadata::try_new(Arc::new(footer::read(&source)?), options)
+            .map_err(|error| error.to_string())?;
         let schema = metadata.schema();
         for name in [OFFSET_COLUMN, STAMP_COLUMN] {
             match schema.field_with_name(name).map(|field| field.data_type().clone()) {
@@ -76,7 +77,7 @@ impl Opened {
                 Err(_) => return Err(format!("it has no column {name:?}")),
             }
         }
-        // No checksum covers the footer, and a column whose name is damaged there would be read as nulls.
+        // Not every footer has a checksum, and a column whose name is damaged there would be read as nulls.
         let is_unknown = |name: &&String| layout.place(name).is_none();
         if let Some(name) = schema.fields().iter().map(|field| field.name()).find(is_unknown)
             && checksum::sums(metadata.metadata()).is_some()
@@ -104,11 +105,12 @@ impl Opened {
         checksum::check(&self.source, self.metadata(), group)
     }
 
-    /// Reads a row group in its own order, without the first `skipped` rows. The batches are to be given to
-    /// [`Opened::conform`].
-    pub fn group(&self, group: usize, skipped: usize) -> Result<GroupRows, String> {
+    /// Reads a row group in its own order, without the rows that a `probe` of it has found below its offset. The batches are to be
+    /// given to [`Opened::conform`].
+    pub fn group(&self, group: usize, probe: Option<Probe>) -> Result<GroupRows, String> {
         let facts = self.metadata().row_group(group);
-        let rows = usize::try_from(facts.num_rows()).map_err(|_| "it has a negative number of rows".to_owned())?;
+        let said = usize::try_from(facts.num_rows()).map_err(|_| "it has a negative number of rows".to_owned())?;
+        let (rows, skipped) = probe.map_or((said, 0), |probe| (probe.rows, probe.below));
         let reader = |places: &[usize], batch_rows: usize| {
             let mut builder =
                 ParquetRecordBatchReaderBuilder::new_with_metadata(self.source.clone(), self.metadata.clone())
@@ -116,8 +118,7 @@ impl Opened {
                     .with_projection(ProjectionMask::roots(self.metadata.parquet_schema(), places.iter().copied()))
                     .with_batch_size(batch_rows);
             if skipped > 0 {
-                let selectors =
-                    vec![RowSelector::skip(skipped.min(rows)), RowSelector::select(rows.saturating_sub(skipped))];
+                let selectors = vec![RowSelector::skip(skipped), RowSelector::select(rows - skipped)];
                 builder = builder.with_row_selection(RowSelection::from(selectors));
             }
             builder.build().map_err(|error| error.to_string())
@@ -132,7 +133,7 @@ impl Opened {
     }
 
     /// All that `reader` gives for the columns of one band after another, side by side. `None` unless that is one batch of `rows` rows
-    /// each time: no checksum covers the footer that has this number, and it is the pages that say which rows there are.
+    /// each time: the footer that has this number may have no checksum, and it is the pages that say which rows there are.
     fn in_bands(
         &self,
         rows: usize,
@@ -164,13 +165,13 @@ impl Opened {
 
     /// Looks at the offsets of a row group.
     pub fn probe(&self, group: usize, from: i64) -> Result<Probe, String> {
-        let mut probe = Probe { rising: true, below: 0, extent: None };
+        let mut probe = Probe { rising: true, below: 0, rows: 0 };
         let mut last = None;
         self.column(group, OFFSET_COLUMN, |offset| {
             probe.rising &= last.is_none_or(|last| offset > last);
             probe.below += usize::from(offset < from);
             last = Some(offset);
-            probe.extent = Some(probe.extent.map_or((offset, offset), |(a, b)| (offset.min(a), offset.max(b))));
+            probe.rows += 1;
         })?;
         Ok(probe)
     }

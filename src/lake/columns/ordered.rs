@@ -67,7 +67,7 @@ impl Ordered {
                 self.opened.fetch(group)?;
                 let probe = self.opened.probe(group, self.from)?;
                 if probe.rising {
-                    self.reader = Some(self.opened.group(group, probe.below)?);
+                    self.reader = Some(self.opened.group(group, Some(probe))?);
                     continue;
                 }
             }
@@ -90,7 +90,7 @@ impl Ordered {
             if cluster.groups.len() > 1 {
                 self.opened.fetch(*group)?;
             }
-            for rows in self.opened.group(*group, 0)? {
+            for rows in self.opened.group(*group, None)? {
                 batches.push(self.opened.conform(&rows.map_err(|error| error.to_string())?)?);
                 give_way();
             }

@@ -116,6 +116,21 @@ impl FileRows {
         Ok(Self { name, batches, from, until, batch: None, lines: Lines::default(), last_offset: None, failed: false })
     }
 
+    /// The same, unless its footer tells of another number of rows than it was `written` with.
+    ///
+    /// # Errors
+    /// [`ColumnsError::File`]: another file has taken its place.
+    pub fn expecting(self, written: u64) -> Result<Self, ColumnsError> {
+        let Some(footer) = self.batches.as_ref().map(|batches| batches.opened().metadata()) else { return Ok(self) };
+        let said = footer.file_metadata().num_rows();
+        // Where only one of the two counts is wrong, the rows are there.
+        let in_groups = footer.row_groups().iter().map(|group| group.num_rows()).fold(0, i64::saturating_add);
+        if [said, in_groups].map(u64::try_from).contains(&Ok(written)) {
+            return Ok(self);
+        }
+        Err(ColumnsError::file(&self.name, format!("it has {said} rows and was written with {written}")))
+    }
+
     /// The next row, which stays the next one until [`FileRows::advance`]. None at the end.
     ///
     /// # Errors

@@ -23,6 +23,7 @@ use super::checksum::Summing;
 use super::encodings;
 use super::error::ColumnsError;
 use super::facts;
+use super::footer;
 use super::layout::Layout;
 use super::sort;
 use super::unnamed::{Unnamed, remove};
@@ -291,7 +292,9 @@ impl FileWriter {
         let (Some(offsets), Some(ts_us)) = (self.offsets, self.ts_us) else { return Err(ColumnsError::Empty) };
         let Some(started) = &mut self.started else { return Err(ColumnsError::Empty) };
         started.writer.append_key_value_metadata(started.writer.inner().key());
+        started.writer.append_key_value_metadata(footer::blank_key());
         let metadata = started.writer.finish().map_err(ColumnsError::write(&self.temporary))?;
+        footer::sum_up(&self.file).map_err(ColumnsError::io("write", &self.temporary))?;
         self.file.sync_all().map_err(ColumnsError::io("sync", &self.temporary))?;
         let size = self.file.metadata().map_err(ColumnsError::io("look at", &self.temporary))?.len();
         let name = self.temporary.display().to_string();

@@ -35,7 +35,8 @@ pub(super) async fn find(
                 let filter = filter.for_earlier_log(current.layout.schema(), log.layout.schema());
                 for file in view.files.iter().filter(|file| log.log != current.log || !replayed(file)) {
                     let source = source_of(&shared.store, Some(&handle), file)?;
-                    let mut rows = FileRows::open(source, &log.layout, view.start_offset, i64::MAX)?;
+                    let mut rows =
+                        FileRows::open(source, &log.layout, view.start_offset, i64::MAX)?.expecting(file.rows)?;
                     let mut erased = reader.in_hole(log.id);
                     while let Some(row) = rows.peek()? {
                         let offset = row.offset;

@@ -199,6 +199,13 @@ async fn write_rest(
             let what = format!("{} has more rows than the stream has offsets there", file.uri);
             return Err(MoverError::Broken(what));
         }
+        let found = rest.omitted + rest.file.as_ref().map_or(0, |rest| rest.file().rows);
+        if found != file.rows {
+            return Err(MoverError::Broken(format!(
+                "{} has {found} rows and was written with {}",
+                file.uri, file.rows
+            )));
+        }
         step("purge: the rest is written");
         let Some(unnamed) = rest.file else { return Ok(None) };
         let name = FileName::Start.new_name(unnamed.file().start, unnamed.file().end);

@@ -135,7 +135,7 @@ impl LakeArchive {
 
     fn open(&self, moved: &Moved, file: &SealedFile, from: i64) -> Result<FileRows, ColumnsError> {
         let source = source_of(&self.shared.store, self.handle.as_ref(), file)?;
-        FileRows::open(source, &moved.layout, from, i64::MAX)
+        FileRows::open(source, &moved.layout, from, i64::MAX)?.expecting(file.rows)
     }
 }
 

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use proptest::prelude::*;
 
-use super::support::{assert_same, canonical, path, read_file, schema, seal, stored};
+use super::support::{assert_same, canonical, path, read, read_file, schema, seal, stored, without_footer_sum};
 use crate::lake::columns::rows::Rows;
 use crate::lake::columns::{FileRows, Layout, Source, WriteOptions, describe, merge};
 
@@ -123,7 +123,8 @@ fn any_file() -> (Layout, Vec<u8>) {
     let directory = tempfile::tempdir().expect("a directory");
     let options = WriteOptions { row_group_bytes: 8000, ..WriteOptions::new(&[]) };
     let file = seal(&layout, directory.path(), &options, &stored(1, (0..300).map(row)));
-    (layout, std::fs::read(path(&file)).expect("read"))
+    // With a checksum a damaged footer would not get to the decoder.
+    (layout, without_footer_sum(&file))
 }
 
 #[test]
@@ -147,6 +148,29 @@ fn no_bit_of_a_page_changes_unnoticed() {
         let error = is_read(Source::memory("a file", Bytes::from(bytes))).expect_err("damaged").to_string();
         assert!(error.contains("a file") && error.contains("checksum"), "byte {place}: {error}");
     }
+}
+
+#[test]
+fn no_bit_of_a_footer_changes_a_replay() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let layout = Layout::new(&schema(r#"{"n":{"type":"integer"}}"#)).expect("a layout");
+    let options = WriteOptions { row_group_bytes: 500, ..WriteOptions::new(&[]) };
+    let all = stored(1, (0..60).map(|n| format!("{{\"n\":{n}}}")));
+    let file = seal(&layout, directory.path(), &options, &all);
+    assert!(file.split_offsets.len() > 2);
+    let original = std::fs::read(path(&file)).expect("read");
+    let footer_bytes = u32::from_le_bytes(original[original.len() - 8..][..4].try_into().expect("four bytes")) as usize;
+    let mut unnoticed = 0;
+    for bit in 8 * (original.len() - 8 - footer_bytes)..8 * original.len() {
+        let mut bytes = original.clone();
+        bytes[bit / 8] ^= 1 << (bit % 8);
+        if let Ok(rows) = FileRows::open(Source::memory("a file", bytes.into()), &layout, 30, i64::MAX) {
+            assert_same(&read(rows), &all[29..]);
+            unnoticed += 1;
+        }
+    }
+    // Those by which the checksum is found.
+    assert!(unnoticed < 8 * 50, "{unnoticed}");
 }
 
 proptest! {
@@ -225,7 +249,7 @@ fn a_column_whose_name_is_damaged_is_not_read_as_nulls() {
     let layout = Layout::new(&schema).expect("a layout");
     let rows = stored(1, [canonical(&schema, r#"{"remark":"x"}"#).expect("a row")]);
     let file = seal(&layout, directory.path(), &WriteOptions::new(&[]), &rows);
-    let mut bytes = std::fs::read(path(&file)).expect("read");
+    let mut bytes = without_footer_sum(&file);
     let at = memchr::memmem::find(&bytes, b"remark").expect("in the footer");
     bytes[at] ^= 1;
     std::fs::write(path(&file), bytes).expect("written");

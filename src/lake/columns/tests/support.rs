@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use crate::lake::DataFile;
-use crate::lake::columns::{FileName, FileRows, Layout, Sealer, Source, WriteOptions};
+use crate::lake::columns::{FileName, FileRows, Layout, Sealer, Source, WriteOptions, footer};
 use crate::schema::json::{Json, parse};
 use crate::schema::{Schema, push_row};
 
@@ -46,6 +46,14 @@ pub fn seal(layout: &Layout, directory: &Path, options: &WriteOptions, rows: &[S
 
 pub fn path(file: &DataFile) -> &Path {
     Path::new(file.uri.strip_prefix("file://").expect("a local file"))
+}
+
+/// The bytes of a file as it would be had its footer no checksum, like those of earlier versions.
+pub fn without_footer_sum(file: &DataFile) -> Vec<u8> {
+    let mut bytes = std::fs::read(path(file)).expect("read");
+    let key = memchr::memmem::rfind(&bytes, footer::KEY.as_bytes()).expect("in the footer");
+    bytes[key] = b'_';
+    bytes
 }
 
 pub fn read(mut rows: FileRows) -> Vec<Stored> {

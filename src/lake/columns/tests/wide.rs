@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use parquet::file::metadata::ParquetMetaDataReader;
 
-use super::support::{Stored, assert_same, path, read, read_file, schema, seal, stored};
+use super::support::{Stored, assert_same, path, read, read_file, schema, seal, stored, without_footer_sum};
 use crate::lake::DataFile;
 use crate::lake::columns::{FileRows, Layout, Source, WriteOptions, merge};
 
@@ -80,7 +80,7 @@ fn a_reader_holds_the_rows_of_a_wide_group_or_its_decoders_whichever_are_less() 
 fn a_footer_that_counts_wrong_costs_no_row() {
     let (directory, layout) = (tempfile::tempdir().expect("a directory"), layout());
     let all = rows(1, 50);
-    let whole = std::fs::read(path(&seal(&layout, directory.path(), &WriteOptions::new(&[]), &all))).expect("read");
+    let whole = without_footer_sum(&seal(&layout, directory.path(), &WriteOptions::new(&[]), &all));
     let footer_bytes = u32::from_le_bytes(whole[whole.len() - 8..][..4].try_into().expect("four bytes")) as usize;
     // Thrift's "the next field, of 64 bits", and 50: the count of the file is the first of these, that of the row group the last.
     let counts: Vec<usize> =
@@ -92,7 +92,9 @@ fn a_footer_that_counts_wrong_costs_no_row() {
         let damaged = Bytes::from(damaged);
         let footer = ParquetMetaDataReader::new().parse_and_finish(&damaged).expect("a footer");
         assert_eq!((footer.file_metadata().num_rows(), footer.row_group(0).num_rows()), said);
-        let found = FileRows::open(Source::memory("damaged", damaged), &layout, i64::MIN, i64::MAX).expect("opens");
-        assert_same(&read(found), &all);
+        for (from, skipped) in [(i64::MIN, 0), (10, 9), (30, 29)] {
+            let found = FileRows::open(Source::memory("damaged", damaged.clone()), &layout, from, i64::MAX);
+            assert_same(&read(found.expect("opens")), &all[skipped..]);
+        }
     }
 }

@@ -194,6 +194,25 @@ fn what_is_erased_right_before_a_stop_leaves_the_table_with_it() {
 }
 
 #[test]
+fn a_file_that_lacks_rows_is_neither_replayed_nor_written_anew() {
+    let (dir, other) = (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
+    let [file, shorter] = [(&dir, 91), (&other, 61)].map(|(dir, end)| {
+        append(dir.path(), &[], 1..end);
+        let mut here = rig(dir.path(), &[], None, true);
+        here.flush();
+        here.lake.view("t").expect("there").files[0].path.clone().expect("here")
+    });
+    erase(dir.path(), &[], vec![7]);
+    let here = rig(dir.path(), &[], None, true);
+    std::fs::copy(shorter, file).expect("replaced");
+    let replayed = here.lake.archive().rows(here.record.id, 1, 91, &mut |_, _, _| true);
+    for error in [replayed.expect_err("a gap"), here.lake.purge("t").expect_err("rows are missing").to_string()] {
+        assert!(error.contains("has 60 rows and was written with 90"), "{error}");
+    }
+    assert_eq!(here.table_rows(), 90);
+}
+
+#[test]
 fn a_restore_before_the_purge_gives_no_erased_row_and_purges_it() {
     let dir = tempfile::tempdir().expect("a directory");
     append(dir.path(), &[], 1..301);
