@@ -131,7 +131,9 @@ impl Predicate {
     /// About the memory that a subscriber with this filter takes for it, in bytes.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
-        self.terms.iter().map(|term| (term.texts.len() + 1) * TEXT_BYTES).sum::<usize>() + 5 * self.key.len()
+        let names = self.by_name.keys().map(|name| name.len() + size_of::<(Box<[u8]>, usize)>());
+        let texts = self.terms.iter().map(|term| (term.texts.len() + 1) * TEXT_BYTES);
+        names.chain(texts).sum::<usize>() + 5 * self.key.len()
     }
 
     pub(super) fn terms(&self) -> &[Term] {
