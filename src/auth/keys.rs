@@ -109,6 +109,10 @@ impl KeyFile {
     /// # Errors
     /// When it cannot be read or understood.
     pub fn load(path: &Path) -> Result<Self, AuthError> {
+        if matches!(path.try_exists(), Ok(false)) {
+            let way_out = format!("`streamcast-uring keys add NAME --file {}` makes it", path.display());
+            return Err(AuthError::content(path, format!("there is no such file of keys; {way_out}")));
+        }
         let text = read(path)?;
         let file: Self = serde_json::from_str(&text).map_err(|error| AuthError::content(path, error.to_string()))?;
         for (place, key) in file.keys.iter().enumerate() {
@@ -214,6 +218,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("keys.json");
         assert_eq!(KeyFile::load_or_new(&path).unwrap(), KeyFile::default());
+        assert!(KeyFile::load(&path).unwrap_err().to_string().contains("keys add NAME --file"));
         let file = KeyFile { keys: vec![Key::generate("a", None, None).0, Key::generate("b", None, None).0] };
         file.save(&path).unwrap();
         assert_eq!(KeyFile::load(&path).unwrap(), file);
