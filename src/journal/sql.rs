@@ -183,6 +183,8 @@ fn configure_writer(connection: &Connection, settings: &JournalSettings) -> rusq
     connection.pragma_update(None, "cache_size", -((settings.cache_bytes / 1024).max(64) as i64))?;
     // What is deleted within a page that is written anyway is overwritten with zeros there.
     connection.pragma_update_and_check(None, "secure_delete", "FAST", |_| Ok(()))?;
+    // What a statement needs to be undone would go to a file in /tmp: there may be none, and erased rows are not to leave the data root.
+    connection.pragma_update(None, "temp_store", "MEMORY")?;
     // References are documentation for people; the writer keeps them true.
     connection.pragma_update(None, "foreign_keys", false)?;
     Ok(())

@@ -133,6 +133,7 @@ impl Store {
         }
         self.connection.pragma_update(None, "journal_mode", "wal").map_err(&fail)?;
         self.connection.pragma_update(None, "synchronous", "full").map_err(&fail)?;
+        self.connection.pragma_update(None, "temp_store", "memory").map_err(&fail)?;
         if format < FORMAT {
             let transaction = self.connection.transaction().map_err(&fail)?;
             transaction.execute_batch(TABLES).map_err(&fail)?;

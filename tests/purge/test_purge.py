@@ -2,14 +2,17 @@
 
 import asyncio
 import contextlib
+import ctypes
 import io
 import itertools
 import json
+import os
 import re
 import secrets
 import signal
 import sqlite3
 import sys
+import tempfile
 import unittest
 from pathlib import Path
 
@@ -151,6 +154,25 @@ class Purged(Case):
         self.assertEqual(len(erasures), 1, json.dumps(erasures))
         until(lambda: api.get("/v1/streams/t/erasures").json["erasures"][0]["purgedAt"], "it is not purged again", 150)
         api.close()
+
+
+@contextlib.contextmanager
+def writes_in(directory: str):
+    """Something to read from once a file there is written, even one that has no name (inotify)."""
+    libc, in_modify = ctypes.CDLL(None), 2
+    with open(libc.inotify_init1(os.O_NONBLOCK), "rb", buffering=0) as events:
+        assert libc.inotify_add_watch(events.fileno(), directory.encode(), in_modify) >= 0
+        yield events
+
+
+class Confined(Case):
+    async def test_a_purge_needs_no_directory_but_the_data_root(self):
+        with tempfile.TemporaryDirectory() as temporary, Served(lake=LAKE, env={"SQLITE_TMPDIR": temporary}) as broker:
+            with writes_in(temporary) as events, contextlib.closing(Api(broker.port)) as api:
+                entries = api.insert("t", [{"id": i, "note": "x" * 500} for i in range(2000)]).json["entries"]
+                body = {"entryIds": [entry["id"] for entry in entries], "idempotencyKey": "e"}
+                until(lambda: api.erase("t", **body).json["purgedAt"], "it is not purged", 150)
+                self.assertIsNone(events.read(4096))
 
 
 class Interrupted(Case):
