@@ -156,11 +156,10 @@ pub(super) fn read(
             return Ok(None);
         }
         builder.failure = None;
-        archive
-            .rows(wanted.stream, wanted.from, wanted.until, &mut |offset, ts_us, line| {
-                builder.take(offset, ts_us, line)
-            })
-            .map_err(PageError::Log)?;
+        let mut take = |offset, ts_us, line: &[u8]| builder.take(offset, ts_us, line);
+        if let Err(why) = archive.rows(wanted.stream, wanted.from, wanted.until, &mut take) {
+            builder.failure = Some(PageError::Log(why));
+        }
         if builder.next == wanted.from && builder.has_room() {
             builder.skip_to(wanted.until);
         }
@@ -288,7 +287,7 @@ impl<'a> Builder<'a> {
 
     fn finish(self) -> Result<Page, PageError> {
         match self.failure {
-            // What was read before the hole is good; the next page will find out about it again.
+            // What was read before a hole or a damaged file is good; the next page will find out about it again.
             Some(failure) if self.next == self.wanted.from => Err(failure),
             _ => Ok(Page::Rows {
                 frames: self.frames,

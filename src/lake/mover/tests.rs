@@ -159,23 +159,27 @@ impl Rig {
             .expect("starts")
     }
 
+    fn page(&self, readers: &Readers, from: i64, max_bytes: usize) -> Page {
+        let (reply, answer) = bounded(1);
+        readers.handle().page(PageRequest {
+            stream: self.record.id,
+            from,
+            until: self.record.end_offset,
+            max_bytes,
+            allowance: None,
+            filter: None,
+            asker: None,
+            reply: Box::new(move |page| reply.send(page).unwrap_or_default()),
+        });
+        answer.recv_timeout(std::time::Duration::from_secs(60)).expect("answered")
+    }
+
     /// Ids and offsets of a whole replay from `from`.
     fn replay(&self, from: i64, max_bytes: usize) -> Vec<(i64, i64)> {
         let readers = self.readers();
         let (mut next, mut all) = (from, Vec::new());
         loop {
-            let (reply, answer) = bounded(1);
-            readers.handle().page(PageRequest {
-                stream: self.record.id,
-                from: next,
-                until: self.record.end_offset,
-                max_bytes,
-                allowance: None,
-                filter: None,
-                asker: None,
-                reply: Box::new(move |page| reply.send(page).unwrap_or_default()),
-            });
-            let page = answer.recv_timeout(std::time::Duration::from_secs(60)).expect("answered");
+            let page = self.page(&readers, next, max_bytes);
             let Page::Rows { frames, next: after, done, .. } = page else { panic!("{page:?}") };
             let mut rest = &frames[..];
             while !rest.is_empty() {
@@ -388,6 +392,20 @@ fn a_sealed_file_that_was_cut_does_not_get_into_the_table() {
     assert!(matches!(here.lake.publish("t"), Err(MoverError::FileGone { .. })));
     std::fs::write(&file, whole).expect("put back");
     here.lake.publish("t").expect("published");
+}
+
+#[test]
+fn a_replay_gives_every_row_before_a_damaged_file() {
+    let dir = tempfile::tempdir().expect("a directory");
+    append(dir.path(), &[], 1..251);
+    let mut here = rig(dir.path(), &[], None, false);
+    here.flush();
+    let second = Arc::clone(&here.lake.view("t").expect("there").files[1]);
+    std::fs::write(second.path.as_ref().expect("here"), "damaged").expect("written");
+    let readers = here.readers();
+    let page = here.page(&readers, 1, 1 << 20);
+    assert!(matches!(page, Page::Rows { next, done: false, .. } if next == second.start), "{page:?}");
+    assert!(matches!(here.page(&readers, second.start, 1 << 20), Page::Failed(_)));
 }
 
 #[test]
