@@ -91,6 +91,7 @@ pub fn failed(error: &LifeError) -> Exit {
         | LifeError::Deleting { .. }
         | LifeError::Replica { .. }
         | LifeError::Buffered { .. }
+        | LifeError::SkipsAll { .. }
         | LifeError::Journal(JournalError::Name(_) | JournalError::Differs { .. }) => Exit::Usage,
         _ => Exit::File,
     };

@@ -7,8 +7,8 @@ use arrow::array::{
     Array, ArrayRef, AsArray as _, FixedSizeBinaryArray, ListArray, MapArray, RecordBatch, StructArray, make_array,
     new_null_array,
 };
-use arrow::buffer::OffsetBuffer;
-use arrow::compute::{CastOptions, cast_with_options};
+use arrow::buffer::{BooleanBuffer, OffsetBuffer};
+use arrow::compute::{CastOptions, cast_with_options, filter};
 use arrow::datatypes::{DataType, Field, Fields, Float64Type, TimeUnit};
 use arrow::error::ArrowError;
 use arrow::util::display::FormatOptions;
@@ -53,7 +53,7 @@ pub(super) fn array(array: &ArrayRef, field: &Field) -> Result<ArrayRef, String>
         (DataType::Struct(_), DataType::Struct(fields)) => structure(array.as_struct(), fields, field),
         (DataType::List(_), DataType::List(item)) => {
             let list = array.as_list::<i32>();
-            let (offsets, items) = trimmed(list.offsets(), list.values());
+            let (offsets, items) = shown(list).map_err(refused)?;
             let items = self::array(&items, item)?;
             let list = ListArray::try_new(item.clone(), offsets, items, list.nulls().cloned());
             Ok(Arc::new(list.map_err(refused)?))
@@ -69,12 +69,16 @@ pub(super) fn array(array: &ArrayRef, field: &Field) -> Result<ArrayRef, String>
             let map = MapArray::try_new(entries.clone(), offsets, both, map.nulls().cloned(), false);
             Ok(Arc::new(map.map_err(refused)?))
         }
-        (DataType::LargeList(_) | DataType::FixedSizeList(_, _), DataType::List(item)) => {
-            let inner = match array.data_type() {
-                DataType::LargeList(inner) | DataType::FixedSizeList(inner, _) => inner.clone(),
-                _ => item.clone(),
-            };
-            self::array(&cast(array, &DataType::List(inner)).map_err(refused)?, field)
+        (
+            DataType::LargeList(inner)
+            | DataType::FixedSizeList(inner, _)
+            | DataType::ListView(inner)
+            | DataType::LargeListView(inner),
+            DataType::List(_),
+        ) => {
+            // Never the type that is wanted, which would pass with all that its nulls hide.
+            let any = Field::new("", inner.data_type().clone(), true);
+            self::array(&cast(array, &DataType::List(any.into())).map_err(refused)?, field)
         }
         (DataType::Binary | DataType::LargeBinary | DataType::BinaryView, DataType::FixedSizeBinary(width)) => {
             fixed(&cast(array, &DataType::Binary).map_err(refused)?, *width, field)
@@ -98,6 +102,18 @@ fn trimmed(offsets: &OffsetBuffer<i32>, items: &ArrayRef) -> (OffsetBuffer<i32>,
     }
     let moved: Vec<i32> = offsets.iter().map(|end| end - first).collect();
     (OffsetBuffer::new(moved.into()), items.slice(first as usize, (last - first) as usize))
+}
+
+/// As [`trimmed`], and without the items of lists that are null. One of a fixed size has as many as any other, and they may be anything.
+fn shown(list: &ListArray) -> Result<(OffsetBuffer<i32>, ArrayRef), ArrowError> {
+    let (offsets, items) = trimmed(list.offsets(), list.values());
+    let lengths = || offsets.lengths().enumerate().map(|(at, length)| (length, list.is_valid(at)));
+    if list.null_count() == 0 || lengths().all(|(length, is_valid)| is_valid || length == 0) {
+        return Ok((offsets, items));
+    }
+    let kept: BooleanBuffer = lengths().flat_map(|(length, is_valid)| std::iter::repeat_n(is_valid, length)).collect();
+    let offsets = OffsetBuffer::from_lengths(lengths().map(|(length, is_valid)| if is_valid { length } else { 0 }));
+    Ok((offsets, filter(&items, &kept.into())?))
 }
 
 /// A cast that never makes a null of a value, nor another number of a number; only doubles are rounded to floats.

@@ -219,6 +219,14 @@ pub enum LifeError {
         /// The data root.
         root: std::path::PathBuf,
     },
+    /// More rows were to be passed over than there are.
+    #[error("--skip-rows is {skipped}, and the files have {rows} rows; it counts from the first file that is named")]
+    SkipsAll {
+        /// How many were to be passed over.
+        skipped: u64,
+        /// How many there are.
+        rows: u64,
+    },
     /// No offsets are left.
     #[error("the offsets of stream {stream:?} are used up")]
     Exhausted {

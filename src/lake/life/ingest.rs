@@ -180,6 +180,9 @@ impl Loader<'_> {
             loading.bytes = before + size;
             progress(loading);
         }
+        if skip > 0 {
+            return Err(LifeError::SkipsAll { skipped: load.skip_rows, rows: load.skip_rows - skip });
+        }
         self.commit((load.sources.len(), 0), committed)
     }
 

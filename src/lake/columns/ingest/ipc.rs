@@ -24,6 +24,9 @@ const MAX_MESSAGE_BYTES: u64 = 64 << 20;
 /// In front of a compressed buffer: how long it is unpacked.
 const LENGTH_BYTES: u64 = 8;
 
+/// Why a stream is refused that has bytes behind its end: their rows would be left out unnoticed.
+pub(super) const GOES_ON: &str = "it goes on behind the end of its stream; load each stream from a file of its own";
+
 /// Reads pieces of the batches of a file or stream, one after the other.
 pub(super) struct Pieces {
     bytes: Bytes,
@@ -202,7 +205,7 @@ impl Bytes {
         }
         let length = u64::from(u32::from_le_bytes([start[4], start[5], start[6], start[7]]));
         if length == 0 {
-            return Ok(None);
+            return if at + 8 == self.length { Ok(None) } else { Err(GOES_ON.to_owned()) };
         }
         if length > MAX_MESSAGE_BYTES {
             return Err(format!("the message at byte {at} is too long"));

@@ -1,7 +1,7 @@
 //! Sources that have Arrow types: Parquet, and both kinds of Arrow IPC.
 
 use std::collections::VecDeque;
-use std::io::BufReader;
+use std::io::{BufRead as _, BufReader};
 use std::sync::atomic::Ordering;
 
 use arrow::array::RecordBatch;
@@ -16,7 +16,7 @@ use parquet::file::reader::{ChunkReader, Length};
 use super::super::merge::batch_bytes;
 use super::super::{plan, source};
 use super::check::Checker;
-use super::ipc::Pieces;
+use super::ipc::{GOES_ON, Pieces};
 use super::source::{CHUNK_BYTES, CHUNK_ROWS, Counted, OpenError, ReadRows, Refused, Rows};
 
 /// Rows that are decoded at a time where nobody knows how long their texts are.
@@ -59,13 +59,21 @@ pub(super) fn arrow(
         return Ok(Box::new(Tables::new(pieces, checker)));
     }
     if is_file {
-        let reader = FileReader::try_new(BufReader::new(file), None).map_err(OpenError::damaged)?;
+        let reader =
+            FileReader::try_new(BufReader::new(file), None).map_err(|error| OpenError::Damaged(reason(&error)))?;
         let checker = checker(&names(&reader.schema()))?;
         return Ok(Box::new(Tables::new(reader, checker)));
     }
-    let reader = StreamReader::try_new(BufReader::new(file), None).map_err(OpenError::damaged)?;
+    let mut reader = StreamReader::try_new(BufReader::new(file), None).map_err(OpenError::damaged)?;
     let checker = checker(&names(&reader.schema()))?;
-    Ok(Box::new(Tables::new(reader, checker)))
+    let batches = std::iter::from_fn(move || {
+        reader.next().or_else(|| match reader.get_mut().fill_buf() {
+            Ok([]) => None,
+            Ok(_) => Some(Err(ArrowError::IpcError(GOES_ON.to_owned()))),
+            Err(error) => Some(Err(error.into())),
+        })
+    });
+    Ok(Box::new(Tables::new(batches, checker)))
 }
 
 fn names(schema: &Schema) -> Vec<String> {

@@ -1,0 +1,88 @@
+#!/usr/bin/env python3
+"""Files as pyarrow writes them, odd or damaged: `ingest` loads every row as it is, or none."""
+
+import io
+import json
+import os
+import subprocess
+import sys
+import tempfile
+import unittest
+from pathlib import Path
+
+import pyarrow as pa
+import pyarrow.feather
+import pyarrow.parquet
+
+PROGRAM = os.environ["STREAMCAST_BIN"]
+PLAIN = {"i": {"type": "integer"}, "s": {"type": "string"}}
+TABLE = pa.table({"i": range(3000), "s": ["a"] * 3000})
+CATEGORIES = TABLE.set_column(1, "s", TABLE["s"].dictionary_encode())
+
+
+def as_stream(table: pa.Table) -> bytes:
+    out = io.BytesIO()
+    with pa.ipc.new_stream(out, table.schema) as writer:
+        writer.write_table(table)
+    return out.getvalue()
+
+
+def ingest(properties: dict, source: bytes, *options: str) -> tuple[subprocess.CompletedProcess, list[dict]]:
+    """What the command says of a file for a new stream, and the rows of that afterwards."""
+    with tempfile.TemporaryDirectory(prefix="sources-") as directory:
+        home = Path(directory)
+        required = [name for name, column in properties.items() if "null" not in column["type"]]
+        (home / "schema.json").write_text(json.dumps({"type": "object", "properties": properties, "required": required}))
+        (home / "source").write_bytes(source)
+        subprocess.run([PROGRAM, "create", "t", "--schema", "schema.json"], cwd=home, capture_output=True, check=True)
+        done = subprocess.run([PROGRAM, "ingest", "t", "source", *options], cwd=home, capture_output=True, text=True)
+        files = home.rglob("ingested/*.parquet")
+        return done, [row for file in files for row in pyarrow.parquet.read_table(file, columns=list(properties)).to_pylist()]
+
+
+class Sources(unittest.TestCase):
+    def loads(self, properties: dict, source: bytes, table: pa.Table, *options: str) -> None:
+        done, rows = ingest(properties, source, *options)
+        self.assertEqual(done.returncode, 0, done.stderr)
+        self.assertEqual(rows, table.to_pylist())
+
+    def is_refused(self, properties: dict, source: bytes, words: str, *options: str) -> None:
+        done, rows = ingest(properties, source, *options)
+        self.assertEqual((done.returncode > 0, len(rows)), (True, 0), done.stderr)
+        self.assertIn(words, done.stderr)
+
+    def test_checksums_of_pages_are_compared(self):
+        out = io.BytesIO()
+        pyarrow.parquet.write_table(TABLE, out, compression="none", use_dictionary=False, write_page_checksum=True)
+        source = bytearray(out.getvalue())
+        self.loads(PLAIN, source, TABLE)
+        source[5000] ^= 1
+        self.is_refused(PLAIN, source, "checksum")
+
+    def test_nothing_behind_the_end_of_a_stream_is_left_out(self):
+        for table in (TABLE, CATEGORIES):
+            self.loads(PLAIN, as_stream(table), TABLE)
+            self.is_refused(PLAIN, as_stream(table[:1000]) + as_stream(table[1000:]), "behind the end of its stream")
+
+    def test_what_lists_that_are_null_hide_does_not_count(self):
+        properties = {"l": {"type": ["array", "null"], "items": {"type": "number"}}}
+        for kind in (pa.list_(pa.float64(), 2), pa.list_view(pa.float64()), pa.large_list_view(pa.float64())):
+            table = pa.table({"l": pa.array([[1, 2], None, [3, 4]], kind)})
+            self.loads(properties, as_stream(table), table)
+            self.is_refused(properties, as_stream(pa.table({"l": pa.array([None, [1, None]], kind)})), "row 2 ")
+
+    def test_compressed_dictionaries_are_refused_with_a_way_out(self):
+        out = io.BytesIO()
+        pyarrow.feather.write_feather(CATEGORIES, out, compression="lz4")
+        self.is_refused(PLAIN, out.getvalue(), "or as parquet")
+
+    def test_no_more_rows_are_passed_over_than_there_are(self):
+        self.loads(PLAIN, as_stream(TABLE), TABLE[:0], "--skip-rows", "3000")
+        self.is_refused(PLAIN, as_stream(TABLE), "the files have 3000 rows", "--skip-rows", "3001")
+
+
+if __name__ == "__main__":
+    result = unittest.main(exit=False).result
+    failed = len(result.failures) + len(result.errors)
+    print(f"{result.testsRun - failed} passed, {failed} failed, 0 skipped")
+    sys.exit(failed > 0)
