@@ -2,7 +2,7 @@
 
 use super::exit::Exit;
 use super::life::{Kept, RootArgs, failed, opened, span_or_none};
-use super::tell::tell;
+use super::tell::{note, tell};
 use super::times::span;
 use crate::lake::life::Passed;
 
@@ -44,13 +44,13 @@ pub fn run(args: Args) -> Exit {
             "the whole history of {stream:?} is guarded; take [registry.history_guards.{stream}] out of the configuration first"
         ));
     }
-    match root.retain(&args.name, window_us.flatten()) {
-        Ok(()) => match window_us.flatten() {
-            Some(us) => tell(format_args!("{} keeps rows for {}", args.name, span(us))),
-            None => tell(format_args!("{} keeps rows for ever", args.name)),
-        },
-        Err(error) => failed(&error),
+    if let Err(error) = root.retain(&args.name, window_us.flatten()) {
+        return failed(&error);
     }
+    if let Some(floor) = root.report(&args.name).ok().and_then(|report| report.pending_floor) {
+        note(format_args!("rows below offset {floor} are cut off already, and go all the same"));
+    }
+    tell(format_args!("{} keeps rows for {}", args.name, window_us.flatten().map_or("ever".to_owned(), span)))
 }
 
 fn told(name: &str, passed: &Passed) -> String {

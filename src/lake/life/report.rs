@@ -182,7 +182,7 @@ fn tell(passed: &Passed, verb: &str) -> Option<String> {
     match passed {
         Passed::Nothing => None,
         Passed::CutOff { floor, .. } => Some(format!("rows below offset {floor} {verb} cut off")),
-        Passed::Deleted { floor, .. } => Some(format!("files below offset {floor} {verb} deleted")),
+        Passed::Deleted { floor, .. } => Some(format!("files below offset {floor} {verb} deleted from the table")),
     }
 }
 
