@@ -11,8 +11,9 @@ use super::common::{Signals, runtime};
 use super::exit::Exit;
 use super::life::{RootArgs, failed};
 use super::tell::{note, show, tell};
+use crate::lake::catalog::CatalogError;
 use crate::lake::columns::ingest::Format;
-use crate::lake::life::{Load, Loaded, Loading};
+use crate::lake::life::{LifeError, Load, Loaded, Loading};
 
 /// How often the line with the progress is written.
 const REFRESH: Duration = Duration::from_millis(200);
@@ -102,7 +103,14 @@ pub fn run(args: Args) -> Exit {
         Ok(Ok(_)) if args.quiet => Exit::Done,
         Ok(Ok(loaded)) => tell(format_args!("{}: {}", args.name, loaded_text(loaded.start, loaded.end, bar.seconds()))),
         Ok(Err(error)) => {
-            told(&args, error.loaded);
+            match (&*error.cause, error.loaded) {
+                (LifeError::Catalog(CatalogError::Unsure { .. }), Some(Loaded { start, .. })) => note(format_args!(
+                    "it is not known what was loaded; once the disk is well, `show {}` tells the next offset, and as many rows \
+                     are loaded as that is above {start}",
+                    args.name
+                )),
+                (_, loaded) => told(&args, loaded),
+            }
             failed(&error.cause)
         }
         Err(cause) if cause.is::<Asked>() => {

@@ -82,3 +82,5 @@ pub use crate::stream::record::{StreamRecord, StreamSpec};
 
 #[cfg(test)]
 mod tests;
+#[cfg(test)]
+pub(crate) use tests::fault;

@@ -6,7 +6,7 @@ mod declare;
 mod erase;
 mod evict;
 mod failure;
-pub(super) mod fault;
+pub(crate) mod fault;
 mod insert;
 mod limits;
 mod loss;

@@ -15,6 +15,20 @@ pub enum CatalogError {
         /// What SQLite said.
         source: rusqlite::Error,
     },
+    /// A change has failed, and the disk refuses to see to it that it stays undone.
+    #[error(
+        "cannot {action} in the catalog {}: {source}; if the disk does not recover before this process ends, the next one may \
+         find it done",
+        .path.display()
+    )]
+    Unsure {
+        /// What was being done.
+        action: &'static str,
+        /// The catalog's file.
+        path: PathBuf,
+        /// What SQLite said.
+        source: rusqlite::Error,
+    },
     /// The file is a database of something else, or of a newer version.
     #[error(
         "{} is no catalog that this version knows (application id {application_id:#x}, format {format}); run the \

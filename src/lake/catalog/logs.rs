@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use rusqlite::{Connection, Transaction, params};
+use rusqlite::{Transaction, params};
 
 use super::error::CatalogError;
 use super::store::{Catalog, discard};
@@ -34,7 +34,7 @@ impl Catalog {
     /// # Errors
     /// When SQLite refuses.
     pub fn ensure_log(&self, log: &NewLog<'_>) -> Result<Arc<LogView>, CatalogError> {
-        let mut connection = self.lock();
+        let mut database = self.lock();
         let known = self.logs(log.stream);
         // Most often it is there, and nothing has to be written.
         if known.iter().all(|known| known.stream_id.as_deref() == Some(log.stream_id))
@@ -43,12 +43,16 @@ impl Catalog {
             return Ok(Arc::clone(found));
         }
         let (own, others): (Vec<_>, Vec<_>) = known.iter().partition(|known| known.is_of(log.stream_id));
-        let id = record(&mut connection, &self.root, log, &others).map_err(self.fail("record a log"))?;
+        let (view, own) = database.write("record a log", |transaction| {
+            let id = record(transaction, &self.root, log, &others)?;
+            let own: rusqlite::Result<Vec<_>> = own.iter().map(|known| self.view(transaction, known.id)).collect();
+            Ok((self.view(transaction, id)?, own?))
+        })?;
         others.iter().for_each(|other| self.forget_view(other.id));
         for known in own {
-            self.reload(&connection, known.id)?;
+            self.show(known);
         }
-        self.reload(&connection, id)
+        Ok(self.show(view))
     }
 
     /// Forgets a log with all its files, which somebody else has deleted.
@@ -56,13 +60,8 @@ impl Catalog {
     /// # Errors
     /// When SQLite refuses.
     pub fn remove_log(&self, log: LogId) -> Result<(), CatalogError> {
-        let mut connection = self.lock();
-        let remove = |connection: &mut Connection| {
-            let transaction = connection.transaction()?;
-            forget(&transaction, log)?;
-            transaction.commit()
-        };
-        remove(&mut connection).map_err(self.fail("remove a log"))?;
+        let mut database = self.lock();
+        database.write("remove a log", |transaction| forget(transaction, log))?;
         self.forget_view(log);
         Ok(())
     }
@@ -70,19 +69,18 @@ impl Catalog {
 
 /// Writes a log down, and `others` of its name out.
 fn record(
-    connection: &mut Connection,
+    transaction: &Transaction<'_>,
     root: &Path,
     log: &NewLog<'_>,
     others: &[&Arc<LogView>],
 ) -> rusqlite::Result<LogId> {
-    let transaction = connection.transaction()?;
     for other in others {
         for file in other.files.iter().filter(|file| file.published && !file.is_shared()) {
             if let Some(path) = &file.path {
-                discard(&transaction, other.id, &local_uri(path), now_us())?;
+                discard(transaction, other.id, &local_uri(path), now_us())?;
             }
         }
-        forget(&transaction, other.id)?;
+        forget(transaction, other.id)?;
     }
     // Logs that were recorded before there were ids here.
     transaction.execute("UPDATE logs SET stream_id = ?2 WHERE stream = ?1", [log.stream, log.stream_id])?;
@@ -97,9 +95,7 @@ fn record(
                VALUES (?1, ?2, ?3, ?4, ?5, ?5, ?5, ?6)
                ON CONFLICT (stream, name) DO UPDATE SET location = excluded.location RETURNING id";
     let values = params![log.stream, log.stream_id, log.name, log.location, log.start_offset, now_us()];
-    let id = transaction.query_row(sql, values, |row| row.get(0))?;
-    transaction.commit()?;
-    Ok(LogId(id))
+    transaction.query_row(sql, values, |row| row.get(0)).map(LogId)
 }
 
 fn forget(transaction: &Transaction<'_>, log: LogId) -> rusqlite::Result<()> {

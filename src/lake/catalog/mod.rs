@@ -4,6 +4,7 @@
 //! the files in between (docs/storage.md). Every change is one synced transaction, and readers work with immutable
 //! views, so that a replay never waits for a merge.
 
+mod database;
 mod error;
 mod logs;
 mod purges;

@@ -26,8 +26,9 @@ impl Catalog {
     /// When SQLite refuses.
     pub fn rewritten_through(&self, log: LogId) -> Result<Option<i64>, CatalogError> {
         let sql = "SELECT through FROM purges WHERE log = ?1";
-        let through = self.lock().query_row(sql, [log.0], |row| row.get(0)).optional();
-        through.map_err(self.fail("read how far a log is purged"))
+        self.lock().read("read how far a log is purged", |connection| {
+            connection.query_row(sql, [log.0], |row| row.get(0)).optional()
+        })
     }
 
     /// No file of the log holds rows that erasures up to `through` took; `uris` are files that are not the log's any more
@@ -37,26 +38,21 @@ impl Catalog {
     /// # Errors
     /// When SQLite refuses.
     pub fn condemn(&self, log: LogId, through: i64, uris: &[String]) -> Result<(), CatalogError> {
-        let mut connection = self.lock();
-        let mut write = || -> rusqlite::Result<()> {
-            let transaction = connection.transaction()?;
-            {
-                let before = "SELECT coalesce(max(through) + 1, 0) FROM purges WHERE log = ?1";
-                let marker: i64 = transaction.query_row(before, [log.0], |row| row.get(0))?;
-                let mut insert = transaction
-                    .prepare_cached("INSERT OR IGNORE INTO condemned (log, uri, marker) VALUES (?1, ?2, ?3)")?;
-                for uri in uris {
-                    insert.execute(params![log.0, uri, marker])?;
-                }
+        self.lock().write("note files with erased rows", |transaction| {
+            let before = "SELECT coalesce(max(through) + 1, 0) FROM purges WHERE log = ?1";
+            let marker: i64 = transaction.query_row(before, [log.0], |row| row.get(0))?;
+            let mut insert =
+                transaction.prepare_cached("INSERT OR IGNORE INTO condemned (log, uri, marker) VALUES (?1, ?2, ?3)")?;
+            for uri in uris {
+                insert.execute(params![log.0, uri, marker])?;
             }
             transaction.execute(
                 "INSERT INTO purges (log, through) VALUES (?1, ?2)
                  ON CONFLICT DO UPDATE SET through = max(through, excluded.through)",
                 params![log.0, through],
             )?;
-            transaction.commit()
-        };
-        write().map_err(self.fail("note files with erased rows"))
+            Ok(())
+        })
     }
 
     /// The condemned files of a log that are not known to be deleted.
@@ -64,12 +60,10 @@ impl Catalog {
     /// # Errors
     /// When SQLite refuses.
     pub fn condemned(&self, log: LogId) -> Result<Vec<String>, CatalogError> {
-        let connection = self.lock();
-        let read = || -> rusqlite::Result<Vec<String>> {
+        self.lock().read("read files with erased rows", |connection| {
             let mut statement = connection.prepare_cached("SELECT uri FROM condemned WHERE log = ?1")?;
             statement.query_map([log.0], |row| row.get(0))?.collect()
-        };
-        read().map_err(self.fail("read files with erased rows"))
+        })
     }
 
     /// The offset from which on the erasures are whose rows the condemned files of a log may hold.
@@ -78,7 +72,8 @@ impl Catalog {
     /// When SQLite refuses.
     pub fn first_condemned(&self, log: LogId) -> Result<Option<i64>, CatalogError> {
         let sql = "SELECT min(marker) FROM condemned WHERE log = ?1";
-        self.lock().query_row(sql, [log.0], |row| row.get(0)).map_err(self.fail("read files with erased rows"))
+        self.lock()
+            .read("read files with erased rows", |connection| connection.query_row(sql, [log.0], |row| row.get(0)))
     }
 
     /// Condemned files are deleted.
@@ -86,17 +81,14 @@ impl Catalog {
     /// # Errors
     /// When SQLite refuses.
     pub fn forget_condemned(&self, log: LogId, uris: &[String]) -> Result<(), CatalogError> {
-        let mut connection = self.lock();
-        let mut write = || -> rusqlite::Result<()> {
-            let transaction = connection.transaction()?;
+        self.lock().write("forget files with erased rows", |transaction| {
             for uri in uris {
                 transaction
                     .prepare_cached("DELETE FROM condemned WHERE log = ?1 AND uri = ?2")?
                     .execute(params![log.0, uri])?;
             }
-            transaction.commit()
-        };
-        write().map_err(self.fail("forget files with erased rows"))
+            Ok(())
+        })
     }
 
     /// Moves the write-ahead log into the file and empties it, so that nothing of what was deleted is left in it.
@@ -104,7 +96,7 @@ impl Catalog {
     /// # Errors
     /// When SQLite refuses.
     pub fn empty_log(&self) -> Result<(), CatalogError> {
-        let emptied = self.lock().query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(()));
-        emptied.map_err(self.fail("empty the write-ahead log"))
+        let sql = "PRAGMA wal_checkpoint(TRUNCATE)";
+        self.lock().read("empty the write-ahead log", |connection| connection.query_row(sql, [], |_| Ok(())))
     }
 }

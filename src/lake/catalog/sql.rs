@@ -89,6 +89,10 @@ pub(super) fn open(path: &Path) -> Result<Connection, CatalogError> {
         return Err(CatalogError::Foreign { path: path.to_owned(), application_id, format });
     }
     configure(&connection).map_err(fail("choose settings"))?;
+    // The log of a process whose last sync failed may have what is in memory alone, and nothing is to be built on that.
+    if let Err(error) = connection.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |_| Ok(())) {
+        tracing::warn!(%error, catalog = %path.display(), "the write-ahead log cannot be moved into the catalog yet");
+    }
     for (step, tables) in FORMATS.iter().enumerate().skip(format.max(0) as usize) {
         let next = step + 1;
         let sql = format!(
@@ -97,6 +101,12 @@ pub(super) fn open(path: &Path) -> Result<Connection, CatalogError> {
         connection.execute_batch(&sql).map_err(fail("bring the tables to the current format"))?;
     }
     Ok(connection)
+}
+
+/// A transaction that changes nothing, and overwrites what a failed COMMIT has left in the write-ahead log: this pragma writes its
+/// page whatever it was.
+pub(super) fn void(connection: &Connection) -> rusqlite::Result<()> {
+    connection.pragma_update(None, "user_version", FORMATS.len() as i32)
 }
 
 fn configure(connection: &Connection) -> rusqlite::Result<()> {

@@ -6,9 +6,10 @@ use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 
 use rusqlite::{Connection, ErrorCode, OptionalExtension as _, Params, Transaction, params};
 
+use super::database::Database;
 use super::error::CatalogError;
 use super::rows::{self, FILE_COLUMNS};
-use super::sql::{self, CATALOG_FILE};
+use super::sql::CATALOG_FILE;
 use super::view::{LogId, LogView, Tier};
 use crate::lake::data_file::DataFile;
 use crate::lake::store::local_uri;
@@ -49,15 +50,14 @@ pub struct Intent {
 /// The open catalog. Shared by all tasks of a process; the data root's lock keeps other processes away.
 pub struct Catalog {
     pub(super) root: PathBuf,
-    path: PathBuf,
-    connection: Mutex<Connection>,
+    database: Mutex<Database>,
     logs: RwLock<HashMap<LogId, Arc<LogView>>>,
     writer_epoch: u64,
 }
 
 impl std::fmt::Debug for Catalog {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Catalog").field("path", &self.path).finish_non_exhaustive()
+        f.debug_struct("Catalog").field("root", &self.root).finish_non_exhaustive()
     }
 }
 
@@ -67,24 +67,21 @@ impl Catalog {
     /// # Errors
     /// When SQLite refuses, or the file is of something else.
     pub fn open(root: &Path) -> Result<Self, CatalogError> {
-        let path = root.join(CATALOG_FILE);
-        let mut connection = sql::open(&path)?;
+        let mut database = Database::open(root.join(CATALOG_FILE))?;
+        let action = "begin a writer epoch";
+        let number = |connection: &Connection, sql| connection.query_row(sql, [now_us() / 1000], |row| row.get(0));
         let sql = "UPDATE meta SET writer_epoch = max(writer_epoch + 1, ?1) RETURNING writer_epoch";
-        let epoch = match written(&mut connection, sql, [now_us() / 1000]) {
+        let epoch: i64 = match database.write(action, |transaction| number(transaction, sql)) {
             // What is there can be read nevertheless, and the clock sees to it that whoever comes next has a higher one.
-            Err(error) if error.sqlite_error_code() == Some(ErrorCode::DiskFull) => {
-                tracing::warn!(%error, catalog = %path.display(), "a writer epoch is not recorded");
-                let sql = "SELECT max(writer_epoch + 1, ?1) FROM meta";
-                connection.query_row(sql, [now_us() / 1000], |row| row.get(0))
+            Err(CatalogError::Sql { source, path, .. }) if source.sqlite_error_code() == Some(ErrorCode::DiskFull) => {
+                tracing::warn!(error = %source, catalog = %path.display(), "a writer epoch is not recorded");
+                database.read(action, |connection| number(connection, "SELECT max(writer_epoch + 1, ?1) FROM meta"))?
             }
-            epoch => epoch,
+            epoch => epoch?,
         };
-        let epoch: i64 =
-            epoch.map_err(|source| CatalogError::Sql { action: "begin a writer epoch", path: path.clone(), source })?;
         let catalog = Self {
             root: root.to_owned(),
-            path,
-            connection: Mutex::new(connection),
+            database: Mutex::new(database),
             logs: RwLock::default(),
             writer_epoch: epoch.max(0) as u64,
         };
@@ -133,7 +130,7 @@ impl Catalog {
         let sql = "INSERT OR REPLACE INTO intents (path, log, tier, start_offset, end_offset, created_us)
                    VALUES (?1, ?2, ?3, ?4, ?5, ?6)";
         let values = params![relative, log.0, tier.as_str(), range.0, range.1, now_us()];
-        self.lock().execute(sql, values).map(|_| ()).map_err(self.fail("note a file"))
+        self.execute("note a file", sql, values)
     }
 
     /// Notes what is in the file at `path` before a table is told to take it for those of its range.
@@ -144,7 +141,7 @@ impl Catalog {
         let relative = self.relative(path)?;
         let sql = "UPDATE intents SET description = ?2 WHERE path = ?1";
         let values = params![relative, rows::description(file)];
-        self.lock().execute(sql, values).map(|_| ()).map_err(self.fail("describe a file"))
+        self.execute("describe a file", sql, values)
     }
 
     /// Nothing came of the file at `path`, which is deleted.
@@ -153,10 +150,7 @@ impl Catalog {
     /// When SQLite refuses or the path is not UTF-8.
     pub fn forget_intent(&self, path: &Path) -> Result<(), CatalogError> {
         let relative = self.relative(path)?;
-        self.lock()
-            .execute("DELETE FROM intents WHERE path = ?1", [relative])
-            .map(|_| ())
-            .map_err(self.fail("forget a file"))
+        self.execute("forget a file", "DELETE FROM intents WHERE path = ?1", [relative])
     }
 
     /// Files that were to be written, oldest first.
@@ -164,8 +158,7 @@ impl Catalog {
     /// # Errors
     /// When SQLite refuses.
     pub fn intents(&self) -> Result<Vec<Intent>, CatalogError> {
-        let connection = self.lock();
-        let read = || -> rusqlite::Result<Vec<_>> {
+        self.lock().read("read noted files", |connection| {
             let mut statement = connection.prepare_cached(
                 "SELECT log, tier, path, description, created_us, start_offset, end_offset FROM intents
                           ORDER BY created_us",
@@ -183,8 +176,7 @@ impl Catalog {
                 })
             })?;
             rows.collect()
-        };
-        read().map_err(self.fail("read noted files"))
+        })
     }
 
     /// Adds files at the end of a log. Their notes are done with.
@@ -339,8 +331,7 @@ impl Catalog {
     /// # Errors
     /// When SQLite refuses.
     pub fn data_files(&self, log: LogId, starts: &[i64]) -> Result<Vec<DataFile>, CatalogError> {
-        let connection = self.lock();
-        let read = || -> rusqlite::Result<Vec<DataFile>> {
+        self.lock().read("read files", |connection| {
             let sql = "SELECT description FROM files WHERE log = ?1 AND start_offset = ?2";
             let mut statement = connection.prepare_cached(sql)?;
             let mut files = Vec::with_capacity(starts.len());
@@ -350,17 +341,17 @@ impl Catalog {
                 files.extend(text.flatten().as_deref().and_then(rows::parse_description));
             }
             Ok(files)
-        };
-        read().map_err(self.fail("read files"))
+        })
     }
 
-    /// The connection, for a change that is not about one log's files.
-    pub(super) fn lock(&self) -> MutexGuard<'_, Connection> {
-        self.connection.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
+    /// The database. Views are exchanged while it is held, and so in the order of their changes.
+    pub(super) fn lock(&self) -> MutexGuard<'_, Database> {
+        self.database.lock().unwrap_or_else(|poisoned| poisoned.into_inner())
     }
 
-    pub(super) fn fail(&self, action: &'static str) -> impl Fn(rusqlite::Error) -> CatalogError + '_ {
-        move |source| CatalogError::Sql { action, path: self.path.clone(), source }
+    /// A change of one statement that no view shows.
+    pub(super) fn execute(&self, action: &'static str, sql: &str, values: impl Params) -> Result<(), CatalogError> {
+        self.lock().write(action, |transaction| transaction.execute(sql, values).map(drop))
     }
 
     fn change(
@@ -369,14 +360,11 @@ impl Catalog {
         action: &'static str,
         change: impl FnOnce(&Transaction<'_>) -> rusqlite::Result<()>,
     ) -> Result<Arc<LogView>, CatalogError> {
-        let mut connection = self.lock();
-        let commit = || {
-            let transaction = connection.transaction()?;
-            change(&transaction)?;
-            transaction.commit()
-        };
-        commit().map_err(self.fail(action))?;
-        self.reload(&connection, log)
+        let mut database = self.lock();
+        // Read before the commit: after it nothing may fail.
+        let view =
+            database.write(action, |transaction| change(transaction).and_then(|()| self.view(transaction, log)))?;
+        Ok(self.show(view))
     }
 
     fn insert(&self, transaction: &Transaction<'_>, log: LogId, new: &NewFile) -> rusqlite::Result<()> {
@@ -417,14 +405,13 @@ impl Catalog {
     }
 
     fn load(&self) -> Result<(), CatalogError> {
-        let connection = self.lock();
-        let ids = || -> rusqlite::Result<Vec<i64>> {
-            connection.prepare("SELECT id FROM logs")?.query_map([], |row| row.get(0))?.collect()
-        };
-        for id in ids().map_err(self.fail("read the logs"))? {
-            self.reload(&connection, LogId(id))?;
-        }
-        Ok(())
+        self.lock().read("read the logs", |connection| {
+            let mut statement = connection.prepare("SELECT id FROM logs")?;
+            for id in statement.query_map([], |row| row.get(0))? {
+                self.show(self.view(connection, LogId(id?))?);
+            }
+            Ok(())
+        })
     }
 
     /// A log that is recorded no more is not found from here on.
@@ -432,46 +419,39 @@ impl Catalog {
         self.logs.write().unwrap_or_else(|poisoned| poisoned.into_inner()).remove(&log);
     }
 
-    /// Reads a log again and puts its new view in the place of the one before.
-    pub(super) fn reload(&self, connection: &Connection, log: LogId) -> Result<Arc<LogView>, CatalogError> {
-        let read = || -> rusqlite::Result<LogView> {
-            let mut view = connection
-                .prepare_cached(
-                    "SELECT stream, stream_id, name, location, start_offset, sealed_end, published_end FROM logs
+    /// Puts a view in the place of the one before.
+    pub(super) fn show(&self, view: LogView) -> Arc<LogView> {
+        let view = Arc::new(view);
+        self.logs.write().unwrap_or_else(|poisoned| poisoned.into_inner()).insert(view.id, Arc::clone(&view));
+        view
+    }
+
+    /// Reads a log.
+    pub(super) fn view(&self, connection: &Connection, log: LogId) -> rusqlite::Result<LogView> {
+        let mut view = connection
+            .prepare_cached(
+                "SELECT stream, stream_id, name, location, start_offset, sealed_end, published_end FROM logs
                      WHERE id = ?1",
-                )?
-                .query_row([log.0], |row| {
-                    Ok(LogView {
-                        id: log,
-                        stream: row.get(0)?,
-                        stream_id: row.get(1)?,
-                        name: row.get(2)?,
-                        location: row.get(3)?,
-                        start_offset: row.get(4)?,
-                        sealed_end: row.get(5)?,
-                        published_end: row.get(6)?,
-                        files: Vec::new(),
-                    })
-                })?;
-            let sql = format!("SELECT {FILE_COLUMNS} FROM files WHERE log = ?1 ORDER BY start_offset");
-            let mut statement = connection.prepare_cached(&sql)?;
-            let files = statement.query_map([log.0], |row| rows::read_file(&self.root, row).map(Arc::new))?;
-            view.files = files.collect::<rusqlite::Result<_>>()?;
-            Ok(view)
-        };
-        let view = Arc::new(read().map_err(self.fail("read a log"))?);
-        self.logs.write().unwrap_or_else(|poisoned| poisoned.into_inner()).insert(log, Arc::clone(&view));
+            )?
+            .query_row([log.0], |row| {
+                Ok(LogView {
+                    id: log,
+                    stream: row.get(0)?,
+                    stream_id: row.get(1)?,
+                    name: row.get(2)?,
+                    location: row.get(3)?,
+                    start_offset: row.get(4)?,
+                    sealed_end: row.get(5)?,
+                    published_end: row.get(6)?,
+                    files: Vec::new(),
+                })
+            })?;
+        let sql = format!("SELECT {FILE_COLUMNS} FROM files WHERE log = ?1 ORDER BY start_offset");
+        let mut statement = connection.prepare_cached(&sql)?;
+        let files = statement.query_map([log.0], |row| rows::read_file(&self.root, row).map(Arc::new))?;
+        view.files = files.collect::<rusqlite::Result<_>>()?;
         Ok(view)
     }
-}
-
-/// Carries out a statement that returns the number it has written, and commits that: by itself it would be committed when
-/// the row is given back, and nobody would hear of an error.
-fn written(connection: &mut Connection, sql: &str, values: impl Params) -> rusqlite::Result<i64> {
-    let transaction = connection.transaction()?;
-    let number = transaction.query_row(sql, values, |row| row.get(0))?;
-    transaction.commit()?;
-    Ok(number)
 }
 
 fn raise_published(transaction: &Transaction<'_>, log: LogId, end: i64) -> rusqlite::Result<()> {

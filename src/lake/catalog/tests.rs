@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::*;
+use crate::journal::fault::{self, Call};
 use crate::lake::data_file::DataFile;
 
 fn file(root: &Path, start: i64, end: i64) -> NewFile {
@@ -237,4 +238,52 @@ fn another_database_is_refused() {
     let connection = rusqlite::Connection::open(dir.path().join(CATALOG_FILE)).expect("opens");
     connection.execute_batch("CREATE TABLE x (y)").expect("made");
     assert!(matches!(Catalog::open(dir.path()), Err(CatalogError::Foreign { .. })));
+}
+
+/// The offsets of the files of the log, as a process would find them that starts after this one was killed.
+fn found_after_a_kill(root: &Path, log: LogId) -> Vec<(i64, i64)> {
+    let copy = tempfile::tempdir().expect("a directory");
+    for name in [CATALOG_FILE, "lake.db-wal"] {
+        std::fs::copy(root.join(name), copy.path().join(name)).expect("copied");
+    }
+    let view = Catalog::open(copy.path()).expect("opens").log(log).expect("there");
+    view.files.iter().map(|file| (file.start, file.end)).collect()
+}
+
+#[test]
+fn a_change_whose_sync_failed_does_not_come_back() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (root, (catalog, log)) = (dir.path(), open(dir.path()));
+    catalog.append(log, &[file(root, 1, 5), file(root, 5, 9)]).expect("recorded");
+    let _fault = fault::arm(Call::Sync, &root.join("lake.db-wal"), libc::EIO, 1);
+    assert!(matches!(catalog.replace(log, (1, 9), &[file(root, 1, 9)], 0), Err(CatalogError::Sql { .. })));
+    assert_eq!(found_after_a_kill(root, log), [(1, 5), (5, 9)]);
+}
+
+#[test]
+fn nobody_is_answered_while_a_failed_change_may_come_back() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (root, (catalog, log)) = (dir.path(), open(dir.path()));
+    let (wal, merged) = (root.join("lake.db-wal"), [file(root, 1, 9)]);
+    catalog.append(log, &[file(root, 1, 5), file(root, 5, 9)]).expect("recorded");
+    // Writes fail from the sync on: attempts tell how many come before.
+    let spared = (0..100).find(|spared| {
+        let writes = fault::arm_after(*spared, Call::Write, &wal, libc::EIO, usize::MAX);
+        let sync = fault::arm(Call::Sync, &wal, libc::EIO, 1);
+        let replaced = catalog.replace(log, (1, 9), &merged, 0);
+        assert!(replaced.is_err());
+        if sync.has_struck() && found_after_a_kill(root, log) == [(1, 9)] {
+            assert!(matches!(replaced, Err(CatalogError::Unsure { .. })));
+            assert!(
+                catalog.intents().is_err() && catalog.due_trash(1).is_err() && catalog.data_files(log, &[1]).is_err()
+            );
+            return true;
+        }
+        drop((writes, sync));
+        catalog.intents().expect("the disk is well again");
+        false
+    });
+    assert!(spared.is_some());
+    assert_eq!(catalog.data_files(log, &[1, 5]).expect("the disk is well again").len(), 2);
+    assert_eq!(found_after_a_kill(root, log), [(1, 5), (5, 9)]);
 }

@@ -22,16 +22,14 @@ impl Catalog {
     /// # Errors
     /// When SQLite refuses.
     pub fn due_trash(&self, count: usize) -> Result<Vec<Trash>, CatalogError> {
-        let connection = self.lock();
-        let read = || -> rusqlite::Result<Vec<Trash>> {
+        self.lock().read("read what is to be deleted", |connection| {
             let sql = "SELECT uri, log FROM trash WHERE due_us <= ?1 ORDER BY due_us LIMIT ?2";
             let mut statement = connection.prepare_cached(sql)?;
             let rows = statement.query_map(params![now_us(), count as i64], |row| {
                 Ok(Trash { uri: row.get(0)?, log: LogId(row.get(1)?) })
             })?;
             rows.collect()
-        };
-        read().map_err(self.fail("read what is to be deleted"))
+        })
     }
 
     /// Everything of a log that waits to be deleted, due or not.
@@ -39,13 +37,11 @@ impl Catalog {
     /// # Errors
     /// When SQLite refuses.
     pub fn trash_of(&self, log: LogId) -> Result<Vec<Trash>, CatalogError> {
-        let connection = self.lock();
-        let read = || -> rusqlite::Result<Vec<Trash>> {
+        self.lock().read("read what is to be deleted", |connection| {
             let mut statement = connection.prepare_cached("SELECT uri FROM trash WHERE log = ?1")?;
             let rows = statement.query_map([log.0], |row| Ok(Trash { uri: row.get(0)?, log }))?;
             rows.collect()
-        };
-        read().map_err(self.fail("read what is to be deleted"))
+        })
     }
 
     /// Has a file deleted from `due_us` on.
@@ -54,8 +50,7 @@ impl Catalog {
     /// When SQLite refuses.
     pub fn discard(&self, trash: &Trash, due_us: i64) -> Result<(), CatalogError> {
         let sql = "INSERT OR REPLACE INTO trash (uri, log, due_us) VALUES (?1, ?2, ?3)";
-        let written = self.lock().execute(sql, params![trash.uri, trash.log.0, due_us]);
-        written.map(|_| ()).map_err(self.fail("note what is to be deleted"))
+        self.execute("note what is to be deleted", sql, params![trash.uri, trash.log.0, due_us])
     }
 
     /// A file is deleted.
@@ -63,7 +58,6 @@ impl Catalog {
     /// # Errors
     /// When SQLite refuses.
     pub fn forget_trash(&self, uri: &str) -> Result<(), CatalogError> {
-        let deleted = self.lock().execute("DELETE FROM trash WHERE uri = ?1", [uri]);
-        deleted.map(|_| ()).map_err(self.fail("forget what was deleted"))
+        self.execute("forget what was deleted", "DELETE FROM trash WHERE uri = ?1", [uri])
     }
 }

@@ -1,0 +1,69 @@
+//! The catalog's connection: a change that has failed is undone for good before anything is done on that ground.
+//!
+//! When the sync of a COMMIT fails, SQLite goes on without the transaction, but all of it may be in the write-ahead log, and then it is
+//! there again at the next start. Files that were deleted or published meanwhile, as if it had never been, would be the wrong ones.
+//! The next transaction overwrites it. Until one has, the catalog answers nobody, and whoever deletes or publishes asks it first.
+
+use std::path::PathBuf;
+
+use rusqlite::{Connection, ErrorCode, Transaction};
+
+use super::error::CatalogError;
+use super::sql;
+
+/// The open file.
+pub(super) struct Database {
+    connection: Connection,
+    path: PathBuf,
+    /// Whether a change that has failed may come back.
+    is_unsure: bool,
+}
+
+impl Database {
+    pub(super) fn open(path: PathBuf) -> Result<Self, CatalogError> {
+        Ok(Self { connection: sql::open(&path)?, path, is_unsure: false })
+    }
+
+    /// Carries out what changes nothing; `action` is for the error.
+    pub(super) fn read<T>(
+        &mut self,
+        action: &'static str,
+        work: impl FnOnce(&Connection) -> rusqlite::Result<T>,
+    ) -> Result<T, CatalogError> {
+        self.make_sure().and_then(|()| work(&self.connection)).map_err(|source| self.refused(action, source))
+    }
+
+    /// Does `work` in a synced transaction. After an error nothing of it is there, now or after a crash, unless that is
+    /// [`CatalogError::Unsure`].
+    pub(super) fn write<T>(
+        &mut self,
+        action: &'static str,
+        work: impl FnOnce(&Transaction<'_>) -> rusqlite::Result<T>,
+    ) -> Result<T, CatalogError> {
+        let carried_out = self.make_sure().and_then(|()| {
+            let transaction = self.connection.transaction()?;
+            let done = work(&transaction)?;
+            Ok(transaction.commit().map(|()| done))
+        });
+        carried_out.map_err(|source| self.refused(action, source))?.map_err(|source| {
+            // Without room it has not got to its end, and there would be none for the next one either.
+            self.is_unsure = source.sqlite_error_code() != Some(ErrorCode::DiskFull);
+            match self.make_sure() {
+                Ok(()) => self.refused(action, source),
+                Err(_) => CatalogError::Unsure { action, path: self.path.clone(), source },
+            }
+        })
+    }
+
+    fn make_sure(&mut self) -> rusqlite::Result<()> {
+        if self.is_unsure {
+            sql::void(&self.connection)?;
+            self.is_unsure = false;
+        }
+        Ok(())
+    }
+
+    fn refused(&self, action: &'static str, source: rusqlite::Error) -> CatalogError {
+        CatalogError::Sql { action, path: self.path.clone(), source }
+    }
+}
