@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use super::clean::remove;
 use super::error::MoverError;
 use super::evict::{LOCAL_GRACE, due_us};
 use super::plan::{Kind, Part, next_merge};
@@ -139,7 +140,11 @@ pub(super) async fn write(
     };
     let mut file = files.swap_remove(0);
     file.uri = stream.uri(Tier::Compacted, &path);
-    shared.catalog.intend(stream.log, Tier::Compacted, &path, (file.start, file.end))?;
+    if let Err(error) = shared.catalog.intend(stream.log, Tier::Compacted, &path, (file.start, file.end)) {
+        // Every attempt would leave one that nobody knows of.
+        remove(&path)?;
+        return Err(error.into());
+    }
     shared.catalog.describe_intent(&path, &file)?;
     step("compact: the file is noted");
     Ok(NewFile { file, path: Some(path), tier: Tier::Compacted, local: true, published: false })
