@@ -27,6 +27,13 @@ const STOP_PATIENCE: Duration = Duration::from_millis(200);
 /// How long a request waits for another change of its stream, which may wait for a bucket. It has one of few threads meanwhile.
 const CLAIM_PATIENCE: Duration = Duration::from_secs(10);
 
+/// What a stream was to be created with.
+#[derive(Clone, PartialEq)]
+pub(super) struct Asked {
+    declared: StreamConfig,
+    validator: Option<String>,
+}
+
 impl Directory for Streams {
     fn open_to_this_host(&self) -> bool {
         !self.config().auth.any() && self.config().listen.ip().to_canonical().is_loopback()
@@ -49,12 +56,22 @@ impl Directory for Streams {
         if self.is_managed(name) || Streams::catalog(self).find(name).is_some() || Streams::catalog(self).holds(name) {
             return Err(taken());
         }
-        // A stream that is recorded and not served is stopped, and belongs to whoever stopped it.
-        if self.record(name).map_err(|error| failed(&error))?.is_some() {
-            return Err(taken());
-        }
         let declared = StreamConfig { durable: true, ..StreamConfig::new(name, schema.cloned()) };
-        self.start_claimed(&declared, validator).map_err(|error| match error {
+        let asked = Asked { declared, validator: validator.as_ref().map(|first| first.source.clone()) };
+        if self.record(name).map_err(|error| failed(&error))?.is_some() {
+            // Any other stream that is recorded and not served is stopped, and belongs to whoever stopped it.
+            let first = self.unfinished().get(name).cloned().ok_or_else(taken)?;
+            let served = self.start_claimed(&first.declared, None).map_err(|error| failed(&error))?;
+            self.unfinished().remove(name);
+            return if first == asked { Ok(served) } else { Err(taken()) };
+        }
+        let started = self.start_claimed(&asked.declared, validator);
+        if started.is_err() && !matches!(self.record(name), Ok(None)) {
+            self.unfinished().insert(name.to_owned(), asked);
+        } else {
+            self.unfinished().remove(name);
+        }
+        started.map_err(|error| match error {
             BrokerError::Served { .. } => taken(),
             BrokerError::Deleting { .. } => ApiError::unavailable(error.to_string()),
             BrokerError::Reserved { .. } | BrokerError::Journal(JournalError::Name(_)) => {

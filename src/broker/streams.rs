@@ -4,14 +4,16 @@
 //! connections find it. Going is the way back: out of the catalog first, then its publishers are closed, then its
 //! subscribers, and the writer lets go of it when they are gone.
 
+use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed, Ordering::SeqCst};
-use std::sync::{Arc, OnceLock, mpsc};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, mpsc};
 use std::time::{Duration, Instant};
 
 use streamcast_shards::Command;
 use streamcast_shards::inbox::InboxSender;
 
+use super::batches::Asked;
 use super::build::{self, Parts};
 use super::claims::{Claim, Claims};
 use super::error::BrokerError;
@@ -58,6 +60,7 @@ pub struct Streams {
     /// The names whose streams are being changed.
     claims: Claims,
     restraint: Restraint,
+    unfinished: Mutex<HashMap<String, Asked>>,
 }
 
 impl std::fmt::Debug for Streams {
@@ -94,7 +97,14 @@ impl Streams {
             answers,
             claims,
             restraint,
+            unfinished: Mutex::default(),
         }
+    }
+
+    /// Streams that were to be created over HTTP and stay recorded though that has failed, by name. The next request to create one
+    /// completes it, as the next start would.
+    pub(super) fn unfinished(&self) -> MutexGuard<'_, HashMap<String, Asked>> {
+        self.unfinished.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// From here on streams that this registry declares are its own to create, and nobody's to delete.

@@ -11,6 +11,7 @@ use super::error::BrokerError;
 use crate::batches::{ApiError, Directory};
 use crate::client::{Address, ClientError, Options, Publisher, Reply, Subscription};
 use crate::config::{self, Config, StreamConfig};
+use crate::journal::fault::{self, Call};
 use crate::journal::{Deleted, JournalError};
 use crate::lake::LakeError;
 use crate::session::ServedStream;
@@ -215,6 +216,20 @@ fn a_new_stream_that_cannot_be_settled_leaves_its_name_free() {
     std::fs::remove_file(&file).expect("still there");
     running.streams().start(&declared("copy.db")).expect("started");
     assert_eq!(running.publish("copy.db", 1), 1);
+}
+
+#[test]
+fn a_creation_that_failed_half_way_is_completed_by_the_next() {
+    let running = Running::start();
+    let schema = declared("a").schema;
+    let create = |name, schema| running.streams().create(name, schema, None).map(drop).map_err(|error| error.status);
+    for (name, asked_again, answer) in [("a", schema.as_ref(), Ok(())), ("b", None, Err(409))] {
+        let fault = fault::arm(Call::Sync, &running.root.path().join("lake.db-wal"), libc::EIO, usize::MAX);
+        assert_eq!([create(name, schema.as_ref()), create(name, schema.as_ref())], [Err(503); 2]);
+        drop(fault);
+        assert_eq!(create(name, asked_again), answer);
+        assert_eq!((running.publish(name, 7), create(name, schema.as_ref())), (1, Err(409)));
+    }
 }
 
 #[test]
