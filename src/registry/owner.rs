@@ -66,6 +66,8 @@ pub(super) struct Queue {
     /// Whether streams have been brought back to what they shall be.
     pub(super) open: bool,
     pub(super) closing: bool,
+    /// Whether a change that was refused may be there after a restart: the worker sees to that.
+    pub(super) unsure: bool,
     /// Whether a stream came into service during the start, and with it the background work on tables.
     pub(super) maintained: bool,
     /// Whether the worker has ended, or never began.
@@ -321,7 +323,13 @@ impl Registry {
         };
         inner.check(is_new, &accepted)?;
         let key = ReceiptKey { principal: call.principal, key: call.key, digest };
-        store.accept(&accepted.record, &accepted.operation, key, accepted.no_op).map_err(|error| internal(&error))?;
+        if let Err(error) = store.accept(&accepted.record, &accepted.operation, key, accepted.no_op) {
+            if !store.void() {
+                inner.queue().unsure = true;
+                inner.queued.notify_all();
+            }
+            return Err(internal(&error));
+        }
         let receipt = Receipt {
             no_op: accepted.no_op,
             operation_id: accepted.operation.id.clone(),

@@ -294,12 +294,14 @@ impl Store {
     fn transact(&mut self, write: impl FnOnce(&Transaction<'_>) -> rusqlite::Result<()>) -> rusqlite::Result<()> {
         let transaction = self.connection.transaction()?;
         write(&transaction)?;
-        transaction.commit().inspect_err(|_| {
-            // All of it may be in the write-ahead log, and be found there by the next start, unless another one overwrites it.
-            if let Err(error) = self.connection.pragma_update(None, "user_version", FORMAT) {
-                tracing::warn!(%error, "a change of the registry that has failed may be there after a restart");
-            }
-        })
+        transaction.commit()
+    }
+
+    /// Overwrites a change that has failed: all of it may be in the write-ahead log, and be found there by the next start. Returns
+    /// whether the disk has taken that.
+    pub fn void(&mut self) -> bool {
+        // This pragma writes its page whatever it was.
+        self.connection.pragma_update(None, "user_version", FORMAT).is_ok()
     }
 
     fn sql(&self, action: &'static str, source: rusqlite::Error) -> RegistryError {

@@ -82,11 +82,17 @@ impl Drop for Ended<'_> {
 fn next(inner: &Inner) -> Option<String> {
     let mut queue = inner.queue();
     loop {
+        if std::mem::take(&mut queue.unsure) {
+            drop(queue);
+            let is_sure = inner.store().is_none_or(|mut store| store.void());
+            queue = inner.queue();
+            queue.unsure |= !is_sure;
+        }
         if queue.closing {
             return None;
         }
         let left = queue.waiting.front().map(|(_, begin)| begin.saturating_duration_since(Instant::now()));
-        queue = match left {
+        queue = match left.into_iter().chain(queue.unsure.then_some(WRITE_AGAIN)).min() {
             Some(Duration::ZERO) => return queue.waiting.pop_front().map(|(id, _)| id),
             Some(left) => inner.queued.wait_timeout(queue, left).unwrap_or_else(|poisoned| poisoned.into_inner()).0,
             None => inner.queued.wait(queue).unwrap_or_else(|poisoned| poisoned.into_inner()),

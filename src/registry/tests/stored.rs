@@ -1,9 +1,13 @@
 //! The database: what it refuses, and what it forgets.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use super::super::store::{KEPT_OPERATIONS, ReceiptKey, Store};
 use super::super::{Desired, Kind, Registry, RegistryError, Status, declared, rebind};
 use super::fleet::{Fleet, open, settings};
 use super::judged::Rig;
+use crate::journal::fault::{self, Call};
 
 #[test]
 fn a_registry_belongs_to_its_broker_and_to_this_program() {
@@ -115,4 +119,29 @@ fn old_receipts_are_forgotten_and_pending_operations_are_not() {
     assert_eq!(store.receipt("p", "key-1").expect("read"), None);
     let waiting = rig.registry.0.book().records["b"].pending.clone().expect("pending");
     assert_eq!(store.operation(&waiting).expect("read").map(|kept| kept.kind), Some(Kind::Definition));
+}
+
+#[test]
+fn a_change_that_was_refused_is_not_there_after_a_restart() {
+    let rig = Rig::new();
+    let root = &rig.root;
+    let is_found_after_a_kill = || {
+        let copy = tempfile::tempdir().expect("a directory");
+        for name in ["registry.db", "registry.db-wal"] {
+            std::fs::copy(root.path().join(name), copy.path().join(name)).expect("copied");
+        }
+        !Store::open(copy.path(), "primary").expect("a store").1.records.is_empty()
+    };
+    let wal = root.path().join("registry.db-wal");
+    // Writes fail from the sync on: attempts tell how many come before.
+    let has_stayed = (0..100).any(|spared| {
+        let _writes = fault::arm_after(spared, Call::Write, &wal, libc::EIO, usize::MAX);
+        let _syncs = fault::arm(Call::Sync, &wal, libc::EIO, usize::MAX);
+        rig.create("a", "").expect_err("the disk refuses");
+        is_found_after_a_kill()
+    });
+    assert!(has_stayed);
+    super::super::worker::start(rig.registry.0.clone(), Arc::new(rig.fleet.clone()), || {}).expect("a worker");
+    assert!(rig.registry.close(Duration::from_secs(60)));
+    assert!(!is_found_after_a_kill());
 }
