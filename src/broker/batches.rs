@@ -215,7 +215,12 @@ impl Directory for Streams {
             Some(journal_id) => self.lake().documents_may_differ(journal_id),
             None => {}
         }
-        outcome.map_err(|error| unkept(&error))
+        outcome.map_err(|error| {
+            tracing::error!(%error, "a retention cannot be set");
+            ApiError::unavailable(format!(
+                "{error}; the retention may be in effect all the same: ask for it, or set it again"
+            ))
+        })
     }
 
     fn clear(&self, deleted: &Deleted) -> Result<(), ApiError> {
