@@ -104,44 +104,72 @@ fn tell(stream: &Moved, passed: Result<Passed, LifeError>) {
     }
 }
 
-/// Finds files below the table that nothing refers to, and deletes them unless it is a dry run.
+/// Finds the files of a log that nothing refers to, below the table and here, and deletes them unless it is a dry run.
+pub(super) async fn sweep_all(
+    shared: &Arc<Shared>,
+    stream: &Arc<Moved>,
+    dry_run: bool,
+) -> Result<(Swept, Vec<PathBuf>), MoverError> {
+    let _rewriting = stream.rewriting.lock().await;
+    let here = sweep_here(shared, stream, SAFETY_AGE, dry_run).await?;
+    Ok((sweep(shared, stream, dry_run).await?, here))
+}
+
+/// Finds files below the table that nothing refers to, and deletes them unless it is a dry run. The caller holds `rewriting`.
+///
+/// No file is safe by its age alone, which is by another clock. Nothing is merged or published meanwhile, and a seal notes its file
+/// before that has its name: so the catalog is asked once more when the files have been listed.
 pub(super) async fn sweep(shared: &Arc<Shared>, stream: &Arc<Moved>, dry_run: bool) -> Result<Swept, MoverError> {
-    let mut keep: HashSet<String> = stream.view(&shared.catalog)?.files.iter().map(|file| file.uri.clone()).collect();
-    keep.extend(shared.catalog.trash_of(stream.log)?.into_iter().map(|trash| trash.uri));
-    for intent in shared.catalog.intents()?.into_iter().filter(|intent| intent.log == stream.log) {
-        keep.insert(stream.uri(intent.tier, &intent.path));
-    }
     let mut slot = stream.table.lock().await;
     super::recall::find(shared, stream, &mut slot).await?;
     let Some(table) = slot.as_mut() else { return Ok(Swept::default()) };
     table.check_owner(stream.owner.as_ref())?;
-    let condemned = shared.catalog.condemned(stream.log)?.into_iter().collect();
-    Ok(table.sweep(&Sweep { dry_run, min_age: SAFETY_AGE, keep, condemned, ..Sweep::default() }).await?)
+    let (keep, condemned) = (claimed(shared, stream)?, shared.catalog.condemned(stream.log)?.into_iter().collect());
+    let mut swept =
+        table.sweep(&Sweep { dry_run: true, min_age: SAFETY_AGE, keep, condemned, ..Sweep::default() }).await?;
+    let keep = claimed(shared, stream)?;
+    swept.orphans.retain(|orphan| !keep.contains(&orphan.uri));
+    if !dry_run {
+        let uris: Vec<String> = swept.orphans.iter().map(|orphan| orphan.uri.clone()).collect();
+        shared.store.delete_many(&uris).await?;
+    }
+    Ok(swept)
 }
 
-/// Finds files of a log on this machine that nothing refers to, and deletes them unless it is a dry run. Those of a
-/// table that is here, too, are the table's.
+/// The URIs of the files of a log that are noted, in use, or waiting to be deleted; asked for in the order in which they become that.
+fn claimed(shared: &Shared, stream: &Moved) -> Result<HashSet<String>, MoverError> {
+    let noted = shared.catalog.intents()?.into_iter().filter(|intent| intent.log == stream.log);
+    let mut uris: HashSet<String> = noted.map(|intent| stream.uri(intent.tier, &intent.path)).collect();
+    uris.extend(stream.view(&shared.catalog)?.files.iter().map(|file| file.uri.clone()));
+    uris.extend(shared.catalog.trash_of(stream.log)?.into_iter().map(|trash| trash.uri));
+    Ok(uris)
+}
+
+/// As [`sweep`], for the files of a log on this machine. Those of a table that is here, too, are the table's.
 pub(super) async fn sweep_here(
     shared: &Arc<Shared>,
     stream: &Arc<Moved>,
     min_age: Duration,
     dry_run: bool,
 ) -> Result<Vec<PathBuf>, MoverError> {
+    let _table = stream.table.lock().await;
     let (shared, stream) = (Arc::clone(shared), Arc::clone(stream));
     blocking(move || {
+        let mut listed = Vec::new();
+        for directory in stream.directories() {
+            listed.extend(list(&directory)?);
+        }
         let mut known: HashSet<PathBuf> = shared.catalog.intents()?.into_iter().map(|intent| intent.path).collect();
         known.extend(recorded_here(&shared, &stream)?);
         let mut orphans = Vec::new();
-        for directory in stream.directories() {
-            for (path, age) in list(&directory)? {
-                let unfinished = path.to_string_lossy().ends_with(UNFINISHED_SUFFIX);
-                let orphan = unfinished || (!stream.is_local() && !known.contains(&path));
-                if orphan && age >= min_age {
-                    if !dry_run {
-                        remove(&path)?;
-                    }
-                    orphans.push(path);
+        for (path, age) in listed {
+            let unfinished = path.to_string_lossy().ends_with(UNFINISHED_SUFFIX);
+            let orphan = unfinished || (!stream.is_local() && !known.contains(&path));
+            if orphan && age >= min_age {
+                if !dry_run {
+                    remove(&path)?;
                 }
+                orphans.push(path);
             }
         }
         Ok(orphans)

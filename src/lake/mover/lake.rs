@@ -422,10 +422,7 @@ impl Lake {
     /// As [`Lake::flush`].
     pub fn sweep(&self, stream: &str, dry_run: bool) -> Result<(Swept, Vec<PathBuf>), MoverError> {
         let stream = self.shared.named(stream)?;
-        self.block_on(async {
-            let here = clean::sweep_here(&self.shared, &stream, clean::SAFETY_AGE, dry_run).await?;
-            Ok((clean::sweep(&self.shared, &stream, dry_run).await?, here))
-        })
+        self.block_on(clean::sweep_all(&self.shared, &stream, dry_run))
     }
 
     /// Runs something on the lake's threads and waits for it.

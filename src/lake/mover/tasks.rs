@@ -106,8 +106,7 @@ pub(super) fn start(shared: &Arc<Shared>, stream: &Arc<Moved>, stop: &watch::Rec
                 clean::expire(&shared, &stream).await?;
             }
             if sweep {
-                clean::sweep_here(&shared, &stream, clean::SAFETY_AGE, false).await?;
-                clean::sweep(&shared, &stream, false).await?;
+                clean::sweep_all(&shared, &stream, false).await?;
             }
             Ok(())
         }
@@ -143,8 +142,7 @@ pub(super) fn start_purging(shared: &Arc<Shared>, stream: &Arc<Moved>, stop: &wa
             }
             if purge::purge(&shared, &stream, look).await? && sweep {
                 // What a crash has left may hold erased rows, too.
-                clean::sweep_here(&shared, &stream, clean::SAFETY_AGE, false).await?;
-                clean::sweep(&shared, &stream, false).await?;
+                clean::sweep_all(&shared, &stream, false).await?;
             }
             Ok(())
         }
