@@ -44,16 +44,14 @@ pub(super) async fn first_newer_in_live(
 ) -> Result<i64, LifeError> {
     let (stream, live): (&str, &LiveLog) = (&document.stream, &document.live_log);
     let layout = layout(stream, live)?;
-    if let Some(mut table) = Table::open(grounds.store, &live.table()).await? {
-        let files = table.files().await?;
-        if let Some(first) = first_newer(grounds.store, &layout, &files, cutoff_us).await? {
-            return Ok(first.max(live.start_offset));
-        }
-    }
-    // Rows that are not published yet are there to be published: the floor stays at or below them.
-    let known = grounds.catalog.find(stream, &live.name);
-    let published_end = known.map_or(live.start_offset, |known| known.published_end);
-    Ok(published_end.max(live.start_offset))
+    // Rows that are not published yet are there to be published: the floor stays at or below them. So it does where the table has
+    // them and the catalog has not heard of that: they would be offered to it again after they have left it.
+    let published_end = grounds.catalog.find(stream, &live.name).ok().map(|known| known.published_end);
+    let first = match Table::open(grounds.store, &live.table()).await? {
+        Some(mut table) => first_newer(grounds.store, &layout, &table.files().await?, cutoff_us).await?,
+        None => None,
+    };
+    Ok(first.into_iter().chain(published_end).min().map_or(live.start_offset, |floor| floor.max(live.start_offset)))
 }
 
 /// Opens a file for threads that may wait.
