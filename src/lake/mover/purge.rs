@@ -19,7 +19,7 @@ use super::error::MoverError;
 use super::finished::{self, Finished};
 use super::publish::{commit, open, publish};
 use super::repair::{Asks, conclude, repair};
-use super::seal::view_numbers;
+use super::seal::{delete_failed, view_numbers};
 use super::shared::{Shared, blocking};
 use super::source::source_of;
 use super::stream::Moved;
@@ -90,13 +90,9 @@ async fn purge_log(
 
 /// Returns whether a file was written anew. Erasures that are made meanwhile count, so that cannot be known before.
 async fn rewrite_all(shared: &Arc<Shared>, stream: &Arc<Moved>, is_over: bool) -> Result<bool, MoverError> {
-    let worker = Arc::clone(stream);
-    // A seal that read rows before they were erased records its file before this goes on.
-    blocking(move || {
-        drop(worker.sealing.lock().unwrap_or_else(PoisonError::into_inner));
-        Ok(())
-    })
-    .await?;
+    let (lake, log) = (Arc::clone(shared), Arc::clone(stream));
+    // A seal that read rows before they were erased records its file before this goes on, or has failed.
+    blocking(move || delete_failed(&lake, &log, &log.sealing.lock().unwrap_or_else(PoisonError::into_inner))).await?;
     // A file that the table may or may not have cannot be exchanged.
     publish(shared, stream).await?;
     let (mut from, mut changed) = (i64::MIN, false);

@@ -2,16 +2,16 @@
 //!
 //! The file is written and synced under a temporary name; its path is noted in the catalog; it gets its name; the
 //! catalog records it and drops the note, in one transaction. From then on its rows are sealed and may leave the
-//! journal. A crash before leaves a file that the next start deletes.
+//! journal. A crash before leaves a file that the next start deletes, and an error one that the next seal does.
 
-use std::sync::Arc;
-use std::sync::PoisonError;
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use streamcast_shards::manner::{Manner, in_manner};
 
+use super::clean::remove;
 use super::error::MoverError;
 use super::shared::{Shared, blocking};
 use super::stream::Moved;
@@ -169,10 +169,25 @@ impl Drop for Slowed<'_> {
     }
 }
 
+/// Deletes the files of seals that have failed, which may have rows that are erased later. Whoever has `_sealing` knows that none is
+/// under way.
+pub(super) fn delete_failed(shared: &Shared, stream: &Moved, _sealing: &MutexGuard<'_, ()>) -> Result<(), MoverError> {
+    for intent in shared.catalog.intents()? {
+        if intent.log == stream.log && intent.tier == Tier::Sealed {
+            remove(&intent.path)?;
+            shared.catalog.forget_intent(&intent.path)?;
+        }
+    }
+    Ok(())
+}
+
 fn seal(shared: &Shared, stream: &Moved, until: i64) -> Result<Option<Sealed>, MoverError> {
     // Rows that are counted by now are in the journal by now.
     let counted_bytes = stream.counters.frame_bytes_total.load(Relaxed) as i64;
-    let _sealing = stream.sealing.lock().unwrap_or_else(PoisonError::into_inner);
+    let sealing = stream.sealing.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Err(error) = delete_failed(shared, stream, &sealing) {
+        tracing::warn!(stream = stream.name, %error, "what a seal has left that failed is deleted later");
+    }
     let view = stream.view(&shared.catalog)?;
     let mut first = None;
     shared.read(|reader| {

@@ -13,7 +13,7 @@ use super::replay::Cursors;
 use super::settings::LakeSettings;
 use super::stream::Moved;
 use crate::journal::{Job, JobSender, RowReader};
-use crate::lake::catalog::Catalog;
+use crate::lake::catalog::{Catalog, LogId};
 use crate::lake::life::Grounds;
 use crate::lake::store::Store;
 use crate::telemetry::{Telemetry, now_us};
@@ -48,6 +48,7 @@ pub(super) struct Shared {
     pub asked_buckets_us: AtomicU64,
     pub cursors: Cursors,
     readers: Mutex<Vec<RowReader>>,
+    sealing: Mutex<HashMap<LogId, Arc<Mutex<()>>>>,
 }
 
 impl Shared {
@@ -69,7 +70,14 @@ impl Shared {
             asked_buckets_us: AtomicU64::new(0),
             cursors: Cursors::default(),
             readers: Mutex::default(),
+            sealing: Mutex::default(),
         })
+    }
+
+    /// What is held while rows of a log are sealed. It is the log's: a seal that waits for the disk may outlive the work on its stream,
+    /// and that may begin again meanwhile.
+    pub(super) fn sealing(&self, log: LogId) -> Arc<Mutex<()>> {
+        Arc::clone(self.sealing.lock().unwrap_or_else(PoisonError::into_inner).entry(log).or_default())
     }
 
     /// What the steps of a stream's life work on.

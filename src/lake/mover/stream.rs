@@ -58,7 +58,7 @@ pub(super) struct Moved {
     /// Bytes of frames that were counted before rows began to be counted as unsealed, less what is unsealed.
     pub sealed_frame_bytes: AtomicI64,
     /// Held while rows are sealed.
-    pub sealing: Mutex<()>,
+    pub sealing: Arc<Mutex<()>>,
     /// Held while rows are published whose senders wait for that.
     pub acknowledging: Arc<tokio::sync::Mutex<()>>,
     /// What is done for them, which ends with the other work on the stream.
@@ -138,7 +138,7 @@ impl Moved {
             replay_published: AtomicBool::new(stream.replay_published),
             counters: Arc::clone(&stream.counters),
             sealed_frame_bytes: AtomicI64::new(0),
-            sealing: Mutex::new(()),
+            sealing: shared.sealing(view.id),
             acknowledging: Arc::default(),
             acknowledger: Mutex::default(),
             rewriting: tokio::sync::Mutex::new(()),

@@ -9,7 +9,6 @@ use crossbeam_channel::{bounded, unbounded};
 use streamcast_shards::manner::Manner;
 
 use super::*;
-use crate::journal::fault::{self, Call};
 use crate::journal::reader::{Page, PageRequest, Readers};
 use crate::journal::{Append, CommitSink, GroupCommit, Job, Journal, JournalSettings, StreamRecord, StreamSpec, open};
 use crate::lake::catalog::{Tier, Trash};
@@ -19,6 +18,7 @@ use crate::stream::replay::{NotReplayable, Requested, Resolution, ResolveRequest
 use crate::telemetry::{StreamCounters, Telemetry};
 use crate::wire::RowBatch;
 
+mod faults;
 mod over;
 mod purge;
 
@@ -502,18 +502,6 @@ fn the_trash_is_emptied_once_however_many_streams_look() {
     let all = futures_util::future::try_join_all((0..8).map(|_| clean::empty_trash(&shared)));
     assert_eq!(here.lake.block_on(all).expect("deleted").iter().sum::<usize>(), 50);
     assert!(!dir.path().join("49.parquet").exists());
-}
-
-#[test]
-fn a_merged_file_that_cannot_be_noted_does_not_stay() {
-    let dir = tempfile::tempdir().expect("a directory");
-    append(dir.path(), &[], 1..301);
-    let here = rig(dir.path(), &[], None, false);
-    let (shared, moved) = (here.lake.shared(), here.lake.moved("t"));
-    here.lake.block_on(seal::seal_all(&shared, &moved, i64::MAX, true)).expect("sealed");
-    let _fault = fault::arm(Call::Write, &dir.path().join("lake.db-wal"), libc::EIO, usize::MAX);
-    here.lake.block_on(gather::gather(&shared, &moved)).expect_err("the catalog refuses");
-    assert_eq!(purge::data_files(dir.path()).len(), 3);
 }
 
 #[test]

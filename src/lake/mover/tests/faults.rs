@@ -1,0 +1,60 @@
+//! What steps leave behind that have failed.
+
+use std::time::Duration;
+
+use super::purge::{data_files, erase};
+use super::*;
+use crate::journal::fault::{self, Call};
+use crate::lake::life::{Passed, Root, cutting_pass};
+
+#[test]
+fn a_merged_file_that_cannot_be_noted_does_not_stay() {
+    let dir = tempfile::tempdir().expect("a directory");
+    append(dir.path(), &[], 1..301);
+    let here = rig(dir.path(), &[], None, false);
+    let (shared, moved) = (here.lake.shared(), here.lake.moved("t"));
+    here.lake.block_on(seal::seal_all(&shared, &moved, i64::MAX, true)).expect("sealed");
+    let _fault = fault::arm(Call::Write, &dir.path().join("lake.db-wal"), libc::EIO, usize::MAX);
+    here.lake.block_on(gather::gather(&shared, &moved)).expect_err("the catalog refuses");
+    assert_eq!(data_files(dir.path()).len(), 3);
+}
+
+#[test]
+fn the_file_of_a_seal_that_failed_goes_with_the_next_seal_or_purge() {
+    for purges in [false, true] {
+        let dir = tempfile::tempdir().expect("a directory");
+        append(dir.path(), &[], 1..11);
+        erase(dir.path(), &[], vec![3]);
+        let here =
+            rig_with(dir.path(), &[], None, true, MoverSettings { snapshot_retention: Duration::ZERO, ..settings() });
+        let (shared, moved) = (here.lake.shared(), here.lake.moved("t"));
+        let seal = || here.lake.block_on(seal::seal_all(&shared, &moved, i64::MAX, true));
+        // The file is noted, and not recorded.
+        let _fault = fault::arm_after(1, Call::Sync, &dir.path().join("lake.db-wal"), libc::EIO, 1);
+        seal().expect_err("the catalog refuses");
+        let [left] = &data_files(dir.path())[..] else { panic!("no file is left") };
+        match purges {
+            true => drop(here.lake.purge("t").expect("purged")),
+            false => drop(seal().expect("sealed")),
+        }
+        assert!(!left.exists() && shared.catalog.intents().expect("read").is_empty());
+    }
+}
+
+#[test]
+fn nothing_is_cut_off_that_the_table_has_unnoticed() {
+    let dir = tempfile::tempdir().expect("a directory");
+    append(dir.path(), &[], 1..11);
+    rig(dir.path(), &[], None, true).flush();
+    Root::open(dir.path(), &LakeSettings::default()).expect("opens").retain("t", Some(1)).expect("set");
+    append(dir.path(), &[], 11..311);
+    let here = rig(dir.path(), &[], None, true);
+    let (shared, moved) = (here.lake.shared(), here.lake.moved("t"));
+    here.lake.block_on(seal::seal_all(&shared, &moved, i64::MAX, true)).expect("sealed");
+    let _fault = fault::arm(Call::Sync, &dir.path().join("lake.db-wal"), libc::EIO, 1);
+    here.lake.publish("t").expect_err("the catalog refuses");
+    assert_eq!(here.table_rows(), 310);
+    let last_us = here.lake.view("t").expect("there").files[3].ts_us.1;
+    let passed = here.lake.block_on(cutting_pass(shared.grounds(), "t", last_us)).expect("cut off");
+    assert_eq!(passed, Passed::CutOff { floor: 11, dropped: vec![] });
+}
