@@ -353,6 +353,7 @@ fn a_value_that_cannot_be_used_is_told_with_its_line() {
     let second = |keys: &str| format!("[[stream]]\nname = 'a'\n[[stream]]\ndurable = true\n{keys}\n");
     for (text, told) in [
         ("\n[auth]\npolicy = 'none'\n", "3:10: none: No such file"),
+        ("[auth]\nkeys = 'none'\n", "2:8: none: there is no such file of keys"),
         ("[tls]\ncert = 'file'\nkey = 'none'\n", "3:7: none: No such file"),
         ("[tls]\ncert = 'file'\nkey = 'streamcast.toml'\n", "2:8: file: there is no certificate"),
         ("\nroot = 'file'\n", "2:8: file: the data root is no directory"),

@@ -111,7 +111,10 @@ impl KeyFile {
     pub fn load(path: &Path) -> Result<Self, AuthError> {
         if matches!(path.try_exists(), Ok(false)) {
             let way_out = format!("`streamcast-uring keys add NAME --file {}` makes it", path.display());
-            return Err(AuthError::content(path, format!("there is no such file of keys; {way_out}")));
+            return Err(AuthError::file(
+                path,
+                std::io::Error::other(format!("there is no such file of keys; {way_out}")),
+            ));
         }
         let text = read(path)?;
         let file: Self = serde_json::from_str(&text).map_err(|error| AuthError::content(path, error.to_string()))?;
