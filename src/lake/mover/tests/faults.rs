@@ -1,8 +1,6 @@
 //! What steps leave behind that have failed.
 
-use std::time::Duration;
-
-use super::purge::{data_files, erase};
+use super::purge::{data_files, eager, erase};
 use super::*;
 use crate::journal::fault::{self, Call};
 use crate::lake::life::{Passed, Root, cutting_pass};
@@ -25,8 +23,7 @@ fn the_file_of_a_seal_that_failed_goes_with_the_next_seal_or_purge() {
         let dir = tempfile::tempdir().expect("a directory");
         append(dir.path(), &[], 1..11);
         erase(dir.path(), &[], vec![3]);
-        let here =
-            rig_with(dir.path(), &[], None, true, MoverSettings { snapshot_retention: Duration::ZERO, ..settings() });
+        let here = rig_with(dir.path(), &[], None, true, eager());
         let (shared, moved) = (here.lake.shared(), here.lake.moved("t"));
         let seal = || here.lake.block_on(seal::seal_all(&shared, &moved, i64::MAX, true));
         // The file is noted, and not recorded.

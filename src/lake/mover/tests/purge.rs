@@ -55,7 +55,7 @@ pub(super) fn erase(root: &Path, sort_by: &[&str], offsets: Vec<i64>) {
     writer.stop(Duration::from_secs(60)).expect("stops");
 }
 
-fn eager() -> MoverSettings {
+pub(super) fn eager() -> MoverSettings {
     MoverSettings { snapshot_retention: Duration::ZERO, ..settings() }
 }
 
