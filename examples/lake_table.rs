@@ -130,8 +130,11 @@ impl Session {
                 )
             }
             Request::Sweep { dry_run, min_age_s } => {
-                let sweep = Sweep { dry_run, min_age: Duration::from_secs(min_age_s), ..Sweep::default() };
-                let swept = self.table()?.sweep(&sweep).await?;
+                let sweep = Sweep { min_age: Duration::from_secs(min_age_s), ..Sweep::default() };
+                let swept = self.table()?.orphans(&sweep).await?;
+                if !dry_run {
+                    swept.delete(&self.store).await?;
+                }
                 let orphans: Vec<_> = swept.orphans.iter().map(|object| &object.uri).collect();
                 Ok(json!({"orphans": orphans, "seen": swept.seen, "more": swept.more}))
             }

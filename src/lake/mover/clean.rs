@@ -125,13 +125,11 @@ pub(super) async fn sweep(shared: &Arc<Shared>, stream: &Arc<Moved>, dry_run: bo
     let Some(table) = slot.as_mut() else { return Ok(Swept::default()) };
     table.check_owner(stream.owner.as_ref())?;
     let (keep, condemned) = (claimed(shared, stream)?, shared.catalog.condemned(stream.log)?.into_iter().collect());
-    let mut swept =
-        table.sweep(&Sweep { dry_run: true, min_age: SAFETY_AGE, keep, condemned, ..Sweep::default() }).await?;
+    let mut swept = table.orphans(&Sweep { min_age: SAFETY_AGE, keep, condemned, ..Sweep::default() }).await?;
     let keep = claimed(shared, stream)?;
     swept.orphans.retain(|orphan| !keep.contains(&orphan.uri));
     if !dry_run {
-        let uris: Vec<String> = swept.orphans.iter().map(|orphan| orphan.uri.clone()).collect();
-        shared.store.delete_many(&uris).await?;
+        swept.delete(&shared.store).await?;
     }
     Ok(swept)
 }

@@ -7,25 +7,23 @@ use std::time::Duration;
 
 use iceberg::spec::SnapshotRef;
 
-use crate::lake::store::Object;
+use crate::lake::store::{Object, Store, StoreError};
 
 use super::commit::now_ms;
 use super::error::TableError;
 use super::live::Table;
 use super::{manifests, names};
 
-/// What [`Table::sweep`] may delete.
+/// What [`Table::orphans`] takes for left over.
 #[derive(Debug, Clone)]
 pub struct Sweep {
-    /// Only tell what would be deleted.
-    pub dry_run: bool,
     /// Files younger than this stay: they may belong to a change that is under way. At least an hour.
     pub min_age: Duration,
     /// Files that stay although the table does not refer to them, such as sealed ones that are not published yet.
     pub keep: HashSet<String>,
     /// Files that go at any age, once a version was written after them: the change that they were for has lost its place.
     pub condemned: HashSet<String>,
-    /// The most files deleted at once.
+    /// The most files found at once.
     pub max_files: usize,
     /// The time in milliseconds since 1970; without it, now.
     pub now_ms: Option<i64>,
@@ -34,11 +32,11 @@ pub struct Sweep {
 impl Default for Sweep {
     fn default() -> Self {
         let min_age = Duration::from_secs(3600);
-        Self { dry_run: true, min_age, keep: HashSet::new(), condemned: HashSet::new(), max_files: 1000, now_ms: None }
+        Self { min_age, keep: HashSet::new(), condemned: HashSet::new(), max_files: 1000, now_ms: None }
     }
 }
 
-/// What was found, and deleted unless it was a dry run.
+/// What was found.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Swept {
     /// Files that nothing refers to and that are old enough.
@@ -47,6 +45,17 @@ pub struct Swept {
     pub more: bool,
     /// Files that were looked at.
     pub seen: usize,
+}
+
+impl Swept {
+    /// Deletes the orphans.
+    ///
+    /// # Errors
+    /// When the store refuses; some may be gone then.
+    pub async fn delete(&self, store: &Store) -> Result<(), StoreError> {
+        let uris: Vec<String> = self.orphans.iter().map(|orphan| orphan.uri.clone()).collect();
+        store.delete_many(&uris).await
+    }
 }
 
 /// URIs by a hash of 64 bits. Should two be the same, a file that could go stays.
@@ -70,12 +79,12 @@ fn hash(uri: &str) -> u64 {
 }
 
 impl Table {
-    /// Looks at every file below the table and deletes those that are in none of its states, that are older than
+    /// Looks at every file below the table and finds those that are in none of its states, that are older than
     /// `min_age` or `condemned`, and that `keep` does not have. Versions of the metadata in the log stay.
     ///
     /// # Errors
-    /// When the table or the store cannot be read, or a file not deleted.
-    pub async fn sweep(&mut self, sweep: &Sweep) -> Result<Swept, TableError> {
+    /// When the table or the store cannot be read.
+    pub async fn orphans(&mut self, sweep: &Sweep) -> Result<Swept, TableError> {
         // Looked at first: what is written from now on is younger than the minimum age.
         let now_ms = sweep.now_ms.unwrap_or_else(now_ms);
         let min_age_ms = i64::try_from(sweep.min_age.as_millis()).unwrap_or(i64::MAX);
@@ -108,10 +117,6 @@ impl Table {
                     break;
                 }
             }
-        }
-        if !sweep.dry_run {
-            let uris: Vec<String> = swept.orphans.iter().map(|object| object.uri.clone()).collect();
-            self.store.delete_many(&uris).await?;
         }
         Ok(swept)
     }

@@ -55,3 +55,28 @@ fn nothing_is_cut_off_that_the_table_has_unnoticed() {
     let passed = here.lake.block_on(cutting_pass(shared.grounds(), "t", last_us)).expect("cut off");
     assert_eq!(passed, Passed::CutOff { floor: 11, dropped: vec![] });
 }
+
+#[test]
+fn a_file_that_is_sealed_during_a_sweep_stays_however_old_it_looks() {
+    let dir = tempfile::tempdir().expect("a directory");
+    append(dir.path(), &[], 1..11);
+    rig(dir.path(), &[], None, true).flush();
+    append(dir.path(), &[], 11..21);
+    let mut here = rig(dir.path(), &[], None, true);
+    let (shared, moved) = (here.lake.shared(), here.lake.moved("t"));
+    here.lake.block_on(clean::sweep(&shared, &moved, true)).expect("the table is open");
+    here.lake.block_on(async {
+        // It has asked the catalog, and waits for the store.
+        let mut sweep = std::pin::pin!(clean::sweep(&shared, &moved, false));
+        let early = futures_util::FutureExt::now_or_never(&mut sweep);
+        seal::seal_all(&shared, &moved, i64::MAX, true).await.expect("sealed");
+        for path in data_files(dir.path()) {
+            std::fs::File::open(path).and_then(|file| file.set_modified(std::time::UNIX_EPOCH)).expect("dated back");
+        }
+        if early.is_none() {
+            sweep.await.expect("swept");
+        }
+    });
+    here.flush();
+    assert_eq!((data_files(dir.path()).len(), here.table_rows()), (2, 20));
+}

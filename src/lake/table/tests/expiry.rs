@@ -114,15 +114,17 @@ async fn orphans_go_when_they_are_old_and_nobody_keeps_them() {
     }
     let keep = HashSet::from([waiting.uri.clone()]);
     let young = Sweep { keep: keep.clone(), ..Sweep::default() };
-    assert_eq!(table.sweep(&young).await.expect("looked").orphans, []);
+    assert_eq!(table.orphans(&young).await.expect("looked").orphans, []);
     let now_ms = Some(later() + 10_000);
     let dry = Sweep { keep: keep.clone(), now_ms, ..Sweep::default() };
-    let found = table.sweep(&dry).await.expect("looked");
+    let found = table.orphans(&dry).await.expect("looked");
     assert_eq!((found.orphans.len(), found.more), (4, false), "{found:?}");
     assert!(Path::new(orphan.uri.trim_start_matches("file://")).exists(), "a dry run deletes nothing");
-    let some = table.sweep(&Sweep { max_files: 1, dry_run: false, ..dry.clone() }).await.expect("swept");
+    let some = table.orphans(&Sweep { max_files: 1, ..dry.clone() }).await.expect("looked");
+    some.delete(&table.store).await.expect("deleted");
     assert_eq!((some.orphans.len(), some.more), (1, true));
-    let rest = table.sweep(&Sweep { dry_run: false, min_age: Duration::ZERO, ..dry }).await.expect("swept");
+    let rest = table.orphans(&Sweep { min_age: Duration::ZERO, ..dry }).await.expect("looked");
+    rest.delete(&table.store).await.expect("deleted");
     assert_eq!(rest.orphans.len(), 3);
     let mut left = names(dir.path());
     left.retain(|name| name != "waiting.parquet");
@@ -137,11 +139,11 @@ async fn a_condemned_orphan_goes_as_soon_as_no_change_can_come_of_it() {
     let live = file(&table, 1, 10);
     let [condemned, _spared] = ["sealed/condemned", "sealed/spared"].map(|name| named(&table, name, 50, 60).uri);
     let sweep = Sweep { condemned: HashSet::from([condemned.clone(), live.uri.clone()]), ..Sweep::default() };
-    assert_eq!(table.sweep(&sweep).await.expect("looked").orphans, []);
+    assert_eq!(table.orphans(&sweep).await.expect("looked").orphans, []);
     // Some file systems count in seconds.
     std::thread::sleep(Duration::from_millis(1_100));
     table.append(&[live], &at(0)).await.expect("added");
-    let found = table.sweep(&sweep).await.expect("looked").orphans;
+    let found = table.orphans(&sweep).await.expect("looked").orphans;
     assert_eq!(found.into_iter().map(|object| object.uri).collect::<Vec<_>>(), [condemned]);
 }
 
@@ -203,13 +205,13 @@ async fn versions_do_not_grow_and_all_of_the_last_hour_are_whole() {
     table.expire(&expire(end)).await.expect("looked");
     assert_eq!(named_by_versions(dir.path()).await, lying(dir.path()));
     let all = Sweep { now_ms: Some(end + 2 * HOUR_MS), min_age: Duration::ZERO, ..Sweep::default() };
-    assert_eq!(table.sweep(&all).await.expect("looked").orphans, []);
+    assert_eq!(table.orphans(&all).await.expect("looked").orphans, []);
     // The first third is: just that goes, and what is left has all it needs and nothing else.
     let gone = table.expire(&expire(start + 65_500 + HOUR_MS)).await.expect("expired");
     assert_eq!(gone.snapshots as i64, 65 + 8, "{gone:?}");
     assert_eq!(gone.data_files.len(), 64);
     assert_eq!(named_by_versions(dir.path()).await, lying(dir.path()));
-    assert_eq!(table.sweep(&all).await.expect("looked").orphans, []);
+    assert_eq!(table.orphans(&all).await.expect("looked").orphans, []);
     // In the end the newest state is left, and the version before it, which was current until just now.
     table.expire(&expire(end + HOUR_MS)).await.expect("expired");
     assert_eq!(named_by_versions(dir.path()).await, lying(dir.path()));
@@ -260,9 +262,8 @@ async fn an_expiry_that_was_cut_off_is_completed() {
         }
         let end = start + changes * 1000;
         table.expire(&expire(end + HOUR_MS)).await.expect("expired");
-        let rest =
-            Sweep { now_ms: Some(end + 3 * HOUR_MS), dry_run: false, min_age: Duration::ZERO, ..Sweep::default() };
-        table.sweep(&rest).await.expect("swept");
+        let rest = Sweep { now_ms: Some(end + 3 * HOUR_MS), min_age: Duration::ZERO, ..Sweep::default() };
+        table.orphans(&rest).await.expect("looked").delete(&table.store).await.expect("deleted");
         assert_eq!(named_by_versions(dir.path()).await, lying(dir.path()), "cut {cut}");
         assert_eq!(table.row_count().await.expect("read") as i64, changes);
     }
