@@ -68,6 +68,9 @@ class Commands(unittest.TestCase):
             self.assertEqual(show()["retention_us"], 30 * 86_400 * 1_000_000)
             call("retain", "t", "--max-age", "none", "--root", root)
             self.assertIsNone(show()["retention_us"])
+            call("retain", "t", "--max-age", "1ms", "--root", root)
+            call("maintain", "--root", root)
+            self.assertIn("rows below offset 2001 are cut off already", on_a_terminal("retain", "t", "--max-age", "none", "--root", root))
 
     def test_a_load_tells_how_far_it_is(self):
         """A line on a terminal that is written over; nothing of it elsewhere."""
