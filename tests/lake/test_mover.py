@@ -317,6 +317,29 @@ class Outage(Case):
                 self.assertEqual(broker.published(), [1])
                 self.assertNotIn("panicked", broker.log())
 
+    async def test_a_merge_that_reaches_the_bucket_after_a_restart_names_no_deleted_file(self):
+        import s3
+
+        unmerged = served.EAGER.replace("compact_min_files = 3", "compact_min_files = 64")
+        with s3.Server("tables") as store, s3.FaultProxy(store.endpoint) as proxy:
+            with Served(unmerged, s3_head(proxy.endpoint), 'published = "s3://tables/pre"', s3_env()) as broker:
+                last = await broker.publish(0, 2_000)
+                await asyncio.to_thread(broker.stop)
+                broker.config.write_text(broker.config.read_text().replace(unmerged, served.EAGER))
+                proxy.fail("hold", method="PUT", path=r"pre/t/t/metadata/.*metadata\.json$", times=1)
+                await asyncio.to_thread(broker.start)
+                await asyncio.to_thread(until, lambda: proxy.struck, "nothing is merged")
+                broker.kill()
+                # No other merge takes its place.
+                broker.config.write_text(broker.config.read_text().replace(served.EAGER, unmerged))
+                await asyncio.to_thread(broker.start)
+                await asyncio.to_thread(until, lambda: "left over is deleted" in broker.log(), "the merged file stays")
+                proxy.heal()
+                await asyncio.to_thread(until, lambda: proxy.late, "the request does not arrive")
+                last = await broker.publish(last, 10)
+                await asyncio.to_thread(broker.stop)
+                self.assertEqual(await asyncio.to_thread(offsets_of, "s3://tables/pre/t/t", store.pyiceberg()), list(range(1, last + 1)))
+
     async def test_no_copy_is_let_go_of_that_the_bucket_lacks(self):
         import s3
 

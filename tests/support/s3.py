@@ -15,7 +15,7 @@ stdin is a call of `fail` or `heal`, and the end of stdin ends the server:
 
 What a fault does to a request that fits: `refuse` closes the connection before anything is read, `throttle` answers 503
 SlowDown, `error` answers 500, `deny` 403, `lose` lets the server do it and then closes the connection without an answer, `stall`
-answers after `seconds`.
+answers after `seconds`, `hold` keeps it from the server until `heal`, whether the client is still there or not.
 """
 
 import contextlib
@@ -180,6 +180,8 @@ class FaultProxy:
         self.seen: list[tuple[str, str]] = []
         self.struck: list[tuple[str, str, str]] = []
         self.lock = threading.Lock()
+        #: How the server has answered requests that were held.
+        self.late: list[int] = []
         proxy = self
 
         class Handler(http.server.BaseHTTPRequestHandler):
@@ -206,10 +208,12 @@ class FaultProxy:
         """From now on, `times` requests (or all) with this method and a path that has the pattern in it fail."""
         with self.lock:
             self.faults.append({"kind": kind, "method": method, "path": re.compile(path), "times": times,
-                                "seconds": seconds})
+                                "seconds": seconds, "healed": threading.Event()})
 
     def heal(self) -> None:
         with self.lock:
+            for fault in self.faults:
+                fault["healed"].set()
             self.faults.clear()
 
     def _fault(self, method: str, path: str) -> dict | None:
@@ -231,6 +235,8 @@ class FaultProxy:
             request.connection.close()
             return
         body = request.rfile.read(int(request.headers.get("content-length", 0)))
+        if kind == "hold":
+            fault["healed"].wait()
         if kind in REFUSALS:
             status, code = REFUSALS[kind]
             answer = f"<?xml version=\"1.0\"?><Error><Code>{code}</Code><Message>told to</Message></Error>".encode()
@@ -252,6 +258,8 @@ class FaultProxy:
                 return
             finally:
                 upstream.close()
+            if kind == "hold":
+                self.late.append(status)
             if kind == "lose":
                 request.close_connection = True
                 request.connection.close()

@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::clean::remove;
 use super::error::MoverError;
 use super::evict::{LOCAL_GRACE, due_us};
+use super::publish::commit;
 use super::shared::Shared;
 use super::stream::Moved;
 use crate::lake::catalog::{Intent, LogView, NewFile, Tier};
@@ -23,7 +24,7 @@ pub(super) enum Asks {
     Nobody,
 }
 
-/// How long a file that the table does not know is kept: a request that was given up may still be carried out.
+/// How long a file of a merge that has failed is kept: the store is in trouble, and the upload may yet arrive.
 const GIVEN_UP: Duration = Duration::from_secs(120);
 
 /// Settles every file of a stream's log that an earlier process noted, or a merge that has failed. Merging begins only after
@@ -80,19 +81,21 @@ async fn settle(shared: &Arc<Shared>, stream: &Arc<Moved>, intent: &Intent) -> R
     if let Some(file) = &intent.file {
         // The table was about to be told of it. Only the table knows whether it was.
         let mut table = Table::open(&shared.store, &stream.location).await?;
-        let known = match &mut table {
-            Some(table) => table.files().await?.iter().any(|known| known.uri == file.uri),
-            None => false,
-        };
+        let mut known = has(table.as_mut(), file).await?;
+        if !known && !stream.is_local() {
+            if intent.created_us >= shared.opened_us && now_us() - intent.created_us < GIVEN_UP.as_micros() as i64 {
+                return Ok(false);
+            }
+            // A request has no time by which it is carried out or never, and outlives the process that made it.
+            if let Some(table) = &mut table {
+                table.fence(&commit(shared, stream)).await?;
+            }
+            known = has(table.as_mut(), file).await?;
+        }
         if known {
             conclude(shared, stream, intent.range, (file.clone(), intent.tier, &intent.path), LOCAL_GRACE)?;
             tracing::info!(stream = stream.name, file = file.uri, "a merge that was interrupted is completed");
             return Ok(true);
-        }
-        let is_recent =
-            intent.created_us >= shared.opened_us && now_us() - intent.created_us < GIVEN_UP.as_micros() as i64;
-        if is_recent && !stream.is_local() {
-            return Ok(false);
         }
         shared.store.delete(&file.uri).await?;
     }
@@ -103,4 +106,9 @@ async fn settle(shared: &Arc<Shared>, stream: &Arc<Moved>, intent: &Intent) -> R
     shared.catalog.forget_intent(&intent.path)?;
     tracing::info!(stream = stream.name, path = %intent.path.display(), "a file that was left over is deleted");
     Ok(true)
+}
+
+async fn has(table: Option<&mut Table>, file: &DataFile) -> Result<bool, MoverError> {
+    let Some(table) = table else { return Ok(false) };
+    Ok(table.files().await?.iter().any(|known| known.uri == file.uri))
 }

@@ -123,6 +123,22 @@ impl Table {
         Err(self.contended())
     }
 
+    /// Writes a version that changes nothing. It takes the place of any change that is still on its way to the store, so what the
+    /// table lacks afterwards it will not get. One that refuses `commit` was written since by its new writer, and is left alone.
+    ///
+    /// # Errors
+    /// As [`Table::set_properties`].
+    pub async fn fence(&mut self, commit: &Commit) -> Result<(), TableError> {
+        let _lock = self.lock().await?;
+        for _ in 0..MAX_ATTEMPTS {
+            self.catch_up().await?;
+            if self.check_writer(commit).is_err() || self.install_properties(&BTreeMap::new(), commit.now_ms).await? {
+                return Ok(());
+            }
+        }
+        Err(self.contended())
+    }
+
     /// Sets properties, and removes those given as `None`. Nothing is written when nothing changes.
     ///
     /// # Errors
