@@ -31,8 +31,8 @@ use crate::session::{Catalog, CatalogCell, Remote, ServedStream};
 use crate::telemetry::Telemetry;
 use crate::wire::row::row_of_frame;
 
-/// How long the writer may take to come to an errand.
-const ERRAND_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the readers may take for one row.
+const ROW_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long the subscribers of a stream that stops wait for its last rows to be committed.
 const LAST_ROWS_PATIENCE: Duration = Duration::from_secs(2);
@@ -179,7 +179,7 @@ impl Streams {
                 let _ = answer.send(page);
             }),
         });
-        match answered.recv_timeout(ERRAND_TIMEOUT).map_err(|_| BrokerError::ReadersGone)? {
+        match answered.recv_timeout(ROW_TIMEOUT).map_err(|_| BrokerError::ReadersGone)? {
             Page::Failed(detail) => Err(BrokerError::Unreadable { detail }),
             Page::Rows { frames, rows, .. } if rows > 0 => {
                 Ok(Some(String::from_utf8_lossy(row_of_frame(&frames)).into_owned()))
@@ -410,18 +410,19 @@ impl Streams {
         self.telemetry.remove_stream(&stream.counters);
     }
 
-    /// Has the writer do something between two transactions, and waits for what comes of it.
+    /// Has the writer do something between two transactions, and waits for what comes of it, however long the disk takes: it is
+    /// done in any case, and only the caller can carry on from there.
     ///
     /// # Errors
-    /// When the writer has stopped, or does not come to it in time.
+    /// When the writer has stopped.
     pub fn errand<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Office<'_>) -> T + Send + 'static,
     ) -> Result<T, BrokerError> {
-        self.errand_within(ERRAND_TIMEOUT, work)
+        self.errand_within(Duration::MAX, work)
     }
 
-    /// As [`Streams::errand`], for whoever has less time.
+    /// As [`Streams::errand`], for whoever cannot wait, and has nothing to do about what comes of it.
     pub(super) fn errand_within<T: Send + 'static>(
         &self,
         patience: Duration,

@@ -12,7 +12,7 @@ use crate::batches::{ApiError, Directory};
 use crate::client::{Address, ClientError, Options, Publisher, Reply, Subscription};
 use crate::config::{self, Config, StreamConfig};
 use crate::journal::fault::{self, Call};
-use crate::journal::{Deleted, JournalError};
+use crate::journal::{Deleted, Errand, Job, JournalError};
 use crate::lake::LakeError;
 use crate::session::ServedStream;
 
@@ -123,6 +123,16 @@ fn a_broker_whose_writer_has_died_is_noticed_and_ends_with_an_error() {
     }
     assert_eq!(broker.dead_part(), Some("the writer"));
     assert!(matches!(broker.stop(), Err(BrokerError::Journal(JournalError::WriterPanicked))));
+}
+
+#[test]
+fn a_deletion_waits_for_a_writer_that_stands_still_for_long() {
+    let running = Running::start();
+    let streams = running.streams();
+    let served = Directory::create(streams, "h", None, None).expect("created");
+    let stall = Errand::new(|_| std::thread::sleep(Duration::from_secs(31)));
+    assert!(streams.jobs().send(Job::Errand(stall)).is_ok());
+    delete(streams, &served).expect("it is carried out, so its caller has to hear of it");
 }
 
 #[test]
