@@ -196,7 +196,10 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     step("journal has the stream");
     // Last: what the catalog takes for sealed may be deleted from the journal, and until now the journal could go on at another
     // offset if the broker was started in place of this being repeated.
-    estate.grounds.catalog.leave_out(log.id, next_offset)?;
+    if let Err(error) = estate.grounds.catalog.leave_out(log.id, next_offset) {
+        // It is restored, and would be refused another time. The first file that is sealed has the same effect.
+        tracing::warn!(%error, stream, "the catalog does not know yet of the offsets that are left out");
+    }
     let needs_former =
         former.as_ref().is_some_and(|root| document.tables().any(|(prefix, _)| lies_in(prefix, root, "")));
     Ok(Restored { log: live.name.clone(), rows, published_end, next_offset, former, needs_former, is_of_table_alone })
