@@ -148,10 +148,17 @@ async fn pass(
 ) -> Result<Passed, LifeError> {
     current.document.require_directory(grounds.store);
     if let Some(pending) = current.document.pending.clone() {
-        if !pending.is_due(now_us) {
-            return Ok(Passed::Nothing);
+        if pending.is_due(now_us) {
+            return delete(grounds, documents, current, pending, dry_run).await;
         }
-        return delete(grounds, documents, current, pending, dry_run).await;
+        // A cut by a clock that was ahead would hold up all others until its time comes. What it has taken is older than now, and
+        // so has to go one window from now in any case.
+        let latest_us = now_us.saturating_add(current.document.retention.unwrap_or(i64::MAX));
+        if pending.at > latest_us && !dry_run {
+            let document = Document { pending: Some(Pending { at: latest_us, ..pending }), ..current.document.clone() };
+            documents.commit(document, Change::Keep, Some(current), Order::HomeFirst).await?;
+        }
+        return Ok(Passed::Nothing);
     }
     let Some(window_us) = current.document.retention.filter(|_| current.document.retirement.is_none()) else {
         return Ok(Passed::Nothing);

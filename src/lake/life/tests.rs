@@ -232,6 +232,21 @@ fn readers_are_promised_no_rows_that_are_about_to_be_deleted() {
 }
 
 #[test]
+fn a_cut_by_a_clock_that_was_ahead_holds_retention_up_for_one_window() {
+    const DAY_US: i64 = 86_400_000_000;
+    let (dir, path) = made();
+    let mut root = open(&path);
+    load(&mut root, &dir.path().join("rows.ndjson"), 1..6).expect("loaded");
+    change(&path, |document| document.retention = Some(2 * DAY_US));
+    let (lake, today_us) = (Arc::clone(&root.lake), now_us());
+    let grounds = Grounds { root: &path, store: lake.store(), catalog: lake.catalog() };
+    let on = |day: i64| lake.block_on(retention_pass(grounds, "r", today_us + day * DAY_US)).expect("looked");
+    assert_eq!(on(365), Passed::CutOff { floor: 6, dropped: Vec::new() });
+    assert_eq!([on(0), on(1), on(2)], [Passed::Nothing, Passed::Nothing, Passed::Nothing], "none goes before its time");
+    assert_eq!(on(3), Passed::Deleted { floor: 6, dropped: Vec::new() });
+}
+
+#[test]
 fn rows_are_found_by_their_age_where_a_table_does_not_say_how_old_its_files_are() {
     let (dir, path) = made();
     let mut root = open(&path);
