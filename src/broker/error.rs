@@ -183,6 +183,15 @@ pub enum BrokerError {
         /// The journal's file.
         journal: std::path::PathBuf,
     },
+    /// A database beside the journal was taken away, or a write-ahead log.
+    #[error(
+        "{} was deleted or replaced while it was in use, so the broker has stopped; start it again, and delete no file of a data \
+         root: a -wal file holds the newest part of its database", file.display()
+    )]
+    FileGone {
+        /// The file.
+        file: std::path::PathBuf,
+    },
     /// The journal's file could not be synced.
     #[error(
         "the journal could not be synced, so what was read of it may be old; nothing acknowledged is lost: start the broker \

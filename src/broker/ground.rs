@@ -7,26 +7,51 @@ use std::path::{Path, PathBuf};
 
 use super::error::BrokerError;
 
-/// The journal as it was when it was opened.
+/// The databases as they were when they were opened.
 pub(super) struct Ground {
-    journal: PathBuf,
-    identity: Option<(u64, u64)>,
+    journal: Opened,
+    /// Its write-ahead log, and the other databases with theirs.
+    others: Vec<Opened>,
 }
 
 impl Ground {
-    pub(super) fn of(journal: &Path) -> Self {
-        Self { journal: journal.to_owned(), identity: identity(journal).ok() }
+    /// `databases` are the names of those beside the journal that are open.
+    pub(super) fn of(journal: &Path, databases: &[&str]) -> Self {
+        let databases: Vec<PathBuf> = databases.iter().map(|name| journal.with_file_name(name)).collect();
+        let logs = databases.iter().map(PathBuf::as_path).chain([journal]).map(|path| path.with_extension("db-wal"));
+        let others = databases.iter().cloned().chain(logs).map(Opened::at).collect();
+        Self { journal: Opened::at(journal.to_owned()), others }
     }
 
     /// # Errors
-    /// When the journal is gone from its place. That it cannot be looked at for another reason is none.
+    /// When the journal is gone from its place.
     pub(super) fn check(&self) -> Result<(), BrokerError> {
-        let Some(opened) = self.identity else { return Ok(()) };
-        match identity(&self.journal) {
-            Ok(found) if found == opened => Ok(()),
-            Err(error) if error.kind() != ErrorKind::NotFound => Ok(()),
-            _ => Err(BrokerError::Gone { journal: self.journal.clone() }),
-        }
+        if self.journal.is_gone() { Err(BrokerError::Gone { journal: self.journal.path.clone() }) } else { Ok(()) }
+    }
+
+    /// # Errors
+    /// When one of the other files is. What is in it can still be read by this process, and by no other.
+    pub(super) fn check_others(&self) -> Result<(), BrokerError> {
+        let gone = self.others.iter().find(|opened| opened.is_gone());
+        gone.map_or(Ok(()), |gone| Err(BrokerError::FileGone { file: gone.path.clone() }))
+    }
+}
+
+struct Opened {
+    path: PathBuf,
+    identity: Option<(u64, u64)>,
+}
+
+impl Opened {
+    fn at(path: PathBuf) -> Self {
+        Self { identity: identity(&path).ok(), path }
+    }
+
+    /// One that cannot be looked at for another reason is not.
+    fn is_gone(&self) -> bool {
+        self.identity.is_some_and(|opened| {
+            identity(&self.path).map_or_else(|error| error.kind() == ErrorKind::NotFound, |found| found != opened)
+        })
     }
 }
 
@@ -49,7 +74,7 @@ mod tests {
             fs::create_dir(made).expect("made");
             fs::write(made.join("journal.db"), "").expect("written");
         }
-        let ground = Ground::of(&journal);
+        let ground = Ground::of(&journal, &[]);
         ground.check().expect("it is there");
         fs::write(&journal, "more").expect("written");
         ground.check().expect("it is still the same");

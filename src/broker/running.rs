@@ -32,9 +32,10 @@ use crate::http::console::is_internal;
 use crate::http::{self, HttpHandle, HttpSettings};
 use crate::journal::reader::Readers;
 use crate::journal::{self, JournalSettings, Writer};
+use crate::lake::catalog::CATALOG_FILE;
 use crate::lake::life;
 use crate::lake::mover::Lake;
-use crate::registry::Registry;
+use crate::registry::{REGISTRY_FILE, Registry};
 use crate::session::{self, CatalogCell, LIVE_ORIGIN_NONE, Links, LiveRows, Remote, SessionApp};
 use crate::telemetry::{Telemetry, now_us};
 use crate::tls::{Certificates, Handshaken, KernelTls};
@@ -165,6 +166,7 @@ impl Broker {
             recorded,
         ));
         let http = start_http(config, &registry, &telemetry, &plan, &peers, (&gate, &certificates, kernel), batches)?;
+        let databases: &[&str] = if registry.is_managed() { &[CATALOG_FILE, REGISTRY_FILE] } else { &[CATALOG_FILE] };
         let mut broker = Self {
             addresses: sockets.addresses.clone(),
             plan,
@@ -181,7 +183,7 @@ impl Broker {
             lake,
             certificates,
             stop_timeout: config.stop_timeout,
-            ground: Ground::of(&path),
+            ground: Ground::of(&path, databases),
         };
         if let Err(error) = broker.let_in(config, sockets, inboxes, &catalog) {
             return Err(broker.give_up(error));
@@ -346,12 +348,26 @@ impl Broker {
     ///
     /// # Errors
     /// When that is gone or has lost a sync. The process has to end then, and at once: the broker's threads are left as they are.
+    /// Where only a file beside the journal is gone, the broker has stopped in order.
     pub fn while_on_its_disk(self) -> Result<Self, BrokerError> {
         let unsynced = || self.writer.has_lost_a_sync().then_some(BrokerError::Unsynced);
-        let Some(error) = self.ground.check().err().or_else(unsynced) else { return Ok(self) };
-        // An orderly end would write into whatever is there now. So would threads whose work is dropped.
-        std::mem::forget(self);
-        Err(error)
+        // Asked first: a data root that goes as a whole between the two must not be taken for a single file.
+        let others = self.ground.check_others();
+        if let Some(error) = self.ground.check().err().or_else(unsynced) {
+            // An orderly end would write into whatever is there now. So would threads whose work is dropped.
+            std::mem::forget(self);
+            return Err(error);
+        }
+        let Err(error) = others else { return Ok(self) };
+        // An orderly end moves write-ahead logs into their databases, also one that has no name any more, and publishes all rows.
+        tracing::error!(%error, "stopping");
+        let lake = Arc::clone(&self.lake);
+        let stopped = self.stop();
+        // The catalog has too many owners to be closed.
+        if let Err(error) = lake.catalog().empty_log() {
+            tracing::error!(%error, "the newest part of the catalog is not saved");
+        }
+        stopped.and(Err(error))
     }
 
     fn has_dead_shard(&self) -> bool {

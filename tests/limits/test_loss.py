@@ -56,6 +56,18 @@ class Loss(Case):
             await broker.stop()
             self.assertIn("6 rows are published", broker.tool("flush", "r"))
 
+    async def test_a_log_that_is_deleted_under_a_broker_is_saved_by_a_stop(self):
+        for name in "journal.db-wal", "lake.db-wal", "registry.db-wal":
+            with self.subTest(name):
+                async with Broker(stream("r", A), registry={}) as broker:
+                    self.assertEqual(await broker.publish("r", rows(1, 3)), [{"ok": [1, 2, 3]}])
+                    (broker.root / name).unlink()
+                    await eventually(lambda: broker.process.poll() is not None, "it serves on")
+                    self.assertEqual(broker.process.returncode, 1)
+                    self.assertIn(f"{name} was deleted or replaced", broker.log_path.read_text())
+                    await broker.start()
+                    self.assertEqual(await kept(broker), [(1, 1), (2, 2), (3, 3)])
+
     async def test_a_restore_knows_of_offsets_that_were_left_out(self):
         broker = Broker(stream("r", A))
         tables = broker.config["streams"][0]["published"] = f"file://{broker.home}/tables"
