@@ -1,6 +1,6 @@
 //! The catalog: changes in transactions, and the views that follow them.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 
@@ -45,6 +45,8 @@ pub struct Intent {
     pub file: Option<DataFile>,
     /// When it was noted, in microseconds.
     pub created_us: i64,
+    /// Whether an earlier process has noted it. The time does not tell: clocks are set back.
+    pub is_inherited: bool,
 }
 
 /// The open catalog. Shared by all tasks of a process; the data root's lock keeps other processes away.
@@ -53,6 +55,8 @@ pub struct Catalog {
     database: Mutex<Database>,
     logs: RwLock<HashMap<LogId, Arc<LogView>>>,
     writer_epoch: u64,
+    /// The files that were noted when it was opened.
+    inherited: HashSet<PathBuf>,
 }
 
 impl std::fmt::Debug for Catalog {
@@ -79,13 +83,15 @@ impl Catalog {
             }
             epoch => epoch?,
         };
-        let catalog = Self {
+        let mut catalog = Self {
             root: root.to_owned(),
             database: Mutex::new(database),
             logs: RwLock::default(),
             writer_epoch: epoch.max(0) as u64,
+            inherited: HashSet::new(),
         };
         catalog.load()?;
+        catalog.inherited = catalog.intents()?.into_iter().map(|intent| intent.path).collect();
         Ok(catalog)
     }
 
@@ -164,12 +170,13 @@ impl Catalog {
                           ORDER BY created_us",
             )?;
             let rows = statement.query_map([], |row| {
-                let path: String = row.get(2)?;
+                let path = rows::absolute(&self.root, row.get_ref(2)?.as_str()?);
                 let description: Option<String> = row.get(3)?;
                 Ok(Intent {
                     log: LogId(row.get(0)?),
                     tier: Tier::parse(row.get_ref(1)?.as_str()?),
-                    path: rows::absolute(&self.root, &path),
+                    is_inherited: self.inherited.contains(&path),
+                    path,
                     file: description.as_deref().and_then(rows::parse_description),
                     created_us: row.get(4)?,
                     range: (row.get(5)?, row.get(6)?),

@@ -50,9 +50,7 @@ pub(super) async fn repair(shared: &Arc<Shared>, stream: &Arc<Moved>, asks: Asks
 /// What is noted and may be a leftover: rows are sealed at any time, and only an earlier process can have left that half.
 fn left(shared: &Shared, stream: &Moved) -> Result<Vec<Intent>, MoverError> {
     let mut intents = shared.catalog.intents()?;
-    intents.retain(|intent| {
-        intent.log == stream.log && (intent.created_us < shared.opened_us || intent.tier == Tier::Compacted)
-    });
+    intents.retain(|intent| intent.log == stream.log && (intent.is_inherited || intent.tier == Tier::Compacted));
     Ok(intents)
 }
 
@@ -83,7 +81,7 @@ async fn settle(shared: &Arc<Shared>, stream: &Arc<Moved>, intent: &Intent) -> R
         let mut table = Table::open(&shared.store, &stream.location).await?;
         let mut known = has(table.as_mut(), file).await?;
         if !known && !stream.is_local() {
-            if intent.created_us >= shared.opened_us && now_us() - intent.created_us < GIVEN_UP.as_micros() as i64 {
+            if !intent.is_inherited && Duration::from_micros(now_us().abs_diff(intent.created_us)) < GIVEN_UP {
                 return Ok(false);
             }
             // A request has no time by which it is carried out or never, and outlives the process that made it.

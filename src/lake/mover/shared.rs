@@ -16,7 +16,7 @@ use crate::journal::{Job, JobSender, RowReader};
 use crate::lake::catalog::{Catalog, LogId};
 use crate::lake::life::Grounds;
 use crate::lake::store::Store;
-use crate::telemetry::{Telemetry, now_us};
+use crate::telemetry::Telemetry;
 
 /// Connections for reading the journal that are kept open.
 const MAX_IDLE_READERS: usize = 4;
@@ -33,8 +33,6 @@ pub(super) struct Shared {
     /// The writer, while one runs.
     pub jobs: OnceLock<JobSender>,
     pub telemetry: OnceLock<Arc<Telemetry>>,
-    /// When this process opened the catalog, in microseconds: what was noted before is another's.
-    pub opened_us: i64,
     /// Merges one at a time: each may take all the memory that is meant for it.
     pub merges: Semaphore,
     /// Gatherings one at a time: they do not wait for merges, which take longer, and have a bound of their own.
@@ -61,7 +59,6 @@ impl Shared {
             streams: RwLock::default(),
             jobs: OnceLock::new(),
             telemetry: OnceLock::new(),
-            opened_us: now_us(),
             merges: Semaphore::new(1),
             gathers: Semaphore::new(1),
             seals: Semaphore::new(MAX_SEALS),

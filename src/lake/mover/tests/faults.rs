@@ -80,3 +80,20 @@ fn a_file_that_is_sealed_during_a_sweep_stays_however_old_it_looks() {
     here.flush();
     assert_eq!((data_files(dir.path()).len(), here.table_rows()), (2, 20));
 }
+
+#[test]
+fn a_file_that_is_being_sealed_is_no_leftover_when_the_clock_is_set_back() {
+    let dir = tempfile::tempdir().expect("a directory");
+    append(dir.path(), &[], 1..11);
+    let mut here = rig(dir.path(), &[], None, false);
+    here.flush();
+    let (shared, moved) = (here.lake.shared(), here.lake.moved("t"));
+    // As a seal has it just before it records the file.
+    let path = moved.directory(Tier::Sealed).join("11-21-aaaaaaaa.parquet");
+    shared.catalog.intend(moved.log, Tier::Sealed, &path, (11, 21)).expect("noted");
+    std::fs::write(&path, "PAR1").expect("written");
+    let catalog = rusqlite::Connection::open(dir.path().join("lake.db")).expect("opens");
+    assert_eq!(catalog.execute("UPDATE intents SET created_us = 1", []), Ok(1));
+    here.lake.block_on(compact::compact(&shared, &moved)).expect("looked");
+    assert!(path.exists());
+}
