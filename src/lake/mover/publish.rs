@@ -10,9 +10,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use super::error::MoverError;
 use super::recall;
 use super::seal::view_numbers;
-use super::shared::Shared;
+use super::shared::{Shared, blocking};
 use super::stream::Moved;
 use crate::lake::catalog::SealedFile;
+use crate::lake::columns::{Source, describe};
 use crate::lake::steps::step;
 use crate::lake::table::{Commit, Table};
 
@@ -58,12 +59,14 @@ async fn publish_all(shared: &Arc<Shared>, stream: &Arc<Moved>, slot: &mut Optio
             super::in_step::check_table(stream, table)?;
         }
         for file in &waiting {
-            if file.is_shared() {
-                // A table that names a file which is not there cannot be read at all.
-                if shared.store.size(&file.uri).await? != Some(file.size_bytes) {
-                    return Err(MoverError::FileGone { uri: file.uri.clone() });
-                }
-            } else if let Some(path) = &file.path {
+            // A table that names a file which is not there, or whose footer is damaged, cannot be read at all.
+            if file.is_shared() && shared.store.size(&file.uri).await? != Some(file.size_bytes) {
+                return Err(MoverError::FileGone { uri: file.uri.clone() });
+            }
+            let Some(path) = &file.path else { continue };
+            let (worker, here) = (Arc::clone(stream), path.clone());
+            blocking(move || Ok(describe(Source::file(&here)?, &worker.layout, "")?)).await?;
+            if !file.is_shared() {
                 shared.store.upload(path, &file.uri).await?;
                 step("publish: a file is uploaded");
             }

@@ -97,3 +97,19 @@ fn a_file_that_is_being_sealed_is_no_leftover_when_the_clock_is_set_back() {
     here.lake.block_on(compact::compact(&shared, &moved)).expect("looked");
     assert!(path.exists());
 }
+
+#[test]
+fn a_sealed_file_that_is_damaged_does_not_get_into_the_table() {
+    let dir = tempfile::tempdir().expect("a directory");
+    append(dir.path(), &[], 1..11);
+    rig(dir.path(), &[], None, true).flush();
+    append(dir.path(), &[], 11..21);
+    let here = rig(dir.path(), &[], None, true);
+    let (shared, moved) = (here.lake.shared(), here.lake.moved("t"));
+    here.lake.block_on(seal::seal_all(&shared, &moved, i64::MAX, true)).expect("sealed");
+    let file = Arc::clone(&here.lake.view("t").expect("there").files[1]);
+    std::fs::write(file.path.as_ref().expect("here"), vec![0; file.size_bytes as usize]).expect("overwritten");
+    let refused = here.lake.block_on(publish::publish(&shared, &moved)).expect_err("nobody could read the table");
+    assert!(refused.to_string().contains("11-21-"), "{refused}");
+    assert_eq!(here.table_rows(), 10);
+}
