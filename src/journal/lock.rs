@@ -1,4 +1,5 @@
-//! One owner per data root: a lock file that the serving process holds for its life.
+//! One owner per data root: the serving process holds a lock file for its life, and the directory itself, because lock files get
+//! deleted by whoever takes them for stale.
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{Read as _, Write as _};
@@ -15,6 +16,8 @@ pub const LOCK_FILE: &str = "journal.lock";
 pub struct RootLock {
     root: PathBuf,
     file: File,
+    /// `None` where the file system locks no directories.
+    directory: Option<File>,
 }
 
 impl RootLock {
@@ -43,19 +46,23 @@ impl RootLock {
             Err(TryLockError::WouldBlock) => return Err(JournalError::InUse { root, holder: holder(&mut file) }),
             Err(TryLockError::Error(source)) => return Err(fail("lock", &path)(source)),
         }
+        let directory = match File::open(&root).map(|directory| directory.try_lock().map(|()| directory)) {
+            Ok(Err(TryLockError::WouldBlock)) => return Err(JournalError::InUse { root, holder: holder(&mut file) }),
+            locked => locked.ok().and_then(Result::ok),
+        };
         let pid = format!("{}\n", std::process::id());
         // Written over the old one: a full disk may not give back the block of a file that was emptied. It is only there to be
         // told, so the root is served without it, too.
         if let Err(error) = file.write_all(pid.as_bytes()).and_then(|()| file.set_len(pid.len() as u64)) {
             tracing::warn!(%error, path = %path.display(), "the lock file does not name this process");
         }
-        Ok(Self { root, file })
+        Ok(Self { root, file, directory })
     }
 
     /// Whether a process holds `root`. Nothing is made there.
     #[must_use]
     pub fn is_held(root: &Path) -> bool {
-        is_locked(&root.join(LOCK_FILE))
+        is_locked(&root.join(LOCK_FILE)) || is_locked(root)
     }
 
     /// The data root as an absolute path without links.
@@ -74,7 +81,7 @@ pub fn is_locked(path: &Path) -> bool {
 impl Drop for RootLock {
     fn drop(&mut self) {
         // Closing is not enough: a child process that is just being started holds the same open file.
-        if let Err(error) = self.file.unlock() {
+        if let Err(error) = self.directory.iter().chain([&self.file]).try_for_each(File::unlock) {
             let root = self.root.display();
             tracing::warn!(%error, %root, "the data root is not given up before the process ends");
         }
@@ -104,6 +111,9 @@ mod tests {
         let error = RootLock::acquire(&root).expect_err("held").to_string();
         assert!(error.contains(&held.root().display().to_string()), "{error}");
         assert!(error.contains(&format!("process {}:", std::process::id())), "{error}");
+        fs::remove_file(root.join(LOCK_FILE)).expect("taken for a stale one");
+        assert!(RootLock::is_held(&root));
+        assert!(matches!(RootLock::acquire(&root), Err(JournalError::InUse { .. })));
         drop(held);
         RootLock::acquire(&root).expect("free again");
     }
