@@ -113,6 +113,12 @@ fn a_merged_file_takes_the_place_of_whole_files_and_what_is_left_waits_to_be_del
     assert_eq!(catalog.trash_of(log).expect("read").len(), 2);
     catalog.forget_trash(&due[0]).expect("forgotten");
     assert_eq!(catalog.due_trash(10).expect("read").len(), 1);
+    // The second is by a clock that was a day ahead.
+    for (seconds, is_due) in [(60, false), (86_460, true)] {
+        let trash = Trash { uri: due[1].clone(), log };
+        catalog.discard(&trash, crate::telemetry::now_us() + seconds * 1_000_000).expect("noted");
+        assert_eq!(catalog.due_trash(10).expect("read").contains(&trash), is_due);
+    }
 }
 
 #[test]

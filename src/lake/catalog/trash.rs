@@ -7,6 +7,9 @@ use super::store::Catalog;
 use super::view::LogId;
 use crate::telemetry::now_us;
 
+/// No file is given longer than this, in microseconds. One that has longer to wait was dated by a clock that was ahead.
+const LONGEST_WAIT_US: i64 = 600_000_000;
+
 /// A file to be deleted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Trash {
@@ -23,9 +26,9 @@ impl Catalog {
     /// When SQLite refuses.
     pub fn due_trash(&self, count: usize) -> Result<Vec<Trash>, CatalogError> {
         self.lock().read("read what is to be deleted", |connection| {
-            let sql = "SELECT uri, log FROM trash WHERE due_us <= ?1 ORDER BY due_us LIMIT ?2";
+            let sql = "SELECT uri, log FROM trash WHERE due_us NOT BETWEEN ?1 + 1 AND ?1 + ?3 ORDER BY due_us LIMIT ?2";
             let mut statement = connection.prepare_cached(sql)?;
-            let rows = statement.query_map(params![now_us(), count as i64], |row| {
+            let rows = statement.query_map(params![now_us(), count as i64, LONGEST_WAIT_US], |row| {
                 Ok(Trash { uri: row.get(0)?, log: LogId(row.get(1)?) })
             })?;
             rows.collect()

@@ -6,7 +6,7 @@
 //! versions that are too old are read once more, what only they had is deleted, and then they are, the oldest first:
 //! whatever a crash leaves of that is found again.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Duration;
 
 use iceberg::spec::SnapshotRef;
@@ -67,6 +67,10 @@ impl Table {
         let at_ms = expire.now_ms.unwrap_or_else(now_ms);
         for _ in 0..MAX_ATTEMPTS {
             self.catch_up().await?;
+            // From a version that changes nothing its age can be counted.
+            if self.is_dated_ahead().await? && !self.install_properties(&BTreeMap::new(), Some(at_ms)).await? {
+                continue;
+            }
             let cutoff_ms = self.table_time(at_ms.saturating_sub(retention_ms), at_ms).await?;
             let mut document = Document::of(self.metadata_uri(), self.metadata())?;
             let branches = document.has_branches();

@@ -8,9 +8,13 @@ use std::collections::BTreeMap;
 
 use iceberg::spec::{SnapshotRef, TableMetadata};
 
+use super::commit::now_ms;
 use super::error::TableError;
 use super::live::Table;
 use super::{names, version};
+
+/// By how much the clock of a file server may be ahead without being wrong, in milliseconds.
+const CLOCKS_DIFFER_MS: i64 = 60_000;
 
 /// What lies before a point in time.
 #[derive(Debug, Default)]
@@ -55,6 +59,15 @@ impl Table {
         let Some(stem) = newest else { return Ok(cutoff_ms) };
         let found = self.earlier(&names::metadata(&self.location, &stem)).await?;
         Ok(found.map_or(cutoff_ms, |version| version.last_updated_ms().max(cutoff_ms)))
+    }
+
+    /// Whether the store cannot tell that either: a disk dates its files by the same clock.
+    pub(super) async fn is_dated_ahead(&self) -> Result<bool, TableError> {
+        let soon_ms = now_ms().saturating_add(CLOCKS_DIFFER_MS);
+        if self.metadata().last_updated_ms() <= soon_ms || !self.location.starts_with("file://") {
+            return Ok(false);
+        }
+        Ok(self.store.head(&self.metadata_uri()).await?.is_some_and(|version| version.modified_ms > soon_ms))
     }
 
     /// The URI of the newest version that was superseded before `cutoff_ms`, and the snapshots that the one after it

@@ -64,6 +64,22 @@ async fn a_clock_that_ran_ahead_once_keeps_nothing_for_longer() {
 }
 
 #[tokio::test]
+async fn nor_does_one_that_has_dated_the_last_change_and_its_files() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut table = table(dir.path()).await;
+    let now = crate::lake::table::commit::now_ms();
+    let ahead = at(now + 9000 * HOUR_MS);
+    table.append(&[file(&table, 1, 10), file(&table, 10, 20)], &ahead).await.expect("added");
+    table.replace(1..20, &[named(&table, "compacted/1", 1, 20)], &ahead).await.expect("replaced");
+    for entry in std::fs::read_dir(dir.path().join("log/metadata")).expect("there") {
+        let then = std::time::SystemTime::now() + Duration::from_secs(9000 * 3600);
+        std::fs::File::open(entry.expect("listed").path()).and_then(|file| file.set_modified(then)).expect("dated");
+    }
+    assert_eq!(table.expire(&expire(now)).await.expect("looked").data_files.len(), 0);
+    assert_eq!(table.expire(&expire(now + 2 * HOUR_MS)).await.expect("expired").data_files.len(), 2);
+}
+
+#[tokio::test]
 async fn files_that_are_kept_for_others_stay() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut table = table(dir.path()).await;
