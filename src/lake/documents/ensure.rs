@@ -112,10 +112,16 @@ async fn ensure_there(root: &Path, stream: &StreamRecord, declared: &Declared<'_
     let Some(found) = found else {
         let published = match prefix {
             Some(prefix) => check_prefix(&prefix)?,
-            None => default_prefix(root, &stream.name, &stream.name)?,
+            None => default_prefix(root, &stream.name, &stream.log)?,
         };
         if stream.end_offset == stream.first_offset {
             check_no_table(&stream.name, &published)?;
+        } else {
+            tracing::warn!(
+                stream = stream.name,
+                "the stream has rows and no document. The new one knows of no retention, retirement or earlier log, and nothing is \
+                 erased from such a log: stop the broker and put the documents back if there were any"
+            );
         }
         let live = live_log(stream, published, declared.first_ts_us)?;
         let mut document = Document::new(&stream.name, &stream.stream_id, live);
@@ -287,7 +293,7 @@ fn live_log(stream: &StreamRecord, published: String, start_ts: Option<i64>) -> 
         what: format!("the recorded schema of stream {:?} is not JSON: {error}", stream.name),
     })?;
     Ok(LiveLog {
-        name: stream.name.clone(),
+        name: stream.log.clone(),
         published: Some(published),
         start_offset: stream.floor.unwrap_or(stream.first_offset),
         start_ts,

@@ -246,6 +246,13 @@ impl Document {
         format!("{}-v{}", self.stream, highest + 1)
     }
 
+    /// Whether it is from before the log called `log` was begun.
+    #[must_use]
+    pub fn is_older_than(&self, log: &str) -> bool {
+        let numbers = log_number(&self.stream, &self.live_log.name).zip(log_number(&self.stream, log));
+        numbers.is_some_and(|(live, other)| live < other)
+    }
+
     /// The lowest offset a replay may start from: where the current log of a stream that was migrated starts
     /// (wire.md section 7.2); `None` if it has its first log.
     #[must_use]

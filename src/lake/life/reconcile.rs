@@ -68,9 +68,12 @@ pub fn follow_files(root: &Path, catalog: &Catalog, journal: &mut Journal) -> Re
 /// Brings one stream's record to what its document says. Rows of a log that is finished are in its table.
 ///
 /// # Errors
-/// When the journal cannot be written.
+/// When the journal cannot be written, or is further than the document: that is always written first.
 pub fn follow(ledger: &mut dyn Ledger, record: &StreamRecord, document: &Document) -> Result<(), LifeError> {
     let live = &document.live_log;
+    if document.is_older_than(&record.log) {
+        return Err(LifeError::OldDocument { stream: record.name.clone(), log: record.log.clone() });
+    }
     if let Some(retirement) = &document.retirement {
         ledger.evict(record.id, retirement.end_offset)?;
         ledger.forget_marks(record.id)?;

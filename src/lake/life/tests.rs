@@ -232,6 +232,24 @@ fn readers_are_promised_no_rows_that_are_about_to_be_deleted() {
 }
 
 #[test]
+fn a_document_from_before_a_migration_is_not_followed_and_a_new_one_finds_the_table() {
+    let (dir, path) = made();
+    let mut root = open(&path);
+    load(&mut root, &dir.path().join("rows.ndjson"), 1..6).expect("loaded");
+    let earlier = root.document("r").expect("read").expect("there").document;
+    root.migrate("r", &second(), None).expect("migrated");
+    let table = root.document("r").expect("read").expect("there").document.live_log.table();
+    drop(root);
+    change(&path, |document| *document = earlier.clone());
+    assert!(matches!(Root::open(&path, &LakeSettings::default()), Err(LifeError::OldDocument { .. })));
+    fs::remove_dir_all(path.join("r/r.metadata"))
+        .and(fs::remove_file(path.join("r/r.metadata.json")))
+        .expect("deleted");
+    let record = journal::open(&path, JournalSettings::default()).expect("opened").streams().remove(0);
+    assert_eq!(ensure(&path, &record, &Declared::default()).expect("made anew").live_log.table(), table);
+}
+
+#[test]
 fn a_cut_by_a_clock_that_was_ahead_holds_retention_up_for_one_window() {
     const DAY_US: i64 = 86_400_000_000;
     let (dir, path) = made();
