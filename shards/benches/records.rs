@@ -2,7 +2,7 @@
 //! kernel; beside clear text. Prints CPU time (user and system) of the sending thread a send.
 //!
 //! `cargo bench -p streamcast-shards --bench records [-- SOCKETS ROUNDS]`. AES-128-GCM; the readers throw away what they get, on
-//! another core where there is one. Where the kernel has no TLS its column says so: `tests/ktls/vm` has one that has.
+//! another core where there is one. Where the kernel has no TLS its column says so: `tests/vm/run` has one that has.
 //! The finding is in docs/security.md.
 
 use std::io::{self, Write};
