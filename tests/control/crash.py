@@ -121,9 +121,8 @@ async def verdict(streams: list[Managed], rows: list[Rows], port: int) -> None:
             await written.judge(port, 0)
 
 
-async def run(args, work: Path) -> dict:
+async def run(args, server: Server) -> dict:
     dice = random.Random(args.seed)
-    server = Server(Adapter(str(args.adapter)), work / "root", dict(OPTIONS))
     counts = {"kills": 0, "operations cut short": 0, "changes": 0, "rows": 0}
     streams = [Managed(f"s{n}", dice) for n in range(args.streams)]
     rows = [Rows(stream) for stream in streams]
@@ -166,7 +165,7 @@ def main() -> None:
     args = parser.parse_args()
     work = Path(tempfile.mkdtemp(prefix="control-crash-"))
     try:
-        counts = asyncio.run(run(args, work))
+        counts = asyncio.run(run(args, Server(Adapter(str(args.adapter)), work / "root", dict(OPTIONS))))
         print(f"seed {args.seed}: " + ", ".join(f"{value} {key}" for key, value in counts.items()))
         print("1 passed, 0 failed")
     except Failure as failure:

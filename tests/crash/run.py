@@ -15,7 +15,7 @@ the log is read on and judged:
   missing     a subscriber saw a row that is gone, or missed one that it was owed
   torn        part of a frame
 
-A killed process leaves the page cache intact: loss of power needs another rig. The broker runs under the
+A killed process leaves the page cache intact: tests/power adds the loss of it. The broker runs under the
 conformance adapter, so `--adapter ../conformance/adapter_reference.py` judges the Python package by the same rules.
 """
 

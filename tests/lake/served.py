@@ -25,14 +25,14 @@ PATIENCE = 60
 class Served:
     """`with Served() as broker:`; `lake` is an inline table, `stream` more keys of the stream."""
 
-    def __init__(self, lake: str = EAGER, head: str = "", stream: str = "", env: dict | None = None):
+    def __init__(self, lake: str = EAGER, head: str = "", stream: str = "", env: dict | None = None, root: Path | None = None):
         self.home = Path(tempfile.mkdtemp(prefix="lake-"))
-        self.root = self.home / "root"
+        self.root = root or self.home / "root"
         with socket.create_server(("127.0.0.1", 0)) as free:
             self.port = free.getsockname()[1]
         self.config = self.home / "streamcast.toml"
         self.config.write_text(f"""listen = "127.0.0.1:{self.port}"
-root = "root"
+root = "{root or "root"}"
 lake = {{ {lake} }}
 {head}
 [[stream]]

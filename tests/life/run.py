@@ -21,6 +21,8 @@ import subprocess
 import sys
 import tempfile
 import time
+from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
@@ -73,6 +75,10 @@ class Place:
         shutil.rmtree(self.live, ignore_errors=True)
         shutil.copytree(self.saved, self.live)
 
+    def attempt(self, work):
+        """Has the program do what is judged, to its end or until it is killed."""
+        return work()
+
     def document_path(self):
         hint = self.root / "r" / "r.metadata" / "version-hint.text"
         return hint.parent / hint.read_text().strip()
@@ -101,7 +107,7 @@ class Place:
         return seen
 
     def mark(self):
-        with sqlite3.connect(self.root / "journal.db") as journal:
+        with closing(sqlite3.connect(self.root / "journal.db")) as journal:
             return journal.execute("SELECT publisher, last_seq, last_offset FROM marks").fetchall()
 
     def shape(self):
@@ -410,16 +416,16 @@ def run(name, kind, place, every):
     case = kind(place)
     case.prepare()
     place.save()
-    steps = names(call(*case.command(), steps="print").stderr)
+    steps = names(place.attempt(partial(call, *case.command(), steps="print")).stderr)
     check(steps, "it names no steps")
     wanted = case.result()
     failures = []
     for number, step in enumerate(steps, 1):
         try:
             place.back()
-            call(*case.command(), steps=number, fine=(-9,))
+            place.attempt(partial(call, *case.command(), steps=number, fine=(-9,)))
             case.readable()
-            case.again()
+            place.attempt(case.again)
             got = case.result()
             for key, value in wanted.items():
                 check(got[key] == value, f"{key} differs:\n      got  {got[key]}\n      want {value}")

@@ -1,0 +1,78 @@
+"""A file system that can lose power: on a loop device, in a mount namespace of this process, which takes it along when it ends.
+
+A cut is the shutdown that ext4 and XFS offer for this purpose (ioctl_xfs_goingdown(2)): the file system stops writing, its own journal
+included, and is mounted again. What was only in memory is gone then. The device itself loses nothing that it was given.
+"""
+
+import ctypes
+import fcntl
+import functools
+import os
+import shutil
+import struct
+import subprocess
+import tempfile
+import time
+import unittest
+from pathlib import Path
+
+CLONE_NEWNS = 0x20000
+FS_IOC_SHUTDOWN, NO_LOG_FLUSH = 0x8004587D, 2
+#: XFS takes no less than 300 MiB. Only what is written takes room.
+SIZE_BYTES = 1 << 30
+MAKE = {"ext4": ["mkfs.ext4", "-q", "-F"], "xfs": ["mkfs.xfs", "-q", "-f"]}
+LIBC = ctypes.CDLL(None, use_errno=True)
+
+
+@functools.cache
+def has_own_mounts() -> bool:
+    """Mounts of others could be copied into further namespaces, and would not end with a cut."""
+    return LIBC.unshare(CLONE_NEWNS) == 0 and subprocess.run(["mount", "--make-rprivate", "/"]).returncode == 0
+
+
+class Disk:
+    """`with Disk("xfs") as disk:`; files are below `disk.path`. Skips the test where there can be none."""
+
+    def __init__(self, kind: str):
+        self.kind = kind
+
+    def __enter__(self) -> "Disk":
+        if not shutil.which(MAKE[self.kind][0]) or not has_own_mounts():
+            raise unittest.SkipTest(f"needs {MAKE[self.kind][0]}, and root")
+        self.home = Path(tempfile.mkdtemp(prefix="power-"))
+        self.image, self.path = self.home / "image", self.home / "disk"
+        self.path.mkdir()
+        with open(self.image, "wb") as image:
+            image.truncate(SIZE_BYTES)
+        subprocess.run([*MAKE[self.kind], self.image], check=True, capture_output=True)
+        if refusal := self._mount():
+            shutil.rmtree(self.home)
+            raise unittest.SkipTest(refusal)
+        return self
+
+    def __exit__(self, *_) -> None:
+        subprocess.run(["umount", "--lazy", self.path])
+        shutil.rmtree(self.home)
+
+    def sync(self) -> None:
+        """Makes what a test has put there last."""
+        subprocess.run(["sync", "--file-system", self.path], check=True)
+
+    def cut(self) -> None:
+        """Loses power and gets it back. Whoever had files open there must have ended."""
+        directory = os.open(self.path, os.O_RDONLY)
+        try:
+            fcntl.ioctl(directory, FS_IOC_SHUTDOWN, struct.pack("I", NO_LOG_FLUSH))
+        finally:
+            os.close(directory)
+        # The kernel closes the files of a ring some time after its process has ended.
+        deadline = time.monotonic() + 60
+        while (done := subprocess.run(["umount", self.path], capture_output=True, text=True)).returncode != 0:
+            assert time.monotonic() < deadline, done.stderr
+            time.sleep(0.02)
+        refusal = self._mount()
+        assert not refusal, refusal
+
+    def _mount(self) -> str | None:
+        done = subprocess.run(["mount", "-t", self.kind, "-o", "loop", self.image, self.path], capture_output=True, text=True)
+        return None if done.returncode == 0 else f"{self.kind} cannot be mounted: {done.stderr.strip()}"
