@@ -476,6 +476,22 @@ fn whoever_manages_a_broker_without_a_registry_is_told_what_is_missing() {
 }
 
 #[test]
+fn keys_in_the_data_root_are_changed_while_it_is_served() {
+    let broker = Broker::start();
+    let keys = broker.directory.path().join("data/keys.json");
+    let mut add =
+        program().args(["keys", "add", "a", "--file"]).arg(&keys).stdout(Stdio::null()).spawn().expect("started");
+    let began = Instant::now();
+    while !keys.exists() && began.elapsed() < PATIENCE {
+        std::thread::sleep(Duration::from_millis(10));
+    }
+    let is_added = keys.exists();
+    drop(broker);
+    add.wait().expect("ended");
+    assert!(is_added);
+}
+
+#[test]
 fn tables_keep_their_order_through_a_migration_that_names_none() {
     let wider = r#"{"type":"object","properties":{"id":{"type":"integer"},"note":{"type":["string","null"]}},"required":["id"]}"#;
     let stream = "[[stream]]\nname = \"declared\"\nschema.required = [\"id\"]\n";

@@ -129,14 +129,19 @@ impl KeyFile {
         Ok(file)
     }
 
-    /// Keeps other commands from changing the keys of the same directory until it is dropped.
+    /// Keeps other commands from changing the keys until it is dropped, by `FILE.lock` beside them. Not by their directory: a
+    /// broker has the lock on that, if it is the data root.
     ///
     /// # Errors
-    /// When there is no directory.
+    /// When that file cannot be made.
     pub fn lock(path: &Path) -> Result<std::fs::File, AuthError> {
-        let directory = directory_of(path);
-        let locked = std::fs::File::open(directory).and_then(|file| file.lock().map(|()| file));
-        locked.map_err(|error| AuthError::file(directory, error))
+        let lock = path.with_added_extension("lock");
+        // It is empty, and whoever can read it can lock it: root may have made it, under any umask.
+        let opened = std::fs::File::open(&lock).or_else(|_| {
+            let file = std::fs::OpenOptions::new().append(true).create(true).open(&lock)?;
+            file.set_permissions(std::fs::Permissions::from_mode(0o644)).map(|()| file)
+        });
+        opened.and_then(|file| file.lock().map(|()| file)).map_err(|error| AuthError::file(&lock, error))
     }
 
     /// Reads the file, or starts one that is not there yet.
