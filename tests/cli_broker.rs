@@ -476,6 +476,13 @@ fn whoever_manages_a_broker_without_a_registry_is_told_what_is_missing() {
 }
 
 #[test]
+fn whoever_manages_a_broker_at_the_address_of_its_rows_is_told_of_the_other() {
+    let broker = Broker::with("control_listen = \"127.0.0.1:0\"\n[registry]\n");
+    let (code, said) = remote(&broker, &["streams"]);
+    assert!(code == 3 && said.contains("`control_listen`, give that as --broker"), "{code} {said}");
+}
+
+#[test]
 fn keys_in_the_data_root_are_changed_while_it_is_served() {
     let broker = Broker::start();
     let keys = broker.directory.path().join("data/keys.json");

@@ -276,6 +276,10 @@ impl Session {
 fn accepted(answer: ControlAnswer) -> Result<ControlAnswer, Trouble> {
     match answer.status {
         200 | 202 => Ok(answer),
+        404 if answer.body["error"].is_null() => Err(Trouble::Refused(
+            "there is no control API at this address (404); where the broker has `control_listen`, give that as --broker"
+                .to_owned(),
+        )),
         status => {
             Err(Trouble::Refused(format!("the broker answered {status} {}{}", answer.code(), hint(answer.code()))))
         }
@@ -308,8 +312,8 @@ fn hint(code: &str) -> &'static str {
     match code {
         "authentication_required" => "; put USER:PASSWORD@ into --broker, or a token into STREAMCAST_TOKEN",
         "forbidden" => {
-            "; a policy has to grant this, and a broker without one is managed from its own host, if its configuration has \
-             a [registry]"
+            "; the broker's configuration needs a [registry], and its policy has to grant this. Without a policy it is \
+             managed from its own host only"
         }
         "management_disabled" => "; the broker's configuration has no [registry]",
         "precondition_required" => "; there is such a stream already",
