@@ -361,13 +361,7 @@ impl Broker {
         let Err(error) = others else { return Ok(self) };
         // An orderly end moves write-ahead logs into their databases, also one that has no name any more, and publishes all rows.
         tracing::error!(%error, "stopping");
-        let lake = Arc::clone(&self.lake);
-        let stopped = self.stop();
-        // The catalog has too many owners to be closed.
-        if let Err(error) = lake.catalog().empty_log() {
-            tracing::error!(%error, "the newest part of the catalog is not saved");
-        }
-        stopped.and(Err(error))
+        self.stop().and(Err(error))
     }
 
     fn has_dead_shard(&self) -> bool {

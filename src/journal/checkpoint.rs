@@ -68,6 +68,8 @@ struct Shared {
     broken: AtomicBool,
     /// A failed sync of the log was made good: passes go on with another descriptor, or the system tells them of it again.
     renewed: AtomicBool,
+    /// The log has no name any more: what is not in the file when the writer ends is lost.
+    nameless: AtomicBool,
     /// The last pass failed, and that was said.
     failing: AtomicBool,
     moved: AtomicU64,
@@ -81,6 +83,11 @@ impl Condition {
     /// Whether a sync of the file has failed.
     pub(super) fn is_broken(&self) -> bool {
         self.0.broken.load(Ordering::Acquire)
+    }
+
+    /// The log was deleted, and no later process will find it.
+    pub(super) fn has_lost_its_log(&self) {
+        self.0.nameless.store(true, Ordering::Release);
     }
 }
 
@@ -235,6 +242,11 @@ impl Checkpointer {
             }
             Err(error) => self.shared.failed(&error),
         }
+    }
+
+    /// Whether the log was deleted.
+    pub(super) fn is_nameless(&self) -> bool {
+        self.shared.nameless.load(Ordering::Acquire)
     }
 
     /// What tells others whether the log must stay as it is.

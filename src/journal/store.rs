@@ -317,6 +317,20 @@ impl Store {
         checkpoint::passive(&self.connection)
     }
 
+    /// Moves all of the write-ahead log into the file and empties it, for however long a reader is in the way.
+    pub(super) fn save_log(&self) {
+        loop {
+            match self.connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get(0)) {
+                Ok(false) => return,
+                Ok(true) => tracing::warn!(
+                    "another process reads the journal; its write-ahead log cannot be saved until that is through"
+                ),
+                Err(error) => return tracing::error!(%error, "the newest part of the journal is not saved"),
+            }
+            std::thread::sleep(std::time::Duration::from_secs(1));
+        }
+    }
+
     /// Leaves the write-ahead log for the next start when the connection is closed.
     pub(super) fn keep_log(&self) {
         if let Err(error) = self.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true) {

@@ -148,6 +148,15 @@ impl Writer {
             }
         }
     }
+
+    /// As [`Writer::stop`], for a write-ahead log that was deleted: it waits for as long as a reader keeps that out of the file.
+    ///
+    /// # Errors
+    /// When the writer panicked.
+    pub fn stop_and_save_log(self) -> Result<(), JournalError> {
+        self.file.has_lost_its_log();
+        self.stop(Duration::MAX)
+    }
 }
 
 struct Worker {
@@ -197,7 +206,9 @@ impl Worker {
         }
         // The last connection that closes takes the log away, which has to be the writer's.
         self.checkpointer.close();
-        if !self.checkpointer.is_broken() {
+        if self.checkpointer.is_nameless() {
+            self.store.save_log();
+        } else if !self.checkpointer.is_broken() {
             self.checkpointer.finished(self.store.checkpoint(), &self.store.settings);
         }
         if self.checkpointer.is_broken() {

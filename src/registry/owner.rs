@@ -177,6 +177,14 @@ impl Registry {
         true
     }
 
+    /// Moves the write-ahead log into the database, if there is one. False if another process is in the way.
+    ///
+    /// # Errors
+    /// When SQLite refuses.
+    pub fn empty_log(&self) -> Result<bool, RegistryError> {
+        self.0.store().map_or(Ok(true), |store| store.empty_log())
+    }
+
     /// From now on calls are refused; the worker goes on.
     pub fn refuse_calls(&self) {
         self.0.queue().closing = true;

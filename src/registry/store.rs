@@ -154,6 +154,16 @@ impl Store {
         Ok(())
     }
 
+    /// Moves the write-ahead log into the file and empties it. False if another process is in the way.
+    ///
+    /// # Errors
+    /// When SQLite refuses.
+    pub fn empty_log(&self) -> Result<bool, RegistryError> {
+        let busy = self.connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get::<_, bool>(0));
+        let fail = |source| RegistryError::Sql { action: "empty the write-ahead log", path: self.path.clone(), source };
+        Ok(!busy.map_err(fail)?)
+    }
+
     fn load(&self) -> Result<Loaded, RegistryError> {
         let fail = |source| RegistryError::Sql { action: "read the streams", path: self.path.clone(), source };
         let mut statement = self

@@ -1,10 +1,17 @@
 """A journal that has lost acknowledged rows: the start is refused, and `accept-loss` goes on behind them."""
 
+import asyncio
+import itertools
 import json
 import shutil
+import signal
+import sqlite3
+import subprocess
 import unittest
+from contextlib import closing
 
-from broker import A, Broker, Case, Closed, StartFailed, eventually, http, row, rows, stream
+from broker import ADAPTER, PATIENCE_S, A, Broker, Case, Closed, StartFailed, eventually, http, row, rows, stream
+from test_places import WIDER, schema_file
 
 FENCE = 1 << 40
 
@@ -12,6 +19,26 @@ FENCE = 1 << 40
 async def flushed(broker: Broker) -> None:
     await broker.stop()
     broker.tool("flush", "r")
+
+
+def cleaning_often() -> Broker:
+    broker = Broker(stream("r", A))
+    broker.config["maintenance"] = {"clean_every": 0.05}
+    return broker
+
+
+def remote(broker: Broker, *words) -> str:
+    command = [ADAPTER.program(), "remote", "--broker", f"http://127.0.0.1:{broker.port}", *words]
+    return subprocess.run(command, check=True, capture_output=True, text=True).stdout
+
+
+async def purged(broker: Broker, within_s: float) -> bool:
+    """Whether the last erasure is said to be purged in that time."""
+    for _ in range(int(within_s * 20)):
+        if json.loads((await http(broker.port, "GET", "/v1/streams/r/erasures")).text)["erasures"][0]["purgedAt"]:
+            return True
+        await asyncio.sleep(0.05)
+    return False
 
 
 async def erase(broker: Broker, number: int) -> None:
@@ -67,6 +94,35 @@ class Loss(Case):
                     self.assertIn(f"{name} was deleted or replaced", broker.log_path.read_text())
                     await broker.start()
                     self.assertEqual(await kept(broker), [(1, 1), (2, 2), (3, 3)])
+
+    async def test_a_deleted_log_is_saved_though_somebody_reads_or_the_stop_comes_first(self):
+        for name, way in itertools.product(("journal.db", "lake.db", "registry.db"), ("read", "stopped")):
+            with self.subTest(name, way=way):
+                async with Broker(stream("r", A), registry={}) as broker:
+                    reader = self.enterContext(closing(sqlite3.connect(f"file:{broker.root / name}?mode=ro", uri=True)))
+                    if way == "read":
+                        reader.executescript("BEGIN; SELECT * FROM sqlite_schema")
+                    await broker.publish("r", rows(1, 3))
+                    remote(broker, "create", "m", "--schema", schema_file(broker, A))
+                    (broker.root / f"{name}-wal").unlink()
+                    if way == "read":
+                        await eventually(lambda: "cannot be saved until" in broker.log_path.read_text(), "it does not wait")
+                    else:
+                        broker.signal(signal.SIGTERM)
+                    reader.close()
+                    await eventually(lambda: broker.process.poll() is not None, "it serves on")
+                    await broker.start()
+                    self.assertEqual(await kept(broker), [(1, 1), (2, 2), (3, 3)])
+                    self.assertRegex(remote(broker, "streams"), "^m .*revision 2")
+
+    async def test_nothing_is_called_purged_while_a_reader_keeps_the_log_of_the_catalog(self):
+        async with cleaning_often() as broker:
+            with closing(sqlite3.connect(f"file:{broker.root}/lake.db?mode=ro", uri=True)) as reader:
+                reader.executescript("BEGIN; SELECT * FROM sqlite_schema")
+                await broker.publish("r", rows(1, 3))
+                await erase(broker, 2)
+                self.assertFalse(await purged(broker, 8))
+            self.assertTrue(await purged(broker, PATIENCE_S))
 
     async def test_a_restore_knows_of_offsets_that_were_left_out(self):
         broker = Broker(stream("r", A))

@@ -8,7 +8,9 @@ use std::time::{Duration, Instant};
 use streamcast_shards::{Command, Peer};
 
 use super::{Broker, BrokerError, end_shards};
+use crate::lake::catalog::CATALOG_FILE;
 use crate::lake::mover::Unfinished;
+use crate::registry::REGISTRY_FILE;
 use crate::session::Remote;
 
 /// How often the stop looks whether everybody is gone.
@@ -21,7 +23,8 @@ const HTTP_PATIENCE: Duration = Duration::from_millis(500);
 const HANDSHAKE_PATIENCE: Duration = Duration::from_secs(1);
 
 impl Broker {
-    /// Stops in order and within `stop_timeout`, give or take the last commit.
+    /// Stops in order and within `stop_timeout`, give or take the last commit. A write-ahead log that was deleted is saved,
+    /// however long that takes.
     ///
     /// # Errors
     /// When the writer could not commit everything in time, or one of the threads had ended by itself.
@@ -57,8 +60,14 @@ impl Broker {
         self.finish_tables(deadline);
         // An open reader would keep the write-ahead log's file from being folded in.
         drop(self.readers);
-        let committed =
-            self.writer.stop(deadline.saturating_duration_since(Instant::now()).max(Duration::from_secs(1)));
+        let committed = if self.ground.check_others().is_ok() {
+            self.writer.stop(deadline.saturating_duration_since(Instant::now()).max(Duration::from_secs(1)))
+        } else {
+            // These two have too many owners to be closed.
+            save(CATALOG_FILE, || self.lake.catalog().empty_log());
+            save(REGISTRY_FILE, || self.registry.empty_log());
+            self.writer.stop_and_save_log()
+        };
         self.streams.end_answers();
         let failed = end_shards(&self.peers, self.threads);
         let answered = self.http.stop(HTTP_PATIENCE);
@@ -94,6 +103,23 @@ impl Broker {
 
     fn connections(&self) -> isize {
         self.peers.iter().map(|peer| peer.connections.load(Relaxed)).sum()
+    }
+}
+
+/// Has the write-ahead log of a database emptied, as soon as no other process reads it.
+fn save<E: std::fmt::Display>(database: &str, empty_log: impl Fn() -> Result<bool, E>) {
+    loop {
+        match empty_log() {
+            Ok(true) => return,
+            Ok(false) => {
+                tracing::warn!(
+                    database,
+                    "another process reads it; its write-ahead log cannot be saved until that is through"
+                );
+            }
+            Err(error) => return tracing::error!(database, %error, "its newest part is not saved"),
+        }
+        std::thread::sleep(Duration::from_secs(1));
     }
 }
 

@@ -1,8 +1,11 @@
 //! How far the erased rows of a log are purged from files (docs/storage.md, "Purging").
 
+use std::time::Duration;
+
 use rusqlite::{OptionalExtension as _, params};
 
 use super::error::CatalogError;
+use super::sql::BUSY_TIMEOUT;
 use super::store::Catalog;
 use super::view::LogId;
 
@@ -91,12 +94,18 @@ impl Catalog {
         })
     }
 
-    /// Moves the write-ahead log into the file and empties it, so that nothing of what was deleted is left in it.
+    /// Moves the write-ahead log into the file and empties it, so that nothing of what was deleted is left in it. False if another
+    /// process is in the way.
     ///
     /// # Errors
     /// When SQLite refuses.
-    pub fn empty_log(&self) -> Result<(), CatalogError> {
-        let sql = "PRAGMA wal_checkpoint(TRUNCATE)";
-        self.lock().read("empty the write-ahead log", |connection| connection.query_row(sql, [], |_| Ok(())))
+    pub fn empty_log(&self) -> Result<bool, CatalogError> {
+        self.lock().read("empty the write-ahead log", |connection| {
+            // Seals and replays wait for the catalog meanwhile.
+            connection.busy_timeout(Duration::ZERO)?;
+            let busy = connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get::<_, bool>(0));
+            connection.busy_timeout(BUSY_TIMEOUT)?;
+            Ok(!busy?)
+        })
     }
 }

@@ -13,6 +13,9 @@ use crate::journal::hand_over;
 /// The catalog's file below the data root.
 pub const CATALOG_FILE: &str = "lake.db";
 
+/// How long a statement waits for another process.
+pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
+
 /// `scul` in ASCII.
 const APPLICATION_ID: i32 = 0x7363_756c;
 
@@ -112,7 +115,7 @@ pub(super) fn void(connection: &Connection) -> rusqlite::Result<()> {
 fn configure(connection: &Connection) -> rusqlite::Result<()> {
     // As in the journal: statements are made once and not for every call.
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;
-    connection.busy_timeout(Duration::from_secs(5))?;
+    connection.busy_timeout(BUSY_TIMEOUT)?;
     connection.pragma_update_and_check(None, "journal_mode", "WAL", |_| Ok(()))?;
     connection.pragma_update(None, "synchronous", "FULL")?;
     // What is known of the values in a file goes with the file.

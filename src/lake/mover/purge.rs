@@ -50,7 +50,9 @@ pub(super) async fn purge(shared: &Arc<Shared>, stream: &Arc<Moved>, look: bool)
     if through > stream.purged_through.load(Relaxed) {
         shared.cursors.close(id);
         let worker = Arc::clone(shared);
-        blocking(move || Ok(worker.catalog.empty_log()?)).await?;
+        if !blocking(move || Ok(worker.catalog.empty_log()?)).await? {
+            return Ok(true);
+        }
     }
     stream.purged_through.fetch_max(through, Relaxed);
     Ok(through < newest)
