@@ -124,6 +124,19 @@ class Loss(Case):
                 self.assertFalse(await purged(broker, 8))
             self.assertTrue(await purged(broker, PATIENCE_S))
 
+    async def test_no_erasure_is_taken_while_the_documents_of_earlier_logs_are_away(self):
+        async with cleaning_often() as broker:
+            await broker.publish("r", rows(1, 3))
+            await broker.stop()
+            broker.tool("migrate", "r", "--schema", schema_file(broker, WIDER))
+            broker.config["streams"] = []
+            await broker.start()
+            shutil.rmtree(broker.root / "r" / "r.metadata")
+            (broker.root / "r" / "r.metadata.json").unlink()
+            answer = await http(broker.port, "POST", "/v1/streams/r/erasures", body=b'{"where":{"id":2}}')
+            self.assertEqual(answer.code, 503)
+            self.assertIn("nothing else tells of its earlier logs", answer.text)
+
     async def test_a_restore_knows_of_offsets_that_were_left_out(self):
         broker = Broker(stream("r", A))
         tables = broker.config["streams"][0]["published"] = f"file://{broker.home}/tables"

@@ -32,7 +32,13 @@ pub(super) async fn find(shared: &Arc<Shared>, stream: &Arc<Moved>, newest: i64)
     let _rewriting = stream.rewriting.lock().await;
     let documents = Documents::new(&shared.root, &stream.name, None);
     let current = documents.current().await.map_err(MoverError::documents)?;
-    let Some(document) = current.map(|current| current.document) else { return Ok(Finished::default()) };
+    let Some(document) = current.map(|current| current.document) else {
+        // The first log has the name of its stream.
+        if stream.log_name == stream.name {
+            return Ok(Finished::default());
+        }
+        return Err(MoverError::documents("they are gone, and nothing else tells of its earlier logs; put them back"));
+    };
     let mut logs = Vec::new();
     for log in &document.sealed_logs {
         if !is_purged(shared, &stream.name, &log.name, newest)? {
