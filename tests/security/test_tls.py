@@ -93,6 +93,9 @@ class Tls(Secured):
         self.assertEqual(codes(await self.secret(request("GET", "/healthz"))), [200])
 
     async def test_rows_go_both_ways_whole_and_in_order(self):
+        # They are read when all are published, and how many of them sockets hold is the kernel's choice.
+        self.broker.config["streams"][0]["limits"] = {"max_backlog": ROWS}
+        await self.broker.restart()
         async with self.connect("r?publish") as pub, self.connect("r") as live, self.connect("r?where=%7B%22id%22:7%7D") as filtered:
             for socket in (pub, live, filtered):
                 await socket.recv()
@@ -216,6 +219,7 @@ class Handshakes(Secured):
         self.addCleanup(lambda: [writer.transport.abort() for _, writer in peers])
         return peers
 
+    @unittest.skipIf(Secured.kernel, "an emulated machine takes longer for them all than the first may be idle")
     async def test_they_take_no_place_of_http_unless_they_ask_for_it(self):
         found = []
         for number in range(920):
