@@ -203,6 +203,8 @@ mod tests {
     fn slow_peer(engine: &mut Engine<()>) -> (ConnId, TcpStream) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let theirs = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        // Left to itself, Linux 6.1 lets the buffer grow with the first reads until it has everything.
+        socket2::SockRef::from(&theirs).set_recv_buffer_size(64 << 10).unwrap();
         let mut ours = listener.accept().unwrap().0;
         ours.set_nonblocking(true).unwrap();
         theirs.set_read_timeout(Some(std::time::Duration::from_secs(10))).unwrap();
