@@ -308,6 +308,13 @@ mod tests {
     #[test]
     fn a_write_that_fails_is_noticed_or_tried_again_until_we_give_up() {
         let outcomes: Vec<_> = (0..).map_while(|spared| with_failures(spared, usize::MAX)).collect();
+        if ways_to_reserve(std::os::fd::AsFd::as_fd(&tempfile::tempfile().unwrap())).is_none() {
+            // Overlays and btrfs, say: no page is held back there.
+            return assert!(
+                !outcomes.is_empty() && outcomes.iter().all(|outcome| *outcome == (true, false, false)),
+                "{outcomes:?}"
+            );
+        }
         let (last, others) = outcomes.split_last().unwrap();
         assert_eq!(*last, (false, true, false), "SQLite does not notice the last one");
         assert!(!others.is_empty() && others.iter().all(|outcome| *outcome == (true, false, false)), "{outcomes:?}");
