@@ -22,6 +22,9 @@ use super::error::ClientError;
 use super::greeting::Greeting;
 use super::transport::{Transport, Trust};
 
+/// More than a ping takes on the wire, with TLS. The host of a broker that stands still takes that, too.
+const PING_BYTES: u64 = 64;
+
 /// How a connection behaves.
 #[derive(Debug, Clone)]
 pub struct Options {
@@ -60,6 +63,8 @@ pub(super) struct Connection {
     options: Options,
     /// When the broker was last pinged.
     pinged: Option<Instant>,
+    /// What its host had taken when the timer last went off.
+    taken_bytes: u64,
     timer: Pin<Box<Sleep>>,
 }
 
@@ -73,7 +78,7 @@ impl Connection {
             .map_err(|_| ClientError::TimedOut { what: "connecting to the broker", after })??;
         let timer = Box::pin(sleep(options.ping));
         let options = options.clone();
-        let mut connection = Self { socket, outbox: VecDeque::new(), options, pinged: None, timer };
+        let mut connection = Self { socket, outbox: VecDeque::new(), options, pinged: None, taken_bytes: 0, timer };
         let first = connection.next().await?;
         let greeting = Greeting::parse(&first)?;
         Ok((connection, greeting))
@@ -149,10 +154,15 @@ impl Connection {
     fn keep_alive(&mut self) -> Result<(), ClientError> {
         let (now, heard) = (Instant::now(), self.socket.get_ref().heard);
         let due = heard + self.options.ping;
+        let before = std::mem::replace(&mut self.taken_bytes, self.socket.get_ref().taken_bytes());
         let next = if now < due {
             due
         } else if self.pinged > Some(heard) {
-            return Err(ClientError::Lost("no answer to a ping".to_owned()));
+            // On a thin line the ping waits behind our own frames.
+            if self.taken_bytes <= before + PING_BYTES {
+                return Err(ClientError::Lost("no answer to a ping".to_owned()));
+            }
+            now + self.options.pong_timeout
         } else {
             self.pinged = Some(now);
             self.outbox.push_back(Message::Ping(Bytes::new()));

@@ -155,6 +155,26 @@ async fn a_frame_may_take_longer_than_a_pong() {
 }
 
 #[tokio::test]
+async fn so_may_one_of_our_own() {
+    const BYTES: usize = 4 << 20;
+    let address = greeting(|mut peer| async move {
+        socket2::SockRef::from(peer.get_ref()).set_recv_buffer_size(64 << 10).expect("set");
+        let mut piece = vec![0; BYTES / 100];
+        for _ in 0..100 {
+            peer.get_mut().read_exact(&mut piece).await.expect("read");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        peer.send(Message::text("taken")).await.expect("sent");
+        let _ = peer.get_mut().read_to_end(&mut piece).await;
+    })
+    .await;
+    let options = Options { pong_timeout: Duration::from_secs(2), ..quick() };
+    let mut connection = open(&address, &options).await.expect("open");
+    connection.queue("x".repeat(BYTES));
+    assert_eq!(connection.next().await.expect("an answer").as_str(), "taken");
+}
+
+#[tokio::test]
 async fn refusals_come_in_place_of_the_greeting() {
     for (code, reason, retryable) in
         [(4404, r#"{"error":"no_such_stream"}"#, false), (1001, "stream stopping", true), (1011, "x", true)]

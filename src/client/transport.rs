@@ -1,6 +1,7 @@
 //! The bytes below a client: a socket in clear, or one under TLS.
 
 use std::io;
+use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
@@ -87,6 +88,28 @@ impl Transport {
                 None => Err(ClientError::Lost(error.to_string())),
             },
         }
+    }
+
+    /// Bytes that the broker's host has said it has; 0 if the kernel does not tell.
+    pub fn taken_bytes(&self) -> u64 {
+        let socket = match &self.socket {
+            Socket::Clear(socket) => socket,
+            Socket::Secured(socket) => socket.get_ref().0,
+        };
+        // SAFETY: any bytes are a `tcp_info`, which is nothing but integers.
+        let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
+        let mut length = size_of::<libc::tcp_info>() as libc::socklen_t;
+        // SAFETY: both pointers are good for writes of `length` bytes and of a length. A call that fails writes nothing.
+        unsafe {
+            libc::getsockopt(
+                socket.as_raw_fd(),
+                libc::IPPROTO_TCP,
+                libc::TCP_INFO,
+                (&raw mut info).cast(),
+                &raw mut length,
+            )
+        };
+        info.tcpi_bytes_acked
     }
 }
 
