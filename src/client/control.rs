@@ -1,13 +1,16 @@
-//! The control API from the other side (wire.md section 11): one call at a time, each on a connection of its own.
+//! The control API from the other side (wire.md section 11): one call at a time, on a connection that is kept for the next.
 
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
+use hyper::client::conn::http1::{self, SendRequest};
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, ETAG, HOST, IF_MATCH, IF_NONE_MATCH};
 use hyper::{Method, Request};
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
+use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::address::{Address, without_credentials};
@@ -71,6 +74,21 @@ impl ControlAnswer {
 pub struct Control {
     address: Address,
     trust: Trust,
+    /// The connection of the last call. A new one for each page would never leave the small windows that TCP begins with.
+    kept: Arc<Mutex<Option<Line>>>,
+}
+
+/// A connection; it ends when this is dropped.
+#[derive(Debug)]
+struct Line {
+    sender: SendRequest<Full<Bytes>>,
+    driver: JoinHandle<hyper::Result<()>>,
+}
+
+impl Drop for Line {
+    fn drop(&mut self) {
+        self.driver.abort();
+    }
 }
 
 impl Control {
@@ -97,7 +115,7 @@ impl Control {
 
     /// Calls of the broker that serves a stream at `address`.
     pub(super) fn at(address: Address, trust: Trust) -> Self {
-        Self { address, trust }
+        Self { address, trust, kept: Arc::default() }
     }
 
     /// Reads `path`: the status, and the body as it is.
@@ -173,29 +191,36 @@ impl Control {
     }
 
     async fn call(&self, request: Request<Full<Bytes>>) -> Result<Answer, ClientError> {
+        let mut line = self.line().await?;
+        let response = in_time(line.sender.send_request(request)).await?.map_err(|error| self.lost(&error))?;
+        let status = response.status().as_u16();
+        let tag = response.headers().get(ETAG).and_then(|tag| tag.to_str().ok());
+        let revision = tag.and_then(|tag| tag.trim_matches('"').parse().ok());
+        let (mut coming, mut body) = (Limited::new(response.into_body(), MAX_ANSWER_BYTES), Vec::new());
+        while let Some(piece) = in_time(coming.frame()).await? {
+            let piece = piece.map_err(|error| ClientError::Lost(error.to_string()))?;
+            body.extend_from_slice(&piece.into_data().unwrap_or_default());
+        }
+        *self.kept.lock().unwrap_or_else(PoisonError::into_inner) = Some(line);
+        Ok(Answer { status, revision, body: body.into() })
+    }
+
+    /// The connection that was kept, or a new one where the broker has closed that.
+    async fn line(&self) -> Result<Line, ClientError> {
+        let kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if let Some(mut line) = kept
+            && in_time(line.sender.ready()).await?.is_ok()
+        {
+            return Ok(line);
+        }
         let socket = in_time(Transport::open(&self.address, &self.trust)).await??;
-        let lost = |error: hyper::Error| {
-            let is_mute = !self.is_secure() && (error.is_incomplete_message() || error.is_parse());
-            ClientError::Lost(format!("{error}{}", if is_mute { " (a broker with TLS wants https://)" } else { "" }))
-        };
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(socket)).await.map_err(lost)?;
-        let driver = tokio::spawn(connection);
-        let answer = async {
-            let response = in_time(sender.send_request(request)).await?.map_err(lost)?;
-            let status = response.status().as_u16();
-            let tag = response.headers().get(ETAG).and_then(|tag| tag.to_str().ok());
-            let revision = tag.and_then(|tag| tag.trim_matches('"').parse().ok());
-            let (mut coming, mut body) = (Limited::new(response.into_body(), MAX_ANSWER_BYTES), Vec::new());
-            while let Some(piece) = in_time(coming.frame()).await? {
-                let piece = piece.map_err(|error| ClientError::Lost(error.to_string()))?;
-                body.extend_from_slice(&piece.into_data().unwrap_or_default());
-            }
-            Ok(Answer { status, revision, body: body.into() })
-        };
-        let answer = answer.await;
-        driver.abort();
-        answer
+        let (sender, connection) = http1::handshake(TokioIo::new(socket)).await.map_err(|error| self.lost(&error))?;
+        Ok(Line { sender, driver: tokio::spawn(connection) })
+    }
+
+    fn lost(&self, error: &hyper::Error) -> ClientError {
+        let is_mute = !self.is_secure() && (error.is_incomplete_message() || error.is_parse());
+        ClientError::Lost(format!("{error}{}", if is_mute { " (a broker with TLS wants https://)" } else { "" }))
     }
 }
 
@@ -228,6 +253,28 @@ mod tests {
         ] {
             let error = Control::new(bad, None, Trust::default()).expect_err(bad).to_string();
             assert!(error.contains(why), "{error}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_connection_serves_calls_until_the_broker_closes_it() {
+        use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let url = format!("http://{}", listener.local_addr().expect("an address"));
+        tokio::spawn(async move {
+            for number in 1..=9 {
+                let (mut socket, _) = listener.accept().await.expect("a connection");
+                for _ in 0..2 {
+                    if socket.read(&mut [0; 1024]).await.is_ok_and(|count| count > 0) {
+                        let answer = format!("HTTP/1.1 200 OK\r\ncontent-length: 1\r\n\r\n{number}");
+                        socket.write_all(answer.as_bytes()).await.expect("sent");
+                    }
+                }
+            }
+        });
+        let control = Control::new(&url, None, Trust::default()).expect("an address");
+        for number in [1, 1, 2, 2, 3] {
+            assert_eq!(control.clone().get("/").await.expect("an answer").body, number);
         }
     }
 
