@@ -8,6 +8,7 @@ use std::time::Duration;
 use crate::buffers::{Buffers, Intake};
 use crate::chunk::{Chunk, MERGED_BYTES};
 use crate::cipher::Secured;
+use crate::distance::Grace;
 use crate::inbound::Inbound;
 use crate::kernel::Keys;
 use crate::meter::Charge;
@@ -143,6 +144,8 @@ pub(crate) struct Conn<S> {
     pub(crate) tail: Option<Box<[Chunk]>>,
     /// Feed and slot.
     pub(crate) sub: Option<(u32, u32)>,
+    /// Its time for catching up with that feed.
+    pub(crate) grace: Option<Grace>,
     /// The peer takes compressed frames.
     pub(crate) inflates: bool,
 }
@@ -192,6 +195,7 @@ impl<S> Conn<S> {
             owed: 0,
             tail: None,
             sub: None,
+            grace: None,
             inflates: false,
         }
     }
@@ -253,6 +257,12 @@ impl<S> Conn<S> {
     /// Bytes that the peer's host has said it has, since the connection began. `None` if the kernel does not say.
     pub(crate) fn taken_bytes(&self) -> Option<u64> {
         self.tcp_info().map(|info| info.tcpi_bytes_acked)
+    }
+
+    /// The shortest time in which the peer's host has answered. `None` if the kernel does not say.
+    pub(crate) fn round_trip(&self) -> Option<Duration> {
+        let micros = self.tcp_info().map(|info| info.tcpi_min_rtt).filter(|micros| *micros != u32::MAX);
+        micros.map(|micros| Duration::from_micros(micros.into()))
     }
 
     /// Bytes that the kernel has for the peer and the peer's host has not.

@@ -1,6 +1,6 @@
 //! Feeds and who follows them: joining, leaving, appending.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::conn::{Conn, ConnId, Phase};
 use crate::engine::{BLOCKED, Engine, FeedId, FeedLimits, HELD, INFLATES, KERNEL, Lagging, OWN_BYTES, SECURED, Slot};
@@ -69,6 +69,7 @@ impl<S> Engine<S> {
         flags |= if conn.inflates { INFLATES } else { 0 };
         found.has_inflating |= conn.inflates;
         conn.sub = Some((feed.0, found.slots.len() as u32));
+        conn.grace = None;
         found.slots.push(Slot {
             conn: id,
             fd: conn.fd(),
@@ -153,7 +154,8 @@ impl<S> Engine<S> {
     /// again.
     ///
     /// A subscriber whose socket takes bytes is not blamed for what the shard has not sent yet, unless it is over the limit
-    /// in bytes; one that had taken everything may have any batch, unless it is held.
+    /// in bytes; one that had taken everything may have any batch, unless it is held. One that [is far](Engine::is_far) has some
+    /// round trips for catching up.
     pub fn append(&mut self, feed: FeedId, bytes: &[u8], ends: &[u32]) -> Vec<Lagging> {
         // Whoever changes over to compressed frames does it before these.
         let beside = self.deflated_beside(feed.0);
@@ -170,7 +172,8 @@ impl<S> Engine<S> {
             return Vec::new();
         }
         let offered = found.offered(&self.pace);
-        let lagging = found.append(bytes, ends, offered);
+        let mut lagging = found.append(bytes, ends, offered);
+        lagging.retain(|lagging| !self.has_grace(lagging, Instant::now()));
         self.list_feed(feed);
         lagging
     }

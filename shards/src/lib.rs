@@ -16,6 +16,7 @@ mod conn;
 mod core;
 pub mod cores;
 pub mod deflate;
+mod distance;
 pub mod doorbell;
 mod engine;
 pub mod extension;

@@ -325,7 +325,11 @@ impl SessionApp {
                 && let Session::Subscriber(subscriber) = std::mem::replace(session, Session::Refused)
             {
                 // Conflated rows that waited for their time have just been sent. Without a log nobody can come back for the rest.
-                if keeps_up || subscriber.conflates() || (reads && !subscriber.stream().durable()) {
+                // The socket of a far peer is full with the last batch, however fast it reads.
+                if keeps_up
+                    || subscriber.conflates()
+                    || (reads && (!subscriber.stream().durable() || engine.is_far(id)))
+                {
                     engine.close_behind_feed(id, reason.code(), &reason.reason());
                 } else {
                     self.close(engine, id, &reason);

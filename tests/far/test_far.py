@@ -1,0 +1,76 @@
+"""The socket of a far subscriber is full while TCP gathers speed, however fast it reads."""
+
+import asyncio
+import json
+import signal
+import socket
+
+import websockets
+from broker import A, PATIENCE_S, Broker, Case, rows, stream
+from link import FAR, open_link
+
+#: Four times what a new socket takes.
+COUNT, TEXT = 1_000, "x" * 300
+BACKLOG = {"max_backlog": 100}
+
+
+class Far(Case):
+    def setUp(self):
+        open_link()
+
+    async def subscriber(self, broker: Broker, **how):
+        connecting = websockets.connect(f"ws://{FAR}:{broker.port}/r", proxy=None, compression=None, open_timeout=PATIENCE_S, ping_interval=None, **how)
+        peer = await connecting
+        self.addCleanup(peer.transport.abort)
+        await peer.recv()
+        return peer
+
+    async def read(self, peer, most: int) -> tuple[list[int], int | None]:
+        """The ids of rows, and the code of a close that comes before there are as many."""
+        ids = []
+        try:
+            while len(ids) < most:
+                ids.append(json.loads(await asyncio.wait_for(peer.recv(), PATIENCE_S))[2]["id"])
+        except websockets.ConnectionClosed as closed:
+            return ids, closed.rcvd and closed.rcvd.code
+        return ids, None
+
+    async def burst(self, broker: Broker, first: int) -> None:
+        """Batches that the backlog has room for, one commit each."""
+        for start in range(first, first + COUNT, 50):
+            await broker.publish("r", rows(start, 50, TEXT))
+
+    async def test_a_burst_does_not_drop_one_that_reads(self):
+        for durable in True, False:
+            with self.subTest(durable=durable):
+                async with Broker(stream("r", A, durable=durable, limits=BACKLOG)) as broker:
+                    reading = asyncio.create_task(self.read(await self.subscriber(broker), COUNT))
+                    await self.burst(broker, 0)
+                    self.assertEqual(await reading, (list(range(COUNT)), None))
+
+    async def test_one_that_does_not_read_is_dropped_when_its_time_is_over(self):
+        async with Broker(stream("r", A, limits=BACKLOG)) as broker:
+            small = socket.socket()
+            small.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65_536)
+            small.connect((FAR, broker.port))
+            peer = await self.subscriber(broker, sock=small)
+            peer.transport.pause_reading()
+            await self.burst(broker, 0)
+            await self.burst(broker, COUNT)
+            for count in range(2 * COUNT, 2 * COUNT + PATIENCE_S * 10):
+                await broker.publish("r", rows(count, 1))
+                if any("too_slow" in name and value for name, value in (await broker.metrics()).items()):
+                    break
+                await asyncio.sleep(0.1)
+            else:
+                self.fail("it stays")
+            peer.transport.resume_reading()
+            ids, code = await self.read(peer, count)
+            self.assertEqual((ids, code), (list(range(len(ids))), 4429))
+
+    async def test_a_stop_sends_what_was_acknowledged_before_it(self):
+        async with Broker(stream("r", A), stop_timeout_s=PATIENCE_S) as broker:
+            reading = asyncio.create_task(self.read(await self.subscriber(broker), COUNT + 1))
+            await broker.publish("r", rows(0, COUNT, TEXT))
+            broker.signal(signal.SIGTERM)
+            self.assertEqual(await reading, (list(range(COUNT)), 1001))
