@@ -20,10 +20,7 @@ use super::address::Address;
 use super::close::Closed;
 use super::error::ClientError;
 use super::greeting::Greeting;
-use super::transport::{Transport, Trust};
-
-/// More than a ping takes on the wire, with TLS. The host of a broker that stands still takes that, too.
-const PING_BYTES: u64 = 64;
+use super::transport::{Transport, Trust, Upload};
 
 /// How a connection behaves.
 #[derive(Debug, Clone)]
@@ -63,8 +60,8 @@ pub(super) struct Connection {
     options: Options,
     /// When the broker was last pinged.
     pinged: Option<Instant>,
-    /// What its host had taken when the timer last went off.
-    taken_bytes: u64,
+    /// How sending stood when the timer last went off.
+    upload: Upload,
     timer: Pin<Box<Sleep>>,
 }
 
@@ -78,7 +75,8 @@ impl Connection {
             .map_err(|_| ClientError::TimedOut { what: "connecting to the broker", after })??;
         let timer = Box::pin(sleep(options.ping));
         let options = options.clone();
-        let mut connection = Self { socket, outbox: VecDeque::new(), options, pinged: None, taken_bytes: 0, timer };
+        let mut connection =
+            Self { socket, outbox: VecDeque::new(), options, pinged: None, upload: Upload::default(), timer };
         let first = connection.next().await?;
         let greeting = Greeting::parse(&first)?;
         Ok((connection, greeting))
@@ -154,12 +152,12 @@ impl Connection {
     fn keep_alive(&mut self) -> Result<(), ClientError> {
         let (now, heard) = (Instant::now(), self.socket.get_ref().heard);
         let due = heard + self.options.ping;
-        let before = std::mem::replace(&mut self.taken_bytes, self.socket.get_ref().taken_bytes());
+        let before = std::mem::replace(&mut self.upload, self.socket.get_ref().upload());
         let next = if now < due {
             due
         } else if self.pinged > Some(heard) {
             // On a thin line the ping waits behind our own frames.
-            if self.taken_bytes <= before + PING_BYTES {
+            if !self.upload.is_under_way(before) {
                 return Err(ClientError::Lost("no answer to a ping".to_owned()));
             }
             now + self.options.pong_timeout

@@ -175,6 +175,24 @@ async fn so_may_one_of_our_own() {
 }
 
 #[tokio::test]
+async fn a_trickle_that_only_its_host_takes_is_no_sign_of_life() {
+    let address = greeting(|peer| async move {
+        tokio::time::sleep(Duration::from_secs(120)).await;
+        drop(peer);
+    })
+    .await;
+    let options = Options { pong_timeout: Duration::from_millis(500), ..quick() };
+    let mut connection = open(&address, &options).await.expect("open");
+    for _ in 0..300 {
+        connection.queue("x".repeat(100));
+        if let Ok(end) = timeout(Duration::from_millis(110), connection.next()).await {
+            return assert!(matches!(&end, Err(ClientError::Lost(why)) if why.contains("ping")), "{end:?}");
+        }
+    }
+    panic!("it waits on");
+}
+
+#[tokio::test]
 async fn refusals_come_in_place_of_the_greeting() {
     for (code, reason, retryable) in
         [(4404, r#"{"error":"no_such_stream"}"#, false), (1001, "stream stopping", true), (1011, "x", true)]

@@ -62,6 +62,23 @@ pub(super) struct Transport {
     pub heard: Instant,
 }
 
+/// What has become of the bytes that were written.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Upload {
+    /// Those that the broker's host has said it has.
+    taken_bytes: u64,
+    /// Whether more than a packet is still on its way.
+    has_queue: bool,
+}
+
+impl Upload {
+    /// Whether bytes have waited for the line since `before`, and got on. The host of a broker that stands still takes
+    /// a trickle as well, but at once.
+    pub fn is_under_way(self, before: Self) -> bool {
+        self.taken_bytes > before.taken_bytes && (self.has_queue || before.has_queue)
+    }
+}
+
 enum Socket {
     Clear(TcpStream),
     Secured(Box<TlsStream<TcpStream>>),
@@ -90,8 +107,8 @@ impl Transport {
         }
     }
 
-    /// Bytes that the broker's host has said it has; 0 if the kernel does not tell.
-    pub fn taken_bytes(&self) -> u64 {
+    /// How sending stands; all zero if the kernel does not tell.
+    pub fn upload(&self) -> Upload {
         let socket = match &self.socket {
             Socket::Clear(socket) => socket,
             Socket::Secured(socket) => socket.get_ref().0,
@@ -109,7 +126,7 @@ impl Transport {
                 &raw mut length,
             )
         };
-        info.tcpi_bytes_acked
+        Upload { taken_bytes: info.tcpi_bytes_acked, has_queue: info.tcpi_unacked > 1 || info.tcpi_notsent_bytes > 0 }
     }
 }
 
