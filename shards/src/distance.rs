@@ -36,10 +36,12 @@ impl<S> Conn<S> {
 }
 
 impl<S> Engine<S> {
-    /// Whether a full socket may be the network's doing and not the peer's. It takes a system call.
+    /// Bytes that a subscriber is behind its feed, if it is far: a full socket may be the network's doing then. It takes a system call.
     #[must_use]
-    pub fn is_far(&self, id: ConnId) -> bool {
-        self.conn(id).is_some_and(|conn| conn.distance().is_some())
+    pub fn far_behind_bytes(&self, id: ConnId) -> Option<u64> {
+        let (feed, slot) = self.conn(id).filter(|conn| conn.distance().is_some())?.sub?;
+        let feed = &self.feeds[feed as usize];
+        Some(feed.ring.end() - feed.slots[slot as usize].position)
     }
 
     /// Whether a subscriber that is too far behind by its number of frames stays for now. The bound in bytes knows no grace.

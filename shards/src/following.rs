@@ -154,7 +154,7 @@ impl<S> Engine<S> {
     /// again.
     ///
     /// A subscriber whose socket takes bytes is not blamed for what the shard has not sent yet, unless it is over the limit
-    /// in bytes; one that had taken everything may have any batch, unless it is held. One that [is far](Engine::is_far) has some
+    /// in bytes; one that had taken everything may have any batch, unless it is held. One that is far away has some
     /// round trips for catching up.
     pub fn append(&mut self, feed: FeedId, bytes: &[u8], ends: &[u32]) -> Vec<Lagging> {
         // Whoever changes over to compressed frames does it before these.

@@ -316,20 +316,24 @@ impl SessionApp {
             }
         }
         let reason = CloseReason::StreamStopping;
+        if stream.is_some() {
+            // Whoever was dropped hears of no erasure from here on, and may take minutes for its last rows.
+            engine.take_back_accepted(
+                |session| matches!(session, Session::Subscriber(it) if of(it.stream()) && it.stream().durable()),
+            );
+        }
         for id in engine.open_connections() {
-            let keeps_up = engine.owed_bytes(id).is_some_and(|owed| owed <= LAST_BYTES);
             let reads = !engine.is_stuck(id, STALLED);
+            // The socket of a far peer is full with the last batch, however fast it reads.
+            let behind = engine.owed_bytes(id).or_else(|| engine.far_behind_bytes(id).filter(|_| reads));
+            let keeps_up = behind.is_some_and(|bytes| bytes <= LAST_BYTES);
             if let Some(session) = engine.session(id)
                 && matches!(session, Session::Subscriber(subscriber) if of(subscriber.stream()))
                 // However long its peer takes to close: the stream need not wait for that.
                 && let Session::Subscriber(subscriber) = std::mem::replace(session, Session::Refused)
             {
                 // Conflated rows that waited for their time have just been sent. Without a log nobody can come back for the rest.
-                // The socket of a far peer is full with the last batch, however fast it reads.
-                if keeps_up
-                    || subscriber.conflates()
-                    || (reads && (!subscriber.stream().durable() || engine.is_far(id)))
-                {
+                if keeps_up || subscriber.conflates() || (reads && !subscriber.stream().durable()) {
                     engine.close_behind_feed(id, reason.code(), &reason.reason());
                 } else {
                     self.close(engine, id, &reason);

@@ -5,7 +5,7 @@ import json
 import time
 import unittest
 
-from broker import A, PATIENCE_S, Broker, Case, Closed, row, rows, stream
+from broker import A, PATIENCE_S, Broker, Case, Closed, http, row, rows, stream
 
 TINY = 4096  # bytes of receive buffer: a peer that does not read blocks the broker's socket soon
 WIDE = "x" * 2000
@@ -70,6 +70,19 @@ class Backlog(Case):
             counts = await broker.metrics()
             dropped = sum(v for k, v in counts.items() if k.startswith("streamcast_connections_closed") and "too_slow" in k)
             self.assertEqual(dropped, 1)
+
+    async def test_who_was_dropped_gets_no_more_of_a_stream_that_is_deleted(self):
+        async with Broker() as broker:
+            await http(broker.port, "POST", "/v1/streams", body=b'{"name":"h"}')
+            stalled, _ = await broker.attach("h", receive_buffer=TINY)
+            stalled.transport.pause_reading()
+            for start in range(0, 14_000, 200):
+                await broker.publish("h", rows(start, 200, WIDE))
+            self.assertLess((await http(broker.port, "DELETE", "/v1/streams/h")).code, 300)
+            stalled.transport.resume_reading()
+            offsets, end = await drain(stalled)
+            self.assertEqual((offsets, end.code), (list(range(1, len(offsets) + 1)), 4429))
+            self.assertLess(len(offsets), 8192)
 
     async def test_one_batch_beyond_the_backlog_drops_nobody_that_reads(self):
         async with Broker(stream("r", A, max_backlog=4)) as broker:
