@@ -83,7 +83,8 @@ pub fn spawn<A: App>(
     make: impl FnOnce(&mut Engine<A::Session>) -> A + Send + 'static,
 ) -> io::Result<JoinHandle<io::Result<()>>> {
     std::thread::Builder::new().name(format!("shard-{}", setup.index)).spawn(move || {
-        let executor = LocalExecutorBuilder::new(Placement::Fixed(setup.core))
+        // The executor would pin the thread only after reading about every processor in /sys, and fail over what it misses there.
+        let executor = LocalExecutorBuilder::new(Placement::Unbound)
             .name(&format!("shard-{}", setup.index))
             .io_memory(IO_MEMORY_BYTES)
             .ring_depth(RING_ENTRIES)
@@ -93,6 +94,10 @@ pub fn spawn<A: App>(
                 let error = explained(error.into());
                 io::Error::other(format!("the executor of core {} cannot start: {error}", setup.core))
             })?;
+        if !crate::cores::pin_current_thread(setup.core) {
+            let error = io::Error::last_os_error();
+            return Err(io::Error::other(format!("a shard cannot be pinned to core {}: {error}", setup.core)));
+        }
         crate::cores::prefer_latency(SLICE_NS);
         executor.run(async { Shard::new(setup, make).map_err(explained)?.run() })
     })
