@@ -34,7 +34,8 @@ pub struct Settings {
     pub head_timeout_s: u32,
     /// Time a closing handshake may take, in seconds.
     pub close_timeout_s: u32,
-    /// Connections this shard holds at once; more wait in the kernel's queue.
+    /// Connections that all shards together hold at once; more wait in the kernel's queue. Several may take the last place
+    /// in the same moment.
     pub max_connections: usize,
     /// Bytes that all its feeds may keep together; see [`Engine::shed`].
     pub max_shard_backlog_bytes: u64,

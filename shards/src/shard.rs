@@ -334,12 +334,14 @@ impl<A: App> Shard<A> {
     fn accept_from(&mut self, place: usize) -> io::Result<()> {
         for _ in 0..ACCEPTS_IN_A_ROW {
             let Some(listener) = self.listeners.get(place) else { return Ok(()) };
-            let open = self.core.engine.connections() + (self.handed)() / self.core.peers.len();
+            // The kernel chooses the listener without asking who has room, so the places are those of all shards.
+            let at_shards: isize = self.core.peers.iter().map(|peer| peer.connections.load(Relaxed)).sum();
+            let open = (self.handed)().saturating_add_signed(at_shards);
             let Some(room) = self.core.engine.settings.max_connections.checked_sub(open + 1) else {
-                self.rest_from_accepting(&"it has its part of max_connections");
+                self.rest_from_accepting(&"max_connections are open");
                 return Ok(());
             };
-            self.core.engine.lingering.shorten(room);
+            self.core.engine.lingering.shorten(room / self.core.peers.len());
             match accept_one(listener) {
                 Ok(socket) => self.admit(socket),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {

@@ -8,6 +8,9 @@ const LEAST_LOCKED_BYTES: u64 = 512 << 10;
 /// What a shard locks: a buffer of 64 KiB that three rings know, and the rings themselves, which newer kernels count as well.
 const SHARD_LOCKED_BYTES: u64 = 340 << 10;
 
+/// What a shard has open: five rings, a listener, three things to wake it, the file that it sends from, and a connection too many.
+const SHARD_DESCRIPTORS: u64 = 11;
+
 /// The limit of locked memory that a process with this many shards needs.
 #[must_use]
 pub fn locked_bytes_needed(shards: usize) -> u64 {
@@ -29,12 +32,13 @@ pub(super) fn raise(shards: usize) -> Result<(), BrokerError> {
 }
 
 /// How many connections leave descriptors for the journal, for files and for buckets; nothing if the system does not tell.
-pub(super) fn connections() -> Option<usize> {
-    raise_one(libc::RLIMIT_NOFILE).map(connections_within)
+pub(super) fn connections(shards: usize) -> Option<usize> {
+    raise_one(libc::RLIMIT_NOFILE).map(|descriptors| connections_within(descriptors, shards))
 }
 
-fn connections_within(descriptors: u64) -> usize {
-    descriptors.saturating_sub((descriptors / 8).clamp(64, 1_024)).max(1) as usize
+fn connections_within(descriptors: u64, shards: usize) -> usize {
+    let of_further_shards = (shards as u64 - 1) * SHARD_DESCRIPTORS;
+    descriptors.saturating_sub((descriptors / 8).clamp(64, 1_024) + of_further_shards).max(1) as usize
 }
 
 /// Raises a limit as far as it goes; nothing if the system does not tell how far that is.
@@ -56,7 +60,8 @@ mod tests {
 
     #[test]
     fn connections_do_not_get_the_last_descriptors() {
-        assert_eq!([50, 100, 1_024, 20_000].map(connections_within), [1, 36, 896, 18_976]);
+        assert_eq!([50, 100, 1_024, 20_000].map(|most| connections_within(most, 1)), [1, 36, 896, 18_976]);
+        assert_eq!([2, 15, 255].map(|shards| connections_within(1_024, shards)), [885, 742, 1]);
     }
 
     #[test]

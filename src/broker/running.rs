@@ -99,7 +99,7 @@ impl Broker {
         let certificates = access::certificates(config, kernel.is_some())?;
         let shards = plan.shards.len();
         limits::raise(shards)?;
-        if let Some(most) = limits::connections().filter(|most| *most < config.max_connections as usize) {
+        if let Some(most) = limits::connections(shards).filter(|most| *most < config.max_connections as usize) {
             tracing::info!(most, "the limit of open files leaves room for fewer connections than max_connections");
         }
         probe::probe_io_uring()?;
@@ -268,8 +268,7 @@ impl Broker {
             max_shard_filter_bytes: config.max_shard_filter_bytes,
             telemetry: Arc::clone(&self.telemetry),
         };
-        let shards = self.plan.shards.len();
-        let max_connections = limits::connections().unwrap_or(usize::MAX).min(config.max_connections as usize);
+        let most = limits::connections(self.plan.shards.len()).unwrap_or(usize::MAX);
         let http = self.http.clone();
         let setup = shard::Setup {
             index,
@@ -280,7 +279,7 @@ impl Broker {
             settings: Settings {
                 ping_s: seconds(config.keepalive.ping),
                 pong_timeout_s: seconds(config.keepalive.timeout),
-                max_connections: max_connections.div_ceil(shards),
+                max_connections: most.min(config.max_connections as usize),
                 max_shard_backlog_bytes: config.max_shard_backlog_bytes,
                 max_shard_buffer_bytes: config.max_shard_buffer_bytes,
                 secure: self.certificates.is_some(),
