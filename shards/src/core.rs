@@ -459,6 +459,15 @@ impl<S> Engine<S> {
         socket2::SockRef::from(&self.conn(id)?.socket).peer_addr().ok()?.as_socket()
     }
 
+    /// Whether the peer has ended its side of a connection, however much is still to be read before that. Asks the kernel.
+    #[must_use]
+    pub fn has_peer_left(&self, id: ConnId) -> bool {
+        let Some(conn) = self.conn(id) else { return true };
+        let mut asked = libc::pollfd { fd: conn.fd(), events: libc::POLLRDHUP, revents: 0 };
+        // SAFETY: the pointer is good for the one entry that is named, and the call does not wait.
+        unsafe { libc::poll(&raw mut asked, 1, 0) > 0 }
+    }
+
     /// Both closes are exchanged.
     fn remove_closed(&mut self, id: ConnId) {
         let code = self.conn(id).and_then(|conn| conn.sent_close).unwrap_or(1000);

@@ -27,6 +27,9 @@ pub enum Job {
         publisher: ClaimRef,
         /// The connection.
         token: u64,
+        /// Whether its peer has left already. That is an attempt which waited somewhere until it was given up, and whoever
+        /// holds the id is the attempt after it: that one stays, and this one is [superseded](CommitSink::superseded).
+        has_left: bool,
     },
     /// A connection gives its id back, if it still holds it. Not answered.
     Release {

@@ -358,11 +358,15 @@ impl Worker {
                         alone.push((append, weight, admitted));
                     }
                 }
-                Job::Claim { stream, publisher, token } => {
+                Job::Claim { stream, publisher, token, has_left } => {
                     let Some(index) = self.index.get(&stream).copied() else {
                         self.sink.claim_failed(stream, token, "the stream is not recorded".to_owned());
                         continue;
                     };
+                    if has_left && self.streams[index].claims.contains_key(&publisher) {
+                        self.sink.superseded(stream, token);
+                        continue;
+                    }
                     let older = self.streams[index].claims.insert(Arc::clone(&publisher), token);
                     claims.push((index, publisher, token, older.filter(|older| *older != token)));
                 }

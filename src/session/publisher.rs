@@ -169,8 +169,8 @@ impl SessionApp {
             (Some(publisher), Some(journal_id)) => {
                 // Nothing is read before the claim is settled and the greeting with its mark is queued.
                 engine.pause_reading(id);
-                let token = self.token(id);
-                self.job(engine, Job::Claim { stream: journal_id, publisher, token });
+                let (token, has_left) = (self.token(id), engine.has_peer_left(id));
+                self.job(engine, Job::Claim { stream: journal_id, publisher, token, has_left });
             }
             _ => self.greet_publisher(engine, id, &stream, None),
         }

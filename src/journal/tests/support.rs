@@ -187,7 +187,7 @@ impl Rig {
     }
 
     pub fn claim(&self, publisher: &str, token: u64) {
-        self.send(Job::Claim { stream: 1, publisher: publisher.into(), token });
+        self.send(Job::Claim { stream: 1, publisher: publisher.into(), token, has_left: false });
     }
 
     pub fn event(&self) -> Event {
