@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::Ordering::{Relaxed, Release};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -520,7 +520,7 @@ impl Worker {
         let (block, frame_bytes) = encode(batch.first.settle(proof), &batch.rows, &batch.runs);
         let (count, last_ts_us) = (batch.count(), batch.last_ts_us());
         if let Some(counters) = &state.counters {
-            counters.end_offset.store(state.end.durable(), Relaxed);
+            counters.end_offset.store(state.end.durable(), Release);
             counters.rows_total.fetch_add(u64::from(count), Relaxed);
             counters.frame_bytes_total.fetch_add(frame_bytes, Relaxed);
             counters.last_send_us.store(last_ts_us, Relaxed);

@@ -54,8 +54,9 @@ pub struct Subscriber {
 }
 
 enum Phase {
-    /// The shard does not get the stream's blocks yet.
-    Waiting,
+    /// The shard does not get the stream's blocks yet, or has not had those before `end`. That is where the log ended when the
+    /// subscriber came, who may know of these rows from another core.
+    Waiting { end: Option<i64> },
     /// The readers find out where the replay starts.
     Resolving,
     /// Rows come from the log.
@@ -166,7 +167,7 @@ impl SessionApp {
         let filter = filter.transpose().map_err(|detail| CloseReason::BadRequest { detail })?;
         let place = stream.index;
         if let Some(session) = engine.session(id) {
-            let phase = Phase::Waiting;
+            let phase = Phase::Waiting { end: end_offset(&stream.counters.end_offset) };
             let subscriber = Subscriber {
                 stream,
                 filter,
@@ -195,9 +196,7 @@ impl SessionApp {
         let Some(Session::Subscriber(session)) = engine.session(id) else { return };
         let stream = Arc::clone(&session.stream);
         let hub = &mut self.hubs[stream.index as usize];
-        if let (Some(offset), Some(frontier)) = (&session.offset, hub.frontier)
-            && is_on_its_way(offset, frontier, end_offset(&stream.counters.end_offset))
-        {
+        if matches!(session.phase, Phase::Waiting { end } if end > hub.frontier) {
             return hub.waiting.push(id);
         }
         let Some(offset) = session.offset.take() else { return self.join(engine, id, None) };
@@ -520,12 +519,6 @@ impl SessionApp {
     }
 }
 
-/// Whether rows before `offset` are durable, and acknowledged maybe, that the shard with its `frontier` has yet to hear of:
-/// a peer that has them from elsewhere is not ahead.
-fn is_on_its_way(offset: &OffsetParam, frontier: i64, end: Option<i64>) -> bool {
-    matches!(offset, OffsetParam::At(offset) if *offset > frontier && end.is_some_and(|end| *offset <= end))
-}
-
 /// Which rows a subscriber gets, or what is wrong with what it asked for.
 fn wanted(filter: Option<&Filter>, conflate: Option<&Conflate>, schema: Option<&Schema>) -> Result<Wanted, String> {
     let predicate = filter.map(|filter| Predicate::compile(filter, schema)).transpose();
@@ -560,19 +553,5 @@ fn refused(refusal: NotReplayable) -> CloseReason {
             max_replay: i64::try_from(max_replay).unwrap_or(i64::MAX),
         },
         NotReplayable::Evicted { offset, earliest } => CloseReason::Evicted { offset, earliest },
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_others_have_been_told_of_is_waited_for() {
-        let waits = |offset, end| is_on_its_way(&OffsetParam::At(offset), 10, end);
-        assert!(waits(11, Some(11)) && waits(11, Some(20)));
-        assert!(!waits(10, Some(20)), "the next row is the first that it has not");
-        assert!(!waits(12, Some(11)) && !waits(11, None), "nobody has been told of that");
-        assert!(!is_on_its_way(&OffsetParam::BeyondI64("9".repeat(30)), 10, Some(i64::MAX)));
     }
 }
