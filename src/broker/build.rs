@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 use super::declared::{Admitted, Migrations, admit, admit_all};
 use super::error::BrokerError;
@@ -200,7 +200,7 @@ pub(super) fn served(
         settings,
         home_shard: place as usize % shards,
         counters: parts.counters,
-        waiting_shards: [const { AtomicU64::new(0) }; 4],
+        waiting_shards: Default::default(),
         sleepers: AtomicUsize::new(0),
         arrears_bytes: AtomicUsize::new(0),
         is_over: AtomicBool::new(false),

@@ -66,7 +66,7 @@ impl SessionApp {
     pub(super) fn pay(&self, stream: u32, bytes: usize) {
         let served = &self.hubs[stream as usize].stream;
         if served.arrears_bytes.fetch_sub(bytes, SeqCst) - bytes < ARREARS_BYTES {
-            served.take_waiting().for_each(|shard| self.tell(shard, Remote::Room { stream }, 0));
+            served.waiting_shards.take().for_each(|shard| self.tell(shard, Remote::Room { stream }, 0));
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The streams a broker serves, as every shard sees them.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering, fence};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -64,8 +64,8 @@ pub struct ServedStream {
     pub home_shard: usize,
     /// What is counted of it.
     pub counters: Arc<StreamCounters>,
-    /// Shards with publishers that wait for room, one bit each.
-    pub waiting_shards: [AtomicU64; 4],
+    /// Who is to be told when there is room.
+    pub waiting_shards: WaitingShards,
     /// Of a live-only stream: bytes on their way between shards, and a lump sum for each shard that has much left to send.
     pub arrears_bytes: AtomicUsize,
     /// Requests that sleep until it has another row: nobody is to be told of one as long as there are none.
@@ -81,17 +81,33 @@ impl ServedStream {
     pub fn durable(&self) -> bool {
         self.journal_id.is_some()
     }
+}
 
-    /// The shards that asked for room since the last call.
-    pub(super) fn take_waiting(&self) -> impl Iterator<Item = usize> + use<> {
+/// Shards with publishers that wait for room.
+#[derive(Default)]
+pub struct WaitingShards {
+    /// One bit each.
+    words: [AtomicU64; 4],
+    /// How often some were taken.
+    rounds: AtomicUsize,
+}
+
+impl WaitingShards {
+    fn add(&self, shard: usize) {
+        self.words[shard / 64 % 4].fetch_or(1 << (shard % 64), Ordering::SeqCst);
+    }
+
+    /// Those that asked since the last call. Who is told first gets the room, so each time it is another.
+    pub(super) fn take(&self) -> impl Iterator<Item = usize> + use<> {
         let mut words = [0; 4];
-        for (word, waiting) in words.iter_mut().zip(&self.waiting_shards) {
+        for (word, waiting) in words.iter_mut().zip(&self.words) {
             if waiting.load(Ordering::SeqCst) != 0 {
                 *word = waiting.swap(0, Ordering::SeqCst);
             }
         }
-        let shards = if words == [0; 4] { 0 } else { 256 };
-        (0..shards).filter(move |shard| words[shard / 64] >> (shard % 64) & 1 == 1)
+        let count = words.iter().map(|word| word.count_ones() as usize).sum();
+        let first = if count > 1 { self.rounds.fetch_add(1, Ordering::Relaxed) % count } else { 0 };
+        (0..256).filter(move |shard| words[shard / 64] >> (shard % 64) & 1 == 1).cycle().skip(first).take(count)
     }
 }
 
@@ -266,8 +282,10 @@ impl Catalog {
 
     /// Asks for [`super::Remote::Room`] on `shard` when rows leave the writer's queue, or no shard is in arrears any more.
     pub fn wait_for_room(&self, stream: &ServedStream, shard: usize) {
-        stream.waiting_shards[shard / 64 % 4].fetch_or(1 << (shard % 64), Ordering::SeqCst);
+        stream.waiting_shards.add(shard);
         self.bounds.anyone_waits.store(true, Ordering::SeqCst);
+        // With the writer's before `take_waiting`: the look that follows sees the room, or the writer sees the question.
+        fence(Ordering::SeqCst);
     }
 
     /// Calls `each` with every stream and shard that asked for room since the last call.
@@ -275,7 +293,7 @@ impl Catalog {
         let waits = &self.bounds.anyone_waits;
         if waits.load(Ordering::SeqCst) && waits.swap(false, Ordering::SeqCst) {
             for stream in &self.streams {
-                stream.take_waiting().for_each(|shard| each(stream.index, shard));
+                stream.waiting_shards.take().for_each(|shard| each(stream.index, shard));
             }
         }
     }
@@ -340,4 +358,20 @@ impl CatalogCell {
 #[must_use]
 pub fn end_offset(counter: &AtomicI64) -> Option<i64> {
     Some(counter.load(Ordering::Acquire)).filter(|end| *end >= 0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shards_that_wait_for_room_take_turns_at_being_first() {
+        let waiting = WaitingShards::default();
+        let round = |shards: &[usize]| {
+            shards.iter().for_each(|shard| waiting.add(*shard));
+            waiting.take().collect::<Vec<_>>()
+        };
+        assert_eq!([(); 3].map(|()| round(&[0, 6, 255])), [[0, 6, 255], [6, 255, 0], [255, 0, 6]]);
+        assert_eq!((round(&[]), round(&[64, 64])), (vec![], vec![64]));
+    }
 }
