@@ -111,6 +111,17 @@ impl<R> Clone for Peer<R> {
     }
 }
 
+/// The shard that should take a new connection: the one that `chance` has chosen, unless another has clearly fewer. Always the
+/// emptiest would be a fixed order, and clients that each open the same streams would find one of them all on the same shard.
+#[must_use]
+pub fn placement<R>(peers: &[Peer<R>], chance: usize) -> usize {
+    let load = |index: usize| peers[index].connections.load(Ordering::Relaxed);
+    match (0..peers.len()).min_by_key(|index| load(*index)) {
+        Some(other) if load(chance) > load(other) + 1 + load(other) / 32 => other,
+        _ => chance,
+    }
+}
+
 /// A socket to read; with what was asked and read of it, if somebody else has upgraded it.
 pub(crate) type Adopted = (OwnedFd, Option<(UpgradeHead, Vec<u8>, Encryption)>);
 
@@ -404,16 +415,6 @@ impl<A: App> Core<A> {
             }
             self.app.tick(&mut self.engine);
             self.dispatch();
-        }
-    }
-
-    /// The shard that should take a new connection: this one, unless another has clearly fewer.
-    pub(crate) fn placement(&self) -> usize {
-        let load = |index: usize| self.peers[index].connections.load(Ordering::Relaxed);
-        let mine = load(self.index);
-        match (0..self.peers.len()).min_by_key(|index| load(*index)) {
-            Some(other) if mine > load(other) + 1 + load(other) / 32 => other,
-            _ => self.index,
         }
     }
 

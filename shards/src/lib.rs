@@ -51,7 +51,7 @@ pub use block::Block;
 pub use buffers::PAGE_BYTES;
 pub use cipher::{Cipher, Encryption};
 pub use conn::{ConnId, Ended};
-pub use core::{Admission, App, Command, Handoff, Peer};
+pub use core::{Admission, App, Command, Handoff, Peer, placement};
 pub use engine::{Counts, Engine, FeedId, FeedLimits, Lagging, Settings};
 pub use head::{Pass, UpgradeHead};
 pub use meter::{Charge, Meter};

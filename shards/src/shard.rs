@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use glommio::{LocalExecutorBuilder, Placement, PoolPlacement};
 
 use crate::conn::{ConnId, Ended};
-use crate::core::{Adopted, App, Command, Core, Handoff, Peer};
+use crate::core::{Adopted, App, Command, Core, Handoff, Peer, placement};
 use crate::doorbell::Doorbell;
 use crate::engine::{Engine, Settings};
 use crate::inbox::Inbox;
@@ -371,7 +371,7 @@ impl<A: App> Shard<A> {
     }
 
     fn admit(&mut self, fd: OwnedFd) {
-        let shard = self.core.placement();
+        let shard = placement(&self.core.peers, self.core.index);
         if shard != self.core.index {
             return self.core.give(shard, fd);
         }

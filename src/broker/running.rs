@@ -457,7 +457,7 @@ fn start_http(
                 return;
             }
         };
-        let Some(peer) = peers.iter().min_by_key(|peer| peer.connections.load(Relaxed)) else { return };
+        let peer = &peers[streamcast_shards::placement(&peers, fastrand::usize(..peers.len()))];
         peer.connections.fetch_add(1, Relaxed);
         let head = UpgradeHead {
             target: head.target.into_bytes(),
