@@ -274,8 +274,9 @@ impl CloseCause {
     ];
 }
 
-/// One shard core.
+/// One shard core. It writes these at every turn, so they share no pair of cache lines with those of the next.
 #[derive(Default)]
+#[repr(align(128))]
 pub struct ShardCounters {
     /// The processor it is pinned to, plus one; 0 before it runs.
     pub core_plus_one: AtomicU64,
