@@ -195,8 +195,11 @@ impl App {
         // The rest of a body may be waited for before the answer goes out.
         limits.request_timeout = limits.request_timeout.saturating_sub(2 * limits.rest_timeout);
         activity.expired(&limits).await;
-        ApiError::unavailable("this has taken longer than a request may; a change that has begun goes on")
-            .into_response()
+        ApiError::unavailable(
+            "this has taken longer than a request may, its upload included; a change that has begun goes on, \
+             and over a thin line smaller batches get through",
+        )
+        .into_response()
     }
 
     async fn routed(&self, request: Request<Body>) -> Response<Body> {
