@@ -37,8 +37,9 @@ pub(super) fn connections(shards: usize) -> Option<usize> {
 }
 
 fn connections_within(descriptors: u64, shards: usize) -> usize {
-    let of_further_shards = (shards as u64 - 1) * SHARD_DESCRIPTORS;
-    descriptors.saturating_sub((descriptors / 8).clamp(64, 1_024) + of_further_shards).max(1) as usize
+    let left = descriptors.saturating_sub((shards as u64 - 1) * SHARD_DESCRIPTORS);
+    // However few there are: with a single connection nobody could publish to anybody.
+    left.saturating_sub((left / 8).clamp(64, 1_024)).max(left / 8).max(1) as usize
 }
 
 /// Raises a limit as far as it goes; nothing if the system does not tell how far that is.
@@ -60,8 +61,9 @@ mod tests {
 
     #[test]
     fn connections_do_not_get_the_last_descriptors() {
-        assert_eq!([50, 100, 1_024, 20_000].map(|most| connections_within(most, 1)), [1, 36, 896, 18_976]);
-        assert_eq!([2, 15, 255].map(|shards| connections_within(1_024, shards)), [885, 742, 1]);
+        assert_eq!([50, 100, 1_024, 20_000].map(|most| connections_within(most, 1)), [6, 36, 896, 18_976]);
+        assert_eq!([2, 15, 255].map(|shards| connections_within(1_024, shards)), [887, 762, 1]);
+        assert_eq!(connections_within(128, 7), 7);
     }
 
     #[test]
