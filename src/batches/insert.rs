@@ -206,17 +206,14 @@ impl Service {
         let (token, outcome) = self.answers.ticket();
         let append = Append {
             stream: stream.journal_id,
+            service: stream.served.counters.service,
             token,
             claim: None,
             first_seq: None,
             rows,
             frames: 1,
             ts_us: now_us(),
-            insert: Some(Box::new(Insert {
-                keyed,
-                validator_version: check.version,
-                service: stream.served.counters.service,
-            })),
+            insert: Some(Box::new(Insert { keyed, validator_version: check.version })),
         };
         if self.jobs.send(Job::Append(append)).is_err() {
             self.answers.forget(token);

@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering::SeqCst;
 
 use super::job::Append;
-use super::plan::{Fate, Place, Plan, StreamState};
+use super::plan::{Fate, OUT_OF_SERVICE, Place, Plan, StreamState};
 use super::receipts::{Keyed, Pending, Receipt};
 
 /// What an insert is more than a frame.
@@ -13,8 +13,6 @@ pub struct Insert {
     pub keyed: Option<Keyed>,
     /// The version of the validator that its rows passed.
     pub validator_version: u64,
-    /// The service of the stream whose columns they have (see [`crate::telemetry::StreamCounters::service`]).
-    pub service: u64,
 }
 
 /// What an insert is judged by besides the plan.
@@ -57,9 +55,8 @@ impl Plan {
                 Err(error) => return Fate::Failed(format!("cannot read the receipts: {error}")),
             }
         }
-        if state.counters.as_ref().is_some_and(|it| it.service != insert.service || it.is_leaving.load(SeqCst)) {
-            // It may have other columns now, or have ended.
-            return Fate::Failed("the stream went out of service meanwhile".to_owned());
+        if !state.is_in(append.service) || state.counters.as_ref().is_some_and(|it| it.is_leaving.load(SeqCst)) {
+            return Fate::Failed(OUT_OF_SERVICE.to_owned());
         }
         if insert.validator_version != state.validator_version {
             return Fate::Stale;

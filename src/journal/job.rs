@@ -23,6 +23,8 @@ pub enum Job {
     Claim {
         /// The stream's number in the journal.
         stream: u32,
+        /// As of an [`Append`].
+        service: u64,
         /// The id.
         publisher: ClaimRef,
         /// The connection.
@@ -76,6 +78,8 @@ impl Job {
 pub struct Append {
     /// The stream's number in the journal.
     pub stream: u32,
+    /// The [service](crate::telemetry::StreamCounters::service) of the stream whose columns the rows have.
+    pub service: u64,
     /// The connection, returned with the outcome.
     pub token: u64,
     /// The publisher id that the connection claimed, on an exactly-once connection.

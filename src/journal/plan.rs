@@ -77,7 +77,16 @@ impl StreamState {
     pub(super) fn admits(&self, append: &Append) -> bool {
         append.claim.as_ref().is_none_or(|publisher| self.claims.get(publisher) == Some(&append.token))
     }
+
+    /// Whether it has not been stopped since somebody found it in `service`. A stop waits for nobody for ever, and afterwards the
+    /// stream may have other columns, or be retired.
+    pub(super) fn is_in(&self, service: u64) -> bool {
+        self.counters.as_ref().is_none_or(|counters| counters.service == service)
+    }
 }
+
+/// What is said to whoever comes too late for that.
+pub(super) const OUT_OF_SERVICE: &str = "the stream went out of service meanwhile";
 
 /// The rows of one stream in one transaction.
 pub(super) struct Batch {

@@ -36,6 +36,10 @@ impl JobSender {
     ///
     /// # Errors
     /// Gives the job back when the writer has stopped.
+    #[expect(
+        clippy::result_large_err,
+        reason = "it is given back as it came; a box would be an allocation for each frame"
+    )]
     pub fn send(&self, job: Job) -> Result<(), Job> {
         self.core.works();
         self.queue.send(Command::Job(job)).map_err(|refused| match refused.0 {

@@ -21,7 +21,7 @@ use super::insert::Desk;
 use super::job::{Append, ClaimRef, CommitSink, GroupCommit, Job};
 use super::lock::RootLock;
 use super::office::Office;
-use super::plan::{Batch, Plan, StreamState};
+use super::plan::{Batch, OUT_OF_SERVICE, Plan, StreamState};
 use super::reserve::Reserve;
 use super::sender::{Command, JobSender};
 use super::store::Store;
@@ -335,17 +335,12 @@ impl Worker {
         for job in group.jobs {
             match job {
                 Job::Append(append) => {
-                    let Some(index) = self.index.get(&append.stream).copied() else {
-                        // An insert may have been under way for as long as its stream took to stop.
-                        if append.insert.is_none() {
-                            tracing::error!(
-                                stream = append.stream,
-                                "rows for a stream that the journal does not record"
-                            );
-                        }
+                    // An insert that was carried out in an earlier service is still answered from its receipt.
+                    let is_due = |index: &usize| append.insert.is_some() || self.streams[*index].is_in(append.service);
+                    let Some(index) = self.index.get(&append.stream).copied().filter(is_due) else {
                         // The stream's own counters went with it. This one is everybody's.
                         self.telemetry.writer.queued_bytes.fetch_sub(append.rows.body.len() as i64, Relaxed);
-                        shared.refuse(append.token, append.stream, "the stream is not recorded".to_owned());
+                        shared.refuse(append.token, append.stream, OUT_OF_SERVICE.to_owned());
                         continue;
                     };
                     let weight = Weight::new(index, &append);
@@ -358,9 +353,10 @@ impl Worker {
                         alone.push((append, weight, admitted));
                     }
                 }
-                Job::Claim { stream, publisher, token, has_left } => {
-                    let Some(index) = self.index.get(&stream).copied() else {
-                        self.sink.claim_failed(stream, token, "the stream is not recorded".to_owned());
+                Job::Claim { stream, service, publisher, token, has_left } => {
+                    let index = self.index.get(&stream).copied();
+                    let Some(index) = index.filter(|index| self.streams[*index].is_in(service)) else {
+                        self.sink.claim_failed(stream, token, OUT_OF_SERVICE.to_owned());
                         continue;
                     };
                     if has_left && self.streams[index].claims.contains_key(&publisher) {

@@ -139,6 +139,10 @@ impl SessionApp {
     }
 
     /// Queues a frame together with the one before it; see [`Outbox::merge`].
+    #[expect(
+        clippy::result_large_err,
+        reason = "it is given back as it came; a box would be an allocation for each frame"
+    )]
     pub(super) fn merge(&mut self, append: Append) -> Result<(), Append> {
         if self.outbox.merge(append)? {
             self.hand_over();

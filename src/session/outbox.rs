@@ -26,6 +26,10 @@ impl Outbox {
 
     /// Takes a frame of a plain publisher together with the one before it, if that is of the same connection and still here.
     /// Otherwise gives it back. Returns whether the jobs should go now.
+    #[expect(
+        clippy::result_large_err,
+        reason = "it is given back as it came; a box would be an allocation for each frame"
+    )]
     pub(super) fn merge(&mut self, append: Append) -> Result<bool, Append> {
         let last = match self.jobs.last_mut() {
             Some(Job::Append(last)) if last.token == append.token && last.claim.is_none() && append.claim.is_none() => {
@@ -64,7 +68,17 @@ mod tests {
 
     fn append(token: u64, bytes: usize) -> Job {
         let rows = RowBatch { body: vec![b'x'; bytes], ends: vec![bytes as u32] };
-        Job::Append(Append { stream: 1, token, claim: None, first_seq: None, rows, frames: 1, ts_us: 0, insert: None })
+        Job::Append(Append {
+            stream: 1,
+            service: 1,
+            token,
+            claim: None,
+            first_seq: None,
+            rows,
+            frames: 1,
+            ts_us: 0,
+            insert: None,
+        })
     }
 
     #[test]

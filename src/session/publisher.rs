@@ -169,8 +169,8 @@ impl SessionApp {
             (Some(publisher), Some(journal_id)) => {
                 // Nothing is read before the claim is settled and the greeting with its mark is queued.
                 engine.pause_reading(id);
-                let (token, has_left) = (self.token(id), engine.has_peer_left(id));
-                self.job(engine, Job::Claim { stream: journal_id, publisher, token, has_left });
+                let (service, token, has_left) = (stream.counters.service, self.token(id), engine.has_peer_left(id));
+                self.job(engine, Job::Claim { stream: journal_id, service, publisher, token, has_left });
             }
             _ => self.greet_publisher(engine, id, &stream, None),
         }
@@ -209,6 +209,10 @@ impl SessionApp {
         let Some(Session::Publisher(session)) = engine.session(id) else { return };
         if session.ending.is_some() {
             return;
+        }
+        // A shard that is far behind reads its sockets long before the message that says so.
+        if session.stream.counters.is_leaving.load(Relaxed) {
+            return self.end_publisher(engine, id, CloseReason::StreamStopping);
         }
         match self.parser.parse(session.stream.schema.as_ref(), session.numbering(), payload) {
             Ok(frame) => {
@@ -290,6 +294,7 @@ impl SessionApp {
         self.links.telemetry.writer.queued_bytes.fetch_add(bytes as i64, Relaxed);
         let append = Append {
             stream: journal_id,
+            service: stream.counters.service,
             token,
             claim: session.publisher.clone(),
             first_seq: frame.first_seq,

@@ -130,6 +130,7 @@ fn rows_that_left_are_replayed_from_elsewhere_and_the_end_stays() {
     // Stamps do not fall although no row is left to tell the last one.
     rig.send(Job::Append(Append {
         stream: 1,
+        service: rig.service(1),
         token: 1,
         claim: None,
         first_seq: None,

@@ -139,6 +139,27 @@ fn frames_for_a_stream_that_has_gone_leave_nothing_queued() {
 }
 
 #[test]
+fn what_was_meant_for_a_stream_before_it_stopped_is_refused_when_it_serves_again() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut rig = Rig::start(dir.path(), &[spec("a")]);
+    let again = Arc::new(StreamCounters::new("a", true, None));
+    let counters = Arc::clone(&again);
+    errand(&rig, |office| {
+        office.detach(1);
+        office.attach(&spec("a"), None, |_| counters).expect("it is recorded")
+    });
+    rig.append(1, 1, 0, &["{}"]);
+    assert!(failed(&rig.outcomes(1)));
+    rig.claim("p", 2);
+    assert!(matches!(rig.event(), Event::ClaimFailed));
+    rig.counters[0] = again;
+    rig.append(1, 3, 0, &["{}"]);
+    assert_eq!(rig.outcomes(1), [(3, ok(1, 1))]);
+    assert_eq!(rig.telemetry.writer.queued_bytes.load(Relaxed), 0);
+    rig.stop();
+}
+
+#[test]
 fn nothing_is_committed_while_a_failed_commit_cannot_be_made_void() {
     let dir = tempfile::tempdir().expect("a directory");
     let rig = Rig::start(dir.path(), &[spec("a")]);

@@ -11,13 +11,14 @@ fn insert(rig: &Rig, token: u64, key: Option<(&str, u8)>, count: usize, validato
         key.map(|(key, body)| Keyed { operation: Operation::Insert, key: key.to_owned(), body_hash: [body; 32] });
     rig.send(Job::Append(Append {
         stream: 1,
+        service: rig.service(1),
         token,
         claim: None,
         first_seq: None,
         rows: rows(&vec!["{}"; count]),
         frames: 1,
         ts_us: 0,
-        insert: Some(Box::new(Insert { keyed, validator_version, service: rig.counters[0].service })),
+        insert: Some(Box::new(Insert { keyed, validator_version })),
     }));
 }
 

@@ -201,7 +201,17 @@ impl<F: FnMut() + Send> CommitSink for Odd<F> {
 
 fn append(stream: u32) -> Job {
     let rows = super::support::rows(&["{}"]);
-    Job::Append(Append { stream, token: 1, claim: None, first_seq: None, rows, frames: 1, ts_us: 0, insert: None })
+    Job::Append(Append {
+        stream,
+        service: 1,
+        token: 1,
+        claim: None,
+        first_seq: None,
+        rows,
+        frames: 1,
+        ts_us: 0,
+        insert: None,
+    })
 }
 
 #[test]

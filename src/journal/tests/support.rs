@@ -150,6 +150,11 @@ impl Rig {
         self.writer.stop(PATIENCE).expect("the writer stops");
     }
 
+    /// The service that a stream was in at the start.
+    pub fn service(&self, stream: u32) -> u64 {
+        self.counters.get(stream as usize - 1).map_or(0, |counters| counters.service)
+    }
+
     pub fn send(&self, job: Job) {
         if let Job::Append(append) = &job {
             self.telemetry.writer.queued_bytes.fetch_add(append.rows.body.len() as i64, Relaxed);
@@ -163,6 +168,7 @@ impl Rig {
     pub fn append<T: AsRef<str>>(&self, stream: u32, token: u64, ts_us: i64, frame: &[T]) {
         self.send(Job::Append(Append {
             stream,
+            service: self.service(stream),
             token,
             claim: None,
             first_seq: None,
@@ -176,6 +182,7 @@ impl Rig {
     pub fn append_as<T: AsRef<str>>(&self, publisher: &str, token: u64, seq: u64, frame: &[T]) {
         self.send(Job::Append(Append {
             stream: 1,
+            service: self.service(1),
             token,
             claim: Some(publisher.into()),
             first_seq: Some(Seq::Small(seq)),
@@ -187,7 +194,13 @@ impl Rig {
     }
 
     pub fn claim(&self, publisher: &str, token: u64) {
-        self.send(Job::Claim { stream: 1, publisher: publisher.into(), token, has_left: false });
+        self.send(Job::Claim {
+            stream: 1,
+            service: self.service(1),
+            publisher: publisher.into(),
+            token,
+            has_left: false,
+        });
     }
 
     pub fn event(&self) -> Event {

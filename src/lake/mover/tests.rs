@@ -78,6 +78,7 @@ fn append(root: &Path, sort_by: &[&str], range: std::ops::Range<i64>) {
         let ts_us = 1_700_000_000_000_000 + frame as i64;
         let job = Job::Append(Append {
             stream: record.id,
+            service: 1,
             token: 0,
             claim: None,
             first_seq: None,
