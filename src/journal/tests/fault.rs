@@ -183,8 +183,7 @@ extern "C" fn ftruncate(fd: libc::c_int, length: i64) -> libc::c_int {
 #[unsafe(no_mangle)]
 unsafe extern "C" fn unlink(path: *const libc::c_char) -> libc::c_int {
     // SAFETY: the caller vouches for the text, as for the C library's function.
-    let (code, name) =
-        unsafe { (libc::syscall(libc::SYS_unlink, path) as libc::c_int, std::ffi::CStr::from_ptr(path)) };
+    let (code, name) = unsafe { (libc::unlinkat(libc::AT_FDCWD, path, 0), std::ffi::CStr::from_ptr(path)) };
     if code == 0 && ARMED.load(Ordering::SeqCst) > 0 {
         power::removed(Path::new(std::ffi::OsStr::from_bytes(name.to_bytes())));
     }
