@@ -5,7 +5,7 @@ import json
 import time
 import unittest
 
-from broker import A, PATIENCE_S, Broker, Case, Closed, http, row, rows, stream
+from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, Closed, http, row, rows, stream
 
 TINY = 4096  # bytes of receive buffer: a peer that does not read blocks the broker's socket soon
 WIDE = "x" * 2000
@@ -102,7 +102,7 @@ class Backlog(Case):
 
     async def test_rows_go_out_while_many_feeds_keep_the_shard_busy(self):
         """Each has to look at every row. Who reads all that it is sent is not to pay for that."""
-        async with Broker(stream("r", A, max_backlog=1_000_000), max_backlog_bytes=4 << 20) as broker:
+        async with Broker(stream("r", A, max_backlog=1_000_000), args=TWO_CORES, max_backlog_bytes=4 << 20) as broker:
             peer, _ = await broker.attach("r")
             others = [await broker.attach("r", f"?conflate=name&every_ms={every}") for every in range(1, 401)]
             publisher, _ = await broker.attach("r", "?publish")

@@ -31,12 +31,15 @@ from harness.ws import Conn  # noqa: E402
 from peer import Closed, Peer, Refused  # noqa: E402
 
 __all__ = [
-    "A", "PATIENCE_S", "Broker", "Case", "Closed", "Conn", "Peer", "Refused", "StartFailed", "eventually", "http", "metrics", "row", "rows", "stream",
+    "A", "PATIENCE_S", "TWO_CORES", "Broker", "Case", "Closed", "Conn", "Peer", "Refused", "StartFailed", "eventually", "http", "metrics", "row", "rows", "stream",
 ]
 
 #: Ends a wait that is hopeless. A machine may stand still for seconds, of a test, of the broker or of both: nothing is
 #: judged by how soon it comes unless its time is promised, and then with seconds to spare.
 PATIENCE_S = 60
+
+#: For tests of what one shard does: a larger machine would give the broker several.
+TWO_CORES = ["--cores", ",".join(map(str, sorted(os.sched_getaffinity(0))[:2]))]
 
 
 def _adapter():
