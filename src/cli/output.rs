@@ -152,7 +152,7 @@ impl Target {
         let mut last = [b'\n'];
         // The output itself is open for writing only. A file that may not be read is taken as it is.
         if bytes > 0
-            && let Ok(file) = File::open("/dev/stdout")
+            && let Ok(file) = File::open("/proc/self/fd/1")
         {
             let _ = file.read_exact_at(&mut last, bytes - 1);
         }
