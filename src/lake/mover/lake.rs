@@ -537,6 +537,8 @@ impl Lake {
             for mut task in tasks {
                 if tokio::time::timeout_at(until, &mut task).await.is_err() {
                     task.abort();
+                    // It is dropped where it waits. Until then it may go on.
+                    let _broken_off = task.await;
                 }
             }
         });

@@ -63,18 +63,12 @@ pub(super) fn head(path: &Path) -> Result<Option<Object>, StoreError> {
     }
 }
 
-/// Replaces a file as a whole.
-pub(super) fn put(path: &Path, bytes: &[u8]) -> Result<(), StoreError> {
-    let temporary = fill(path, |file| file.write_all(bytes))?;
-    place(&temporary, path)
-}
-
 /// Writes a file that is not there yet; `false` if it is.
 pub(super) fn put_if_absent(path: &Path, bytes: &[u8]) -> Result<bool, StoreError> {
     let temporary = fill(path, |file| file.write_all(bytes))?;
     // A link, unlike a rename, does not replace.
-    let linked = fs::hard_link(&temporary, path);
-    let _ = fs::remove_file(&temporary);
+    let linked = fs::hard_link(&temporary.0, path);
+    drop(temporary);
     match linked {
         Ok(()) => sync_parent(path).map(|()| true),
         Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(false),
@@ -90,25 +84,36 @@ pub(super) fn copy(from: &Path, to: &Path) -> Result<u64, StoreError> {
         copied = writeback::copy(&source, file)?;
         Ok(())
     })?;
-    place(&temporary, to)?;
+    place(&temporary.0, to)?;
     Ok(copied)
 }
 
+/// A file that is deleted when this is dropped, unless it has another name by then.
+#[derive(Debug)]
+pub(super) struct Temporary(PathBuf);
+
+impl Temporary {
+    /// Puts it in the place of `path`. That lasts once the directory is [synced](sync_parent).
+    pub(super) fn rename(self, path: &Path) -> Result<(), StoreError> {
+        fs::rename(&self.0, path).map_err(fail("write", path))
+    }
+}
+
+impl Drop for Temporary {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.0);
+    }
+}
+
 /// A temporary file beside `path`, filled and synced.
-pub(super) fn fill(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>) -> Result<PathBuf, StoreError> {
-    let temporary = temporary_for(path)?;
-    let filled = File::create_new(&temporary).and_then(|mut file| {
-        hand_over(&temporary);
+pub(super) fn fill(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>) -> Result<Temporary, StoreError> {
+    let temporary = Temporary(temporary_for(path)?);
+    let filled = File::create_new(&temporary.0).and_then(|mut file| {
+        hand_over(&temporary.0);
         write(&mut file)?;
         file.sync_all()
     });
-    match filled {
-        Ok(()) => Ok(temporary),
-        Err(error) => {
-            let _ = fs::remove_file(&temporary);
-            Err(fail("write", path)(error))
-        }
-    }
+    filled.map(|()| temporary).map_err(fail("write", path))
 }
 
 /// A name for a temporary file beside `path`.
@@ -231,7 +236,7 @@ pub(super) fn make_parent(required: Option<&Path>, path: &Path) -> Result<(), St
     journal::make_directory_below(required, parent).map_err(fail("create", parent))
 }
 
-fn sync_parent(path: &Path) -> Result<(), StoreError> {
+pub(super) fn sync_parent(path: &Path) -> Result<(), StoreError> {
     let Some(parent) = path.parent() else { return Ok(()) };
     journal::sync_directory(parent).map_err(fail("sync", parent))
 }
@@ -244,6 +249,10 @@ fn absent(error: &io::Error) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn put(path: &Path, bytes: &[u8]) -> Result<(), StoreError> {
+        fill(path, |file| file.write_all(bytes))?.rename(path)
+    }
 
     #[test]
     fn a_file_is_replaced_whole_and_created_once() {

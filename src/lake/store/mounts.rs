@@ -90,10 +90,30 @@ mod tests {
         ];
         assert!(outcomes.iter().all(|outcome| matches!(outcome, Err(StoreError::Away { .. }))), "{outcomes:?}");
         // For whoever has looked just before it went.
-        store.write(directory.join("r/data/f"), |path| local::put(path, b"x")).await.expect_err("no directory");
+        store
+            .write(directory.join("r/data/f"), |path| local::put_if_absent(path, b"x"))
+            .await
+            .expect_err("no directory");
         assert!(!directory.exists());
         store.put(&beside, "x".into()).await.expect("another stream's");
         std::fs::create_dir(&directory).expect("mounted");
         store.put(&inside, "x".into()).await.expect("it is there again");
+    }
+
+    #[test]
+    fn a_write_that_was_given_up_replaces_nothing_later() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("hint");
+        let (store, uri) = (Store::new(Default::default()), uri::local_uri(&path));
+        let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build().expect("a runtime");
+        runtime.block_on(async {
+            let (go_on, held) = std::sync::mpsc::channel::<()>();
+            tokio::task::spawn_blocking(move || held.recv());
+            assert!(futures_util::FutureExt::now_or_never(store.put(&uri, "old".into())).is_none());
+            std::fs::write(&path, "new").expect("written");
+            drop(go_on);
+            assert_eq!(store.get(&uri).await.expect("read"), Some("new".into()));
+        });
+        assert_eq!(std::fs::read_dir(directory.path()).expect("listed").count(), 1);
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 use std::fmt;
 use std::fs::File;
+use std::io::Write as _;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -142,7 +143,13 @@ impl Store {
     /// When it was not written, or, [`StoreError::Ambiguous`], may have been.
     pub async fn put(&self, uri: &str, bytes: Bytes) -> Result<(), StoreError> {
         match self.place(uri)? {
-            Place::Local(path) => self.write(path, move |path| local::put(path, &bytes)).await,
+            Place::Local(path) => {
+                let filled =
+                    self.write(path.clone(), move |path| local::fill(path, |file| file.write_all(&bytes))).await?;
+                // Here, for a thread that waits for the disk goes on when this is given up, and would replace what was written since.
+                filled.rename(&path)?;
+                blocking(move || local::sync_parent(&path)).await
+            }
             Place::S3 { bucket, key } => self.bucket(&bucket)?.put(&key, bytes).await,
         }
     }
