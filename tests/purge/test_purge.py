@@ -193,6 +193,27 @@ class Interrupted(Case):
                     self.assertEqual((status, step > 3), (0, True))
                     break
 
+    async def test_no_file_keeps_an_erased_row_wherever_a_merge_was_killed_before(self):
+        secret = "S" + secrets.token_hex(7) + "x"
+        for step in itertools.count(1):
+            with Served("compact_every_s = 3600, compact_min_files = 3, clean_every_s = 0.2, snapshot_retention_s = 1") as broker:
+                for i in range(3):
+                    with contextlib.closing(Api(broker.port)) as api:
+                        api.insert("t", [{"id": i, "note": secret}, {"id": i, "note": None}])
+                    broker.stop()
+                    if i < 2:
+                        broker.start()
+                command = [served.BINARY, "maintain", "--config", broker.config]
+                status = served.subprocess.run(command, env=broker.env | {"STREAMCAST_STEPS": str(step)}, capture_output=True).returncode
+                broker.start()
+                with contextlib.closing(Api(broker.port)) as api:
+                    body = {"where": {"note": secret}, "idempotencyKey": "e"}
+                    until(lambda: api.erase("t", **body).json["purgedAt"], "it is not purged", 150)
+                self.assertEqual(holders(secret.encode(), below(broker.root)), [], f"step {step}")
+                if status != -signal.SIGKILL:
+                    self.assertEqual((status, step > 3), (0, True))
+                    break
+
 
 class FailingBucket(unittest.TestCase):
     """Erasures, deletions and other changes while the bucket fails."""

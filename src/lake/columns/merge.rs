@@ -12,7 +12,7 @@ use super::ordered::Ordered;
 use super::read::describe;
 use super::source::Source;
 use super::unnamed::Unnamed;
-use super::write::{FileName, FileWriter, WriteOptions};
+use super::write::{FileWriter, WriteOptions};
 use crate::lake::DataFile;
 
 /// Rows that are handed to the writer at a time, at most, so that row groups end where they should.
@@ -21,7 +21,7 @@ const SLICE_ROWS: u64 = 8192;
 /// Writes the rows of `inputs`, which are whole files of one log in any order, to files in `directory` that are not
 /// larger than `target_bytes`, but for a single row group that is. Nothing of the inputs is in memory but a row group.
 ///
-/// The outputs are read again before they get their names: they have as many rows as the inputs, and the same extent.
+/// The outputs have no names yet. They were read again: they have as many rows as the inputs, and the same extent.
 /// On an error no output is left behind.
 ///
 /// # Errors
@@ -33,7 +33,7 @@ pub fn merge(
     directory: &Path,
     target_bytes: u64,
     options: &WriteOptions,
-) -> Result<Vec<DataFile>, ColumnsError> {
+) -> Result<Vec<Unnamed>, ColumnsError> {
     let described = inputs.iter().map(|input| Ok((input, describe(input.clone(), layout, input.name())?)));
     let mut described = described.collect::<Result<Vec<_>, ColumnsError>>()?;
     described.sort_by_key(|(_, file)| file.start);
@@ -51,12 +51,7 @@ pub fn merge(
     let done = outputs.finish()?;
     let files: Vec<&DataFile> = described.iter().map(|(_, file)| file).collect();
     verify(&files, &done, layout)?;
-    done.into_iter().map(place).collect()
-}
-
-fn place(unnamed: Unnamed) -> Result<DataFile, ColumnsError> {
-    let name = FileName::Start.new_name(unnamed.file().start, unnamed.file().end);
-    unnamed.place(&name)
+    Ok(done)
 }
 
 fn copy(input: &Source, layout: &Layout, outputs: &mut Outputs<'_>) -> Result<(), ColumnsError> {

@@ -7,7 +7,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
-use super::clean::remove;
 use super::error::MoverError;
 use super::evict::{LOCAL_GRACE, due_us};
 use super::plan::{Kind, Part, next_merge};
@@ -17,8 +16,7 @@ use super::seal::view_numbers;
 use super::shared::{Shared, blocking};
 use super::stream::Moved;
 use crate::lake::catalog::{LogView, NewFile, SealedFile, Tier};
-use crate::lake::columns::{Source, merge};
-use crate::lake::data_file::DataFile;
+use crate::lake::columns::{FileName, Source, Unnamed, merge};
 use crate::lake::steps::step;
 
 /// Merges once, if there is something to merge. Returns whether there was.
@@ -123,41 +121,35 @@ pub(super) async fn write(
 ) -> Result<NewFile, MoverError> {
     let paths: Vec<PathBuf> = inputs.iter().filter_map(|file| file.path.clone()).collect();
     let worker = Arc::clone(stream);
-    let mut files = blocking(move || {
+    let merged = blocking(move || {
         let sources = paths.iter().map(|path| Source::file(path)).collect::<Result<Vec<_>, _>>()?;
         let directory = worker.directory(Tier::Compacted);
         Ok(merge(&sources, &worker.layout, &directory, u64::MAX, &worker.options)?)
     })
     .await?;
     step("compact: the file is written");
-    let checked = check(view, inputs, &files);
-    let path = files.first().and_then(|file| file.uri.strip_prefix("file://")).map(PathBuf::from);
-    let (Ok(()), Some(path)) = (&checked, path) else {
-        for file in &files {
-            shared.store.delete(&file.uri).await?;
-        }
-        return Err(checked.err().unwrap_or_else(|| MoverError::Broken("a merged file has no path".to_owned())));
-    };
-    let mut file = files.swap_remove(0);
+    let unnamed = checked(view, inputs, merged)?;
+    // Named from here: a thread goes on when its task was broken off, and would bring back rows that were erased meanwhile.
+    let range = (unnamed.file().start, unnamed.file().end);
+    let name = FileName::Start.new_name(range.0, range.1);
+    let path = stream.directory(Tier::Compacted).join(&name);
+    shared.catalog.intend(stream.log, Tier::Compacted, &path, range)?;
+    let mut file = blocking(move || Ok(unnamed.place(&name)?)).await?;
+    step("compact: the file has its name");
     file.uri = stream.uri(Tier::Compacted, &path);
-    if let Err(error) = shared.catalog.intend(stream.log, Tier::Compacted, &path, (file.start, file.end)) {
-        // Every attempt would leave one that nobody knows of.
-        remove(&path)?;
-        return Err(error.into());
-    }
     shared.catalog.describe_intent(&path, &file)?;
     step("compact: the file is noted");
     Ok(NewFile { file, path: Some(path), tier: Tier::Compacted, local: true, published: false })
 }
 
 /// Whether one file has all the rows of its parts.
-fn check(view: &LogView, inputs: &[Arc<SealedFile>], outputs: &[DataFile]) -> Result<(), MoverError> {
-    let (Some(first), Some(last)) = (inputs.first(), inputs.last()) else { return Ok(()) };
+fn checked(view: &LogView, inputs: &[Arc<SealedFile>], mut outputs: Vec<Unnamed>) -> Result<Unnamed, MoverError> {
+    let (start, end) = (inputs.first().map_or(0, |file| file.start), inputs.last().map_or(0, |file| file.end));
     let rows: u64 = inputs.iter().map(|file| file.rows).sum();
-    let what = match outputs {
-        [file] if (file.start, file.end, file.rows) == (first.start, last.end, rows) => return Ok(()),
+    let what = match outputs.iter().map(Unnamed::file).collect::<Vec<_>>()[..] {
+        [file] if (file.start, file.end, file.rows) == (start, end, rows) => return Ok(outputs.swap_remove(0)),
         [file] => format!("{} rows from {} to {} instead of {rows}", file.rows, file.start, file.end),
-        more => format!("{} files", more.len()),
+        _ => format!("{} files", outputs.len()),
     };
-    Err(MoverError::Merge { log: view.name.clone(), start: first.start, end: last.end, parts: inputs.len(), what })
+    Err(MoverError::Merge { log: view.name.clone(), start, end, parts: inputs.len(), what })
 }

@@ -1,6 +1,6 @@
 //! Merged files have the rows of their inputs.
 
-use super::support::{Stored, assert_same, path, read_file, schema, seal, stored};
+use super::support::{Stored, assert_same, named, path, read_file, schema, seal, stored};
 use crate::lake::DataFile;
 use crate::lake::columns::{ColumnsError, Layout, Source, WriteOptions, merge};
 
@@ -30,14 +30,14 @@ fn small_files_become_one() {
         let mut files: Vec<DataFile> =
             parts.iter().map(|part| seal(&layout, directory.path(), &options, part)).collect();
         files.reverse();
-        let merged = merge(&sources(&files), &layout, directory.path(), u64::MAX, &options).expect("merged");
+        let merged = named(merge(&sources(&files), &layout, directory.path(), u64::MAX, &options).expect("merged"));
         let [file] = &merged[..] else { panic!("{merged:?}") };
         assert_eq!((file.start, file.end, file.rows), (1, 7312, 7301));
         assert!(file.split_offsets.len() > 1);
         assert_same(&read_file(&layout, file, i64::MIN, i64::MAX), &parts.concat());
 
         let target = file.size_bytes / 3;
-        let merged = merge(&sources(&files), &layout, directory.path(), target, &options).expect("merged");
+        let merged = named(merge(&sources(&files), &layout, directory.path(), target, &options).expect("merged"));
         assert!(merged.len() > 2 && merged.iter().all(|file| file.size_bytes <= target * 3 / 2), "{merged:?}");
         let all: Vec<Stored> = merged.iter().flat_map(|file| read_file(&layout, file, i64::MIN, i64::MAX)).collect();
         assert_same(&all, &parts.concat());

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use crate::lake::DataFile;
-use crate::lake::columns::{FileName, FileRows, Layout, Sealer, Source, WriteOptions, footer};
+use crate::lake::columns::{FileName, FileRows, Layout, Sealer, Source, Unnamed, WriteOptions, footer};
 use crate::schema::json::{Json, parse};
 use crate::schema::{Schema, push_row};
 
@@ -77,4 +77,13 @@ pub fn assert_same(found: &[Stored], expected: &[Stored]) {
         panic!("row {at} is {:?} and should be {:?}", found[at], expected[at]);
     }
     assert_eq!(found.len(), expected.len());
+}
+
+/// The files of a merge under their names.
+pub fn named(merged: Vec<Unnamed>) -> Vec<DataFile> {
+    let place = |unnamed: Unnamed| {
+        let name = FileName::Start.new_name(unnamed.file().start, unnamed.file().end);
+        unnamed.place(&name).expect("it gets its name")
+    };
+    merged.into_iter().map(place).collect()
 }

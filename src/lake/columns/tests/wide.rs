@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use parquet::file::metadata::ParquetMetaDataReader;
 
-use super::support::{Stored, assert_same, path, read, read_file, schema, seal, stored, without_footer_sum};
+use super::support::{Stored, assert_same, named, path, read, read_file, schema, seal, stored, without_footer_sum};
 use crate::lake::DataFile;
 use crate::lake::columns::{FileRows, Layout, Source, WriteOptions, merge};
 
@@ -50,7 +50,7 @@ fn wide_rows_come_back_from_sealed_and_merged_files() {
         let files = parts.each_ref().map(|part| seal(&layout, directory.path(), &options, part));
         assert_same(&read_file(&layout, &files[2], i64::MIN, i64::MAX), &parts[2]);
         let sources = files.map(|file| Source::file(path(&file)).expect("opens"));
-        let merged = merge(&sources, &layout, directory.path(), u64::MAX, &options).expect("merged");
+        let merged = named(merge(&sources, &layout, directory.path(), u64::MAX, &options).expect("merged"));
         let ([file], all) = (&merged[..], parts.concat()) else { panic!("{merged:?}") };
         assert!(file.split_offsets.len() > 1);
         assert_same(&read_file(&layout, file, i64::MIN, i64::MAX), &all);
