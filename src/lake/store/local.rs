@@ -84,7 +84,8 @@ pub(super) fn copy(from: &Path, to: &Path) -> Result<u64, StoreError> {
         copied = writeback::copy(&source, file)?;
         Ok(())
     })?;
-    place(&temporary.0, to)?;
+    temporary.rename(to)?;
+    sync_parent(to)?;
     Ok(copied)
 }
 
@@ -126,10 +127,7 @@ pub(super) fn temporary_for(path: &Path) -> Result<PathBuf, StoreError> {
 
 /// Moves a complete temporary file to its place.
 pub(super) fn place(temporary: &Path, path: &Path) -> Result<(), StoreError> {
-    if let Err(error) = fs::rename(temporary, path) {
-        let _ = fs::remove_file(temporary);
-        return Err(fail("write", path)(error));
-    }
+    Temporary(temporary.to_owned()).rename(path)?;
     sync_parent(path)
 }
 
