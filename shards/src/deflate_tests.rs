@@ -106,6 +106,14 @@ fn allow_time(engine: &mut Engine<()>) {
     engine.deflating.allowance = Allowance { left_ns: MOST_AT_ONCE_NS, seen: Instant::now() };
 }
 
+/// All of them are compressed: they come in less than a piece at a time, so that the clock has no say.
+fn append_in_time(engine: &mut Engine<()>, feed: FeedId, numbers: std::ops::Range<usize>) {
+    for start in numbers.clone().step_by(50) {
+        allow_time(engine);
+        append(engine, feed, start..numbers.end.min(start + 50));
+    }
+}
+
 fn flush(engine: &mut Engine<()>) {
     engine.flush(Instant::now() + Duration::from_secs(60), None).unwrap();
 }
@@ -175,9 +183,9 @@ fn rows_that_were_left_over_at_the_change_can_be_taken_back() {
     let (mut engine, feed) = engine();
     // For it the compressor does not forget at once when another comes.
     let _other = Peer::subscribed(&mut engine, feed, true);
-    append(&mut engine, feed, 0..200);
+    append_in_time(&mut engine, feed, 0..200);
     let mut late = Peer::subscribed(&mut engine, feed, true);
-    append(&mut engine, feed, 200..300);
+    append_in_time(&mut engine, feed, 200..300);
     append(&mut engine, feed, 300..310);
     assert!(engine.take_back_pages(late.id, |_| false).is_none());
     let beginning = engine.take_back_pages(late.id, |first| frame::payload(first).starts_with(b"[200,"));
@@ -216,9 +224,9 @@ fn who_is_too_far_behind_is_found_among_compressed_frames_too() {
 fn who_changes_over_after_it_was_found_lagging_gets_whole_frames() {
     let (mut engine, feed) = engine();
     let _other = Peer::subscribed(&mut engine, feed, true);
-    append(&mut engine, feed, 0..200);
+    append_in_time(&mut engine, feed, 0..200);
     let mut late = Peer::subscribed(&mut engine, feed, true);
-    append(&mut engine, feed, 200..300);
+    append_in_time(&mut engine, feed, 200..300);
     let lagging = engine.overrun(feed).into_iter().find(|lagging| lagging.conn == late.id).unwrap();
     // The compressor forgets here, and it goes on in the other ring, where its position means something else.
     append(&mut engine, feed, 300..900);
@@ -233,18 +241,11 @@ fn who_changes_over_after_it_was_found_lagging_gets_whole_frames() {
 fn frames_go_as_they_are_when_compressing_has_had_its_time() {
     let (mut engine, feed) = engine();
     let mut peer = Peer::subscribed(&mut engine, feed, true);
-    // Fewer than a piece each time, so that the clock has no say.
-    let in_time = |engine: &mut Engine<()>, first: usize| {
-        for start in [first, first + 50] {
-            allow_time(engine);
-            append(engine, feed, start..start + 50);
-        }
-    };
-    in_time(&mut engine, 0);
+    append_in_time(&mut engine, feed, 0..100);
     engine.deflating.allowance = Allowance { left_ns: 0, seen: Instant::now() + Duration::from_secs(9) };
     append(&mut engine, feed, 100..200);
     assert_eq!(engine.counts.undeflated_frames_total, 100);
-    in_time(&mut engine, 200);
+    append_in_time(&mut engine, feed, 200..300);
     flush(&mut engine);
     peer.read(&mut engine);
     assert_eq!(peer.messages(), rows(0..300));
