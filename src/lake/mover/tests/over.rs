@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use tokio::sync::watch;
 
 use super::purge::{data_files, erase, next_log};
@@ -107,4 +108,28 @@ fn a_finished_log_keeps_only_the_files_of_its_last_state_and_is_done_with_then()
         work_until(&here, || !open().is_cleared() && open().snapshots().len() == 1 && data_files(&place).len() == live);
         assert_eq!(here.lake.block_on(open().row_count()).expect("counted"), 799);
     }
+}
+
+#[test]
+fn a_merge_that_outlasts_its_task_leaves_no_file() {
+    let dir = tempfile::tempdir().expect("a directory");
+    for start in [1, 101] {
+        append(dir.path(), &[], start..start + 100);
+        rig(dir.path(), &[], None, true).flush();
+    }
+    let here = rig(dir.path(), &[], None, true);
+    let (shared, stream) = (here.lake.shared(), here.lake.moved("t"));
+    let view = stream.view(&shared.catalog).expect("read");
+    let merged = || std::fs::read_dir(stream.directory(Tier::Compacted)).map_or(0, Iterator::count);
+    let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build().expect("a runtime");
+    runtime.block_on(async {
+        let (go_on, held) = bounded::<()>(0);
+        tokio::task::spawn_blocking(move || held.recv());
+        assert!(compact::write(&shared, &stream, &view, &view.files).now_or_never().is_none());
+        drop(go_on);
+        tokio::task::spawn_blocking(|| ()).await.expect("the thread is through with the merge");
+        assert_eq!(merged(), 0);
+        compact::write(&shared, &stream, &view, &view.files).await.expect("merged");
+        assert_eq!(merged(), 1);
+    });
 }
