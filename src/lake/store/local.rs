@@ -76,17 +76,15 @@ pub(super) fn put_if_absent(path: &Path, bytes: &[u8]) -> Result<bool, StoreErro
     }
 }
 
-/// Copies a file to another place, which has the whole of it or nothing. The size is returned.
-pub(super) fn copy(from: &Path, to: &Path) -> Result<u64, StoreError> {
+/// A copy of a file beside `to`, and its size in bytes.
+pub(super) fn copy(from: &Path, to: &Path) -> Result<(Temporary, u64), StoreError> {
     let source = File::open(from).map_err(fail("read", from))?;
     let mut copied = 0;
     let temporary = fill(to, |file| {
         copied = writeback::copy(&source, file)?;
         Ok(())
     })?;
-    temporary.rename(to)?;
-    sync_parent(to)?;
-    Ok(copied)
+    Ok((temporary, copied))
 }
 
 /// A file that is deleted when this is dropped, unless it has another name by then.
@@ -94,6 +92,17 @@ pub(super) fn copy(from: &Path, to: &Path) -> Result<u64, StoreError> {
 pub(super) struct Temporary(PathBuf);
 
 impl Temporary {
+    /// An empty file beside `path`.
+    pub(super) fn beside(path: &Path) -> Result<(Self, File), StoreError> {
+        let (Some(directory), Some(name)) = (path.parent(), path.file_name().and_then(|name| name.to_str())) else {
+            return Err(StoreError::Uri { uri: uri::local_uri(path), why: "it names no file" });
+        };
+        let temporary = Self(directory.join(format!(".{name}.{}.tmp", uuid::Uuid::new_v4().simple())));
+        let file = File::create_new(&temporary.0).map_err(fail("write", path))?;
+        hand_over(&temporary.0);
+        Ok((temporary, file))
+    }
+
     /// Puts it in the place of `path`. That lasts once the directory is [synced](sync_parent).
     pub(super) fn rename(self, path: &Path) -> Result<(), StoreError> {
         fs::rename(&self.0, path).map_err(fail("write", path))
@@ -108,27 +117,9 @@ impl Drop for Temporary {
 
 /// A temporary file beside `path`, filled and synced.
 pub(super) fn fill(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>) -> Result<Temporary, StoreError> {
-    let temporary = Temporary(temporary_for(path)?);
-    let filled = File::create_new(&temporary.0).and_then(|mut file| {
-        hand_over(&temporary.0);
-        write(&mut file)?;
-        file.sync_all()
-    });
-    filled.map(|()| temporary).map_err(fail("write", path))
-}
-
-/// A name for a temporary file beside `path`.
-pub(super) fn temporary_for(path: &Path) -> Result<PathBuf, StoreError> {
-    let (Some(directory), Some(name)) = (path.parent(), path.file_name().and_then(|name| name.to_str())) else {
-        return Err(StoreError::Uri { uri: uri::local_uri(path), why: "it names no file" });
-    };
-    Ok(directory.join(format!(".{name}.{}.tmp", uuid::Uuid::new_v4().simple())))
-}
-
-/// Moves a complete temporary file to its place.
-pub(super) fn place(temporary: &Path, path: &Path) -> Result<(), StoreError> {
-    Temporary(temporary.to_owned()).rename(path)?;
-    sync_parent(path)
+    let (temporary, mut file) = Temporary::beside(path)?;
+    write(&mut file).and_then(|()| file.sync_all()).map_err(fail("write", path))?;
+    Ok(temporary)
 }
 
 /// Deletes files, those that are gone already included, and makes it last.

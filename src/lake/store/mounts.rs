@@ -71,6 +71,8 @@ pub fn check_mounted(directory: &Path) -> Result<(), StoreError> {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt as _;
+
     use super::*;
 
     #[tokio::test]
@@ -103,17 +105,20 @@ mod tests {
     #[test]
     fn a_write_that_was_given_up_replaces_nothing_later() {
         let directory = tempfile::tempdir().expect("a directory");
-        let path = directory.path().join("hint");
+        let (path, old) = (directory.path().join("hint"), directory.path().join("old"));
+        std::fs::write(&old, "old").expect("written");
         let (store, uri) = (Store::new(Default::default()), uri::local_uri(&path));
         let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build().expect("a runtime");
         runtime.block_on(async {
             let (go_on, held) = std::sync::mpsc::channel::<()>();
             tokio::task::spawn_blocking(move || held.recv());
-            assert!(futures_util::FutureExt::now_or_never(store.put(&uri, "old".into())).is_none());
+            assert!(store.put(&uri, "old".into()).now_or_never().is_none());
+            assert!(store.upload(&old, &uri).now_or_never().is_none());
+            assert!(store.download(&uri::local_uri(&old), &path).now_or_never().is_none());
             std::fs::write(&path, "new").expect("written");
             drop(go_on);
             assert_eq!(store.get(&uri).await.expect("read"), Some("new".into()));
         });
-        assert_eq!(std::fs::read_dir(directory.path()).expect("listed").count(), 1);
+        assert_eq!(std::fs::read_dir(directory.path()).expect("listed").count(), 2);
     }
 }

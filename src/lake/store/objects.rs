@@ -146,9 +146,7 @@ impl Store {
             Place::Local(path) => {
                 let filled =
                     self.write(path.clone(), move |path| local::fill(path, |file| file.write_all(&bytes))).await?;
-                // Here, for a thread that waits for the disk goes on when this is given up, and would replace what was written since.
-                filled.rename(&path)?;
-                blocking(move || local::sync_parent(&path)).await
+                put_in_place(filled, path).await
             }
             Place::S3 { bucket, key } => self.bucket(&bucket)?.put(&key, bytes).await,
         }
@@ -252,6 +250,14 @@ impl Store {
         buckets.insert(name.to_owned(), bucket.clone());
         Ok(bucket)
     }
+}
+
+/// Gives a complete file its name, to last.
+pub(super) async fn put_in_place(filled: local::Temporary, path: PathBuf) -> Result<(), StoreError> {
+    // Here, for a thread that waits for the disk goes on when this is given up, and would replace what was written since, or
+    // bring back what was deleted.
+    filled.rename(&path)?;
+    blocking(move || local::sync_parent(&path)).await
 }
 
 /// Runs what blocks where it may.

@@ -20,10 +20,10 @@ use super::ambient::{Ambient, Profile};
 use super::config::{S3Config, Secret};
 use super::error::StoreError;
 use super::listing::Listing;
+use super::local::{self, Temporary};
 use super::objects::{MAX_WHOLE_BYTES, Object, Placed, blocking};
-use super::reason::{Attempt, translate};
-use super::{local, uri};
-use crate::journal::hand_over;
+use super::reason::{Attempt, is_not_implemented, translate};
+use super::uri;
 
 /// S3 takes at most 10,000 parts.
 const MAX_PARTS: u64 = 9_000;
@@ -423,42 +423,33 @@ impl Bucket {
         Ok(())
     }
 
-    pub(super) async fn download(&self, key: &str, to: &Path) -> Result<u64, StoreError> {
+    /// A copy of an object beside `to`, and its size in bytes.
+    pub(super) async fn download(&self, key: &str, to: &Path) -> Result<(Temporary, u64), StoreError> {
         let location = self.key(key)?;
         let size_bytes = self.shared.client.head(&location).await.map_err(self.fail(Attempt::Read, key))?.size;
         let target = to.to_owned();
-        let temporary =
-            blocking(move || local::make_parent(None, &target).and_then(|()| local::temporary_for(&target))).await?;
+        let (copy, file) =
+            blocking(move || local::make_parent(None, &target).and_then(|()| Temporary::beside(&target))).await?;
         let write = |source| StoreError::Io { action: "write", uri: uri::local_uri(to), source };
-        let filled = async {
-            let mut file = tokio::fs::File::create_new(&temporary).await.map_err(write)?;
-            hand_over(&temporary);
-            let mut received = 0;
-            // One request has a minute for all that it brings, and a slow link brings little.
-            while received < size_bytes {
-                let range = received..size_bytes.min(received + DOWNLOAD_BYTES);
-                let chunk =
-                    self.shared.client.get_range(&location, range).await.map_err(self.fail(Attempt::Read, key))?;
-                if chunk.is_empty() {
-                    break;
-                }
-                received += chunk.len() as u64;
-                file.write_all(&chunk).await.map_err(write)?;
+        let mut file = tokio::fs::File::from_std(file);
+        let mut received = 0;
+        // One request has a minute for all that it brings, and a slow link brings little.
+        while received < size_bytes {
+            let range = received..size_bytes.min(received + DOWNLOAD_BYTES);
+            let chunk = self.shared.client.get_range(&location, range).await.map_err(self.fail(Attempt::Read, key))?;
+            if chunk.is_empty() {
+                break;
             }
-            if received != size_bytes {
-                let why = format!("{received} of {size_bytes} bytes came");
-                return Err(StoreError::Unavailable { action: "read", uri: self.uri(key), why });
-            }
-            file.flush().await.map_err(write)?;
-            file.sync_all().await.map_err(write)
-        };
-        if let Err(error) = filled.await {
-            let _ = tokio::fs::remove_file(&temporary).await;
-            return Err(error);
+            received += chunk.len() as u64;
+            file.write_all(&chunk).await.map_err(write)?;
         }
-        let target = to.to_owned();
-        blocking(move || local::place(&temporary, &target)).await?;
-        Ok(size_bytes)
+        if received != size_bytes {
+            let why = format!("{received} of {size_bytes} bytes came");
+            return Err(StoreError::Unavailable { action: "read", uri: self.uri(key), why });
+        }
+        file.flush().await.map_err(write)?;
+        file.sync_all().await.map_err(write)?;
+        Ok((copy, size_bytes))
     }
 }
 

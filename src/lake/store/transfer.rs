@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::error::StoreError;
 use super::local;
-use super::objects::{Store, blocking};
+use super::objects::{Store, blocking, put_in_place};
 use super::uri::Place;
 
 impl Store {
@@ -16,7 +16,10 @@ impl Store {
     pub async fn upload(&self, from: &Path, uri: &str) -> Result<u64, StoreError> {
         let from = from.to_owned();
         match self.place(uri)? {
-            Place::Local(to) => self.write(to, move |to| local::copy(&from, to)).await,
+            Place::Local(to) => {
+                let (copy, size_bytes) = self.write(to.clone(), move |to| local::copy(&from, to)).await?;
+                put_in_place(copy, to).await.map(|()| size_bytes)
+            }
             Place::S3 { bucket, key } => self.bucket(&bucket)?.upload(&from, &key).await,
         }
     }
@@ -27,17 +30,17 @@ impl Store {
     /// # Errors
     /// When the object is not there or cannot be read, or the file cannot be written.
     pub async fn download(&self, uri: &str, to: &Path) -> Result<u64, StoreError> {
-        let to = to.to_owned();
-        match self.place(uri)? {
+        let (copy, size_bytes) = match self.place(uri)? {
             Place::Local(from) => {
-                let uri = uri.to_owned();
+                let (uri, to) = (uri.to_owned(), to.to_owned());
                 blocking(move || match local::head(&from)? {
                     Some(_) => local::make_parent(None, &to).and_then(|()| local::copy(&from, &to)),
                     None => Err(StoreError::NotFound { uri }),
                 })
-                .await
+                .await?
             }
-            Place::S3 { bucket, key } => self.bucket(&bucket)?.download(&key, &to).await,
-        }
+            Place::S3 { bucket, key } => self.bucket(&bucket)?.download(&key, to).await?,
+        };
+        put_in_place(copy, to.to_owned()).await.map(|()| size_bytes)
     }
 }
