@@ -2,6 +2,7 @@
 
 import sys
 import tempfile
+import time
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -110,6 +111,46 @@ class Bucket(unittest.TestCase):
         again = self.committer.do("append", files=[part, self.file(10, 20)])
         self.assertEqual((1, [1, 20]), (again["added"], again["extent"]))
         self.check(1, 20)
+
+    def deliver(self) -> None:
+        """Lets the request that was postponed reach the store."""
+        self.proxy.heal()
+        until = time.monotonic() + 60
+        while not self.proxy.late:
+            self.assertLess(time.monotonic(), until, "it was not delivered")
+            time.sleep(0.02)
+
+    def test_a_hint_that_arrives_after_the_next_one_sets_nothing_back(self) -> None:
+        self.create()
+        self.proxy.fail("postpone", method="PUT", path="version-hint", times=1)
+        for start in (1, 10):
+            self.committer.do("append", files=[self.file(start, start + 9)])
+        self.deliver()
+        self.check(1, 19)
+
+    def test_a_hint_that_arrives_after_a_deletion_does_not_keep_the_place(self) -> None:
+        self.create()
+        self.proxy.fail("postpone", method="PUT", path="version-hint", times=1)
+        self.committer.do("append", files=[self.file(1, 10)])
+        self.committer.do("retire", through=9, at="2026-11-29T19:17:55+00:00")
+        self.committer.do("delete", location=self.location, dry_run=False)
+        self.deliver()
+        self.create()
+        self.check(1, 1)
+
+    def test_a_store_that_does_not_take_if_match_is_written_without(self) -> None:
+        self.create()
+        for start, kind in ((1, "mismatch"), (19, "unknown")):
+            self.proxy.heal()
+            self.proxy.fail(kind, header="if-match")
+            self.committer = self.new_committer()
+            self.committer.do("open", location=self.location)
+            self.committer.do("append", files=[self.file(start, start + 9)])
+            self.assertTrue(self.proxy.struck)
+            self.proxy.struck.clear()
+            self.committer.do("append", files=[self.file(start + 9, start + 18)])
+            self.assertEqual([], self.proxy.struck, "it is not asked again")
+            self.check(1, start + 18)
 
     def test_two_writers(self) -> None:
         """Both start from the same version. One is first, and the other adds only what is missing."""

@@ -15,7 +15,8 @@ stdin is a call of `fail` or `heal`, and the end of stdin ends the server:
 
 What a fault does to a request that fits: `refuse` closes the connection before anything is read, `throttle` answers 503
 SlowDown, `error` answers 500, `deny` 403, `lose` lets the server do it and then closes the connection without an answer, `stall`
-answers after `seconds`, `hold` keeps it from the server until `heal`, whether the client is still there or not.
+answers after `seconds`, `hold` keeps it from the server until `heal`, whether the client is still there or not, and `postpone` does so
+after it has answered 500. `mismatch` answers 412, `unknown` 501. A deletion is a POST.
 """
 
 import contextlib
@@ -167,8 +168,9 @@ class Server:
             shutil.rmtree(self.directory, ignore_errors=True)
 
 
-#: Faults that are answers. Clients try again after all but the last.
-REFUSALS = {"throttle": (503, "SlowDown"), "error": (500, "InternalError"), "deny": (403, "AccessDenied")}
+#: Faults that are answers. Clients try again after those from 500 on.
+REFUSALS = {"throttle": (503, "SlowDown"), "error": (500, "InternalError"), "deny": (403, "AccessDenied"),
+            "mismatch": (412, "PreconditionFailed"), "unknown": (501, "NotImplemented")}
 
 
 class FaultProxy:
@@ -204,11 +206,11 @@ class FaultProxy:
         self.server = Listener(("127.0.0.1", 0), Handler)
         self.endpoint = f"http://127.0.0.1:{self.server.server_address[1]}"
 
-    def fail(self, kind: str, method: str = "", path: str = "", times: int | None = None, seconds: float = 0) -> None:
-        """From now on, `times` requests (or all) with this method and a path that has the pattern in it fail."""
+    def fail(self, kind: str, method: str = "", path: str = "", times: int | None = None, seconds: float = 0, header: str = "host") -> None:
+        """From now on, `times` requests (or all) with this method, this header and a path that has the pattern in it fail."""
         with self.lock:
             self.faults.append({"kind": kind, "method": method, "path": re.compile(path), "times": times,
-                                "seconds": seconds, "healed": threading.Event()})
+                                "seconds": seconds, "header": header, "healed": threading.Event()})
 
     def heal(self) -> None:
         with self.lock:
@@ -216,11 +218,11 @@ class FaultProxy:
                 fault["healed"].set()
             self.faults.clear()
 
-    def _fault(self, method: str, path: str) -> dict | None:
+    def _fault(self, method: str, path: str, headers) -> dict | None:
         with self.lock:
             self.seen.append((method, path))
             for fault in self.faults:
-                if fault["times"] != 0 and fault["method"] in ("", method) and fault["path"].search(path):
+                if fault["times"] != 0 and fault["method"] in ("", method) and fault["path"].search(path) and fault["header"] in headers:
                     if fault["times"] is not None:
                         fault["times"] -= 1
                     self.struck.append((fault["kind"], method, path))
@@ -228,14 +230,16 @@ class FaultProxy:
         return None
 
     def pass_on(self, request: http.server.BaseHTTPRequestHandler) -> None:
-        fault = self._fault(request.command, request.path)
+        fault = self._fault(request.command, request.path, request.headers)
         kind = fault["kind"] if fault else None
         if kind == "refuse":
             request.close_connection = True
             request.connection.close()
             return
         body = request.rfile.read(int(request.headers.get("content-length", 0)))
-        if kind == "hold":
+        if kind == "postpone":
+            self._answer(request, 500, [("content-length", "0"), ("connection", "close")], b"")
+        if kind in ("hold", "postpone"):
             fault["healed"].wait()
         if kind in REFUSALS:
             status, code = REFUSALS[kind]
@@ -258,9 +262,9 @@ class FaultProxy:
                 return
             finally:
                 upstream.close()
-            if kind == "hold":
+            if kind in ("hold", "postpone"):
                 self.late.append(status)
-            if kind == "lose":
+            if kind in ("lose", "postpone"):
                 request.close_connection = True
                 request.connection.close()
                 return

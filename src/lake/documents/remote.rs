@@ -50,7 +50,7 @@ impl Objects for Store {
     }
 
     fn put<'a>(&'a self, uri: &'a str, bytes: Vec<u8>) -> BoxFuture<'a, Result<(), LakeError>> {
-        async move { Ok(Store::put(self, uri, bytes.into()).await?) }.boxed()
+        async move { Ok(self.replace(uri, bytes.into()).await?) }.boxed()
     }
 
     fn delete<'a>(&'a self, uri: &'a str) -> BoxFuture<'a, Result<(), LakeError>> {

@@ -152,6 +152,18 @@ impl Store {
         }
     }
 
+    /// [`Store::put`] for a name that is written more than once. A request to a bucket has no time by which it is carried out or
+    /// never; so it names what is there now (`If-Match`), and is refused if it comes after another write or a deletion.
+    ///
+    /// # Errors
+    /// As [`Store::put`].
+    pub async fn replace(&self, uri: &str, bytes: Bytes) -> Result<(), StoreError> {
+        match self.place(uri)? {
+            Place::Local(_) => self.put(uri, bytes).await,
+            Place::S3 { bucket, key } => self.bucket(&bucket)?.replace(&key, bytes).await,
+        }
+    }
+
     /// Writes an object that is not there yet. When the store's answer is lost, or says that something is there, the
     /// object is read and compared, so that a write which took effect counts even if it was answered with an error.
     ///

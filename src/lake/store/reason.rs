@@ -51,6 +51,12 @@ pub(super) fn translate(error: &object_store::Error, attempt: Attempt, uri: &str
     }
 }
 
+/// Whether the store answered that it does not know something that the request asks for.
+pub(super) fn is_not_implemented(error: &object_store::Error) -> bool {
+    let full = full_text(error);
+    full.contains("status code: 501") || full.contains("<Code>NotImplemented</Code>")
+}
+
 /// Whether the store answered that it did not do it: 4xx, but for the two that a proxy gives when it waited too long.
 fn refused(text: &str) -> bool {
     let Some((_, after)) = text.split_once("status code: ") else { return false };

@@ -12,6 +12,7 @@ use object_store::aws::{AmazonS3, AmazonS3Builder, S3ConditionalPut};
 use object_store::path::Path as Key;
 use object_store::{
     BackoffConfig, ClientOptions, MultipartUpload, ObjectStore as _, ObjectStoreExt as _, PutMode, RetryConfig,
+    UpdateVersion,
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::{JoinError, JoinSet};
@@ -60,6 +61,8 @@ struct Shared {
     /// Whether it was denied since that was compared with the surroundings.
     is_denied: AtomicBool,
     conditional_put: bool,
+    /// Whether writes over an object name the one that they are meant for: until the store shows that it cannot have that.
+    if_match: AtomicBool,
     part_bytes: usize,
     max_parts_in_flight: usize,
 }
@@ -199,6 +202,7 @@ pub(super) fn connect(name: &str, config: &S3Config, ambient: &Ambient) -> Resul
             settled,
             is_denied: AtomicBool::new(false),
             conditional_put: config.conditional_put,
+            if_match: AtomicBool::new(config.conditional_put),
             part_bytes: config.part_bytes.max(5 << 20),
             max_parts_in_flight: config.max_parts_in_flight.max(1),
         }),
@@ -276,6 +280,41 @@ impl Bucket {
     pub(super) async fn put(&self, key: &str, bytes: Bytes) -> Result<(), StoreError> {
         let done = self.shared.client.put(&self.key(key)?, bytes.into()).await;
         done.map(|_| ()).map_err(self.fail(Attempt::Write, key))
+    }
+
+    pub(super) async fn replace(&self, key: &str, bytes: Bytes) -> Result<(), StoreError> {
+        let location = self.key(key)?;
+        let (mut refused, mut resends) = (None, 0);
+        while self.shared.if_match.load(Relaxed) {
+            let mode = match self.shared.client.head(&location).await {
+                Ok(there) if there.e_tag.is_none() || there.e_tag == refused => break,
+                Ok(there) => PutMode::Update(UpdateVersion { e_tag: there.e_tag, version: None }),
+                Err(object_store::Error::NotFound { .. }) => PutMode::Create,
+                Err(error) => return Err(self.fail(Attempt::Read, key)(error)),
+            };
+            match self.shared.client.put_opts(&location, bytes.clone().into(), mode.clone().into()).await {
+                Ok(_) => return Ok(()),
+                Err(object_store::Error::AlreadyExists { .. } | object_store::Error::Precondition { .. }) => {}
+                Err(error) if is_not_implemented(&error) => break,
+                Err(error) => return Err(self.fail(Attempt::Write, key)(error)),
+            }
+            // An earlier attempt of this very write may have come first.
+            if self.get(key).await?.is_some_and(|there| there == bytes) {
+                return Ok(());
+            }
+            if resends == MAX_RESENDS {
+                return Err(StoreError::Ambiguous { uri: self.uri(key), why: "others keep writing it".to_owned() });
+            }
+            resends += 1;
+            refused = if let PutMode::Update(meant) = mode { meant.e_tag } else { None };
+        }
+        if self.shared.if_match.swap(false, Relaxed) {
+            tracing::warn!(
+                bucket = self.shared.name,
+                "the store does not take If-Match: a write that reaches it late can set a table back"
+            );
+        }
+        self.put(key, bytes).await
     }
 
     pub(super) async fn put_if_absent(&self, key: &str, bytes: Bytes) -> Result<Placed, StoreError> {

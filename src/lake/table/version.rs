@@ -81,7 +81,7 @@ pub(super) async fn hinted(store: &Store, location: &str) -> Result<Option<Strin
 }
 
 pub(super) async fn write_hint(store: &Store, location: &str, stem: &str) -> Result<(), TableError> {
-    Ok(store.put(&names::hint(location), Bytes::copy_from_slice(stem.as_bytes())).await?)
+    Ok(store.replace(&names::hint(location), Bytes::copy_from_slice(stem.as_bytes())).await?)
 }
 
 /// Writes the version after `current`; `None` if somebody else has written it.

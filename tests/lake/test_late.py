@@ -1,0 +1,28 @@
+"""Documents whose writes reach the bucket after those that came next."""
+
+import json
+import urllib.request
+
+from served import PATIENCE, Served
+from test_mover import Case, s3_env, s3_head, until
+
+
+class Late(Case):
+    async def test_a_retention_that_was_lengthened_stays_so(self):
+        import s3
+
+        with s3.Server("tables") as store, s3.FaultProxy(store.endpoint) as proxy:
+            read = lambda key: store.client().get_object(Bucket="tables", Key=f"pre/t/{key}")["Body"].read()
+            with Served(head=s3_head(proxy.endpoint), stream='published = "s3://tables/pre"', env=s3_env()) as broker:
+                until(lambda: "pre/t/t.metadata.json" in store.keys("tables"), "no documents")
+                names = "t.metadata/version-hint.text", "t.metadata.json"
+                for name in names:
+                    proxy.fail("postpone", method="PUT", path=f"/{name}$", times=1)
+                for max_age_s in 3600, 7200:
+                    uri = f"http://127.0.0.1:{broker.port}/v1/streams/t/retention"
+                    body = json.dumps({"maxAgeS": max_age_s}).encode()
+                    urllib.request.urlopen(urllib.request.Request(uri, body, method="PUT"), timeout=PATIENCE).close()
+                before = [read(name) for name in names]
+                proxy.heal()
+                until(lambda: len(proxy.late) == len(names), "not delivered")
+                self.assertEqual([read(name) for name in names], before)
