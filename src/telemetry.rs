@@ -373,6 +373,8 @@ pub struct WriterCounters {
     pub replay_shared_rows_total: AtomicU64,
     /// Bytes of the pages that are kept for that.
     pub replay_kept_bytes: AtomicU64,
+    /// Bytes of rows of files that replays keep for their next pages, at the last look.
+    pub replay_file_bytes: AtomicU64,
 }
 
 /// A histogram of powers of two with one writer: bucket `i` counts values below `2^i`.

@@ -1,6 +1,9 @@
-//! How much processor time the process may have: the quota of its control group, or of one above it.
+//! How much processor time and memory the process may have: the bounds of its control group, or of one above it.
 
 use std::path::{Path, PathBuf};
+
+/// The older hierarchy tells of no limit by a number near the largest.
+const NO_MEMORY_LIMIT: u64 = 1 << 60;
 
 /// A bound on processor time.
 #[derive(Debug, Clone, PartialEq)]
@@ -11,19 +14,49 @@ pub struct CpuQuota {
     pub file: PathBuf,
 }
 
+/// A bound on memory.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MemoryLimit {
+    /// Beyond so many the process is killed, or held up.
+    pub bytes: u64,
+    /// The file that says so.
+    pub file: PathBuf,
+}
+
 /// The smallest quota that holds for this process; `None` where nothing bounds it. `root` is `/`, or a made-up tree.
 #[must_use]
 pub fn cpu_quota(root: &Path) -> Option<CpuQuota> {
-    let read = |path: &str| std::fs::read_to_string(root.join(path)).ok();
-    let (groups, mounts) = (read("proc/self/cgroup")?, read("proc/self/mountinfo")?);
-    let found = mounts.lines().filter_map(Mount::parse).filter_map(|mount| {
-        let group = groups.lines().find_map(|line| mount.group(line))?;
-        mount.smallest(root, group)
+    let quotas = groups(root, "cpu").into_iter().filter_map(|directory| {
+        let (file, cores) = unified(root, &directory).or_else(|| legacy(root, &directory))?;
+        Some(CpuQuota { cores, file: Path::new("/").join(file) })
     });
-    found.min_by(|a, b| a.cores.total_cmp(&b.cores))
+    quotas.min_by(|a, b| a.cores.total_cmp(&b.cores))
 }
 
-/// A hierarchy of control groups that bounds processor time.
+/// The smallest limit that holds for this process; `None` where there is none. `root` is `/`, or a made-up tree.
+#[must_use]
+pub fn memory_limit(root: &Path) -> Option<MemoryLimit> {
+    let names = ["memory.max", "memory.high", "memory.limit_in_bytes"];
+    let files = groups(root, "memory").into_iter().flat_map(|directory| names.map(|name| directory.join(name)));
+    let limits = files.filter_map(|file| {
+        let bytes = std::fs::read_to_string(root.join(&file)).ok()?.trim().parse().ok()?;
+        (1..NO_MEMORY_LIMIT).contains(&bytes).then(|| MemoryLimit { bytes, file: Path::new("/").join(file) })
+    });
+    limits.min_by_key(|limit| limit.bytes)
+}
+
+/// The directories below `root` of the process's groups and of those above them, in hierarchies that may have `controller`.
+fn groups(root: &Path, controller: &str) -> Vec<PathBuf> {
+    let read = |path: &str| std::fs::read_to_string(root.join(path)).unwrap_or_default();
+    let (groups, mounts) = (read("proc/self/cgroup"), read("proc/self/mountinfo"));
+    let found = mounts.lines().filter_map(|line| Mount::parse(line, controller)).filter_map(|mount| {
+        let group = groups.lines().find_map(|line| mount.group(line, controller))?;
+        Some(mount.upwards(group))
+    });
+    found.flatten().collect()
+}
+
+/// A hierarchy of control groups.
 struct Mount<'a> {
     /// The group that is seen at the mount point.
     top: &'a str,
@@ -35,7 +68,7 @@ struct Mount<'a> {
 
 impl<'a> Mount<'a> {
     /// Reads a line of `/proc/self/mountinfo`.
-    fn parse(line: &'a str) -> Option<Self> {
+    fn parse(line: &'a str, controller: &str) -> Option<Self> {
         let (mount, kind) = line.split_once(" - ")?;
         let (mut mount, mut kind) = (mount.split(' ').skip(3), kind.split(' '));
         let (top, point) = (mount.next()?, mount.next()?.trim_start_matches('/'));
@@ -45,32 +78,27 @@ impl<'a> Mount<'a> {
             _ => return None,
         };
         let options = kind.nth(1).unwrap_or_default();
-        (unified || options.split(',').any(|option| option == "cpu")).then_some(Self { top, point, unified })
+        (unified || options.split(',').any(|option| option == controller)).then_some(Self { top, point, unified })
     }
 
     /// The group of the process, if this line of `/proc/self/cgroup` is about this hierarchy.
-    fn group<'b>(&self, line: &'b str) -> Option<&'b str> {
+    fn group<'b>(&self, line: &'b str, controller: &str) -> Option<&'b str> {
         let (number, rest) = line.split_once(':')?;
         let (controllers, group) = rest.split_once(':')?;
         let ours = match self.unified {
             true => number == "0" && controllers.is_empty(),
-            false => controllers.split(',').any(|controller| controller == "cpu"),
+            false => controllers.split(',').any(|named| named == controller),
         };
         ours.then_some(group)
     }
 
-    /// The smallest quota from the process's group up to the top of what is mounted.
-    fn smallest(&self, root: &Path, group: &str) -> Option<CpuQuota> {
+    /// The directories from that of the process's group up to the top of what is mounted.
+    fn upwards(&self, group: &str) -> Vec<PathBuf> {
         // In a container the path may be the host's and the mount the container's own: then only the top is seen.
         let below = Path::new(group).strip_prefix(self.top).unwrap_or(Path::new(""));
         let plain = !below.components().any(|part| part == std::path::Component::ParentDir);
         let below = if plain { below } else { Path::new("") };
-        let quotas = below.ancestors().filter_map(|group| {
-            let directory = Path::new(self.point).join(group);
-            let (file, cores) = if self.unified { unified(root, &directory) } else { legacy(root, &directory) }?;
-            Some(CpuQuota { cores, file: Path::new("/").join(file) })
-        });
-        quotas.min_by(|a, b| a.cores.total_cmp(&b.cores))
+        below.ancestors().map(|group| Path::new(self.point).join(group)).collect()
     }
 }
 
@@ -104,6 +132,10 @@ mod tests {
                           31 1 0:28 / /sys/fs/cgroup/cpuset rw - cgroup cgroup rw,cpuset\n";
 
     fn quota(group: &str, mounts: &str, files: &[(&str, &str)]) -> Option<(f64, String)> {
+        made_up(group, mounts, files, cpu_quota).map(|quota| (quota.cores, quota.file.display().to_string()))
+    }
+
+    fn made_up<T>(group: &str, mounts: &str, files: &[(&str, &str)], read: fn(&Path) -> T) -> T {
         let root = std::env::temp_dir().join(format!("quota-{}-{:?}", std::process::id(), std::thread::current().id()));
         let own = [("proc/self/cgroup", group), ("proc/self/mountinfo", mounts)];
         for (path, text) in own.iter().chain(files) {
@@ -111,9 +143,9 @@ mod tests {
             std::fs::create_dir_all(path.parent().expect("a parent")).expect("directories");
             std::fs::write(path, text).expect("a file");
         }
-        let found = cpu_quota(&root);
+        let found = read(&root);
         std::fs::remove_dir_all(&root).expect("removed");
-        found.map(|quota| (quota.cores, quota.file.display().to_string()))
+        found
     }
 
     fn of(cores: f64, file: &str) -> Option<(f64, String)> {
@@ -155,6 +187,27 @@ mod tests {
         ];
         let file = "/sys/fs/cgroup/cpu,cpuacct/cpu.cfs_quota_us";
         assert_eq!(quota("4:cpu,cpuacct:/docker/17\n", LEGACY, &top), of(3.0, file));
+    }
+
+    #[test]
+    fn the_smallest_limit_of_memory_counts_in_either_hierarchy() {
+        let limit = |group, mounts, files: &[(&str, &str)]| made_up(group, mounts, files, memory_limit);
+        let of = |bytes, file: &str| Some(MemoryLimit { bytes, file: Path::new("/").join(file) });
+        let files = [
+            ("sys/fs/cgroup/a/b/memory.max", "max\n"),
+            ("sys/fs/cgroup/a/memory.max", "2000\n"),
+            ("sys/fs/cgroup/a/b/memory.high", "1000\n"),
+        ];
+        assert_eq!(limit("0::/a/b\n", UNIFIED, &files), of(1000, files[2].0));
+        assert_eq!(limit("0::/a/b\n", UNIFIED, &files[..2]), of(2000, files[1].0));
+        assert_eq!(limit("0::/a/b\n", UNIFIED, &files[..1]), None);
+        let mounts = "32 1 0:29 / /sys/fs/cgroup/memory rw - cgroup cgroup rw,memory\n";
+        let files = [
+            ("sys/fs/cgroup/memory/memory.limit_in_bytes", "9223372036854771712\n"),
+            ("sys/fs/cgroup/memory/a/memory.limit_in_bytes", "3000\n"),
+        ];
+        assert_eq!(limit("5:cpu:/\n4:memory:/a\n", mounts, &files), of(3000, files[1].0));
+        assert_eq!(limit("5:cpu:/a\n4:memory:/\n", mounts, &files), None);
     }
 
     #[test]

@@ -188,7 +188,7 @@ impl Service {
         // What is not needed is given back.
         let most = body_bytes.saturating_add(objects * blank_bytes).min(MAX_STORED_BYTES);
         let is_small = most <= INLINE_BODY_BYTES;
-        let room = if is_small { None } else { Some(room::take(Arc::clone(&self.rows), most).await?) };
+        let room = if is_small { None } else { Some(self.rows.take(most).await?) };
         let (body, keyed) = if is_small && is_quick { parse()? } else { self.apart(parse).await? };
         Ok(Parsed { _room: room.and_then(|room| room::keep(room, body.rows.body.len())), body, keyed })
     }

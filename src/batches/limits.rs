@@ -55,12 +55,6 @@ pub const MAX_WAITING_INSERTS: usize = 192;
 /// be, so that waiting readers never keep everybody else out.
 pub const MAX_WAITERS: usize = 768;
 
-/// Bytes of bodies that are read or under way at the same time, over all requests.
-pub const MAX_BODIES_BYTES: usize = 256 << 20;
-
-/// Bytes of answers that were read and are not taken yet, over all requests. Pages are shorter where there is no more room.
-pub const MAX_ANSWERS_BYTES: usize = 256 << 20;
-
 /// Bytes that an answer has in any case.
 pub const FREE_ANSWER_BYTES: usize = 64 << 10;
 

@@ -17,7 +17,7 @@ use super::limits::{
 };
 use super::name;
 use super::purge::Purges;
-use super::room::{self, AnswerRoom};
+use super::room::Room;
 use super::shared::{Pace, Pulse, Reads};
 use super::signature::Signature;
 use super::token::Tokens;
@@ -135,10 +135,12 @@ pub struct Service {
     known: RwLock<HashMap<u32, Arc<Stream>>>,
     pub(super) recorded: Mutex<Recorded>,
     pub(super) purges: Purges,
-    bodies: Arc<Semaphore>,
+    /// Room for bodies that are read or under way.
+    bodies: Room,
     /// Room for what bodies become: as much once more.
-    pub(super) rows: Arc<Semaphore>,
-    pub(super) answer_room: AnswerRoom,
+    pub(super) rows: Room,
+    /// Room for answers that were read and are not taken yet. Pages are shorter where there is no more.
+    pub(super) answer_room: Room,
     pub(super) waiting_inserts: Arc<Semaphore>,
     parsing: Arc<Semaphore>,
     changing: Arc<Semaphore>,
@@ -149,7 +151,7 @@ pub struct Service {
 }
 
 impl Service {
-    /// A service that asks these, with what was recorded at start.
+    /// A service that asks these, with what was recorded at start, and `room_bytes` each for bodies, their rows and answers.
     #[must_use]
     pub fn new(
         directory: Arc<dyn Directory>,
@@ -158,6 +160,7 @@ impl Service {
         answers: Answers,
         telemetry: Arc<Telemetry>,
         recorded: Recorded,
+        room_bytes: usize,
     ) -> Self {
         Self {
             directory,
@@ -168,9 +171,9 @@ impl Service {
             known: RwLock::default(),
             recorded: Mutex::new(recorded),
             purges: Purges::default(),
-            bodies: room::for_bodies(),
-            rows: room::for_bodies(),
-            answer_room: AnswerRoom::default(),
+            bodies: Room::new(room_bytes),
+            rows: Room::new(room_bytes),
+            answer_room: Room::new(room_bytes),
             waiting_inserts: Arc::new(Semaphore::new(MAX_WAITING_INSERTS)),
             parsing: Arc::new(Semaphore::new(MAX_PARSING)),
             changing: Arc::new(Semaphore::new(MAX_CHANGING)),
@@ -315,7 +318,7 @@ impl Service {
     /// # Errors
     /// 429 when there is none for a while.
     pub async fn room_for_body(&self, bytes: usize) -> Result<OwnedSemaphorePermit, ApiError> {
-        room::take(Arc::clone(&self.bodies), bytes).await
+        self.bodies.take(bytes).await
     }
 
     /// The signature of a body, if it has a key; on a thread of its own if that may take long.

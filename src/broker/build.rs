@@ -42,7 +42,7 @@ pub(super) fn build(
     let queued_bytes = move || counters.writer.queued_bytes.load(std::sync::atomic::Ordering::Relaxed);
     let mut bounds = CatalogBounds::new(
         config.transport_max_bytes,
-        config.max_inbound_bytes,
+        config.memory.max_inbound_bytes(),
         Box::new(queued_bytes),
         console::is_internal,
     );
@@ -215,7 +215,7 @@ pub(super) fn settings(config: &Config, declared: &StreamConfig) -> StreamSettin
         max_replay: declared.max_replay,
         replay_when_slow: declared.slow == Slow::Replay,
         max_backlog_frames: declared.limits.max_backlog_frames,
-        max_backlog_bytes: config.max_backlog_bytes,
+        max_backlog_bytes: config.memory.max_backlog_bytes(),
         max_inbound_rows: declared.limits.max_inbound_rows,
         max_in_flight_frames: declared.limits.max_in_flight_frames,
         max_message_bytes: declared.limits.max_message_bytes.unwrap_or(u32::MAX),

@@ -199,7 +199,7 @@ pub enum BrokerError {
     )]
     Unsynced,
     /// A thread did not start.
-    #[error("a thread cannot start: {0}; raise the limit on processes (`ulimit -u`)")]
+    #[error("a thread cannot start: {0}; raise the limit on processes (`ulimit -u`, TasksMax=, docker --pids-limit)")]
     Thread(std::io::Error),
     /// A shard ended by itself.
     #[error("shard {shard} ended: {detail}")]

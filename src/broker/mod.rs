@@ -15,6 +15,7 @@ mod error;
 mod ground;
 mod limits;
 mod managed;
+mod memory;
 mod notify;
 mod remains;
 mod restraint;

@@ -24,7 +24,7 @@ use super::error::BrokerError;
 use super::ground::Ground;
 use super::sockets::Sockets;
 use super::streams::Streams;
-use super::{access, awake, clock, directories, limits, managed, notify, remains, signals, tables};
+use super::{access, awake, clock, directories, limits, managed, memory, notify, remains, signals, tables};
 use crate::auth::{Action, Gate};
 use crate::batches::{Answers, Directory, HTTP_SHARD, Service};
 use crate::config::Config;
@@ -98,6 +98,8 @@ impl Broker {
         let kernel = access::kernel(config);
         let certificates = access::certificates(config, kernel.is_some())?;
         let shards = plan.shards.len();
+        let config = &Config { memory: memory::bounds(config, shards), ..config.clone() };
+        memory::report(&config.memory);
         limits::raise(shards)?;
         if let Some(most) = limits::connections(shards).filter(|most| *most < config.max_connections as usize) {
             tracing::info!(most, "the limit of open files leaves room for fewer connections than max_connections");
@@ -164,6 +166,7 @@ impl Broker {
             answers,
             Arc::clone(&telemetry),
             recorded,
+            config.memory.max_http_bytes() as usize,
         ));
         let http = start_http(config, &registry, &telemetry, &plan, &peers, (&gate, &certificates, kernel), batches)?;
         let databases: &[&str] = if registry.is_managed() { &[CATALOG_FILE, REGISTRY_FILE] } else { &[CATALOG_FILE] };
@@ -265,7 +268,7 @@ impl Broker {
             inboxes: self.peers.iter().map(|peer| peer.inbox.clone()).collect(),
             gate: self.gate.clone(),
             compression: config.compression,
-            max_shard_filter_bytes: config.max_shard_filter_bytes,
+            max_shard_filter_bytes: config.memory.max_shard_filter_bytes(),
             telemetry: Arc::clone(&self.telemetry),
         };
         let most = limits::connections(self.plan.shards.len()).unwrap_or(usize::MAX);
@@ -280,8 +283,8 @@ impl Broker {
                 ping_s: seconds(config.keepalive.ping),
                 pong_timeout_s: seconds(config.keepalive.timeout),
                 max_connections: most.min(config.max_connections as usize),
-                max_shard_backlog_bytes: config.max_shard_backlog_bytes,
-                max_shard_buffer_bytes: config.max_shard_buffer_bytes,
+                max_shard_backlog_bytes: config.memory.max_shard_backlog_bytes(),
+                max_shard_buffer_bytes: config.memory.max_shard_buffer_bytes(),
                 secure: self.certificates.is_some(),
                 ..Settings::default()
             },

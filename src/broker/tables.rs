@@ -159,5 +159,12 @@ pub(super) fn lake_settings(config: &Config, plan: Option<&CorePlan>) -> LakeSet
     let s3 = S3Config { endpoint, region, profile, path_style, allow_http, conditional_put, ..S3Config::default() };
     let (cores, shares_cores) =
         plan.map_or_else(Default::default, |plan| (plan.background.clone(), plan.shares_background()));
-    LakeSettings { store: StoreConfig { s3 }, cores, shares_cores }
+    let memory = super::memory::bounds(config, 1);
+    LakeSettings {
+        store: StoreConfig { s3 },
+        cores,
+        shares_cores,
+        max_replay_file_bytes: Some(memory.max_replay_file_bytes() as usize),
+        max_row_group_bytes: Some(memory.max_row_group_bytes()),
+    }
 }

@@ -53,7 +53,7 @@ fn examine(host: &Host, request: &CoreRequest, root: &std::path::Path) -> Vec<Fi
     let mut findings = kernel::check(host);
     // Where the cores are wrong, the next finding says so.
     let shards = cores::plan(request, &allowed).map_or(1, |plan| plan.shards.len());
-    findings.extend(limits::check(shards));
+    findings.extend(limits::check(host, shards));
     findings.extend(cpu::check(host, request, &allowed));
     findings.extend(network::check(host));
     findings.extend(disk::check(root));

@@ -8,6 +8,7 @@ use streamcast_shards::cores::CoreRequest;
 
 use super::access::{Auth, Tls};
 use super::lake::{Lake, S3};
+use super::memory::Memory;
 use super::registry::Registry;
 
 /// Everything a broker needs to know before it starts. `Config::default()` serves nothing on loopback.
@@ -33,16 +34,8 @@ pub struct Config {
     pub compression: bool,
     /// Most connections open at once, over all cores.
     pub max_connections: u32,
-    /// Most memory one feed may hold for subscribers that lag, in bytes.
-    pub max_backlog_bytes: u64,
-    /// Most memory all feeds of one shard may hold together, in bytes.
-    pub max_shard_backlog_bytes: u64,
-    /// Memory for what the connections of one shard have read and not passed on, and again for their replays and replies, in bytes.
-    pub max_shard_buffer_bytes: u64,
-    /// Memory for the filters of one shard's subscribers, in bytes. Beyond it long ones are refused.
-    pub max_shard_filter_bytes: u64,
-    /// Most row bytes that may wait for the writer, over all streams. Sockets of publishers are not read meanwhile.
-    pub max_inbound_bytes: u64,
+    /// Bounds on memory.
+    pub memory: Memory,
     /// Threads that read the journal for replays. `None`: two, or one where background work has a single core.
     pub reader_threads: Option<u32>,
     /// How long an orderly stop may take before what is left is cut off.
@@ -80,11 +73,7 @@ impl Default for Config {
             keep_awake: true,
             compression: false,
             max_connections: 65_536,
-            max_backlog_bytes: 256 << 20,
-            max_shard_backlog_bytes: 1 << 30,
-            max_shard_buffer_bytes: 512 << 20,
-            max_shard_filter_bytes: 1 << 30,
-            max_inbound_bytes: 64 << 20,
+            memory: Memory::default(),
             reader_threads: None,
             stop_timeout: Duration::from_secs(10),
             insecure: false,

@@ -31,8 +31,8 @@ fn an_empty_file_is_the_default() {
 
 #[test]
 fn a_shard_has_room_for_some_full_feeds_unless_told() {
-    assert_eq!(parsed("max_backlog_bytes = 2_000_000").max_shard_backlog_bytes, 1 << 30);
-    assert_eq!(parsed("max_backlog_bytes = 2_000_000_000").max_shard_backlog_bytes, 8_000_000_000);
+    assert_eq!(parsed("max_backlog_bytes = 2_000_000").memory.max_shard_backlog_bytes(), 1 << 30);
+    assert_eq!(parsed("max_backlog_bytes = 2_000_000_000").memory.max_shard_backlog_bytes(), 8_000_000_000);
 }
 
 #[test]
@@ -52,6 +52,7 @@ fn every_key_arrives() {
         keep_awake = false
         compression = true
         max_connections = 10
+        max_memory_bytes = 900_000_000
         max_backlog_bytes = 2_000_000
         max_shard_backlog_bytes = 5_000_000
         max_shard_buffer_bytes = 6_000_000
@@ -105,11 +106,15 @@ fn every_key_arrives() {
         keep_awake: false,
         compression: true,
         max_connections: 10,
-        max_backlog_bytes: 2_000_000,
-        max_shard_backlog_bytes: 5_000_000,
-        max_shard_buffer_bytes: 6_000_000,
-        max_shard_filter_bytes: 7_000_000,
-        max_inbound_bytes: 3_000_000,
+        memory: Memory {
+            max_memory_bytes: Some(900_000_000),
+            max_backlog_bytes: Some(2_000_000),
+            max_shard_backlog_bytes: Some(5_000_000),
+            max_shard_buffer_bytes: Some(6_000_000),
+            max_shard_filter_bytes: Some(7_000_000),
+            max_inbound_bytes: Some(3_000_000),
+            shards: 0,
+        },
         reader_threads: Some(4),
         stop_timeout: Duration::from_secs(1),
         insecure: true,
@@ -195,8 +200,19 @@ fn the_examples_comments_show_the_defaults() {
     assert_eq!(registry.history_guards[0].known_row, serde_json::json!({"id": 1}));
     assert_eq!(shown.auth.policy, Some("/etc/s/policy.toml".into()));
     assert_eq!(shown.tls.client_ca, Some("/etc/s/client-ca.pem".into()));
+    let memory = Memory::default();
+    let usual = Memory {
+        max_memory_bytes: Some(0),
+        max_backlog_bytes: Some(memory.max_backlog_bytes()),
+        max_shard_backlog_bytes: Some(memory.max_shard_backlog_bytes()),
+        max_shard_buffer_bytes: Some(memory.max_shard_buffer_bytes()),
+        max_shard_filter_bytes: Some(memory.max_shard_filter_bytes()),
+        max_inbound_bytes: Some(memory.max_inbound_bytes()),
+        shards: 0,
+    };
+    assert_eq!(shown.memory, usual);
     let (auth, tls) = (Auth::default(), Tls::default());
-    assert_eq!(Config { streams, root, log, auth, tls, registry: None, s3: S3::default(), ..shown }, plain);
+    assert_eq!(Config { streams, root, log, auth, tls, memory, registry: None, s3: S3::default(), ..shown }, plain);
 }
 
 /// The documentation has a row for every key of the example.

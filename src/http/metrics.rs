@@ -102,6 +102,11 @@ impl Families {
         self.gauge("streamcast_journal_bytes", "Size of the journal's file.", total(&writer.journal_bytes));
         self.gauge("streamcast_wal_bytes", "Size of the write-ahead log.", total(&writer.wal_bytes));
         self.gauge("streamcast_replay_kept_bytes", "Pages kept for other replays.", total(&writer.replay_kept_bytes));
+        self.gauge(
+            "streamcast_replay_file_bytes",
+            "Rows of files kept for next pages.",
+            total(&writer.replay_file_bytes),
+        );
         self.gauge("streamcast_queued_bytes", "Bytes of rows waiting to be committed.", level(&writer.queued_bytes));
         let overdue = level(&writer.overdue_bytes);
         self.gauge("streamcast_overdue_bytes", "Bytes beyond those that may be unsealed.", overdue);

@@ -21,6 +21,19 @@ def open_parquet(broker: Broker) -> int:
     return count
 
 
+async def in_files(broker: Broker, count: int) -> None:
+    """So many rows of a kilobyte, none of them in the journal."""
+    await broker.publish("r", *(f"[{','.join(row(i, os.urandom(500).hex()) for i in range(500))}]" for _ in range(count // 500)))
+    assert await broker.stop() == 0
+    broker.tool("flush", "r")
+    await broker.start()
+
+
+async def page(broker: Broker, first: int, limit: int) -> list[int]:
+    answer = await http(broker.port, "GET", f"/v1/streams/r/entries?offset={first}&limit={limit}")
+    return [entry["offset"] for entry in json.loads(answer.text)["entries"]]
+
+
 class FromFiles(Case):
     async def test_wide_rows_among_many_narrow_ones_are_not_kept_for_every_replay(self):
         """As many are decoded at a time as if all were of the same width."""
@@ -58,6 +71,36 @@ class FromFiles(Case):
                 page = json.loads((await http(broker.port, "GET", f"{entries}?offset={first}&limit=100")).text)
                 self.assertEqual([entry["offset"] for entry in page["entries"]], list(range(first, first + 100)))
             self.assertEqual(open_parquet(broker), 1)
+
+    async def test_readers_that_do_not_come_back_leave_little_behind(self):
+        async with Broker(stream("r", A)) as broker:
+            await in_files(broker, 20_000)
+            before = broker.resident_bytes()
+            for first in range(1, 3_000, 10):
+                await page(broker, first, 1)
+            self.assertEqual(open_parquet(broker), 8)
+            self.assertLess(broker.resident_bytes() - before, 200 << 20)
+
+    async def test_readers_that_take_turns_come_to_keep_their_files(self):
+        async with Broker(stream("r", A)) as broker:
+            await in_files(broker, 4_000)
+            for turn in range(3):
+                for first in range(1 + 10 * turn, 3_000, 100):
+                    self.assertEqual(await page(broker, first, 10), list(range(first, first + 10)))
+            self.assertEqual(open_parquet(broker), 30)
+
+    async def test_with_little_memory_they_keep_little(self):
+        broker = Broker(stream("r", A), max_memory_bytes=256 << 20)
+        broker.config["maintenance"] = {"clean_every": 0.05}
+        async with broker:
+            await in_files(broker, 12_000)
+            for turn in range(3):
+                for first in range(1 + 40 * turn, 12_000, 120):
+                    self.assertEqual(await page(broker, first, 40), list(range(first, first + 40)))
+                await asyncio.sleep(0.3)
+                self.assertLessEqual(open_parquet(broker), 2)
+                self.assertLess((await broker.metrics())["streamcast_replay_file_bytes"], 16 << 20)
+            self.assertGreater((await broker.metrics())["streamcast_replay_file_bytes"], 1 << 20)
 
     async def test_a_read_may_begin_among_a_hundred_thousand_holes_that_touch(self):
         """Going through all before it for each of them would take ten minutes."""

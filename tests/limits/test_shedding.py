@@ -59,6 +59,15 @@ class Shedding(Case):
                         self.assertEqual(offsets, [1 + at if durable else None for at in range(len(offsets))])
                         self.assertEqual(end.code, 4429)
 
+    async def test_a_subscriber_is_dropped_before_it_has_all_the_memory_that_the_broker_may_have(self):
+        async with Broker(stream("r", A), args=ONE_SHARD, max_memory_bytes=256 << 20, keepalive_ping_s=600) as broker:
+            stalled, _ = await Stalled.open(broker, "r")
+            for _ in range(24):
+                await broker.publish("r", *[named(WIDE)] * 100)
+            self.assertLess(peak_bytes(broker), 256 << 20)
+            Stalled.wake(stalled)
+            self.assertEqual((await drain(stalled))[1].code, 4429)
+
     async def test_with_slow_replay_they_go_on_from_the_log(self):
         async with self.broker(slow="replay") as broker:
             peer = (await self.stall(broker))[0]

@@ -1,14 +1,33 @@
 //! Limits of the process.
 
+use streamcast_shards::quota::{MemoryLimit, memory_limit};
+
+use super::host::Host;
 use super::report::Finding;
 use crate::broker::locked_bytes_needed;
+use crate::config::LEAST_MEMORY_BYTES;
 
 /// Descriptors that make room for many subscribers.
 const PLENTY_OF_FILES: u64 = 65_536;
 
 /// The broker raises its own limits to the hard ones.
-pub fn check(shards: usize) -> Vec<Finding> {
-    vec![files(limit(libc::RLIMIT_NOFILE).1), locked(limit(libc::RLIMIT_MEMLOCK).1, shards)]
+pub fn check(host: &Host, shards: usize) -> Vec<Finding> {
+    let limit_of_group = memory_limit(host.root());
+    vec![files(limit(libc::RLIMIT_NOFILE).1), locked(limit(libc::RLIMIT_MEMLOCK).1, shards), memory(limit_of_group)]
+}
+
+fn memory(limit: Option<MemoryLimit>) -> Finding {
+    let Some(MemoryLimit { bytes, file }) = limit else { return Finding::ok("memory", "no control group limits it") };
+    let found =
+        format!("{} allows {} MiB, and bounds that are not set are fitted into that", file.display(), bytes >> 20);
+    if bytes >= LEAST_MEMORY_BYTES {
+        return Finding::ok("memory", found);
+    }
+    let fix = format!(
+        "give it {} MiB or more (MemoryMax=, docker --memory, Kubernetes limits.memory)",
+        LEAST_MEMORY_BYTES >> 20
+    );
+    Finding::warn("memory", found, fix)
 }
 
 fn files(hard: u64) -> Finding {
@@ -65,6 +84,9 @@ mod tests {
             (libc::RLIM_INFINITY, 256, Level::Ok),
         ] {
             assert_eq!(locked(hard, shards).level, level, "{hard} {shards}");
+        }
+        for (bytes, level) in [(None, Level::Ok), (Some(256 << 20), Level::Ok), (Some(128 << 20), Level::Warn)] {
+            assert_eq!(memory(bytes.map(|bytes| MemoryLimit { bytes, file: "/memory.max".into() })).level, level);
         }
         let (soft, hard) = limit(libc::RLIMIT_NOFILE);
         assert!(soft > 0 && soft <= hard);

@@ -156,6 +156,12 @@ impl FileRows {
         Some(decoders * DECODER_BYTES + self.batch.as_ref().map_or(0, |batch| batch.rows.get_array_memory_size()))
     }
 
+    /// Bytes of the rows that are printed.
+    #[must_use]
+    pub fn printed_bytes(&self) -> usize {
+        self.lines.bytes()
+    }
+
     /// Keeps the next rows, about `bytes` of them, and lets go of the file and of all that was decoded. Returns the offset of the
     /// first row that it will not give, if there is one.
     ///

@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use tokio::runtime::Handle;
@@ -17,16 +17,18 @@ use crate::journal::Archive;
 use crate::lake::catalog::{LogView, SealedFile};
 use crate::lake::columns::{ColumnsError, FileRows};
 
-/// Places that are kept, at most, and how many of them with their files open.
+/// Places that are kept, at most.
 const MAX_CURSORS: usize = 256;
-const MAX_OPEN_FILES: usize = 64;
 
-/// Bytes of decoded rows that these may hold together. One holds much of a row group where a few rows are far wider than the others,
-/// and all of it where a file is sorted by something else.
+/// Bytes of decoded rows that their open files may hold together, unless memory is short. One holds much of a row group where a few
+/// rows are far wider than the others, and all of it where a file is sorted by something else.
 const MAX_HELD_BYTES: usize = 512 << 20;
 
-/// What a place keeps for which there is no room: its next rows, so that a group is not decoded anew for every page.
-const AHEAD_BYTES: usize = 2 << 20;
+/// For so many of these bytes one file may be open: its pages come on top.
+const BYTES_A_FILE: usize = 8 << 20;
+
+/// Files that stay open for those who have had a single page. Most of them, such as who looks at one row, do not come back.
+const MAX_FIRST_PAGES: usize = 8;
 
 /// How often a page starts over because its file was deleted between looking for it and opening it.
 const MAX_ATTEMPTS: usize = 3;
@@ -49,49 +51,96 @@ struct Cursor {
     end: i64,
     file: Arc<SealedFile>,
     rows: FileRows,
+    /// Whether its reader has come back for another page.
+    is_followed: bool,
+}
+
+/// Where a page ended.
+struct Place {
+    since: Instant,
+    stream: u32,
+    next: i64,
+    /// `None` if nothing is kept but that somebody was here.
+    cursor: Option<Cursor>,
+}
+
+impl Place {
+    fn is_first_page(&self) -> bool {
+        self.cursor.as_ref().is_some_and(|cursor| !cursor.is_followed)
+    }
 }
 
 /// Places that are kept open between pages. They hold files on disk that were deleted meanwhile, so they are few and are
 /// not kept for long.
-#[derive(Default)]
-pub(super) struct Cursors(Mutex<VecDeque<(Instant, Cursor)>>);
+pub(super) struct Cursors {
+    kept: Mutex<VecDeque<Place>>,
+    max_held_bytes: usize,
+}
 
 impl Cursors {
-    fn take(&self, stream: u32, next: i64) -> Option<Cursor> {
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let place = kept.iter().position(|(_, cursor)| cursor.stream == stream && cursor.next == next)?;
-        kept.remove(place).map(|(_, cursor)| cursor)
+    pub(super) fn new(max_held_bytes: Option<usize>) -> Self {
+        Self { kept: Mutex::default(), max_held_bytes: max_held_bytes.unwrap_or(MAX_HELD_BYTES) }
+    }
+
+    fn kept(&self) -> MutexGuard<'_, VecDeque<Place>> {
+        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The last that was left there, which is the most likely to have its file.
+    fn take(&self, stream: u32, next: i64) -> Option<Place> {
+        let mut kept = self.kept();
+        let place = kept.iter().rposition(|place| place.stream == stream && place.next == next)?;
+        kept.remove(place)
+    }
+
+    /// What a place keeps for which there is no room: its next rows, so that a group is not decoded anew for every page.
+    fn ahead_bytes(&self) -> usize {
+        self.max_held_bytes / MAX_CURSORS
     }
 
     /// Whether one more file may stay open, with so many `bytes` decoded.
     fn has_room(&self, bytes: usize) -> bool {
-        let kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let open = kept.iter().filter_map(|(_, cursor)| cursor.rows.decoded_bytes());
-        open.clone().count() < MAX_OPEN_FILES && (bytes <= AHEAD_BYTES || open.sum::<usize>() + bytes <= MAX_HELD_BYTES)
+        let kept = self.kept();
+        let open = kept.iter().filter_map(|place| place.cursor.as_ref()?.rows.decoded_bytes());
+        open.clone().count() < (self.max_held_bytes / BYTES_A_FILE).max(2)
+            && (bytes <= self.ahead_bytes() || open.sum::<usize>() + bytes <= self.max_held_bytes)
     }
 
     fn keep(&self, mut cursor: Cursor) {
+        let (stream, next) = (cursor.stream, cursor.next);
         // Not the oldest gives way: where replays take turns, that is the next to go on.
-        if cursor.rows.decoded_bytes().is_some_and(|bytes| !self.has_room(bytes)) {
+        let fits = cursor.rows.decoded_bytes().is_none_or(|bytes| self.has_room(bytes));
+        if !fits && cursor.is_followed {
             // The page that comes to the damage tells of it.
-            let Ok(rest) = cursor.rows.let_go(AHEAD_BYTES) else { return };
+            let Ok(rest) = cursor.rows.let_go(self.ahead_bytes()) else { return };
             cursor.end = rest.unwrap_or(cursor.end);
         }
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        kept.push_back((Instant::now(), cursor));
+        let cursor = (fits || cursor.is_followed).then_some(cursor);
+        let mut kept = self.kept();
+        kept.push_back(Place { since: Instant::now(), stream, next, cursor });
+        if let Some(oldest) = kept.iter_mut().rev().filter(|place| place.is_first_page()).nth(MAX_FIRST_PAGES) {
+            oldest.cursor = None;
+        }
         if kept.len() > MAX_CURSORS {
             kept.pop_front();
         }
     }
 
+    /// Bytes of rows that they hold, decoded or printed.
+    pub(super) fn held_bytes(&self) -> usize {
+        let kept = self.kept();
+        let rows = kept.iter().filter_map(|place| Some(&place.cursor.as_ref()?.rows));
+        rows.map(|rows| rows.decoded_bytes().unwrap_or(0) + rows.printed_bytes()).sum()
+    }
+
     /// Closes those of a stream.
     pub(super) fn close(&self, stream: u32) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).retain(|(_, cursor)| cursor.stream != stream);
+        self.kept().retain(|place| place.stream != stream);
     }
 
     /// Closes those that nobody went on from for a while.
     pub(super) fn close_idle(&self) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).retain(|(since, _)| since.elapsed() < MAX_IDLE);
+        self.kept().retain(|place| place.since.elapsed() < MAX_IDLE);
     }
 }
 
@@ -107,15 +156,18 @@ impl LakeArchive {
     }
 
     /// The place at which reading goes on from `from`: one that was kept, or a newly opened file. `None` where no file
-    /// reaches that far.
-    fn cursor(&self, stream: u32, from: i64) -> Result<Option<Cursor>, String> {
+    /// reaches that far. `is_followed` is set if a page had ended there.
+    fn cursor(&self, stream: u32, from: i64, is_followed: &mut bool) -> Result<Option<Cursor>, String> {
         // A file that was merged or purged is deleted after a while, however slowly it is read.
         let is_in_log = |kept: &Cursor| {
             let view = self.view(stream);
             view.is_some_and(|(_, view)| view.file_at_or_above(from, |file| file.uri == kept.file.uri).is_some())
         };
-        if let Some(kept) = self.shared.cursors.take(stream, from).filter(is_in_log) {
-            return Ok(Some(kept));
+        let place = self.shared.cursors.take(stream, from);
+        *is_followed |= place.is_some();
+        let is_followed = *is_followed;
+        if let Some(kept) = place.and_then(|place| place.cursor).filter(is_in_log) {
+            return Ok(Some(Cursor { is_followed, ..kept }));
         }
         let mut failure = String::new();
         for _ in 0..MAX_ATTEMPTS {
@@ -124,7 +176,8 @@ impl LakeArchive {
             let Some((_, file)) = view.file_at_or_above(from, readable) else { return Ok(None) };
             match self.open(&moved, file, from) {
                 Ok(rows) => {
-                    return Ok(Some(Cursor { stream, next: from, end: file.end, file: Arc::clone(file), rows }));
+                    let (end, file) = (file.end, Arc::clone(file));
+                    return Ok(Some(Cursor { stream, next: from, end, file, rows, is_followed }));
                 }
                 // It may have been merged or evicted meanwhile: then the catalog names another.
                 Err(error) => failure = error.to_string(),
@@ -164,12 +217,12 @@ impl Archive for LakeArchive {
         take: &mut dyn FnMut(i64, i64, &[u8]) -> bool,
     ) -> Result<(), String> {
         let (first, was_far) = (from, self.is_far(stream, from));
-        let mut from = from;
+        let (mut from, mut is_followed) = (from, false);
         while from < until {
             if from > first && !was_far && self.is_far(stream, from) {
                 return Ok(());
             }
-            let Some(mut cursor) = self.cursor(stream, from)? else { return Ok(()) };
+            let Some(mut cursor) = self.cursor(stream, from, &mut is_followed)? else { return Ok(()) };
             while let Some(row) = cursor.rows.peek().map_err(|error| error.to_string())? {
                 let offset = row.offset;
                 if offset >= cursor.end {

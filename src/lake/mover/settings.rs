@@ -67,4 +67,8 @@ pub struct LakeSettings {
     pub cores: Vec<usize>,
     /// Whether a shard or the writer runs on one of them.
     pub shares_cores: bool,
+    /// Bytes of decoded rows that the files of replays may hold between pages; `None` for the usual.
+    pub max_replay_file_bytes: Option<usize>,
+    /// Bytes of a row group as Arrow, if the usual may be too many.
+    pub max_row_group_bytes: Option<u64>,
 }

@@ -45,6 +45,7 @@ pub(super) struct Shared {
     /// How long buckets were waited for to learn whether the data root is an older copy, in microseconds.
     pub asked_buckets_us: AtomicU64,
     pub cursors: Cursors,
+    pub max_row_group_bytes: u64,
     readers: Mutex<Vec<RowReader>>,
     sealing: Mutex<HashMap<LogId, Arc<Mutex<()>>>>,
 }
@@ -65,7 +66,8 @@ impl Shared {
             emptying: Semaphore::new(1),
             slowing: AtomicUsize::new(0),
             asked_buckets_us: AtomicU64::new(0),
-            cursors: Cursors::default(),
+            cursors: Cursors::new(settings.max_replay_file_bytes),
+            max_row_group_bytes: settings.max_row_group_bytes.unwrap_or(u64::MAX),
             readers: Mutex::default(),
             sealing: Mutex::default(),
         })
@@ -120,9 +122,11 @@ impl Shared {
         self.readers.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }
 
-    /// Looks how large the journal's file is.
+    /// Looks how large the journal's file is, and what replays keep.
     pub(super) fn measure(&self) {
-        if let (Some(telemetry), Ok(metadata)) = (self.telemetry.get(), std::fs::metadata(&self.journal)) {
+        let Some(telemetry) = self.telemetry.get() else { return };
+        telemetry.writer.replay_file_bytes.store(self.cursors.held_bytes() as u64, Relaxed);
+        if let Ok(metadata) = std::fs::metadata(&self.journal) {
             telemetry.writer.journal_bytes.store(metadata.len(), Relaxed);
         }
     }

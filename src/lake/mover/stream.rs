@@ -120,6 +120,7 @@ impl Moved {
         }
         let layout = Layout::new(stream.schema)?;
         layout.sort_places(&record.sort_by)?;
+        let usual = WriteOptions::new(&record.sort_by);
         Ok(Self {
             id: record.id,
             name: record.name.clone(),
@@ -129,7 +130,8 @@ impl Moved {
             owner: document.and_then(|current| current.document.owner),
             options: WriteOptions {
                 required: shared.store.required_above(&data),
-                ..WriteOptions::new(&record.sort_by)
+                row_group_bytes: usual.row_group_bytes.min(shared.max_row_group_bytes),
+                ..usual
             },
             layout,
             settings: stream.settings.clone(),

@@ -92,8 +92,8 @@ pub(super) fn start(shared: &Arc<Shared>, stream: &Arc<Moved>, stop: &watch::Rec
         async move {
             shared.evict_journal(&stream, stream.view(&shared.catalog)?.sealed_end);
             clean::empty_trash(&shared).await?;
-            shared.measure();
             shared.cursors.close_idle();
+            shared.measure();
             if retain {
                 clean::retain(&shared, &stream).await;
             }

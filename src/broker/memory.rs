@@ -1,0 +1,33 @@
+//! How much memory the broker may have on this host.
+
+use std::path::Path;
+
+use streamcast_shards::quota::memory_limit;
+
+use crate::config::{Config, LEAST_MEMORY_BYTES, Memory};
+
+/// The bounds of a configuration within the limit of the process's control group.
+pub(super) fn bounds(config: &Config, shards: usize) -> Memory {
+    config.memory.within(memory_limit(Path::new("/")).map(|limit| limit.bytes), shards)
+}
+
+/// Tells the log of a limit, and what follows from it.
+pub(super) fn report(memory: &Memory) {
+    let Some(max_memory_bytes) = memory.max_memory_bytes() else { return };
+    tracing::info!(
+        max_memory_bytes,
+        max_backlog_bytes = memory.max_backlog_bytes(),
+        max_shard_backlog_bytes = memory.max_shard_backlog_bytes(),
+        max_shard_buffer_bytes = memory.max_shard_buffer_bytes(),
+        max_shard_filter_bytes = memory.max_shard_filter_bytes(),
+        max_inbound_bytes = memory.max_inbound_bytes(),
+        "memory has a limit: bounds that are not set are fitted into it"
+    );
+    if max_memory_bytes < LEAST_MEMORY_BYTES {
+        tracing::warn!(
+            max_memory_bytes,
+            "the broker may run out of memory: give it {} MiB or more",
+            LEAST_MEMORY_BYTES >> 20
+        );
+    }
+}
