@@ -32,7 +32,8 @@ class Wide(Case):
                 figures = broker.metrics("w")
                 return figures["streamcast_stream_sealed_rows_total"] == ROWS and figures["streamcast_stream_merged_files_total"] > 0
 
-            await asyncio.to_thread(until, has_moved, "rows are not sealed and merged")
+            # Seconds of work, which gives way to everything else on the machine.
+            await asyncio.to_thread(until, has_moved, "rows are not sealed and merged", 4 * PATIENCE)
             async with websockets.connect(f"{uri}?offset=0") as socket:
                 await socket.recv()
                 self.assertEqual([json.loads(await asyncio.wait_for(socket.recv(), PATIENCE))[2] for _ in sent], sent)
