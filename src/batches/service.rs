@@ -313,7 +313,7 @@ impl Service {
         Arc::new(Kept { check: RwLock::new(Arc::new(check)), left_out: AtomicI64::new(left_out) })
     }
 
-    /// Room for so many bytes of a body, to be had before they are read and held while they are used.
+    /// Room for so many bytes of a body, to be had before much of them is read and held while they are used.
     ///
     /// # Errors
     /// 429 when there is none for a while.

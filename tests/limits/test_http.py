@@ -21,6 +21,21 @@ async def ask(broker: Broker, request: bytes, within: float = PATIENCE_S) -> byt
         writer.close()
 
 
+class LittleMemory(Case):
+    """There is room for 4 MiB of bodies."""
+
+    async def test_bodies_take_turns_and_those_that_do_not_come_take_nothing(self):
+        head = b"POST /v1/streams/r/entries HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n"
+        insert = lambda body: ask(broker, head % len(body) + body)
+        body = lambda count: b'{"entries":%s}' % rows(0, count, "x" * 100_000).encode()
+        async with Broker(stream("r", A), max_memory_bytes=64 << 20) as broker:
+            silent = [(await asyncio.open_connection("127.0.0.1", broker.port))[1] for _ in range(100)]
+            for writer in silent:
+                writer.write(head % 100_000)
+            self.assertEqual(set(await asyncio.gather(*(insert(body(1)) for _ in range(100)))), {b"HTTP/1.1 200 OK"})
+            self.assertEqual(await insert(body(70)), b"HTTP/1.1 200 OK")
+
+
 class Http(Case):
     async def asyncSetUp(self):
         await super().asyncSetUp()

@@ -27,7 +27,7 @@ use crate::http::errors::{json, typed};
 use crate::http::lookout::Lookout;
 use crate::http::routes::no_store;
 
-/// The room that a body has from the beginning.
+/// So much of a body is read before it has room.
 const FIRST_BYTES: usize = 64 << 10;
 
 /// Answers of more bytes than this are written on a thread of their own.
@@ -67,25 +67,19 @@ pub async fn collect_large(call: &Call, body: Body) -> Result<(OwnedSemaphorePer
     if bytes > MAX_BODY_BYTES {
         return Err(too_large(MAX_BODY_BYTES));
     }
-    let room = call.service.room_for_body(bytes.min(FIRST_BYTES)).await?;
-    read_with_room(call, body, (room, bytes)).await
+    read_with_room(call, body, bytes).await
 }
 
-/// Reads a body of `bytes` at most. Most of its room is taken only when it comes to that, so that whoever announces much and
-/// sends little keeps nobody else out.
-async fn read_with_room(
-    call: &Call,
-    body: Body,
-    (mut room, bytes): (OwnedSemaphorePermit, usize),
-) -> Result<(OwnedSemaphorePermit, Bytes), ApiError> {
+/// Reads a body of `bytes` at most. Its room is taken only when it comes to that, so that whoever announces much and sends little
+/// keeps nobody else out; and all at once, or those who have a part could wait for each other.
+async fn read_with_room(call: &Call, body: Body, bytes: usize) -> Result<(OwnedSemaphorePermit, Bytes), ApiError> {
     let mut body = Limited::new(body, MAX_BODY_BYTES);
-    let (mut first, mut joined, mut taken, mut has_room) = (None, Vec::new(), 0, bytes <= FIRST_BYTES);
+    let (mut first, mut joined, mut taken, mut room) = (None, Vec::new(), 0, None);
     while let Some(frame) = body.frame().await {
         let Ok(part) = frame.map_err(|error| unread(&*error, MAX_BODY_BYTES))?.into_data() else { continue };
         taken += part.len();
-        if taken > FIRST_BYTES && !has_room {
-            room.merge(call.service.room_for_body(bytes - FIRST_BYTES).await?);
-            has_room = true;
+        if taken > FIRST_BYTES && room.is_none() {
+            room = Some(call.service.room_for_body(bytes).await?);
         }
         if taken == part.len() {
             first = Some(part);
@@ -96,6 +90,10 @@ async fn read_with_room(
         }
         joined.extend_from_slice(&part);
     }
+    let room = match room {
+        Some(room) => room,
+        None => call.service.room_for_body(taken).await?,
+    };
     Ok((room, first.unwrap_or_else(|| joined.into())))
 }
 
