@@ -21,6 +21,10 @@ def open_parquet(broker: Broker) -> int:
     return count
 
 
+def read_bytes(broker: Broker) -> int:
+    return int(Path(f"/proc/{broker.process.pid}/io").read_text().split()[1])
+
+
 async def in_files(broker: Broker, count: int) -> None:
     """So many rows of a kilobyte, none of them in the journal."""
     await broker.publish("r", *(f"[{','.join(row(i, os.urandom(500).hex()) for i in range(500))}]" for _ in range(count // 500)))
@@ -89,6 +93,15 @@ class FromFiles(Case):
                     self.assertEqual(await page(broker, first, 10), list(range(first, first + 10)))
             self.assertEqual(open_parquet(broker), 30)
 
+    async def test_with_little_memory_who_comes_back_takes_the_place_of_those_who_do_not(self):
+        async with Broker(stream("r", A), max_memory_bytes=256 << 20) as broker:
+            await in_files(broker, 7_000)
+            await page(broker, 6_000, 1), await page(broker, 6_500, 1)
+            before = read_bytes(broker)
+            for first in range(1, 7_000, 50):
+                await page(broker, first, 50)
+            self.assertLess(read_bytes(broker) - before, 3 * sum(file.stat().st_size for file in broker.root.rglob("*.parquet")))
+
     async def test_with_little_memory_they_keep_little(self):
         broker = Broker(stream("r", A), max_memory_bytes=256 << 20)
         broker.config["maintenance"] = {"clean_every": 0.05}
@@ -99,7 +112,7 @@ class FromFiles(Case):
                     self.assertEqual(await page(broker, first, 40), list(range(first, first + 40)))
                 await asyncio.sleep(0.3)
                 self.assertLessEqual(open_parquet(broker), 2)
-                self.assertLess((await broker.metrics())["streamcast_replay_file_bytes"], 16 << 20)
+                self.assertLess((await broker.metrics())["streamcast_replay_file_bytes"], 24 << 20)
             self.assertGreater((await broker.metrics())["streamcast_replay_file_bytes"], 1 << 20)
 
     async def test_a_read_may_begin_among_a_hundred_thousand_holes_that_touch(self):

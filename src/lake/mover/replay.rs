@@ -27,6 +27,9 @@ const MAX_HELD_BYTES: usize = 512 << 20;
 /// For so many of these bytes one file may be open: its pages come on top.
 const BYTES_A_FILE: usize = 8 << 20;
 
+/// What a place keeps for which there is no room: its next rows, so that a group is not decoded anew for every page.
+const AHEAD_BYTES: usize = 2 << 20;
+
 /// Files that stay open for those who have had a single page. Most of them, such as who looks at one row, do not come back.
 const MAX_FIRST_PAGES: usize = 8;
 
@@ -93,9 +96,21 @@ impl Cursors {
         kept.remove(place)
     }
 
-    /// What a place keeps for which there is no room: its next rows, so that a group is not decoded anew for every page.
-    fn ahead_bytes(&self) -> usize {
+    /// What every place may keep, however many others there are.
+    fn least_bytes(&self) -> usize {
         self.max_held_bytes / MAX_CURSORS
+    }
+
+    /// Bytes of rows that one more place may keep in place of its file. Where memory is short, the first ones get more than the last.
+    fn ahead_bytes(&self) -> usize {
+        (self.max_held_bytes.saturating_sub(self.sum(FileRows::printed_bytes)) / 4)
+            .max(self.least_bytes())
+            .min(AHEAD_BYTES)
+    }
+
+    /// Closes the file that was left longest ago after a first page; whether there was one.
+    fn close_first_page(&self) -> bool {
+        self.kept().iter_mut().find(|place| place.is_first_page()).map(|place| place.cursor = None).is_some()
     }
 
     /// Whether one more file may stay open, with so many `bytes` decoded.
@@ -103,13 +118,15 @@ impl Cursors {
         let kept = self.kept();
         let open = kept.iter().filter_map(|place| place.cursor.as_ref()?.rows.decoded_bytes());
         open.clone().count() < (self.max_held_bytes / BYTES_A_FILE).max(2)
-            && (bytes <= self.ahead_bytes() || open.sum::<usize>() + bytes <= self.max_held_bytes)
+            && (bytes <= self.least_bytes() || open.sum::<usize>() + bytes <= self.max_held_bytes)
     }
 
     fn keep(&self, mut cursor: Cursor) {
         let (stream, next) = (cursor.stream, cursor.next);
         // Not the oldest gives way: where replays take turns, that is the next to go on.
-        let fits = cursor.rows.decoded_bytes().is_none_or(|bytes| self.has_room(bytes));
+        let has_room = || cursor.rows.decoded_bytes().is_none_or(|bytes| self.has_room(bytes));
+        while cursor.is_followed && !has_room() && self.close_first_page() {}
+        let fits = has_room();
         if !fits && cursor.is_followed {
             // The page that comes to the damage tells of it.
             let Ok(rest) = cursor.rows.let_go(self.ahead_bytes()) else { return };
@@ -128,9 +145,11 @@ impl Cursors {
 
     /// Bytes of rows that they hold, decoded or printed.
     pub(super) fn held_bytes(&self) -> usize {
-        let kept = self.kept();
-        let rows = kept.iter().filter_map(|place| Some(&place.cursor.as_ref()?.rows));
-        rows.map(|rows| rows.decoded_bytes().unwrap_or(0) + rows.printed_bytes()).sum()
+        self.sum(|rows| rows.decoded_bytes().unwrap_or(0) + rows.printed_bytes())
+    }
+
+    fn sum(&self, bytes: fn(&FileRows) -> usize) -> usize {
+        self.kept().iter().filter_map(|place| Some(bytes(&place.cursor.as_ref()?.rows))).sum()
     }
 
     /// Closes those of a stream.
