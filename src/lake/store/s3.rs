@@ -287,17 +287,20 @@ impl Bucket {
         let (mut refused, mut resends) = (None, 0);
         while self.shared.if_match.load(Relaxed) {
             let mode = match self.shared.client.head(&location).await {
+                // Some stores refuse the very tag that they give.
                 Ok(there) if there.e_tag.is_none() || there.e_tag == refused => break,
                 Ok(there) => PutMode::Update(UpdateVersion { e_tag: there.e_tag, version: None }),
                 Err(object_store::Error::NotFound { .. }) => PutMode::Create,
                 Err(error) => return Err(self.fail(Attempt::Read, key)(error)),
             };
-            match self.shared.client.put_opts(&location, bytes.clone().into(), mode.clone().into()).await {
-                Ok(_) => return Ok(()),
-                Err(object_store::Error::AlreadyExists { .. } | object_store::Error::Precondition { .. }) => {}
-                Err(error) if is_not_implemented(&error) => break,
-                Err(error) => return Err(self.fail(Attempt::Write, key)(error)),
-            }
+            let sent = self.shared.client.put_opts(&location, bytes.clone().into(), mode.clone().into()).await;
+            refused = match (sent, mode) {
+                (Ok(_), _) => return Ok(()),
+                (Err(object_store::Error::Precondition { .. }), PutMode::Update(meant)) => meant.e_tag,
+                (Err(object_store::Error::AlreadyExists { .. } | object_store::Error::Precondition { .. }), _) => None,
+                (Err(error), _) if is_not_implemented(&error) => break,
+                (Err(error), _) => return Err(self.fail(Attempt::Write, key)(error)),
+            };
             // An earlier attempt of this very write may have come first.
             if self.get(key).await?.is_some_and(|there| there == bytes) {
                 return Ok(());
@@ -306,7 +309,6 @@ impl Bucket {
                 return Err(StoreError::Ambiguous { uri: self.uri(key), why: "others keep writing it".to_owned() });
             }
             resends += 1;
-            refused = if let PutMode::Update(meant) = mode { meant.e_tag } else { None };
         }
         if self.shared.if_match.swap(false, Relaxed) {
             tracing::warn!(
