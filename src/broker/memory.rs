@@ -23,11 +23,12 @@ pub(super) fn report(memory: &Memory) {
         max_inbound_bytes = memory.max_inbound_bytes(),
         "memory has a limit: bounds that are not set are fitted into it"
     );
-    if max_memory_bytes < LEAST_MEMORY_BYTES {
+    let needed_bytes = memory.sum_bytes().max(LEAST_MEMORY_BYTES);
+    if max_memory_bytes < needed_bytes {
         tracing::warn!(
             max_memory_bytes,
-            "the broker may run out of memory: give it {} MiB or more",
-            LEAST_MEMORY_BYTES >> 20
+            needed_bytes,
+            "the broker may run out of memory before its bounds are reached: give it more, fewer shards, or lower bounds"
         );
     }
 }

@@ -50,10 +50,10 @@ impl Memory {
         self.max_memory_bytes.filter(|bytes| *bytes > 0)
     }
 
-    /// What is chosen, or half of what a shard has for its feeds.
+    /// What is chosen, or a sixteenth for one feed on every shard, but room for two of the largest inserts.
     #[must_use]
     pub fn max_backlog_bytes(&self) -> u64 {
-        self.max_backlog_bytes.unwrap_or_else(|| self.share(16 * self.shards, 8, 256))
+        self.max_backlog_bytes.unwrap_or_else(|| self.share(16 * self.shards, 16, 256))
     }
 
     /// What is chosen, or an eighth for all shards, but room for four feeds of a size that is chosen.
@@ -87,7 +87,7 @@ impl Memory {
         self.share(16, 4, 256)
     }
 
-    /// For decoded rows of the files that replays keep open, and again for the rows that those keep which have none.
+    /// For decoded rows of the files that replays keep open, and twice that for the rows that those keep which have none.
     #[must_use]
     pub fn max_replay_file_bytes(&self) -> u64 {
         self.share(32, 4, 512)
@@ -97,6 +97,14 @@ impl Memory {
     #[must_use]
     pub fn max_row_group_bytes(&self) -> u64 {
         self.share(32, 4, 64)
+    }
+
+    /// What the bounds come to together.
+    #[must_use]
+    pub fn sum_bytes(&self) -> u64 {
+        let shard = self.max_shard_backlog_bytes() + 2 * self.max_shard_buffer_bytes() + self.max_shard_filter_bytes();
+        let files = 3 * self.max_replay_file_bytes() + 2 * self.max_row_group_bytes();
+        shard * self.shards as u64 + self.max_inbound_bytes() + 3 * self.max_http_bytes() + files
     }
 
     /// One of so many `parts` of what the broker may have; `usual_mib` where that is more, or has no bound.
@@ -132,10 +140,16 @@ mod tests {
             (Some(16 << 30), 1, usual),
             (Some(1 << 30), 1, [64, 128, 64, 64, 32, 64, 32, 32]),
             (Some(1 << 30), 4, [16, 32, 16, 16, 32, 64, 32, 32]),
-            (Some(1), 1, [8, 16, 4, 1, 4, 4, 4, 4]),
+            (Some(1), 1, [16, 16, 4, 1, 4, 4, 4, 4]),
         ] {
             assert_eq!(mib(&Memory::default().within(group_bytes, shards)), expected, "{group_bytes:?}, {shards}");
         }
+    }
+
+    #[test]
+    fn bounds_leave_a_part_of_the_limit_unless_there_are_too_many_shards() {
+        let sum_mib = |mib: u64, shards| Memory::default().within(Some(mib << 20), shards).sum_bytes() >> 20;
+        assert_eq!([sum_mib(256, 1), sum_mib(1024, 7), sum_mib(256, 7)], [176, 703, 279]);
     }
 
     #[test]

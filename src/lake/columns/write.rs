@@ -55,6 +55,12 @@ impl WriteOptions {
         let row_group_bytes = if sort_by.is_empty() { ROW_GROUP_BYTES } else { SORTED_ROW_GROUP_BYTES };
         Self { sort_by: sort_by.to_vec(), row_group_bytes, threads: 1, required: None }
     }
+
+    /// The same with row groups of so many bytes at most.
+    #[must_use]
+    pub fn within(self, max_row_group_bytes: u64) -> Self {
+        Self { row_group_bytes: self.row_group_bytes.min(max_row_group_bytes), ..self }
+    }
 }
 
 /// What a file's name says.

@@ -81,6 +81,7 @@ pub(super) struct Target<'a> {
     pub log: &'a LogView,
     pub live: &'a LiveLog,
     pub layout: &'a Layout,
+    pub max_row_group_bytes: u64,
     /// The offset of the next row.
     pub end: i64,
     /// The stamp of the last row there is, in microseconds.
@@ -125,7 +126,8 @@ fn directory(target: &Target<'_>) -> PathBuf {
 fn options(target: &Target<'_>, directory: &Path) -> WriteOptions {
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let required = target.store.required_above(directory);
-    WriteOptions { threads, required, ..WriteOptions::new(target.live.sort_by.as_deref().unwrap_or_default()) }
+    let usual = WriteOptions::new(target.live.sort_by.as_deref().unwrap_or_default());
+    WriteOptions { threads, required, ..usual.within(target.max_row_group_bytes) }
 }
 
 struct Loader<'a> {

@@ -307,6 +307,7 @@ impl Root {
             log: &log,
             live,
             layout: &layout,
+            max_row_group_bytes: self.lake.max_row_group_bytes(),
             end: record.end_offset,
             last_ts_us: self.journal.last_ts_us(record.id).unwrap_or(0),
         };

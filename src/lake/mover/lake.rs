@@ -235,6 +235,12 @@ impl Lake {
         &self.shared.store
     }
 
+    /// Bytes as Arrow that a row group may have, whatever is usual.
+    #[must_use]
+    pub fn max_row_group_bytes(&self) -> u64 {
+        self.shared.max_row_group_bytes
+    }
+
     /// The data root.
     #[must_use]
     pub fn root(&self) -> &Path {

@@ -120,7 +120,6 @@ impl Moved {
         }
         let layout = Layout::new(stream.schema)?;
         layout.sort_places(&record.sort_by)?;
-        let usual = WriteOptions::new(&record.sort_by);
         Ok(Self {
             id: record.id,
             name: record.name.clone(),
@@ -130,8 +129,7 @@ impl Moved {
             owner: document.and_then(|current| current.document.owner),
             options: WriteOptions {
                 required: shared.store.required_above(&data),
-                row_group_bytes: usual.row_group_bytes.min(shared.max_row_group_bytes),
-                ..usual
+                ..WriteOptions::new(&record.sort_by).within(shared.max_row_group_bytes)
             },
             layout,
             settings: stream.settings.clone(),
