@@ -45,6 +45,9 @@ SECRET_KEY = "testsecret"
 START_SECONDS = 60
 VERSION = "4.18"
 
+#: A socket named after each port that this process has chosen, so that no other that chooses meanwhile takes the same.
+_chosen: list[socket.socket] = []
+
 
 def free_ports(count: int) -> list[int]:
     """Below those that Linux gives out by itself: other tests would get one of these before the server has it, or during an outage."""
@@ -52,6 +55,7 @@ def free_ports(count: int) -> list[int]:
     while len(ports) < count:
         port = random.SystemRandom().randrange(10_000, 32_000)
         with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
+            _chosen.append(socket.create_server(f"\0streamcast-test-port-{port}", family=socket.AF_UNIX))
             ports.add(port)
     return list(ports)
 
