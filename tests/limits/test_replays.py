@@ -77,7 +77,7 @@ class FromFiles(Case):
             self.assertEqual(open_parquet(broker), 1)
 
     async def test_readers_that_do_not_come_back_leave_little_behind(self):
-        async with Broker(stream("r", A)) as broker:
+        async with Broker(stream("r", A), max_memory_bytes=0) as broker:
             await in_files(broker, 20_000)
             before = broker.resident_bytes()
             for first in range(1, 3_000, 10):
@@ -86,7 +86,7 @@ class FromFiles(Case):
             self.assertLess(broker.resident_bytes() - before, 200 << 20)
 
     async def test_readers_that_take_turns_come_to_keep_their_files(self):
-        async with Broker(stream("r", A)) as broker:
+        async with Broker(stream("r", A), max_memory_bytes=0) as broker:
             await in_files(broker, 4_000)
             for turn in range(3):
                 for first in range(1 + 10 * turn, 3_000, 100):
