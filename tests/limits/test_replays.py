@@ -25,12 +25,17 @@ def read_bytes(broker: Broker) -> int:
     return int(Path(f"/proc/{broker.process.pid}/io").read_text().split()[1])
 
 
-async def in_files(broker: Broker, count: int) -> None:
-    """So many rows of a kilobyte, none of them in the journal."""
-    await broker.publish("r", *(f"[{','.join(row(i, os.urandom(500).hex()) for i in range(500))}]" for _ in range(count // 500)))
+async def flush(broker: Broker) -> None:
+    """Has all rows leave the journal, between a stop and a start."""
     assert await broker.stop() == 0
     broker.tool("flush", "r")
     await broker.start()
+
+
+async def in_files(broker: Broker, count: int) -> None:
+    """So many rows of a kilobyte, none of them in the journal."""
+    await broker.publish("r", *(f"[{','.join(row(i, os.urandom(500).hex()) for i in range(500))}]" for _ in range(count // 500)))
+    await flush(broker)
 
 
 async def page(broker: Broker, first: int, limit: int) -> list[int]:
@@ -65,9 +70,7 @@ class FromFiles(Case):
     async def test_pages_over_http_go_on_in_one_open_file(self):
         async with Broker(stream("r", A)) as broker:
             await broker.publish("r", *(rows(first, 1000, "x" * 100) for first in range(0, 30_000, 1000)))
-            self.assertEqual(await broker.stop(), 0)
-            broker.tool("flush", "r")
-            await broker.start()
+            await flush(broker)
             entries = "/v1/streams/r/entries"
             lines = (await http(broker.port, "GET", entries, headers={"Accept": "application/x-ndjson"})).text.splitlines()
             self.assertEqual([json.loads(line)["offset"] for line in lines[:30_000]], list(range(1, 30_001)))
@@ -120,9 +123,7 @@ class FromFiles(Case):
         async with Broker(stream("r", A, max_replay=None)) as broker:
             pairs = f"[{','.join(row(i % 2) for i in range(1000))}]"
             await broker.publish("r", row(2), *[pairs] * 100, row(2))
-            self.assertEqual(await broker.stop(), 0)
-            broker.tool("flush", "r")
-            await broker.start()
+            await flush(broker)
             for erased in (0, 1):
                 await http(broker.port, "POST", "/v1/streams/r/erasures", body=b'{"where":{"id":%d}}' % erased)
             async with asyncio.timeout(PATIENCE_S):
@@ -133,9 +134,7 @@ class FromFiles(Case):
         async with Broker() as broker:
             await http(broker.port, "POST", "/v1/streams", body=b'{"name":"r"}')
             await broker.publish("r", rows(0, 1000))
-            self.assertEqual(await broker.stop(), 0)
-            broker.tool("flush", "r")
-            await broker.start()
+            await flush(broker)
             await http(broker.port, "GET", "/v1/streams/r/entries?limit=1")
             self.assertEqual(open_parquet(broker), 1)
             for _ in range(3):
