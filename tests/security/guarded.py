@@ -5,7 +5,6 @@ import base64
 import json
 import subprocess
 import time
-from pathlib import Path
 
 from broker import A, ADAPTER, PATIENCE_S, Broker, Case, stream
 
@@ -113,13 +112,3 @@ def greeting(answer: bytes) -> dict | None:
     if start < 0:
         return None
     return json.JSONDecoder().raw_decode(answer[start:].decode(errors="replace"))[0]
-
-
-def certificate(home: Path, name: str) -> tuple[Path, Path]:
-    """A self-signed certificate for localhost, and its key."""
-    cert, key = home / f"{name}.pem", home / f"{name}.key"
-    command = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "2"]
-    command += ["-subj", f"/CN={name}", "-addext", "subjectAltName=DNS:localhost,IP:127.0.0.1"]
-    command += ["-addext", "basicConstraints=critical,CA:FALSE"]
-    subprocess.run([*command, "-keyout", key, "-out", cert], check=True, capture_output=True)
-    return cert, key

@@ -15,7 +15,8 @@ import unittest
 import websockets
 
 from broker import A, ADAPTER, PATIENCE_S, Broker, eventually, metrics, row, rows, stream
-from guarded import GREETING, PASSWORD, Guarded, answers, basic, certificate, codes, greeting, request, tool, upgrade
+from certificates import certificate
+from guarded import GREETING, PASSWORD, Guarded, answers, basic, codes, greeting, request, tool, upgrade
 from harness.ws import CLOSE, TEXT, frame
 
 ROWS = 30_000

@@ -3,7 +3,7 @@
 import sys
 from pathlib import Path
 
-sys.path[:0] = [str(Path(__file__).resolve().parents[1] / name) for name in ("support", "security")]
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "support"))
 
 import suite  # noqa: E402
 

@@ -14,7 +14,7 @@ from urllib.request import urlopen
 import websockets
 
 from broker import A, PATIENCE_S, Broker, Case, Closed, Peer, eventually, metrics, row, stream
-from guarded import certificate
+from certificates import certificate
 from harness.ws import TEXT, frame, upgrade
 
 SHARDS = 7
