@@ -33,7 +33,7 @@ const ROOMS: &[Room] = &[
         &["schema", "stream", "telemetry", "wire"],
         &["Block", "SharedCore", "cores", "frame", "manner", "writeback"],
     ),
-    room("lake", &["journal", "schema", "stream", "telemetry", "wire"], &["cores", "manner", "writeback"]),
+    room("lake", &["journal", "schema", "stream", "telemetry", "tls", "wire"], &["cores", "manner", "writeback"]),
     room("session", &["auth", "journal", "schema", "stream", "telemetry", "wire"], ANY),
     room("registry", &["schema", "stream", "wire"], &[]),
     room("telemetry", &[], &[]),

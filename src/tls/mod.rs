@@ -15,4 +15,4 @@ pub use edge::RecordEdge;
 pub use files::{Certificates, TlsError, TlsFiles};
 pub use kernel::{Handshaken, KernelTls, KernelTlsError};
 pub use record::Record;
-pub use roots::client_config;
+pub use roots::{authorities, choose_cryptography, client_config};

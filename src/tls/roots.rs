@@ -3,9 +3,25 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, RootCertStore};
 
 use super::files::{TlsError, certificates, wrong};
+
+/// The authorities that the operating system trusts, or those of `SSL_CERT_FILE` and `SSL_CERT_DIR`, without any that cannot be
+/// used. There may be none.
+#[must_use]
+pub fn authorities() -> Vec<CertificateDer<'static>> {
+    let mut found = rustls_native_certs::load_native_certs().certs;
+    found.retain(|certificate| RootCertStore::empty().add(certificate.clone()).is_ok());
+    found
+}
+
+/// Names the cryptography for libraries that make TLS clients of their own; without that they panic.
+pub fn choose_cryptography() {
+    // It fails when it has been done.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+}
 
 /// A TLS client that trusts what the operating system trusts, and the certificates of `ca` besides.
 ///
@@ -13,7 +29,7 @@ use super::files::{TlsError, certificates, wrong};
 /// When `ca` cannot be read, or has no certificate.
 pub fn client_config(ca: Option<&Path>) -> Result<ClientConfig, TlsError> {
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    roots.add_parsable_certificates(authorities());
     if let Some(path) = ca {
         for certificate in certificates(path)? {
             roots.add(certificate).map_err(|error| wrong(path, error))?;

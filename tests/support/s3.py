@@ -29,6 +29,7 @@ import re
 import shutil
 import signal
 import socket
+import ssl
 import subprocess
 import sys
 import tempfile
@@ -178,9 +179,9 @@ REFUSALS = {"throttle": (503, "SlowDown"), "error": (500, "InternalError"), "den
 
 
 class FaultProxy:
-    """Passes requests on to `upstream`, but for those that a fault is set for."""
+    """Passes requests on to `upstream`, but for those that a fault is set for. With a certificate and its key it speaks TLS."""
 
-    def __init__(self, upstream: str) -> None:
+    def __init__(self, upstream: str, tls: tuple[Path, Path] | None = None) -> None:
         self.upstream = urlsplit(upstream)
         self.faults: list[dict] = []
         self.seen: list[tuple[str, str]] = []
@@ -208,7 +209,11 @@ class FaultProxy:
                 pass  # a client that went away is not news here
 
         self.server = Listener(("127.0.0.1", 0), Handler)
-        self.endpoint = f"http://127.0.0.1:{self.server.server_address[1]}"
+        if tls:
+            context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+            context.load_cert_chain(*tls)
+            self.server.socket = context.wrap_socket(self.server.socket, server_side=True, do_handshake_on_connect=False)
+        self.endpoint = f"{'https' if tls else 'http'}://127.0.0.1:{self.server.server_address[1]}"
 
     def fail(self, kind: str, method: str = "", path: str = "", times: int | None = None, seconds: float = 0, header: str = "host") -> None:
         """From now on, `times` requests (or all) with this method, this header and a path that has the pattern in it fail."""

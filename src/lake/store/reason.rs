@@ -19,7 +19,10 @@ pub(super) fn translate(error: &object_store::Error, attempt: Attempt, uri: &str
     use object_store::Error;
     let uri = uri.to_owned();
     let full = full_text(error);
-    let why = scrub(&brief(&full), secrets);
+    let mut why = scrub(&brief(&full), secrets);
+    if full.contains("invalid peer certificate: UnknownIssuer") {
+        why.push_str("; install the authority of the store's certificate, or name a file that has it in SSL_CERT_FILE");
+    }
     match error {
         _ if full.contains("NoSuchBucket") => StoreError::NoBucket { uri },
         // The last place where keys are looked for.

@@ -11,8 +11,8 @@ use futures_util::stream::{self, StreamExt as _};
 use object_store::aws::{AmazonS3, AmazonS3Builder, S3ConditionalPut};
 use object_store::path::Path as Key;
 use object_store::{
-    BackoffConfig, ClientOptions, MultipartUpload, ObjectStore as _, ObjectStoreExt as _, PutMode, RetryConfig,
-    UpdateVersion,
+    BackoffConfig, Certificate, ClientOptions, MultipartUpload, ObjectStore as _, ObjectStoreExt as _, PutMode,
+    RetryConfig, UpdateVersion,
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::{JoinError, JoinSet};
@@ -25,6 +25,7 @@ use super::local::{self, Temporary};
 use super::objects::{MAX_WHOLE_BYTES, Object, Placed, blocking};
 use super::reason::{Attempt, is_not_implemented, translate};
 use super::uri;
+use crate::tls;
 
 /// S3 takes at most 10,000 parts.
 const MAX_PARTS: u64 = 9_000;
@@ -161,12 +162,7 @@ pub(super) fn connect(name: &str, config: &S3Config, ambient: &Ambient) -> Resul
         } else {
             S3ConditionalPut::Disabled
         })
-        .with_client_options(
-            ClientOptions::new()
-                .with_timeout(config.request_timeout)
-                .with_connect_timeout(config.connect_timeout)
-                .with_allow_http(unencrypted),
-        )
+        .with_client_options(client_options(config).with_allow_http(unencrypted))
         .with_retry(RetryConfig {
             backoff: BackoffConfig { init_backoff: config.first_backoff, max_backoff: config.max_backoff, base: 2.0 },
             max_retries: config.max_retries,
@@ -207,6 +203,17 @@ pub(super) fn connect(name: &str, config: &S3Config, ambient: &Ambient) -> Resul
             max_parts_in_flight: config.max_parts_in_flight.max(1),
         }),
     })
+}
+
+/// The authorities are handed over: left to itself, the client cannot be made on a host that has none, not even for `http://`.
+fn client_options(config: &S3Config) -> ClientOptions {
+    tls::choose_cryptography();
+    let options = ClientOptions::new()
+        .with_timeout(config.request_timeout)
+        .with_connect_timeout(config.connect_timeout)
+        .with_no_system_certificates(true);
+    let authorities = tls::authorities().into_iter().filter_map(|der| Certificate::from_der(&der).ok());
+    authorities.fold(options, ClientOptions::with_root_certificate)
 }
 
 /// With the bucket in the host's name, an endpoint has to have it there.

@@ -1,0 +1,51 @@
+"""A bucket behind TLS, as nearly all are."""
+
+import shutil
+import tempfile
+import unittest
+from pathlib import Path
+
+from certificates import certificate
+from served import Served, offsets_of
+from test_mover import Case, s3_env, s3_head, until
+
+
+@unittest.skipUnless(shutil.which("openssl"), "makes its certificates with openssl")
+class Authorities(Case):
+    @classmethod
+    def setUpClass(cls):
+        import s3
+
+        cls.home = Path(cls.enterClassContext(tempfile.TemporaryDirectory()))
+        cls.store = cls.enterClassContext(s3.Server("tables"))
+        cls.tls = certificate(cls.home, "store")
+        cls.secure = cls.enterClassContext(s3.FaultProxy(cls.store.endpoint, cls.tls))
+        (cls.home / "none").mkdir()
+
+    def served(self, endpoint: str, trusted: bytes) -> Served:
+        """A broker on a host that trusts these certificates and no others, with a prefix of its own."""
+        (self.home / "trusted.pem").write_bytes(trusted)
+        env = s3_env() | {"SSL_CERT_FILE": str(self.home / "trusted.pem"), "SSL_CERT_DIR": str(self.home / "none")}
+        return Served(head=s3_head(endpoint, 1), stream=f'published = "s3://tables/{self._testMethodName}"', env=env)
+
+    async def publishes(self, broker: Served) -> None:
+        await broker.publish(0, 10)
+        table = f"s3://tables/{self._testMethodName}/t/t"
+        until(lambda: len(offsets_of(table, self.store.pyiceberg())) == 10, "nothing is published")
+
+    async def test_a_store_that_is_trusted_gets_the_rows(self):
+        nonsense = b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"
+        with self.served(self.secure.endpoint, nonsense + self.tls[0].read_bytes()) as broker:
+            await self.publishes(broker)
+
+    async def test_a_host_without_authorities_reaches_a_store_without_tls(self):
+        with self.served(self.store.endpoint, b"") as broker:
+            await self.publishes(broker)
+
+    async def test_a_store_that_is_not_trusted_gets_nothing(self):
+        for trusted in certificate(self.home, "other")[0].read_bytes(), b"":
+            with self.subTest(has_authorities=bool(trusted)):
+                requests, broker = len(self.secure.seen), self.served(self.secure.endpoint, trusted)
+                self.addCleanup(broker.__exit__, None)
+                self.assertRaisesRegex(AssertionError, "error: cannot read .* SSL_CERT_FILE", broker.start)
+                self.assertEqual(self.secure.seen[requests:], [])
