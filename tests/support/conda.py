@@ -24,7 +24,7 @@ def programs(package: str, version: str) -> Path:
 async def _fetch(wanted: str, home: Path) -> None:
     import rattler
 
-    records = await rattler.solve(["conda-forge"], [wanted], platforms=[rattler.Platform.current()],
+    records = await rattler.solve(["conda-forge"], [wanted], platforms=[rattler.Platform.current(), "noarch"],
                                   virtual_packages=rattler.VirtualPackage.detect())
     PROGRAMS.mkdir(exist_ok=True)
     # Whole or not at all, also when several test runs want it at once.
