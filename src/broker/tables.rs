@@ -159,7 +159,8 @@ pub(super) fn lake_settings(config: &Config, plan: Option<&CorePlan>) -> LakeSet
     let s3 = S3Config { endpoint, region, profile, path_style, allow_http, conditional_put, ..S3Config::default() };
     let (cores, shares_cores) =
         plan.map_or_else(Default::default, |plan| (plan.background.clone(), plan.shares_background()));
-    let memory = super::memory::bounds(config, 1);
+    // A broker has fitted them already.
+    let memory = plan.map_or_else(|| super::memory::bounds(config, 1), |_| config.memory.clone());
     LakeSettings {
         store: StoreConfig { s3 },
         cores,

@@ -210,7 +210,7 @@ impl Lake {
         // A second start changes nothing.
         let _ = self.shared.telemetry.set(telemetry);
         let _ = self.shared.jobs.set(jobs);
-        self.shared.measure();
+        self.shared.tidy();
         for stream in self.shared.all() {
             self.start_tasks(&stream);
         }

@@ -122,8 +122,9 @@ impl Shared {
         self.readers.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }
 
-    /// Looks how large the journal's file is, and what replays keep.
-    pub(super) fn measure(&self) {
+    /// Closes the files of replays that have not come back, then looks what the others keep and how large the journal's file is.
+    pub(super) fn tidy(&self) {
+        self.cursors.close_idle();
         let Some(telemetry) = self.telemetry.get() else { return };
         telemetry.writer.replay_file_bytes.store(self.cursors.held_bytes() as u64, Relaxed);
         if let Ok(metadata) = std::fs::metadata(&self.journal) {

@@ -92,8 +92,7 @@ pub(super) fn start(shared: &Arc<Shared>, stream: &Arc<Moved>, stop: &watch::Rec
         async move {
             shared.evict_journal(&stream, stream.view(&shared.catalog)?.sealed_end);
             clean::empty_trash(&shared).await?;
-            shared.cursors.close_idle();
-            shared.measure();
+            shared.tidy();
             if retain {
                 clean::retain(&shared, &stream).await;
             }
@@ -130,8 +129,7 @@ pub(super) fn start_purging(shared: &Arc<Shared>, stream: &Arc<Moved>, stop: &wa
         async move {
             if !stream.settings.maintain {
                 // No other task does, and it is here that the journal grows.
-                shared.measure();
-                shared.cursors.close_idle();
+                shared.tidy();
                 publish::look_at_lag(&shared, &stream)?;
             }
             holes::complete_documents(&shared, &stream).await?;
