@@ -277,6 +277,40 @@ class FailingBucket(unittest.TestCase):
         self.proxy.heal()
         self.assertIn("another data root", self.offline("restore", "t", "--published", "s3://tables/pre", status=2))
 
+    def test_a_table_that_has_lost_its_hint_goes_on_and_can_be_deleted(self):
+        hint = "t/metadata/version-hint.text"
+        self.broker.stop()
+        self.offline("flush", "t", "--evict")
+        self.broker.start()
+        self.lose(hint)
+        self.api.insert("t", [{"id": 20, "note": None}])
+        until(lambda: self.broker.metrics()["streamcast_stream_published_end_offset"] > 21, "it does not go on")
+        self.api.close()
+        self.broker.stop()
+        self.assertEqual(offsets_of("s3://tables/pre/t/t", self.store.pyiceberg()), list(range(1, 22)))
+        self.broker.config.write_text(self.broker.config.read_text().split("[[stream]]")[0])
+        self.proxy.fail("refuse")
+        self.broker.start()
+        gone = f"/v1/streams/{self.api.call('DELETE', '/v1/streams/t').json['id']}"
+        self.broker.kill()
+        self.api.close()
+        self.lose(hint)
+        self.proxy.heal()
+        self.broker.start()
+        until(lambda: self.api.get(gone).json["error"]["details"]["state"] == "deleted", "it is not deleted")
+        self.assertEqual(self.store.keys("tables", "pre/t/"), [])
+
+    def test_the_bucket_knows_of_an_erasure_for_as_long_as_it_has_its_rows(self):
+        self.proxy.fail("deny", method="PUT", path="/data/")
+        self.erase()
+        is_known = lambda: "pre/t/t.metadata/holes.json" in self.store.keys("tables", "pre/t/")  # noqa: E731
+        until(is_known, "it is not told")
+        self.lose("t.metadata/holes.json")
+        until(is_known, "a restore would bring the row back")
+
+    def lose(self, name: str) -> None:
+        self.store.client().delete_object(Bucket="tables", Key=f"pre/t/{name}")
+
     def test_a_retention_that_was_refused_does_not_stay_in_the_bucket(self):
         until(lambda: "pre/t/t.metadata.json" in self.store.keys("tables", "pre/t/"), "the bucket has no document")
         self.proxy.fail("deny", method="PUT", path=r"t\.metadata\.json")

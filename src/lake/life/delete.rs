@@ -76,8 +76,15 @@ async fn delete_table(store: &Store, prefix: &str, log: &str, owner: Option<&Own
     match Table::open(store, &location).await? {
         Some(table) if table.check_owner(owner).is_err() => return Ok(()),
         Some(_) => {}
-        // Files that were uploaded before there was a table to name them.
-        None => delete_unnamed(store, &location).await?,
+        None => match Table::open_highest(store, &location).await? {
+            Some(table) if table.check_owner(owner).is_err() => return Ok(()),
+            // It has lost its hint, and cannot be marked without.
+            Some(table) if table.retired().is_none() => drop(table.put_hint_back().await?),
+            // A deletion that was cut off.
+            Some(_) => {}
+            // Files that were uploaded before there was a table to name them.
+            None => delete_unnamed(store, &location).await?,
+        },
     }
     // Without the mark no table is deleted.
     mark(store, &location, owner, 0, now_us()).await?;

@@ -133,6 +133,10 @@ pub(super) fn start_purging(shared: &Arc<Shared>, stream: &Arc<Moved>, stop: &wa
                 publish::look_at_lag(&shared, &stream)?;
             }
             holes::complete_documents(&shared, &stream).await?;
+            if look && shared.read(|reader| Ok(reader.last_unpurged(stream.id)?))?.is_some() {
+                // Until it is purged, nothing else in the bucket tells of the erasure.
+                stream.holes_due.ask();
+            }
             holes::publish_holes(&shared, &stream).await?;
             if over {
                 clean::delete_cut_off(&shared, &stream).await;

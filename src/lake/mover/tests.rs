@@ -19,6 +19,7 @@ use crate::telemetry::{StreamCounters, Telemetry};
 use crate::wire::RowBatch;
 
 mod faults;
+mod hints;
 mod over;
 mod purge;
 

@@ -69,19 +69,14 @@ pub async fn delete_unnamed(store: &Store, location: &str) -> Result<(), TableEr
 
 /// The URI of the version that has the mark; `None` if there is no version at all.
 async fn marked_version(store: &Store, location: &str) -> Result<Option<String>, TableError> {
-    let (uri, metadata) = match version::find(store, location).await? {
-        Some(found) => (names::metadata(location, &found.version.stem), found.version.metadata),
+    let current = match version::find(store, location).await? {
+        Some(found) => Some(found.version),
         // The hint is gone: a deletion that was cut off left the version that it had named.
-        None => {
-            let Some(stem) = version::highest(store, location, |_| true).await? else { return Ok(None) };
-            let uri = names::metadata(location, &stem);
-            let Some(bytes) = store.get(&uri).await? else { return Ok(None) };
-            let metadata = version::decode(location, &uri, bytes).await?;
-            (uri, metadata)
-        }
+        None => version::last(store, location).await?,
     };
-    if metadata.properties().contains_key(RETIRED) {
-        Ok(Some(uri))
+    let Some(current) = current else { return Ok(None) };
+    if current.metadata.properties().contains_key(RETIRED) {
+        Ok(Some(names::metadata(location, &current.stem)))
     } else {
         Err(TableError::NotRetired { location: location.to_owned() })
     }

@@ -59,6 +59,26 @@ impl Table {
         }
     }
 
+    /// Opens the highest version at a place that has no hint. Writes nothing: it may be left over from another table, and the
+    /// caller has to know it for its own before [`Table::put_hint_back`].
+    ///
+    /// # Errors
+    /// As [`Table::open`].
+    pub async fn open_highest(store: &Store, location: &str) -> Result<Option<Self>, TableError> {
+        let location = location.trim_end_matches('/').to_owned();
+        let Some(version) = version::last(store, &location).await? else { return Ok(None) };
+        Ok(Some(Self { store: store.clone(), location, version, hint_is_behind: true, index: None }))
+    }
+
+    /// Writes a hint that names this version, unless there is one by now, and opens the table that is there then.
+    ///
+    /// # Errors
+    /// As [`Table::open`], or when the hint cannot be written.
+    pub async fn put_hint_back(self) -> Result<Option<Self>, TableError> {
+        self.store.put_if_absent(&names::hint(&self.location), self.version.stem.into()).await?;
+        Self::open(&self.store, &self.location).await
+    }
+
     /// Creates a table. Two that create the same table at the same time do not both succeed.
     ///
     /// # Errors

@@ -126,6 +126,14 @@ pub(super) async fn decode(location: &str, uri: &str, bytes: Bytes) -> Result<Ta
     Ok(metadata)
 }
 
+/// The highest version below `location`, whatever the hint says.
+pub(super) async fn last(store: &Store, location: &str) -> Result<Option<Version>, TableError> {
+    let Some(stem) = highest(store, location, |_| true).await? else { return Ok(None) };
+    let uri = names::metadata(location, &stem);
+    let Some(bytes) = store.get(&uri).await? else { return Ok(None) };
+    Ok(Some(Version { metadata: decode(location, &uri, bytes).await?, stem }))
+}
+
 /// The stem of the highest version below `location` among the files that `counts`, whatever the hint says.
 pub(super) async fn highest(
     store: &Store,
