@@ -237,7 +237,7 @@ impl Gate {
                 }
                 // Wrong ones are not counted. Nobody can guess a ticket, but any page can have its visitors show some.
                 Look::Ticket(ticket) => {
-                    let found = Some(ticket).filter(|_| head.for_websocket).and_then(|ticket| self.0.redeem(&ticket));
+                    let found = head.for_websocket.then_some(ticket).and_then(|ticket| self.0.redeem(&ticket));
                     return found.map_or(wrong, Outcome::Principal);
                 }
                 Look::Check(check) => check,

@@ -149,14 +149,14 @@ impl Target {
             return Ok(());
         }
         let bytes = self.file.metadata()?.len();
-        let mut last = [b'\n'];
+        let mut last = *b"\n";
         // The output itself is open for writing only. A file that may not be read is taken as it is.
         if bytes > 0
             && let Ok(file) = File::open("/proc/self/fd/1")
         {
             let _ = file.read_exact_at(&mut last, bytes - 1);
         }
-        if last == [b'\n'] { Ok(()) } else { self.write(b"\n") }
+        if last == *b"\n" { Ok(()) } else { self.write(b"\n") }
     }
 
     /// Writes everything or, into a file, nothing.

@@ -109,7 +109,7 @@ impl Table {
         // Whatever is written there, this comes to an end.
         let goes_back =
             earlier.metadata_log().first().is_none_or(|it| is_before(&it.metadata_file, &first.metadata_file));
-        Ok(Some(earlier).filter(|_| goes_back))
+        Ok(goes_back.then_some(earlier))
     }
 
     /// An earlier version; `None` if it is not there, or not a version of this table.
