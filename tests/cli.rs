@@ -204,7 +204,10 @@ fn a_load_that_is_interrupted_says_what_is_loaded() {
         std::thread::sleep(std::time::Duration::from_millis(2));
     }
     // That it has ended meanwhile is no failure.
-    let _ = Command::new("kill").args(["-INT", &load.id().to_string()]).status();
+    if load.try_wait().expect("waited").is_none() {
+        // SAFETY: it takes no pointer, and the number is the child's until that is waited for.
+        assert_eq!(unsafe { libc::kill(load.id().cast_signed(), libc::SIGINT) }, 0);
+    }
     let output = load.wait_with_output().expect("it ends");
     let (out, err) = (text(&output.stdout), text(&output.stderr));
     let shown: Value = serde_json::from_slice(&run(directory.path(), &["show", "a", "--json"]).stdout).expect("JSON");

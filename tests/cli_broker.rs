@@ -145,9 +145,9 @@ fn rows(ids: impl IntoIterator<Item = i64>) -> String {
     ids.into_iter().map(|id| format!("{{\"id\":{id}}}\n")).collect()
 }
 
-fn signal(child: &Child, signal: &str) {
-    let sent = Command::new("kill").args([signal, &child.id().to_string()]).status().expect("kill runs");
-    assert!(sent.success());
+fn signal(child: &Child, signal: libc::c_int) {
+    // SAFETY: it takes no pointer, and the number is the child's until that is waited for.
+    assert_eq!(unsafe { libc::kill(child.id().cast_signed(), signal) }, 0);
 }
 
 fn ended(child: &mut Child) -> ExitStatus {
@@ -267,7 +267,7 @@ fn a_cursor_goes_on_behind_the_last_row_printed() {
         assert!(begun.elapsed() < PATIENCE, "no cursor is written");
         std::thread::sleep(Duration::from_millis(5));
     }
-    signal(&waiting, "-TERM");
+    signal(&waiting, libc::SIGTERM);
     assert_eq!(ended(&mut waiting).code(), Some(0));
     assert_eq!(broker.publish("r", &[], &rows(31..=32)).0, 0);
     let (code, lines, err) = broker.subscribe("r", &["--cursor", "now", "--limit", "2"]);
@@ -300,7 +300,7 @@ fn both_ends_outlive_a_killed_broker() {
     drop(input);
     assert_eq!(ended(&mut publisher).code(), Some(0));
     assert_eq!(seen, (1..=400).collect::<Vec<_>>());
-    signal(&subscriber, "-INT");
+    signal(&subscriber, libc::SIGINT);
     assert_eq!(ended(&mut subscriber).code(), Some(0));
     let mut rest = String::new();
     out.read_to_string(&mut rest).expect("read");
@@ -368,7 +368,7 @@ fn serving_ends_with_0_on_a_signal_and_with_1_when_it_cannot_start() {
     third.current_dir(broker.directory.path()).args(["--root", "other", "--cores", "0", "--listen", &port]);
     let output = third.output().expect("it runs");
     assert_eq!(output.status.code(), Some(1), "{}", text(&output.stderr));
-    signal(&broker.child, "-TERM");
+    signal(&broker.child, libc::SIGTERM);
     assert_eq!(ended(&mut broker.child).code(), Some(0));
 }
 

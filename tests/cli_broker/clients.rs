@@ -79,7 +79,7 @@ fn an_output_that_takes_nothing_does_not_keep_a_subscriber_that_shall_end() {
     let mut subscriber = broker.command("subscribe", "r", &["--offset", "0"]).spawn().expect("it runs");
     let mut out = subscriber.stdout.take().expect("an output");
     out.read_exact(&mut [0]).expect("a byte");
-    signal(&subscriber, "-TERM");
+    signal(&subscriber, libc::SIGTERM);
     assert_eq!(ended(&mut subscriber).code(), Some(130));
 }
 
@@ -93,7 +93,7 @@ fn an_output_that_is_slow_gets_all_that_has_come() {
     assert_eq!(id(&next_line(&mut out)), 1);
     // Until its queue is full.
     std::thread::sleep(std::time::Duration::from_millis(500));
-    signal(&subscriber, "-TERM");
+    signal(&subscriber, libc::SIGTERM);
     let mut last = 1;
     for line in std::io::BufRead::lines(out) {
         last += 1;
@@ -118,7 +118,7 @@ fn a_cursor_is_kept_by_one_client_at_a_time() {
     assert_eq!(code, 4, "{err}");
     assert!(err.contains("another client keeps its place in it"), "{err}");
     // Before as many rows came as were wanted.
-    signal(&first, "-INT");
+    signal(&first, libc::SIGINT);
     assert_eq!(ended(&mut first).code(), Some(130));
     wait_for(&mut said, "after 0 of 1 rows");
     assert_eq!(broker.publish("r", &[], &rows(1..=1)).0, 0);
@@ -127,7 +127,7 @@ fn a_cursor_is_kept_by_one_client_at_a_time() {
     // Where there is nothing to go on from.
     let mut live = broker.command("subscribe", "live", &["--cursor", "none", "-q"]).spawn().expect("it runs");
     wait_for(&mut notes(&mut live), "no cursor is kept");
-    signal(&live, "-TERM");
+    signal(&live, libc::SIGTERM);
     assert_eq!(ended(&mut live).code(), Some(0));
 }
 
@@ -160,7 +160,7 @@ fn rows_further_back_than_replays_reach_come_nevertheless() {
     let mut waiting =
         broker.command("subscribe", "short", &[&options[..], &[&rare(50)]].concat()).spawn().expect("it runs");
     wait_for(&mut notes(&mut waiting), "connected to short");
-    signal(&waiting, "-TERM");
+    signal(&waiting, libc::SIGTERM);
     assert_eq!(ended(&mut waiting).code(), Some(0));
     assert_eq!(fs::read_to_string(broker.directory.path().join("c")).expect("a cursor"), "30\n");
     assert_eq!(broker.publish("short", &[], &rows(31..=60)).0, 0);
