@@ -1,5 +1,6 @@
 //! The public keys of an issuer: read from a file or fetched, and looked at again when that can help.
 
+use std::error::Error;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 use std::time::{Duration, Instant};
 
@@ -167,6 +168,13 @@ fn without_secrets(url: &str) -> String {
     reqwest::Url::parse(url).map_or_else(|_| "jwks_url".to_owned(), shown)
 }
 
+/// What lies at the bottom of a failure: at the top there is only "error sending request", and the URL.
+fn cause(error: reqwest::Error) -> String {
+    let error = error.without_url();
+    let causes = std::iter::successors(Some(&error as &dyn Error), |error| (*error).source());
+    causes.last().map(ToString::to_string).unwrap_or_default()
+}
+
 async fn get(url: &str) -> Result<String, String> {
     let client = reqwest::Client::builder()
         .use_preconfigured_tls(crate::tls::client_config(None).map_err(|error| error.to_string())?)
@@ -174,12 +182,12 @@ async fn get(url: &str) -> Result<String, String> {
         .no_proxy()
         .build()
         .map_err(|error| error.to_string())?;
-    let mut response = client.get(url).send().await.map_err(|error| error.without_url().to_string())?;
+    let mut response = client.get(url).send().await.map_err(cause)?;
     if !response.status().is_success() {
         return Err(format!("status {}", response.status().as_u16()));
     }
     let mut body = Vec::new();
-    while let Some(bytes) = response.chunk().await.map_err(|error| error.without_url().to_string())? {
+    while let Some(bytes) = response.chunk().await.map_err(cause)? {
         body.extend_from_slice(&bytes);
         if body.len() > MAX_SET_BYTES {
             return Err(format!("the key set is larger than {MAX_SET_BYTES} bytes"));

@@ -3,14 +3,18 @@
 import asyncio
 import base64
 import json
+import os
 import signal
 import socket
+import ssl
 import subprocess
 import time
+from unittest import mock
 
 import websockets
 
 from broker import PATIENCE_S, eventually, http
+from certificates import certificate
 from guarded import PASSWORD, WRONG, Guarded, answers, basic, codes, request, tool, upgrade
 
 
@@ -167,6 +171,27 @@ class Tokens(Guarded):
         (self.broker.home / "signed").write_text(".".join(parts))
         command = ["openssl", "pkeyutl", "-sign", "-rawin", "-inkey", self.private, "-in", self.broker.home / "signed"]
         return {"Authorization": "Bearer " + ".".join([*parts, self.text(subprocess.run(command, check=True, capture_output=True).stdout)])}
+
+    async def test_keys_are_fetched_from_an_issuer_that_is_trusted_and_from_no_other(self):
+        cert, key = certificate(self.broker.home, "issuer")
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        context.load_cert_chain(cert, key)
+        keys = (self.broker.home / "jwks.json").read_bytes()
+
+        async def answer(reader, writer):
+            await reader.readuntil(b"\r\n\r\n")
+            writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (len(keys), keys))
+            writer.close()
+
+        async with await asyncio.start_server(answer, "127.0.0.1", ssl=context) as issuer:
+            url = f"https://127.0.0.1:{issuer.sockets[0].getsockname()[1]}/keys"
+            self.rules.write_text(self.rules.read_text().replace('jwks_file = "jwks.json"', f'jwks_url = "{url}"'))
+            await self.broker.restart()
+            await eventually(lambda: "invalid peer certificate" in self.log(), "the log says why there are no keys")
+            self.assertEqual(await self.codes(upgrade("/r", self.token())), [401])
+            with mock.patch.dict(os.environ, SSL_CERT_FILE=str(cert)):
+                await self.broker.restart()
+            self.assertEqual(await self.codes(upgrade("/r", self.token())), [101])
 
     async def test_a_token_lets_in_until_it_expires(self):
         self.assertEqual(await self.codes(upgrade("/r", self.token())), [101])
