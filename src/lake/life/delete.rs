@@ -34,7 +34,7 @@ pub async fn check_own_directory(store: &Store, root: &Path, stream: &str) -> Re
     let inside = document.tables().filter(|(prefix, _)| lies_in(prefix, root, stream));
     // Not only those that the document names: the other one may have begun logs beside them.
     for entry in inside.filter_map(|(prefix, _)| local_path(prefix)?.read_dir().ok()).flatten().flatten() {
-        if let Ok(Some(table)) = Table::open(store, &local_uri(&entry.path())).await {
+        if let Ok(Some(table)) = Table::look(store, &local_uri(&entry.path())).await {
             table.check_owner(document.owner.as_ref())?;
         }
     }
@@ -73,21 +73,17 @@ pub async fn delete_published(store: &Store, gone: &Gone<'_>) -> Result<(), Life
 
 async fn delete_table(store: &Store, prefix: &str, log: &str, owner: Option<&Owner>) -> Result<(), LifeError> {
     let location = format!("{prefix}/{log}");
-    match Table::open(store, &location).await? {
+    match Table::remains(store, &location).await? {
         Some(table) if table.check_owner(owner).is_err() => return Ok(()),
+        // Without the mark no table is deleted, and without a hint none is marked.
+        Some(table) if table.retired().is_none() => {
+            table.put_hint_back().await?;
+            mark(store, &location, owner, 0, now_us()).await?;
+        }
         Some(_) => {}
-        None => match Table::open_highest(store, &location).await? {
-            Some(table) if table.check_owner(owner).is_err() => return Ok(()),
-            // It has lost its hint, and cannot be marked without.
-            Some(table) if table.retired().is_none() => drop(table.put_hint_back().await?),
-            // A deletion that was cut off.
-            Some(_) => {}
-            // Files that were uploaded before there was a table to name them.
-            None => delete_unnamed(store, &location).await?,
-        },
+        // Files that were uploaded before there was a table to name them.
+        None => delete_unnamed(store, &location).await?,
     }
-    // Without the mark no table is deleted.
-    mark(store, &location, owner, 0, now_us()).await?;
     delete_all(store, &location, false).await?;
     Ok(())
 }

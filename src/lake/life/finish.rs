@@ -34,7 +34,10 @@ pub(super) async fn finish(
     estate.moving.flush(&record.name).await?;
     step("rows published");
     let layout = layout(&record.name, live)?;
-    let mut table = Table::open_or_create(estate.grounds.store, &table_spec(&layout, live)?).await?;
+    let mut table = match Table::open_own(estate.grounds.store, &live.table(), document.owner.as_ref()).await? {
+        Some(table) => table,
+        None => Table::open_or_create(estate.grounds.store, &table_spec(&layout, live)?).await?,
+    };
     table.check_owner(document.owner.as_ref())?;
     step("table there");
     let files = table.files_with_columns().await?;
@@ -107,7 +110,7 @@ pub(super) async fn mark(
     through: i64,
     at_us: i64,
 ) -> Result<(), LifeError> {
-    let Some(mut table) = Table::open(store, location).await? else { return Ok(()) };
+    let Some(mut table) = Table::open_own(store, location, owner).await? else { return Ok(()) };
     table.check_owner(owner)?;
     if table.retired().is_none() {
         table.retire(&Retired { through: (through > 1).then(|| through - 1), at: time::iso(at_us) }).await?;

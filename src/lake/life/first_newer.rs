@@ -46,12 +46,18 @@ pub(super) async fn first_newer_in_live(
     let layout = layout(stream, live)?;
     // Rows that are not published yet are there to be published: the floor stays at or below them. So it does where the table has
     // them and the catalog has not heard of that: they would be offered to it again after they have left it.
-    let published_end = grounds.catalog.find(stream, &live.name).ok().map(|known| known.published_end);
-    let first = match Table::open(grounds.store, &live.table()).await? {
-        Some(mut table) => first_newer(grounds.store, &layout, &table.files().await?, cutoff_us).await?,
-        None => None,
+    let known = grounds.catalog.find(stream, &live.name).ok();
+    let files = match Table::look(grounds.store, &live.table()).await? {
+        Some(mut table) => table.files().await?,
+        None => Vec::new(),
     };
-    Ok(first.into_iter().chain(published_end).min().map_or(live.start_offset, |floor| floor.max(live.start_offset)))
+    let first = first_newer(grounds.store, &layout, &files, cutoff_us).await?;
+    // A table that is gone, or was set back, lacks rows that are no older for that.
+    let end = files.last().map_or(i64::MIN, |file| file.end);
+    let mut sealed = known.iter().flat_map(|known| known.files.iter());
+    let lacking = sealed.find(|file| file.end > end && file.ts_us.1 > cutoff_us).map(|file| file.start);
+    let floor = [first, lacking, known.as_ref().map(|known| known.published_end)].into_iter().flatten().min();
+    Ok(floor.map_or(live.start_offset, |floor| floor.max(live.start_offset)))
 }
 
 /// Opens a file for threads that may wait.

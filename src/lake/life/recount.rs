@@ -50,7 +50,7 @@ pub async fn count_anew(grounds: Grounds<'_>, stream: &str, log: &str, changed: 
         None if document.live_log.name == log => document.live_log.clone(),
         None => return Ok(()),
     };
-    let Some(mut table) = Table::open(grounds.store, &found.table()).await? else { return Ok(()) };
+    let Some(mut table) = Table::look(grounds.store, &found.table()).await? else { return Ok(()) };
     let files = table.files_with_columns().await?;
     let (start, end) = (rows[place].start_offset, rows[place].end_offset);
     rows[place] = log_statistics(&layout(stream, &found)?, log, start, end, &files);

@@ -218,7 +218,7 @@ async fn first_kept(grounds: Grounds<'_>, log: &SealedLog, cutoff_us: i64) -> Re
         return Ok(Some(log.start_offset));
     }
     let location = log.table();
-    let Some(mut table) = Table::open(grounds.store, &location).await? else {
+    let Some(mut table) = Table::look(grounds.store, &location).await? else {
         return Err(LifeError::NoTable { location });
     };
     let files = table.files().await?;
@@ -312,7 +312,9 @@ async fn cut_table(
     log: &str,
     floor: i64,
 ) -> Result<Option<u64>, LifeError> {
-    let Some(mut table) = Table::open(grounds.store, location).await? else { return Ok(None) };
+    let Some(mut table) = Table::open_own(grounds.store, location, document.owner.as_ref()).await? else {
+        return Ok(None);
+    };
     table.check_owner(document.owner.as_ref())?;
     // The catalog first: what it knows and the table lacks would be taken for lost, and published again.
     if let Ok(known) = grounds.catalog.find(&document.stream, log) {

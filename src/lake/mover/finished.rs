@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use super::error::MoverError;
-use super::recall;
 use super::shared::Shared;
 use super::stream::{LakeStream, Moved};
 use crate::lake::catalog::{NewFile, Tier};
@@ -64,11 +63,7 @@ pub(super) async fn finished(
     log: &SealedLog,
 ) -> Result<Arc<Moved>, MoverError> {
     let published = log.published.as_deref().unwrap_or_default();
-    let table = match recall::open(shared, stream, &log.name, &log.table()).await? {
-        // Taken for a log without files, one that has lost its hint would count as purged.
-        None => Table::open_unknown(&shared.store, &log.table()).await?,
-        found => found,
-    };
+    let table = Table::open_own(&shared.store, &log.table(), stream.owner.as_ref()).await?;
     let files = match table {
         Some(mut table) => table.files().await?,
         None => Vec::new(),

@@ -85,7 +85,7 @@ pub(super) async fn check_table_first(
         ours.map_or(Ok(()), |table| check_table(stream, &table))
     };
     let settle = |table| check(table).map(|()| journal::note_original(&shared.root, record));
-    let open = || Table::open(&shared.store, &stream.location);
+    let open = || Table::look(&shared.store, &stream.location);
     if stream.is_local() {
         if !journal::may_be_copied(&shared.root, record) {
             return check(open().await.ok().flatten());

@@ -261,7 +261,7 @@ impl Lake {
     /// When the stream is not in the lake or the table cannot be read.
     pub fn table(&self, stream: &str) -> Result<Option<Table>, MoverError> {
         let stream = self.shared.named(stream)?;
-        self.block_on(async { Ok(Table::open(&self.shared.store, &stream.location).await?) })
+        self.block_on(async { Ok(Table::look(&self.shared.store, &stream.location).await?) })
     }
 
     /// Seals everything that is in the journal now, and publishes everything that is sealed and the holes. Where no writer runs,

@@ -266,6 +266,11 @@ async fn lying_about(
     };
     if let Some(table) = slot.as_mut().or(short.as_mut()) {
         found = table.superseded().await?;
+    } else {
+        // Its data may have outlasted it.
+        for uri in shared.catalog.condemned(stream.log)? {
+            found.extend(shared.store.size(&uri).await?.map(|_| uri));
+        }
     }
     if !stream.is_local() {
         let worker = Arc::clone(stream);

@@ -1,16 +1,13 @@
 //! A table that does not have what it had: it was deleted, or an earlier state of it was brought back. What is still here
-//! goes to it once more, and nothing is added behind rows that nobody has. One that has only lost its hint gets that back.
+//! goes to it once more, and nothing is added behind rows that nobody has.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 
 use super::error::MoverError;
 use super::seal::view_numbers;
 use super::shared::{Shared, blocking};
 use super::stream::Moved;
-use crate::lake::catalog::LogView;
 use crate::lake::columns::{Source, describe};
-use crate::lake::data_file::DataFile;
 use crate::lake::steps::step;
 use crate::lake::table::{Table, TableError};
 
@@ -25,51 +22,11 @@ pub(super) async fn find(
     slot: &mut Option<Table>,
 ) -> Result<(), MoverError> {
     if slot.is_none() {
-        let mut table = open(shared, stream, &stream.log_name, &stream.location).await?;
+        let mut table = Table::open_own(&shared.store, &stream.location, stream.owner.as_ref()).await?;
         recall(shared, stream, table.as_mut()).await?;
         *slot = table;
     }
     Ok(())
-}
-
-/// Opens the table of a stream's `log`, which is at `location`. Where the hint is missing, it is written anew if the highest
-/// version names files, and only such as the catalog has for that log: their names are given once, so no other table has them.
-///
-/// # Errors
-/// When something cannot be read or written, or that version is another data root's.
-pub(super) async fn open(
-    shared: &Shared,
-    stream: &Moved,
-    log: &str,
-    location: &str,
-) -> Result<Option<Table>, MoverError> {
-    if let Some(table) = Table::open(&shared.store, location).await? {
-        return Ok(Some(table));
-    }
-    let view = shared.catalog.find(&stream.name, log).ok();
-    let had_table = |view: &Arc<LogView>| view.is_of(&stream.stream_id) && view.files.iter().any(|file| file.published);
-    let Some(view) = view.filter(had_table) else { return Ok(None) };
-    let (table, named) = match highest(shared, location).await {
-        Ok(Some(found)) => found,
-        Err(error) if error.is_transient() => return Err(error.into()),
-        // More than the hint is lost.
-        Ok(None) | Err(_) => return Ok(None),
-    };
-    table.check_owner(stream.owner.as_ref())?;
-    let merged = shared.catalog.intents()?.into_iter().filter(|intent| intent.log == view.id).filter_map(|it| it.file);
-    let known: HashSet<_> = view.files.iter().map(|file| file.uri.clone()).chain(merged.map(|file| file.uri)).collect();
-    if named.is_empty() || named.iter().any(|file| !known.contains(&file.uri)) {
-        return Ok(None);
-    }
-    let table = table.put_hint_back().await?;
-    tracing::warn!(stream = stream.name, table = location, "version-hint.text was missing; it is there again");
-    Ok(table)
-}
-
-async fn highest(shared: &Shared, location: &str) -> Result<Option<(Table, Vec<DataFile>)>, TableError> {
-    let Some(mut table) = Table::open_highest(&shared.store, location).await? else { return Ok(None) };
-    let files = table.files().await?;
-    Ok(Some((table, files)))
 }
 
 /// Makes sure that the table has, now, the files that are copies here and begin at or below `through`: they are about to be the

@@ -8,11 +8,11 @@ use std::time::Duration;
 use super::clean::{SAFETY_AGE, empty_trash, expire, sweep, sweep_here};
 use super::error::MoverError;
 use super::finished::finished;
-use super::recall;
 use super::shared::Shared;
 use super::stream::Moved;
 use crate::lake::documents::{Documents, SealedLog};
 use crate::lake::steps::step;
+use crate::lake::table::Table;
 
 /// Deletes what the finished logs of a stream do not need any more, the last one of a retired stream included. What fails is
 /// tried again at the next such look.
@@ -58,8 +58,9 @@ async fn clear_log(
     // Retention, which cuts tables of finished logs, holds it as well.
     let _rewriting = stream.rewriting.lock().await;
     let location = sealed.map_or_else(|| stream.location.clone(), SealedLog::table);
-    let name = sealed.map_or(&stream.log_name, |log| &log.name);
-    let Some(mut table) = recall::open(shared, stream, name, &location).await? else { return Ok(true) };
+    let Some(mut table) = Table::open_own(&shared.store, &location, stream.owner.as_ref()).await? else {
+        return Ok(true);
+    };
     if table.is_cleared() {
         return Ok(true);
     }

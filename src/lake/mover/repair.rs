@@ -8,7 +8,6 @@ use super::clean::remove;
 use super::error::MoverError;
 use super::evict::{LOCAL_GRACE, due_us};
 use super::publish::commit;
-use super::recall;
 use super::shared::Shared;
 use super::stream::Moved;
 use crate::lake::catalog::{Intent, LogView, NewFile, Tier};
@@ -79,7 +78,7 @@ pub(super) fn conclude(
 async fn settle(shared: &Arc<Shared>, stream: &Arc<Moved>, intent: &Intent) -> Result<bool, MoverError> {
     if let Some(file) = &intent.file {
         // The table was about to be told of it. Only the table knows whether it was.
-        let mut table = recall::open(shared, stream, &stream.log_name, &stream.location).await?;
+        let mut table = Table::open_own(&shared.store, &stream.location, stream.owner.as_ref()).await?;
         let mut known = has(table.as_mut(), file).await?;
         if !known && !stream.is_local() {
             if !intent.is_inherited && Duration::from_micros(now_us().abs_diff(intent.created_us)) < GIVEN_UP {

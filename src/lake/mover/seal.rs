@@ -125,7 +125,7 @@ async fn check_place(shared: &Shared, stream: &Moved) -> Result<(), MoverError> 
     }
     shared.store.check_there(&stream.location)?;
     // What else may be wrong with the table is for publishing to tell of.
-    let table = Table::open(&shared.store, &stream.location).await.ok().flatten();
+    let table = Table::look(&shared.store, &stream.location).await.ok().flatten();
     Ok(table.map_or(Ok(()), |table| table.check_owner(stream.owner.as_ref()))?)
 }
 

@@ -4,6 +4,7 @@ use crate::lake::steps::step;
 use crate::lake::store::{Object, Store};
 
 use super::error::TableError;
+use super::live::Table;
 use super::names;
 use super::properties::RETIRED;
 use super::version;
@@ -69,14 +70,10 @@ pub async fn delete_unnamed(store: &Store, location: &str) -> Result<(), TableEr
 
 /// The URI of the version that has the mark; `None` if there is no version at all.
 async fn marked_version(store: &Store, location: &str) -> Result<Option<String>, TableError> {
-    let current = match version::find(store, location).await? {
-        Some(found) => Some(found.version),
-        // The hint is gone: a deletion that was cut off left the version that it had named.
-        None => version::last(store, location).await?,
-    };
-    let Some(current) = current else { return Ok(None) };
-    if current.metadata.properties().contains_key(RETIRED) {
-        Ok(Some(names::metadata(location, &current.stem)))
+    // A deletion that was cut off may have left only the version that the hint had named.
+    let Some(table) = Table::remains(store, location).await? else { return Ok(None) };
+    if table.properties().contains_key(RETIRED) {
+        Ok(Some(table.metadata_uri()))
     } else {
         Err(TableError::NotRetired { location: location.to_owned() })
     }

@@ -27,56 +27,17 @@ pub struct Table {
     pub(super) version: Version,
     /// The hint does not name `version`.
     pub(super) hint_is_behind: bool,
+    /// There was no hint when it was opened.
+    pub(super) lacks_hint: bool,
     /// The live files of the current snapshot, once they were asked for.
     pub(super) index: Option<Index>,
 }
 
 impl Table {
-    /// Opens the table at `location`; `None` where there is none. Writes nothing.
-    ///
-    /// # Errors
-    /// When the store cannot be read, or the table is damaged or of a kind that this program cannot work with.
-    pub async fn open(store: &Store, location: &str) -> Result<Option<Self>, TableError> {
-        let location = location.trim_end_matches('/').to_owned();
-        let Some(found) = version::find(store, &location).await? else { return Ok(None) };
-        let hint_is_behind = found.version.stem != found.hinted;
-        Ok(Some(Self { store: store.clone(), location, version: found.version, hint_is_behind, index: None }))
-    }
-
-    /// Opens a table of which nothing is known but where it is. `None` only where there never was one with a commit: one that has
-    /// lost its hint would be made anew, and its files taken for leftovers.
-    ///
-    /// # Errors
-    /// As [`Table::open`], and [`TableError::NoHint`].
-    pub async fn open_unknown(store: &Store, location: &str) -> Result<Option<Self>, TableError> {
-        if let Some(table) = Self::open(store, location).await? {
-            return Ok(Some(table));
-        }
-        let location = location.trim_end_matches('/');
-        match version::highest(store, location, |_| true).await?.filter(|stem| names::number(stem) > 0) {
-            Some(stem) => Err(TableError::NoHint { hint: names::hint(location), stem }),
-            None => Ok(None),
-        }
-    }
-
-    /// Opens the highest version at a place that has no hint. Writes nothing: it may be left over from another table, and the
-    /// caller has to know it for its own before [`Table::put_hint_back`].
-    ///
-    /// # Errors
-    /// As [`Table::open`].
-    pub async fn open_highest(store: &Store, location: &str) -> Result<Option<Self>, TableError> {
-        let location = location.trim_end_matches('/').to_owned();
-        let Some(version) = version::last(store, &location).await? else { return Ok(None) };
-        Ok(Some(Self { store: store.clone(), location, version, hint_is_behind: true, index: None }))
-    }
-
-    /// Writes a hint that names this version, unless there is one by now, and opens the table that is there then.
-    ///
-    /// # Errors
-    /// As [`Table::open`], or when the hint cannot be written.
-    pub async fn put_hint_back(self) -> Result<Option<Self>, TableError> {
-        self.store.put_if_absent(&names::hint(&self.location), self.version.stem.into()).await?;
-        Self::open(&self.store, &self.location).await
+    /// The table at a version that its hint names.
+    pub(super) fn at(store: &Store, location: &str, version: Version) -> Self {
+        let (store, location) = (store.clone(), location.to_owned());
+        Self { store, location, version, hint_is_behind: false, lacks_hint: false, index: None }
     }
 
     /// Creates a table. Two that create the same table at the same time do not both succeed.
@@ -100,7 +61,7 @@ impl Table {
             Placed::Taken => return Err(exists()),
         }
         let version = Version { stem, metadata };
-        Ok(Self { store: store.clone(), location, version, hint_is_behind: false, index: Some(Index::default()) })
+        Ok(Self { index: Some(Index::default()), ..Self::at(store, &location, version) })
     }
 
     /// Opens the table that `spec` describes, or creates it.

@@ -11,6 +11,7 @@ mod index;
 mod live;
 mod manifests;
 mod names;
+mod open;
 mod properties;
 mod purge;
 mod replace;

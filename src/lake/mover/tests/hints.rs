@@ -1,10 +1,12 @@
 //! Tables whose `version-hint.text` has gone.
 
+use std::fs::File;
 use std::path::PathBuf;
+use std::time::SystemTime;
 
-use super::purge::{eager, erase, next_log};
+use super::purge::{data_files, eager, erase, next_log};
 use super::*;
-use crate::lake::life::Root;
+use crate::lake::life::{Passed, Root, cutting_pass};
 use crate::lake::table::{Table, TableError};
 
 fn metadata(root: &Path) -> PathBuf {
@@ -13,6 +15,10 @@ fn metadata(root: &Path) -> PathBuf {
 
 fn lose_hint(root: &Path) {
     std::fs::remove_file(metadata(root).join("version-hint.text")).expect("removed");
+}
+
+fn lose_metadata(root: &Path) {
+    std::fs::remove_dir_all(metadata(root)).expect("removed");
 }
 
 /// Publishes ids from 1 on, a hundred with each of so many commits, and tells the UUID of the table.
@@ -41,40 +47,87 @@ fn a_table_goes_on_as_the_one_that_it_was() {
 }
 
 #[test]
-fn a_version_that_another_table_has_left_is_not_taken_for_it() {
+fn of_two_tables_at_one_place_none_is_chosen() {
     let [dir, other] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+    published(other.path(), 3);
     published(dir.path(), 1);
-    let foreign = published(other.path(), 3);
     for entry in std::fs::read_dir(metadata(other.path())).expect("listed").flatten() {
-        std::fs::copy(entry.path(), metadata(dir.path()).join(entry.file_name())).expect("copied");
+        let copy = metadata(dir.path()).join(entry.file_name());
+        std::fs::copy(entry.path(), &copy).expect("copied");
+        File::open(copy).and_then(|file| file.set_modified(SystemTime::UNIX_EPOCH)).expect("made older");
     }
     lose_hint(dir.path());
-    append(dir.path(), &[], 101..111);
-    let mut here = rig(dir.path(), &[], None, true);
-    here.flush();
-    assert_ne!(first_table(&here).uuid(), foreign);
-    assert_eq!(here.table_rows(), 110);
+    append(dir.path(), &[], 101..311);
+    let flushed = rig(dir.path(), &[], None, true).lake.flush("t");
+    assert!(matches!(flushed, Err(MoverError::Table(TableError::NoHint { .. }))), "{flushed:?}");
 }
 
 #[test]
-fn a_finished_log_is_purged_or_says_why_not() {
-    for is_known in [true, false] {
+fn what_a_deleted_table_has_left_is_not_in_the_way() {
+    let [dir, other] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+    let deleted = published(other.path(), 2);
+    let version = first_table(&rig(other.path(), &[], None, true)).metadata_uri();
+    let version = Path::new(version.strip_prefix("file://").expect("a file"));
+    drop(rig(dir.path(), &[], None, true));
+    std::fs::create_dir_all(metadata(dir.path())).expect("made");
+    std::fs::copy(version, metadata(dir.path()).join(version.file_name().expect("a name"))).expect("copied");
+    drop(other);
+    assert_ne!(published(dir.path(), 1), deleted);
+}
+
+#[test]
+fn a_finished_log_is_purged() {
+    let dir = tempfile::tempdir().expect("a directory");
+    published(dir.path(), 2);
+    next_log(&mut Root::open(dir.path(), &LakeSettings::default()).expect("opens"));
+    erase(dir.path(), &[], vec![7]);
+    let here = rig_with(dir.path(), &[], None, true, eager());
+    lose_hint(dir.path());
+    here.lake.purge("t").expect("purged");
+    assert_eq!(here.lake.block_on(first_table(&here).row_count()).expect("counted"), 199);
+}
+
+#[test]
+fn an_erasure_is_not_purged_while_a_file_has_its_rows() {
+    for lose in [lose_hint, lose_metadata] {
+        let dir = tempfile::tempdir().expect("a directory");
+        published(dir.path(), 1);
+        erase(dir.path(), &[], (1..101).collect());
+        assert!(rig(dir.path(), &[], None, true).lake.purge("t").expect("purged"), "its file waits to be deleted");
+        lose(dir.path());
+        assert!(rig(dir.path(), &[], None, true).lake.purge("t").expect("purged"), "it still does");
+        assert_eq!(data_files(dir.path()).len(), 1);
+    }
+}
+
+#[test]
+fn retention_cuts_off_no_row_before_its_time() {
+    for lose in [lose_hint, lose_metadata] {
         let dir = tempfile::tempdir().expect("a directory");
         published(dir.path(), 2);
-        next_log(&mut Root::open(dir.path(), &LakeSettings::default()).expect("opens"));
-        erase(dir.path(), &[], vec![7]);
-        let here = rig_with(dir.path(), &[], None, true, eager());
-        if !is_known {
-            // As in a data root that has restored the stream.
-            here.lake.catalog().remove_log(here.lake.catalog().find("t", "t").expect("there").id).expect("forgotten");
-        }
-        lose_hint(dir.path());
-        let purged = here.lake.purge("t");
-        if is_known {
-            purged.expect("purged");
-            assert_eq!(here.lake.block_on(first_table(&here).row_count()).expect("counted"), 199);
-        } else {
-            assert!(matches!(purged, Err(MoverError::Table(TableError::NoHint { .. }))), "{purged:?}");
-        }
+        Root::open(dir.path(), &LakeSettings::default()).expect("opens").retain("t", Some(3_600_000_000)).expect("set");
+        lose(dir.path());
+        let here = rig(dir.path(), &[], None, true);
+        let now_us = here.lake.view("t").expect("there").files[1].ts_us.1;
+        let passed = here.lake.block_on(cutting_pass(here.lake.shared().grounds(), "t", now_us)).expect("looked");
+        assert_eq!(passed, Passed::Nothing);
     }
+}
+
+#[test]
+fn a_journal_that_is_behind_it_is_told() {
+    let [dir, later] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+    published(dir.path(), 1);
+    published(later.path(), 2);
+    lose_metadata(dir.path());
+    std::fs::create_dir(metadata(dir.path())).expect("made");
+    for entry in std::fs::read_dir(metadata(later.path())).expect("listed").flatten() {
+        std::fs::copy(entry.path(), metadata(dir.path()).join(entry.file_name())).expect("copied");
+    }
+    lose_hint(dir.path());
+    let (journal, record) = journal(dir.path(), &[]);
+    let document = documents::ensure(journal.root(), &record, &documents::Declared::default()).expect("documents");
+    let lake = Lake::open(journal.root(), journal.path(), &LakeSettings::default()).expect("opens");
+    let added = add(&lake, &record, &document.live_log, true, settings());
+    assert!(matches!(added, Err(MoverError::Behind { .. })), "{added:?}");
 }

@@ -188,8 +188,7 @@ async fn named_by_versions(directory: &Path) -> HashSet<String> {
         let bytes = store.get(&uri).await.expect("read").expect("there");
         let version = Version { stem: stem.to_owned(), metadata: decode(&location, &uri, bytes).await.expect("good") };
         let list = version.metadata.current_snapshot().map(|snapshot| file_name(snapshot.manifest_list()));
-        let mut pinned =
-            Table { store: store.clone(), location: location.clone(), version, hint_is_behind: false, index: None };
+        let mut pinned = Table::at(&store, &location, version);
         let index = pinned.index().await.expect("whole");
         all.extend(index.files.iter().map(|file| file_name(&file.uri)));
         all.extend(index.manifests.iter().map(|manifest| file_name(&manifest.manifest_path)));
