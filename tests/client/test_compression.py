@@ -54,9 +54,10 @@ class Compression(Case):
 
     async def test_a_subscriber_too_slow_goes_on_from_the_log_and_comes_back(self):
         slow = {**stream("r", A), "slow": "replay", "max_backlog": 100}
-        async with Broker(slow, compression=True) as broker:
+        # Who does not read sees no ping and no pong, for however long a busy machine takes.
+        async with Broker(slow, compression=True, keepalive_ping_s=600) as broker:
             uri = broker.uri("r")
-            async with sc.connect(uri, compression="deflate") as late, sc.publish(uri) as pub:
+            async with sc.connect(uri, compression="deflate", ping_interval=None) as late, sc.publish(uri) as pub:
                 for i in range(1, 200_001, 1_000):
                     await pub.send_many([tick(n) for n in range(i, i + 1_000)])
                 got = [(await late.recv())[0] for _ in range(200_000)]
