@@ -126,6 +126,11 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     for home in places(wanted).iter().filter_map(|place| local_path(place)) {
         check_buffer(&home, &live.name, live.start_offset.max(last + 1), wanted)?;
     }
+    // What cannot be opened is told before the other server has lost a table.
+    let mut older = Vec::new();
+    for (prefix, log) in document.tables().filter(|(_, log)| *log != live.name) {
+        older.extend(Table::open(estate.grounds.store, &below(prefix, log)).await?);
+    }
     let exhausted = || LifeError::Exhausted { stream: stream.to_owned() };
     // A log that begins now was never written by anybody else.
     let begins = resumes && table.is_none();
@@ -139,10 +144,8 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     table.take_over(&Commit { issued_through, writer_epoch, owner: Some(owner.clone()), ..Commit::default() }).await?;
     step("table taken over");
     // Those of older logs as well: rows are purged and cut off there, and those that are dropped are deleted.
-    for (prefix, log) in document.tables().filter(|(_, log)| *log != live.name) {
-        if let Some(mut table) = Table::open(estate.grounds.store, &below(prefix, log)).await? {
-            table.take_over(&Commit { writer_epoch, owner: Some(owner.clone()), ..Commit::default() }).await?;
-        }
+    for mut table in older {
+        table.take_over(&Commit { writer_epoch, owner: Some(owner.clone()), ..Commit::default() }).await?;
     }
     step("older tables taken over");
     // Only now: the other server may have published until this moment.

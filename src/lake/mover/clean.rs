@@ -17,7 +17,7 @@ use crate::lake::catalog::Trash;
 use crate::lake::columns::UNFINISHED_SUFFIX;
 use crate::lake::life::{LifeError, Passed, cutting_pass, deletion_pass, retention};
 use crate::lake::store::StoreError;
-use crate::lake::table::{Expire, Sweep, Swept};
+use crate::lake::table::{Expire, Sweep, Swept, Table};
 use crate::telemetry::now_us;
 
 /// Files that are deleted in one pass, at most.
@@ -121,6 +121,10 @@ pub(super) async fn sweep_all(
 /// before that has its name: so the catalog is asked once more when the files have been listed.
 pub(super) async fn sweep(shared: &Arc<Shared>, stream: &Arc<Moved>, dry_run: bool) -> Result<Swept, MoverError> {
     let mut slot = stream.table.lock().await;
+    if dry_run && slot.is_none() {
+        // A hint that is missing is told, and not written.
+        Table::open(&shared.store, &stream.location).await?;
+    }
     super::recall::find(shared, stream, &mut slot).await?;
     let Some(table) = slot.as_mut() else { return Ok(Swept::default()) };
     table.check_owner(stream.owner.as_ref())?;
@@ -135,7 +139,7 @@ pub(super) async fn sweep(shared: &Arc<Shared>, stream: &Arc<Moved>, dry_run: bo
 }
 
 /// The URIs of the files of a log that are noted, in use, or waiting to be deleted; asked for in the order in which they become that.
-fn claimed(shared: &Shared, stream: &Moved) -> Result<HashSet<String>, MoverError> {
+pub(super) fn claimed(shared: &Shared, stream: &Moved) -> Result<HashSet<String>, MoverError> {
     let noted = shared.catalog.intents()?.into_iter().filter(|intent| intent.log == stream.log);
     let mut uris: HashSet<String> = noted.map(|intent| stream.uri(intent.tier, &intent.path)).collect();
     uris.extend(stream.view(&shared.catalog)?.files.iter().map(|file| file.uri.clone()));

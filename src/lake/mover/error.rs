@@ -74,6 +74,17 @@ pub enum MoverError {
         /// The file.
         uri: String,
     },
+    /// A table has gone, and files of it have not.
+    #[error(
+        "there is no table at {location} that can be read, and {uri} may have rows that were erased; bring the table's metadata \
+         back, or delete the files that it has left"
+    )]
+    Outlasted {
+        /// The table.
+        location: String,
+        /// One of the files.
+        uri: String,
+    },
     /// The data root is older than the table.
     #[error(
         "the table {location} knows of offsets up to {issued}, and the next row here gets {end}: this data root was put back from \

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 
-use super::clean::{empty_trash, expire, list, sweep_here};
+use super::clean::{claimed, empty_trash, expire, list, sweep_here};
 use super::error::MoverError;
 use super::finished::{self, Finished};
 use super::publish::{commit, open, publish};
@@ -258,20 +258,15 @@ async fn lying_about(
     stream: &Arc<Moved>,
     slot: &mut Option<Table>,
 ) -> Result<Vec<String>, MoverError> {
-    let mut found = Vec::new();
     // One that has lost rows is looked through all the same, and not kept for others to add to.
     let mut short = match super::recall::find(shared, stream, slot).await {
         Err(MoverError::Lost { .. }) => Table::open(&shared.store, &stream.location).await?,
         opened => opened.map(|()| None)?,
     };
-    if let Some(table) = slot.as_mut().or(short.as_mut()) {
-        found = table.superseded().await?;
-    } else {
-        // Its data may have outlasted it.
-        for uri in shared.catalog.condemned(stream.log)? {
-            found.extend(shared.store.size(&uri).await?.map(|_| uri));
-        }
-    }
+    let mut found = match slot.as_mut().or(short.as_mut()) {
+        Some(table) => table.superseded().await?,
+        None => without_table(shared, stream).await?,
+    };
     if !stream.is_local() {
         let worker = Arc::clone(stream);
         let here = blocking(move || {
@@ -284,4 +279,20 @@ async fn lying_about(
         found.extend(here.await?.into_iter().filter(|uri| uri.ends_with(".parquet")));
     }
     Ok(found)
+}
+
+/// The data files at a place that has no table, all of which the catalog has to know: others have outlasted their table, and
+/// nobody would look into them or delete them.
+async fn without_table(shared: &Shared, stream: &Moved) -> Result<Vec<String>, MoverError> {
+    let (mut listing, mut found) = (shared.store.list(&format!("{}/data", stream.location))?, Vec::new());
+    while let page = listing.next_page().await?
+        && !page.is_empty()
+    {
+        found.extend(page.into_iter().map(|object| object.uri).filter(|uri| uri.ends_with(".parquet")));
+    }
+    let known = claimed(shared, stream)?;
+    match found.iter().find(|uri| !known.contains(*uri)) {
+        Some(uri) => Err(MoverError::Outlasted { location: stream.location.clone(), uri: uri.clone() }),
+        None => Ok(found),
+    }
 }

@@ -37,11 +37,13 @@ impl Table {
     /// As [`Table::look`]. Without a hint [`TableError::Owned`], and [`TableError::NoHint`] if a lower version was written later
     /// than the highest: then two tables may be at the place.
     pub async fn open_own(store: &Store, location: &str, owner: Option<&Owner>) -> Result<Option<Self>, TableError> {
-        let table = match Self::look(store, location).await? {
+        let table = match Self::remains(store, location).await? {
             Some(table) if table.lacks_hint => table,
             other => return Ok(other),
         };
+        // Even one without a row keeps others out.
         table.check_owner(owner)?;
+        let Some(table) = table.whole().await? else { return Ok(None) };
         let written_ms = store.head(&table.metadata_uri()).await?.map_or(i64::MIN, |object| object.modified_ms);
         let later = version::highest(store, &table.location, |object| object.modified_ms > written_ms + ROUNDING_MS);
         if later.await?.is_some() {
@@ -53,19 +55,14 @@ impl Table {
     }
 
     /// Opens the table at `location` to be read, with or without a hint. Without, it is the highest version, if that has a snapshot
-    /// whose manifests are there: what a deletion leaves, or what arrives after one, is no table. Writes nothing.
+    /// whose manifests can be read: what a deletion leaves, or what arrives after one, is no table. Writes nothing.
     ///
     /// # Errors
     /// When the store cannot be read, or the table is damaged or of a kind that this program cannot work with.
     pub async fn look(store: &Store, location: &str) -> Result<Option<Self>, TableError> {
-        let mut table = match Self::remains(store, location).await? {
-            Some(table) if table.lacks_hint => table,
-            other => return Ok(other),
-        };
-        match table.index().await.map(drop) {
-            Ok(()) => Ok(table.current_snapshot().is_some().then_some(table)),
-            Err(TableError::Store(error)) if !error.is_not_found() => Err(error.into()),
-            Err(_) => Ok(None),
+        match Self::remains(store, location).await? {
+            Some(table) if table.lacks_hint => table.whole().await,
+            other => Ok(other),
         }
     }
 
@@ -99,6 +96,15 @@ impl Table {
             self.store.put_if_absent(&names::hint(&self.location), self.version.stem.clone().into()).await?;
         }
         Ok(())
+    }
+
+    /// Itself, if it has a snapshot whose manifests can be read.
+    async fn whole(mut self) -> Result<Option<Self>, TableError> {
+        match self.index().await.map(drop) {
+            Ok(()) => Ok(self.current_snapshot().is_some().then_some(self)),
+            Err(TableError::Store(error)) if !error.is_not_found() => Err(error.into()),
+            Err(_) => Ok(None),
+        }
     }
 
     fn hinted(self) -> Result<Self, TableError> {

@@ -6,7 +6,8 @@ use std::time::SystemTime;
 
 use super::purge::{data_files, eager, erase, next_log};
 use super::*;
-use crate::lake::life::{Passed, Root, cutting_pass};
+use crate::lake::life::{Passed, Root, Wanted, cutting_pass};
+use crate::lake::store::local_uri;
 use crate::lake::table::{Table, TableError};
 
 fn metadata(root: &Path) -> PathBuf {
@@ -88,16 +89,45 @@ fn a_finished_log_is_purged() {
 }
 
 #[test]
+fn a_restore_that_misses_the_hint_of_a_finished_log_takes_nothing_over() {
+    let [dir, other] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+    published(dir.path(), 1);
+    next_log(&mut Root::open(dir.path(), &LakeSettings::default()).expect("opens"));
+    append(dir.path(), &[], 101..111);
+    rig(dir.path(), &[], None, true).flush();
+    lose_hint(dir.path());
+    let (mut root, from) = (Root::open(other.path(), &LakeSettings::default()).expect("opens"), local_uri(dir.path()));
+    let refusal = root.restore(&Wanted::plain("t", &from)).expect_err("refused").to_string();
+    assert!(refusal.contains("version-hint.text is missing"), "{refusal}");
+    let live = rig(dir.path(), &[], None, true).lake.table("t").expect("opens").expect("a table");
+    assert_eq!(live.owner(), None);
+}
+
+#[test]
 fn an_erasure_is_not_purged_while_a_file_has_its_rows() {
-    for lose in [lose_hint, lose_metadata] {
-        let dir = tempfile::tempdir().expect("a directory");
-        published(dir.path(), 1);
-        erase(dir.path(), &[], (1..101).collect());
-        assert!(rig(dir.path(), &[], None, true).lake.purge("t").expect("purged"), "its file waits to be deleted");
-        lose(dir.path());
-        assert!(rig(dir.path(), &[], None, true).lake.purge("t").expect("purged"), "it still does");
-        assert_eq!(data_files(dir.path()).len(), 1);
-    }
+    let dir = tempfile::tempdir().expect("a directory");
+    published(dir.path(), 1);
+    erase(dir.path(), &[], (1..101).collect());
+    let waits = || rig(dir.path(), &[], None, true).lake.purge("t");
+    assert!(waits().expect("purged"), "its file waits to be deleted");
+    lose_hint(dir.path());
+    assert!(waits().expect("purged"), "it still does");
+    lose_metadata(dir.path());
+    let refusal = waits().expect_err("nobody would delete it").to_string();
+    let [file] = &data_files(dir.path())[..] else { panic!("one file has the rows") };
+    assert!(refusal.contains(file.to_str().expect("UTF-8")), "{refusal}");
+    std::fs::remove_file(file).expect("removed");
+    assert!(!waits().expect("purged"));
+}
+
+#[test]
+fn a_dry_run_writes_no_hint() {
+    let dir = tempfile::tempdir().expect("a directory");
+    published(dir.path(), 1);
+    lose_hint(dir.path());
+    let here = rig(dir.path(), &[], None, true);
+    let swept = here.lake.block_on(clean::sweep_all(&here.lake.shared(), &here.lake.moved("t"), true));
+    assert!(matches!(swept, Err(MoverError::Table(TableError::NoHint { .. }))), "{swept:?}");
 }
 
 #[test]
