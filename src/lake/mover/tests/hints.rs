@@ -22,6 +22,17 @@ fn lose_metadata(root: &Path) {
     std::fs::remove_dir_all(metadata(root)).expect("removed");
 }
 
+/// Copies the files of one root's table to those of another's, and tells where they are.
+fn copy_metadata(from: &Path, to: &Path) -> Vec<PathBuf> {
+    let mut copies = Vec::new();
+    for entry in std::fs::read_dir(metadata(from)).expect("listed").flatten() {
+        let copy = metadata(to).join(entry.file_name());
+        std::fs::copy(entry.path(), &copy).expect("copied");
+        copies.push(copy);
+    }
+    copies
+}
+
 /// Publishes ids from 1 on, a hundred with each of so many commits, and tells the UUID of the table.
 fn published(root: &Path, commits: i64) -> String {
     for start in (1..commits * 100).step_by(100) {
@@ -52,9 +63,7 @@ fn of_two_tables_at_one_place_none_is_chosen() {
     let [dir, other] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
     published(other.path(), 3);
     published(dir.path(), 1);
-    for entry in std::fs::read_dir(metadata(other.path())).expect("listed").flatten() {
-        let copy = metadata(dir.path()).join(entry.file_name());
-        std::fs::copy(entry.path(), &copy).expect("copied");
+    for copy in copy_metadata(other.path(), dir.path()) {
         File::open(copy).and_then(|file| file.set_modified(SystemTime::UNIX_EPOCH)).expect("made older");
     }
     lose_hint(dir.path());
@@ -151,9 +160,7 @@ fn a_journal_that_is_behind_it_is_told() {
     published(later.path(), 2);
     lose_metadata(dir.path());
     std::fs::create_dir(metadata(dir.path())).expect("made");
-    for entry in std::fs::read_dir(metadata(later.path())).expect("listed").flatten() {
-        std::fs::copy(entry.path(), metadata(dir.path()).join(entry.file_name())).expect("copied");
-    }
+    copy_metadata(later.path(), dir.path());
     lose_hint(dir.path());
     let (journal, record) = journal(dir.path(), &[]);
     let document = documents::ensure(journal.root(), &record, &documents::Declared::default()).expect("documents");
