@@ -107,7 +107,10 @@ impl Session {
         match request {
             Request::Create { location, schema, sort_by, arrow_schema } => {
                 let spec = TableSpec { location, schema: *schema, sort_by, arrow_schema, properties: BTreeMap::new() };
-                self.table = Some(Table::open_or_create(&self.store, &spec).await?);
+                self.table = Some(match Table::open(&self.store, &spec.location).await? {
+                    Some(table) => table,
+                    None => Table::create_or_open(&self.store, &spec).await?,
+                });
                 self.state().await
             }
             Request::Open { location } => {

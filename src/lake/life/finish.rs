@@ -36,7 +36,7 @@ pub(super) async fn finish(
     let layout = layout(&record.name, live)?;
     let mut table = match Table::open_own(estate.grounds.store, &live.table(), document.owner.as_ref()).await? {
         Some(table) => table,
-        None => Table::open_or_create(estate.grounds.store, &table_spec(&layout, live)?).await?,
+        None => Table::create_or_open(estate.grounds.store, &table_spec(&layout, live)?).await?,
     };
     table.check_owner(document.owner.as_ref())?;
     step("table there");

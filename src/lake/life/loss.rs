@@ -62,7 +62,7 @@ pub(super) async fn mend(
         holes.push(Hole { first: end, end: next_offset, marker: None });
         let mut table = match table {
             Some(table) => table,
-            None => Table::open_or_create(grounds.store, &table_spec(&layout, live)?).await?,
+            None => Table::create_or_open(grounds.store, &table_spec(&layout, live)?).await?,
         };
         // Somebody else's takes no rows from here.
         if table.check_owner(current.document.owner.as_ref()).is_ok() {

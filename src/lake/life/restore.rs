@@ -138,7 +138,7 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     let layout = layout(stream, live)?;
     let mut table = match table {
         Some(table) => table,
-        None => Table::open_or_create(estate.grounds.store, &table_spec(&layout, live)?).await?,
+        None => Table::create_or_open(estate.grounds.store, &table_spec(&layout, live)?).await?,
     };
     let (issued_through, writer_epoch) = (Some(next_offset - 1), Some(estate.grounds.catalog.writer_epoch()));
     table.take_over(&Commit { issued_through, writer_epoch, owner: Some(owner.clone()), ..Commit::default() }).await?;

@@ -103,7 +103,7 @@ pub(super) async fn open<'a>(
     recall::find(shared, stream, slot).await?;
     let table = match slot.take() {
         Some(table) => table,
-        None => Table::open_or_create(&shared.store, &stream.table_spec()?).await?,
+        None => Table::create_or_open(&shared.store, &stream.table_spec()?).await?,
     };
     Ok(slot.insert(table))
 }

@@ -64,14 +64,11 @@ impl Table {
         Ok(Self { index: Some(Index::default()), ..Self::at(store, &location, version) })
     }
 
-    /// Opens the table that `spec` describes, or creates it.
+    /// Creates the table that `spec` describes where the caller has found none, or opens the one that was made there since.
     ///
     /// # Errors
-    /// As [`Table::open`] and [`Table::create`].
-    pub async fn open_or_create(store: &Store, spec: &TableSpec) -> Result<Self, TableError> {
-        if let Some(table) = Self::open(store, &spec.location).await? {
-            return Ok(table);
-        }
+    /// As [`Table::create`] and [`Table::open`].
+    pub async fn create_or_open(store: &Store, spec: &TableSpec) -> Result<Self, TableError> {
         match Self::create(store, spec).await {
             Err(TableError::Exists { location }) => {
                 Self::open(store, &location).await?.ok_or(TableError::Missing { location })

@@ -24,7 +24,7 @@ async fn a_new_table_is_empty_and_made_once() {
     let mut made = table(dir.path()).await;
     assert_eq!((made.extent().await.expect("read"), made.version_number()), (None, 0));
     assert!(matches!(Table::create(&store, &spec(dir.path())).await, Err(TableError::Exists { .. })));
-    let mut again = Table::open_or_create(&store, &spec(dir.path())).await.expect("opened");
+    let mut again = Table::create_or_open(&store, &spec(dir.path())).await.expect("opened");
     assert_eq!(again.metadata_uri(), made.metadata_uri());
     assert_eq!(again.files().await.expect("read"), []);
     assert_eq!(again.sort_by(), Some(vec!["name".to_owned()]));
