@@ -201,6 +201,17 @@ pub enum BrokerError {
     /// A thread did not start.
     #[error("a thread cannot start: {0}; raise the limit on processes (`ulimit -u`, TasksMax=, docker --pids-limit)")]
     Thread(std::io::Error),
+    /// There is no room for all threads.
+    #[error(
+        "the broker needs room for {needed} threads, and cannot start as many: {source}; raise the limit on processes (`ulimit -u`, \
+         TasksMax=, docker --pids-limit)"
+    )]
+    Threads {
+        /// How many, beside those that the process has.
+        needed: usize,
+        /// What the system said.
+        source: std::io::Error,
+    },
     /// A shard ended by itself.
     #[error("shard {shard} ended: {detail}")]
     Shard {

@@ -1,4 +1,7 @@
-//! What the system lets the process have: descriptors and locked memory.
+//! What the system lets the process have: descriptors, locked memory and threads.
+
+use std::sync::RwLock;
+use std::thread;
 
 use super::error::BrokerError;
 
@@ -10,6 +13,15 @@ const SHARD_LOCKED_BYTES: u64 = 340 << 10;
 
 /// What a shard has open: five rings, a listener, three things to wake it, the file that it sends from, and a connection too many.
 const SHARD_DESCRIPTORS: u64 = 11;
+
+/// The executor of a shard, and the thread that glommio keeps beside it.
+const SHARD_THREADS: usize = 2;
+
+/// The threads beside those of shards and readers: half of them are always there, the others come for work that blocks.
+const OTHER_THREADS: usize = 22;
+
+/// Enough for a thread that only waits.
+const WAITING_STACK_BYTES: usize = 64 << 10;
 
 /// The limit of locked memory that a process with this many shards needs.
 #[must_use]
@@ -29,6 +41,26 @@ pub(super) fn raise(shards: usize) -> Result<(), BrokerError> {
         }
         _ => Ok(()),
     }
+}
+
+/// Makes sure that the threads of a broker can be there at once, by starting as many: what is left of a limit depends on the user's
+/// other processes and on every control group above. glommio and tokio panic where they get no thread, some of them only at a request.
+///
+/// # Errors
+/// When they cannot.
+pub(super) fn try_threads(shards: usize, readers: usize) -> Result<(), BrokerError> {
+    let needed = shards * SHARD_THREADS + readers + OTHER_THREADS;
+    let gate = RwLock::new(());
+    thread::scope(|scope| {
+        let closed = gate.write();
+        let start =
+            |_| thread::Builder::new().stack_size(WAITING_STACK_BYTES).spawn_scoped(scope, || drop(gate.read()));
+        let started: Vec<_> = (0..needed).map(start).collect();
+        drop(closed);
+        // A scope does not wait until the system has its threads back.
+        started.into_iter().try_for_each(|thread| thread.map(|thread| drop(thread.join())))
+    })
+    .map_err(|source| BrokerError::Threads { needed, source })
 }
 
 /// How many connections leave descriptors for the journal, for files and for buckets; nothing if the system does not tell.

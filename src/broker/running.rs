@@ -101,6 +101,10 @@ impl Broker {
         let config = &Config { memory: memory::bounds(config, shards), ..config.clone() };
         memory::report(&config.memory);
         limits::raise(shards)?;
+        let reader_threads = config
+            .reader_threads
+            .map_or_else(|| plan.background.len().clamp(1, MOST_READERS), |threads| threads as usize);
+        limits::try_threads(shards, reader_threads)?;
         if let Some(most) = limits::connections(shards).filter(|most| *most < config.max_connections as usize) {
             tracing::info!(most, "the limit of open files leaves room for fewer connections than max_connections");
         }
@@ -128,9 +132,7 @@ impl Broker {
         let readers = Readers::start(
             &path,
             &lake.archive(),
-            config
-                .reader_threads
-                .map_or_else(|| plan.background.len().clamp(1, MOST_READERS), |threads| threads as usize),
+            reader_threads,
             {
                 let (plan, core) = (plan.clone(), journal.core());
                 move || {

@@ -350,7 +350,9 @@ fn encode(writers: &mut [ArrowColumnWriter], batch: &RecordBatch, threads: usize
         Ok::<_, ParquetError>(())
     };
     std::thread::scope(|scope| {
-        let others: Vec<_> = (1..threads).map(|_| scope.spawn(work)).collect();
+        // The columns of one that cannot start are left to the others.
+        let start = |_| std::thread::Builder::new().spawn_scoped(scope, work).ok();
+        let others: Vec<_> = (1..threads).map_while(start).collect();
         let own = work();
         others.into_iter().map(|thread| thread.join().unwrap_or_else(|_| Err(panicked()))).fold(own, Result::and)
     })

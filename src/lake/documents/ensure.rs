@@ -87,7 +87,7 @@ fn wait<T: Send>(
             runtime.shutdown_background();
             Ok(outcome)
         };
-        match scope.spawn(wait).join() {
+        match std::thread::Builder::new().spawn_scoped(scope, wait).map_err(failed)?.join() {
             Ok(outcome) => outcome.map_err(failed)?.unwrap_or_else(|_| Err(silent().into())),
             Err(panic) => std::panic::resume_unwind(panic),
         }

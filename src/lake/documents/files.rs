@@ -104,7 +104,7 @@ pub(in crate::lake) fn at_home<T: Send>(work: impl Future<Output = T> + Send) ->
     }
     std::thread::scope(|scope| {
         let wait = || Ok(Builder::new_current_thread().enable_time().build()?.block_on(work));
-        match scope.spawn(wait).join() {
+        match std::thread::Builder::new().spawn_scoped(scope, wait)?.join() {
             Ok(outcome) => outcome,
             Err(panic) => std::panic::resume_unwind(panic),
         }
