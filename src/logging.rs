@@ -1,9 +1,12 @@
 //! Structured logs on standard error: text for a person at a terminal, one JSON object a line for everybody else.
 
+use std::fs::File;
 use std::io::{self, IsTerminal, Write};
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::sync::Mutex;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
 
 use tracing_subscriber::EnvFilter;
 
@@ -28,27 +31,67 @@ fn stays_full(output: &impl AsRawFd, for_ms: i32) -> bool {
 }
 
 /// Standard error, whose reader cannot stop the process by not reading. There is no queue: what was logged survives a kill.
-#[derive(Default)]
 struct Impatient {
+    /// Standard error once more, if it is a terminal: one that says it has room may have it for a byte, and keep a writer for the rest.
+    terminal: Option<File>,
     is_stalled: bool,
     /// Whether a line was begun and not ended.
     is_torn: bool,
 }
 
 impl Impatient {
+    fn new() -> Self {
+        Self { terminal: own_terminal(), is_stalled: false, is_torn: false }
+    }
+
     fn write_line(&mut self, line: &[u8]) -> io::Result<()> {
-        let end_of_last = self.is_torn.then_some(&b"\n"[..]);
-        // A pipe with any room takes a piece of this size at once.
-        for piece in end_of_last.into_iter().chain(line.chunks(libc::PIPE_BUF)) {
-            self.is_stalled = stays_full(&io::stderr(), if self.is_stalled { 0 } else { PATIENCE_MS });
-            if self.is_stalled {
-                return Err(io::ErrorKind::WouldBlock.into());
+        for mut rest in [if self.is_torn { &b"\n"[..] } else { &[] }, line] {
+            while !rest.is_empty() {
+                // A pipe with any room takes a piece of this size at once.
+                let written = self.write_some(&rest[..rest.len().min(libc::PIPE_BUF)])?;
+                self.is_torn = !rest[..written].ends_with(b"\n");
+                rest = &rest[written..];
             }
-            io::stderr().write_all(piece)?;
-            self.is_torn = !piece.ends_with(b"\n");
         }
         Ok(())
     }
+
+    /// Writes at least a byte.
+    fn write_some(&mut self, piece: &[u8]) -> io::Result<usize> {
+        let (began, patience_ms) = (Instant::now(), if self.is_stalled { 0 } else { PATIENCE_MS });
+        while !stays_full(&io::stderr(), patience_ms) {
+            let written = match &mut self.terminal {
+                Some(terminal) => terminal.write(piece),
+                None => io::stderr().write_all(piece).map(|()| piece.len()),
+            };
+            match written {
+                Ok(0) => break,
+                // Somebody else writes to it, or there is too little room for the end of a line.
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock && self.terminal.is_some() => {
+                    if began.elapsed().as_millis() >= patience_ms as u128 {
+                        break;
+                    }
+                    std::thread::sleep(Duration::from_millis(1));
+                }
+                written => {
+                    self.is_stalled = false;
+                    return written;
+                }
+            }
+        }
+        self.is_stalled = true;
+        Err(io::ErrorKind::WouldBlock.into())
+    }
+}
+
+/// The terminal of standard error, opened so that it never waits. The descriptor that is there shares such a flag with the shell.
+fn own_terminal() -> Option<File> {
+    let open = |path| File::options().write(true).custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY).open(path).ok();
+    // SAFETY: the call takes a number only.
+    let is_controlling = || unsafe { libc::tcgetsid(libc::STDERR_FILENO) } != -1;
+    io::stderr().is_terminal().then_some(())?;
+    // After `su` it is another user's, and can be had only by this name.
+    open("/proc/self/fd/2").or_else(|| open("/dev/tty").filter(|_| is_controlling()))
 }
 
 impl Write for Impatient {
@@ -99,7 +142,7 @@ pub fn init(level: &str, form: LogForm) -> Result<(), LoggingError> {
     // Errors of the subscriber would go to standard error past its writer, and could wait or panic there.
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
-        .with_writer(Mutex::new(Impatient::default()))
+        .with_writer(Mutex::new(Impatient::new()))
         .log_internal_errors(false);
     let json = match form {
         LogForm::Auto => !terminal,

@@ -60,6 +60,19 @@ class Standstills(Case):
             self.assertGreater((await broker.metrics())["streamcast_lost_log_lines_total"], 0)
             self.assertEqual(await broker.stop(), 0)
 
+    async def test_nor_does_a_terminal(self):
+        broker = Broker(stream("r", A))
+        ends = os.openpty()
+        for end in ends:
+            self.addCleanup(os.close, end)
+        broker.log_path.symlink_to(os.ttyname(ends[1]))
+        async with broker:
+            for _ in range(600):
+                self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/" + "n" * 100)).code, 404)
+            self.assertGreater((await broker.metrics())["streamcast_lost_log_lines_total"], 0)
+            self.assertIn(b"listens on", os.read(ends[0], 4096))
+            self.assertEqual(await broker.stop(), 0)
+
     async def test_a_slow_reader_over_http_is_not_idle(self):
         async with Broker(stream("r", A)) as broker:
             await broker.publish("r", *[rows(0, 1000, "x" * 200)] * 30)
