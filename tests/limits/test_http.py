@@ -1,6 +1,7 @@
 """Bounds of plain HTTP: heads, fields, bodies, waiting, and how many at a time."""
 
 import asyncio
+import socket
 import time
 import unittest
 
@@ -113,6 +114,16 @@ class Http(Case):
         for _ in range(20):
             counts.append((await self.broker.metrics())['streamcast_http_answers_total{route="stats",status="200"}'])
         self.assertLess(min(after - before for before, after in zip(counts, counts[1:])), 800, counts)
+
+    async def test_a_refusal_before_the_body_arrives_whatever_the_client_would_upgrade_to(self):
+        head = b"POST /v1/streams/none/entries HTTP/1.1\r\nHost: localhost\r\nContent-Length: 400000\r\n%s\r\n"
+        for upgrade in b"", b"Connection: Upgrade\r\nUpgrade: h2c\r\n":
+            with socket.create_connection(("127.0.0.1", self.broker.port), PATIENCE_S) as peer:
+                peer.sendall(head % upgrade)
+                peer.recv(1, socket.MSG_PEEK)
+                for _ in range(25):
+                    peer.sendall(b" " * 16_000)
+                self.assertTrue(b"".join(iter(lambda: peer.recv(4096), b"")).startswith(b"HTTP/1.1 404"))
 
     async def test_idle_connections_end(self):
         reader, writer = await asyncio.open_connection("127.0.0.1", self.broker.port)
