@@ -110,6 +110,12 @@ impl Control {
             ClientError::Address { why, .. } => ClientError::Address { uri: without_credentials(url), why },
             other => other,
         })?;
+        if !address.stream().is_empty() {
+            // Behind a proxy the calls would go to another broker, the one without a prefix.
+            return Err(wrong(
+                "a broker's address has no path; behind a proxy give the broker a host name or a port of its own",
+            ));
+        }
         Ok(Self::at(address.with_token(token), trust))
     }
 
@@ -250,6 +256,7 @@ mod tests {
             ("ws://h", "begins with http://"),
             ("h:1", "begins with http://"),
             ("http://h:x", "no host and port"),
+            ("http://h:1/staging", "has no path"),
         ] {
             let error = Control::new(bad, None, Trust::default()).expect_err(bad).to_string();
             assert!(error.contains(why), "{error}");

@@ -111,7 +111,7 @@ fn status_hint(status: u16) -> &'static str {
             "; it wants a user and password that are good, ws://user:password@host/name, or such a token in STREAMCAST_TOKEN"
         }
         403 => "; this user may not do that",
-        404 => "; something else listens there",
+        404 => "; something else listens there, or a proxy does not pass `Upgrade` on",
         _ => "",
     }
 }

@@ -8,7 +8,7 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{Request, Response, StatusCode};
 
-use super::errors::{authentication_required, envelope, forbidden};
+use super::errors::{authentication_required, envelope, envelope_with, forbidden};
 use super::upgrade::asks_for_websocket;
 use crate::auth::{Action, Gate, Grants, Outcome, Pass, Pattern, Principal, Refusal, RequestHead, Resource, is_local};
 
@@ -121,7 +121,10 @@ impl Caller {
 fn refused(refusal: Refusal) -> Response<Body> {
     match refusal {
         Refusal::Credentials => authentication_required(),
-        Refusal::Origin => forbidden(),
+        Refusal::Origin => {
+            let why = "the page's Origin is neither the Host of the request nor among the policy's origins; a proxy has to pass Host on";
+            envelope_with(StatusCode::FORBIDDEN, "forbidden", why)
+        }
         Refusal::TooManyFailures => envelope(StatusCode::TOO_MANY_REQUESTS, "too_many_failures"),
         Refusal::Busy => envelope(StatusCode::SERVICE_UNAVAILABLE, "broker_unavailable"),
     }

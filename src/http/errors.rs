@@ -19,10 +19,15 @@ pub enum HttpError {
 
 /// The envelope of a refusal: `code` is one word or several joined by `_`.
 pub fn envelope(status: StatusCode, code: &str) -> Response<Body> {
+    envelope_with(status, code, &code.replace('_', " "))
+}
+
+/// The same with a message that says more than its code.
+pub fn envelope_with(status: StatusCode, code: &str, message: &str) -> Response<Body> {
     let retryable = matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE);
     let error = serde_json::json!({"error": {
         "code": code,
-        "message": code.replace('_', " "),
+        "message": message,
         "retryable": retryable,
         "operation_id": null,
     }});
