@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use argon2::PasswordHash;
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use super::action::Action;
@@ -19,6 +20,33 @@ const MAX_PRINCIPALS: usize = 65_536;
 /// Longest allowed difference of clocks, in seconds.
 const MAX_LEEWAY_S: u64 = 300;
 
+/// An address, or a range of them such as `10.0.0.0/8`.
+#[derive(Debug, Clone, Copy, Deserialize, PartialEq)]
+#[serde(try_from = "String")]
+pub struct Network(IpNet);
+
+impl Network {
+    /// Whether it has `address`, which is of IPv4 wherever it can be.
+    #[must_use]
+    pub fn contains(&self, address: IpAddr) -> bool {
+        self.0.contains(&address)
+    }
+}
+
+impl TryFrom<String> for Network {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<Self, String> {
+        let one = text.parse().map(|address: IpAddr| address.to_canonical().into());
+        // `10.0.0.5/8` is how an interface tells its one address, and no peer has an address of IPv4 in the form of IPv6.
+        let is_plain = |range: &IpNet| range.addr() == range.network() && range.addr() == range.addr().to_canonical();
+        let network = one.ok().or_else(|| text.parse().ok().filter(is_plain));
+        network.map(Self).ok_or_else(|| {
+            format!("{text:?} is neither an IP address nor a range that is named by its first one, such as 10.0.0.0/8")
+        })
+    }
+}
+
 /// The file as written.
 #[derive(Debug, Clone, Default, Deserialize, PartialEq)]
 #[serde(deny_unknown_fields)]
@@ -28,7 +56,7 @@ pub struct PolicyFile {
     pub origins: Vec<String>,
     /// Addresses whose `X-Forwarded-For` is believed.
     #[serde(default)]
-    pub trusted_proxies: Vec<IpAddr>,
+    pub trusted_proxies: Vec<Network>,
     /// Bounds on attempts.
     #[serde(default)]
     pub limits: Limits,
@@ -349,6 +377,13 @@ mod tests {
 
     fn wrong(text: &str) -> String {
         PolicyFile::parse(text).expect_err(text)
+    }
+
+    #[test]
+    fn a_range_that_could_be_meant_otherwise_is_refused() {
+        for wrong in ["10.0.0.5/8", "::ffff:10.0.0.0/104", "10.0.0.0/33", "proxy"] {
+            assert!(Network::try_from(wrong.to_owned()).is_err_and(|why| why.contains(wrong)), "{wrong}");
+        }
     }
 
     #[test]

@@ -360,7 +360,7 @@ impl Inner {
 
 fn client(head: &RequestHead<'_>, policy: &Policy) -> Option<IpAddr> {
     let peer = head.peer?.to_canonical();
-    if !policy.trusted_proxies.iter().any(|proxy| proxy.to_canonical() == peer) {
+    if !policy.trusted_proxies.iter().any(|proxy| proxy.contains(peer)) {
         return Some(peer);
     }
     let told = head.forwarded_for.and_then(|list| list.rsplit(|byte| *byte == b',').next());

@@ -46,7 +46,7 @@ pub struct Policy {
     /// Origins of other sites that may call.
     pub origins: Vec<String>,
     /// Addresses whose word about others is believed.
-    pub trusted_proxies: Vec<std::net::IpAddr>,
+    pub trusted_proxies: Vec<super::file::Network>,
     /// Whose tokens are accepted.
     pub issuers: Vec<Issuer>,
     anonymous: Option<Principal>,

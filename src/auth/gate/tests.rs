@@ -190,7 +190,7 @@ fn guesses_count_though_nobody_waits_for_an_answer() {
 
 #[test]
 fn a_proxy_is_believed_only_where_the_policy_says_so() {
-    let rig = rig("trusted_proxies = [\"127.0.0.1\"]");
+    let rig = rig(r#"trusted_proxies = ["127.0.0.1", "10.0.0.0/30"]"#);
     let guesses = std::cell::Cell::new(0);
     let through = |forwarded: &str, peer: &str| {
         let wrong = basic("ann", &format!("guess {}", guesses.replace(guesses.get() + 1)));
@@ -200,6 +200,7 @@ fn a_proxy_is_believed_only_where_the_policy_says_so() {
         assert_eq!(through("1.1.1.1, 10.0.0.9", "127.0.0.1"), WRONG);
     }
     assert_eq!(through("2.2.2.2, 10.0.0.9", "::ffff:127.0.0.1"), TOO_MANY);
+    assert_eq!(through("10.0.0.9", "10.0.0.3"), TOO_MANY);
     assert_eq!(through("10.0.0.9, 10.0.0.8", "127.0.0.1"), WRONG);
     assert_eq!(through("rubbish", "127.0.0.1"), WRONG);
     for number in 0..3 {
