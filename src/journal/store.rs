@@ -145,9 +145,14 @@ impl Store {
         }
         let committed = match self.only_part(plan) {
             // One statement begins and commits by itself. It may fail as a COMMIT does, with its rows in the log;
-            // but a lock that it waited for in vain is the one it begins with.
+            // but a lock that it waited for in vain is the one it begins with, and rows that were in its way are not its own.
             Some(batch) => match self.insert(&streams[batch.stream], batch) {
-                Err(error) if error.sqlite_error_code() == Some(ErrorCode::DatabaseBusy) => {
+                Err(error)
+                    if matches!(
+                        error.sqlite_error_code(),
+                        Some(ErrorCode::DatabaseBusy | ErrorCode::ConstraintViolation)
+                    ) =>
+                {
                     return Err(error.to_string());
                 }
                 committed => committed,

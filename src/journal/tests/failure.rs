@@ -277,6 +277,19 @@ fn a_journal_that_another_program_locks_fails_frames_and_recovers() {
 }
 
 #[test]
+fn rows_that_another_has_written_are_not_taken_for_ones_own() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let rig = Rig::start(dir.path(), &[spec("a")]);
+    let other = rusqlite::Connection::open(dir.path().join(JOURNAL_FILE)).expect("opened");
+    let insert = "INSERT INTO batches_1 (first_offset, count, ts_us, body) VALUES (1, 1, 0, '{}')";
+    other.execute_batch(insert).expect("written");
+    rig.append(1, 1, 0, &[r#"{"n":1}"#]);
+    assert!(failed(&rig.outcomes(1)));
+    drop(other);
+    rig.stop();
+}
+
+#[test]
 fn a_journal_opens_on_a_disk_without_room() {
     let dir = tempfile::tempdir().expect("a directory");
     let rig = Rig::start(dir.path(), &[spec("a")]);
