@@ -138,7 +138,8 @@ impl KeyFile {
         let lock = path.with_added_extension("lock");
         // It is empty, and whoever can read it can lock it: root may have made it, under any umask.
         let opened = std::fs::File::open(&lock).or_else(|_| {
-            let file = std::fs::OpenOptions::new().append(true).create(true).open(&lock)?;
+            let file =
+                std::fs::OpenOptions::new().append(true).create(true).custom_flags(libc::O_NOFOLLOW).open(&lock)?;
             file.set_permissions(std::fs::Permissions::from_mode(0o644)).map(|()| file)
         });
         opened.and_then(|file| file.lock().map(|()| file)).map_err(|error| AuthError::file(&lock, error))
@@ -171,8 +172,9 @@ impl KeyFile {
         let written = (|| {
             // Whoever reads it goes on reading it. A new one is for whoever has the directory.
             let owner = before.or_else(|_| std::fs::metadata(directory))?;
-            let mut file =
-                std::fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
+            // What is there is left by a crash, or a link that is to lead root somewhere else.
+            let _ = std::fs::remove_file(&temporary);
+            let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
             let made = file.metadata()?;
             if (made.uid(), made.gid()) != (owner.uid(), owner.gid()) && (path.exists() || made.uid() == 0) {
                 std::os::unix::fs::fchown(&file, Some(owner.uid()), Some(owner.gid()))?;

@@ -9,7 +9,7 @@
 //!
 //! With each end goes which file it was written into. That is another one in a data root that was put back from a backup.
 
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
@@ -18,7 +18,7 @@ use std::time::UNIX_EPOCH;
 use memmap2::MmapRaw;
 
 use super::error::JournalError;
-use super::owner::hand_over;
+use super::owner::{hand_over, no_link};
 use crate::stream::record::StreamRecord;
 
 /// The file's name below the data root.
@@ -80,7 +80,7 @@ pub fn note_original(root: &Path, record: &StreamRecord) {
         // The writer gives it a slot when it starts.
         None => Ok(()),
     };
-    if let Err(error) = OpenOptions::new().read(true).write(true).open(root.join(ENDS_FILE)).and_then(note) {
+    if let Err(error) = no_link().read(true).write(true).open(root.join(ENDS_FILE)).and_then(note) {
         tracing::debug!(%error, stream = record.name, "the next start may ask again whether the data root is an older copy");
     }
 }
@@ -175,7 +175,7 @@ impl Ends {
 
 /// Opens the file with at least so many `bytes`. All of them are written: a store into a hole on a full disk is a SIGBUS.
 fn extended(path: &Path, bytes: usize) -> io::Result<File> {
-    let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
+    let file = no_link().read(true).write(true).create(true).truncate(false).open(path)?;
     hand_over(path);
     let mut content = fs::read(path)?;
     content.resize(content.len().max(bytes), 0);

@@ -147,6 +147,16 @@ pub enum JournalError {
         /// The number asked for.
         stream: u32,
     },
+    /// One of the files of a data root is a symbolic link.
+    #[error(
+        "{} is a symbolic link, which no file of a data root may be; put the file that it leads to in its place, with its -wal file if \
+         it has one. For a disk of the journal's own, have the data root there and publish elsewhere (`published`)",
+        .path.display()
+    )]
+    Link {
+        /// The link.
+        path: PathBuf,
+    },
     /// A thread did not start.
     #[error("cannot start the thread {name}: {source}")]
     Thread {

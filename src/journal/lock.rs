@@ -1,12 +1,13 @@
 //! One owner per data root: the serving process holds a lock file for its life, and the directory itself, because lock files get
 //! deleted by whoever takes them for stale.
 
-use std::fs::{self, File, OpenOptions, TryLockError};
+use std::fs::{self, File, TryLockError};
 use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use super::error::JournalError;
-use super::owner::{hand_over, make_directory};
+use super::owner::{hand_over, make_directory, no_link};
+use crate::stream::name::ROOT_FILES;
 
 /// The lock file's name below the data root.
 pub const LOCK_FILE: &str = "journal.lock";
@@ -24,7 +25,7 @@ impl RootLock {
     /// Creates `root` if needed and takes it for this process.
     ///
     /// # Errors
-    /// [`JournalError::InUse`] when another process holds it, [`JournalError::Io`] when the file system refuses.
+    /// [`JournalError::InUse`] when another process holds it, [`JournalError::Link`], and [`JournalError::Io`] when the file system refuses.
     pub fn acquire(root: &Path) -> Result<Self, JournalError> {
         let fail = |action, path: &Path| {
             let path = path.to_owned();
@@ -32,8 +33,12 @@ impl RootLock {
         };
         make_directory(root).map_err(fail("create the data root", root))?;
         let root = fs::canonicalize(root).map_err(fail("resolve the data root", root))?;
+        // Two roots could lead to one database, and SQLite keeps its log beside the file, where nobody looks after it.
+        if let Some(path) = ROOT_FILES.iter().map(|file| root.join(file)).find(|path| path.is_symlink()) {
+            return Err(JournalError::Link { path });
+        }
         let path = root.join(LOCK_FILE);
-        let mut file = OpenOptions::new()
+        let mut file = no_link()
             .read(true)
             .write(true)
             .create(true)
@@ -116,5 +121,18 @@ mod tests {
         assert!(matches!(RootLock::acquire(&root), Err(JournalError::InUse { .. })));
         drop(held);
         RootLock::acquire(&root).expect("free again");
+    }
+
+    #[test]
+    fn no_file_of_a_root_is_a_link() {
+        for file in ["journal.db", "journal.db-wal", "journal.ends", LOCK_FILE, "lake.db", "registry.db"] {
+            let dir = tempfile::tempdir().expect("a directory");
+            let other = dir.path().join("other");
+            fs::write(&other, "precious").expect("written");
+            std::os::unix::fs::symlink(&other, dir.path().join(file)).expect("made");
+            assert!(matches!(RootLock::acquire(dir.path()), Err(JournalError::Link { path }) if path.ends_with(file)));
+            assert_eq!(fs::read_to_string(&other).expect("read"), "precious");
+            assert_eq!(fs::read_dir(dir.path()).expect("listed").count(), 2);
+        }
     }
 }

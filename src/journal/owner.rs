@@ -1,9 +1,9 @@
 //! Files and directories below a data root belong to whoever has the directory that they are in, also where a command that
 //! root has run made them: the broker, which is somebody else, goes on with them. SQLite does the same for its logs.
 
-use std::fs::{self, File};
+use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{MetadataExt as _, lchown};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, lchown};
 use std::path::Path;
 
 /// Gives what is at `path`, if it is there, to the owner of its directory, if this process is root's and may.
@@ -19,6 +19,14 @@ pub fn hand_over(path: &Path) {
     {
         tracing::warn!(%error, path = %path.display(), "a file stays root's, and the broker may not be able to use it");
     }
+}
+
+/// Options that open no link: whoever has the directory could lead a command of root's to any file with one.
+#[must_use]
+pub fn no_link() -> OpenOptions {
+    let mut options = OpenOptions::new();
+    options.custom_flags(libc::O_NOFOLLOW);
+    options
 }
 
 /// Makes a directory and those above it, each of them synced into the one above: a file in it is of no use if they are
@@ -43,6 +51,10 @@ pub fn make_directory_below(required: Option<&Path>, path: &Path) -> io::Result<
             Ok(()) => hand_over(directory),
             // Somebody else was faster.
             Err(error) if error.kind() == ErrorKind::AlreadyExists && directory.is_dir() => {}
+            Err(error) if error.kind() == ErrorKind::AlreadyExists && directory.is_symlink() => {
+                let why = format!("{} is a link that leads to no directory; is its disk mounted?", directory.display());
+                return Err(io::Error::new(error.kind(), why));
+            }
             Err(error) => return Err(error),
         }
         let above = directory.parent().filter(|above| !above.as_os_str().is_empty()).unwrap_or(Path::new("."));
@@ -74,6 +86,9 @@ mod tests {
         fs::write(dir.path().join("file"), "").expect("written");
         assert!(make_directory(&dir.path().join("file/below")).is_err());
         assert!(make_directory(&dir.path().join("file")).is_err());
+        std::os::unix::fs::symlink("away", dir.path().join("link")).expect("made");
+        let error = make_directory(&dir.path().join("link/below")).expect_err("it leads nowhere").to_string();
+        assert!(error.contains("/link is a link"), "{error}");
         make_directory(Path::new("")).expect("the present one is there");
     }
 

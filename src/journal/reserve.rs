@@ -6,7 +6,6 @@
 //!
 //! The log's file carries no locks. The main file must never be opened like this: closing it again would drop SQLite's.
 
-use std::fs::OpenOptions;
 use std::io::{self, ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 
@@ -14,7 +13,7 @@ use rusqlite::Connection;
 
 use super::error::JournalError;
 use super::layer::call_on_main_file;
-use super::owner::sync_directory;
+use super::owner::{no_link, sync_directory};
 
 /// Zeros that are written and synced at once. A commit may have to wait for as many.
 const STEP_BYTES: u64 = 1 << 20;
@@ -63,7 +62,7 @@ impl Reserve {
     fn extend(&mut self) -> io::Result<()> {
         self.is_due = false;
         // Appended, so that no zero can land on a page, whoever has written it and when.
-        let mut file = OpenOptions::new().append(true).create(true).open(&self.log)?;
+        let mut file = no_link().append(true).create(true).open(&self.log)?;
         let missing = self.bytes.saturating_sub(file.metadata()?.len());
         let zeros = vec![0; missing.min(STEP_BYTES) as usize];
         let goes_on = match require_room(&self.log, missing).and_then(|()| file.write_all(&zeros)) {
@@ -123,7 +122,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let mut reserve = Reserve::new(&directory.path().join("journal.db"), bytes);
         reserve.begin().unwrap();
-        let log = OpenOptions::new().write(true).open(&reserve.log).unwrap();
+        let log = no_link().write(true).open(&reserve.log).unwrap();
         (directory, reserve, log)
     }
 

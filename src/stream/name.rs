@@ -3,9 +3,8 @@
 /// The longest name, in bytes of UTF-8.
 pub const MAX_NAME_BYTES: usize = 128;
 
-/// Files of the journal, the registry and the lake, which lie beside the directories of the streams; and the console's stream.
-const RESERVED: [&str; 15] = [
-    "_console",
+/// Files of the journal, the registry and the lake, which lie beside the directories of the streams.
+pub const ROOT_FILES: [&str; 14] = [
     "journal.db",
     "journal.db-wal",
     "journal.db-shm",
@@ -21,6 +20,9 @@ const RESERVED: [&str; 15] = [
     "lake.db-shm",
     "lake.db-journal",
 ];
+
+/// The console's stream.
+const CONSOLE: &str = "_console";
 
 /// Why a name cannot be that of a durable stream.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -73,7 +75,7 @@ pub fn check_durable_name(name: &str) -> Result<(), NameError> {
     if name.starts_with('.') {
         return Err(NameError::LeadingDot { name: name.to_owned() });
     }
-    if RESERVED.contains(&name) {
+    if name == CONSOLE || ROOT_FILES.contains(&name) {
         return Err(NameError::Reserved { name: name.to_owned() });
     }
     match name.chars().find(|character| matches!(character, '/' | '%' | '"') || character.is_control()) {

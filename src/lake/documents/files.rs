@@ -1,6 +1,6 @@
 //! The files of a stream's metadata: their places and names, and writing one so that a crash leaves old or new.
 
-use std::fs::{self, File, OpenOptions, TryLockError};
+use std::fs::{self, File, TryLockError};
 use std::future::poll_fn;
 use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use tokio::runtime::Builder;
 
-use crate::journal::{self, hand_over};
+use crate::journal::{self, hand_over, no_link};
 use crate::lake::error::LakeError;
 
 /// The file in the directory of versions that names the current one.
@@ -131,7 +131,7 @@ pub(super) fn write(path: &Path, bytes: &[u8]) -> Result<(), LakeError> {
     temporary.push(".tmp");
     let temporary = PathBuf::from(temporary);
     let fill = || -> std::io::Result<()> {
-        let mut file = File::create(&temporary)?;
+        let mut file = no_link().write(true).create(true).truncate(true).open(&temporary)?;
         hand_over(&temporary);
         file.write_all(bytes)?;
         file.sync_all()?;
@@ -180,7 +180,7 @@ pub(super) async fn lock(versions: &Path) -> Result<File, LakeError> {
         make_directory(versions)?;
     }
     let path = versions.join(".lock");
-    let opened = OpenOptions::new().write(true).create(true).truncate(false).open(&path);
+    let opened = no_link().write(true).create(true).truncate(false).open(&path);
     hand_over(&path);
     let failed = |source| LakeError::Io { action: "lock", path: path.clone(), source };
     let file = opened.map_err(failed)?;

@@ -15,7 +15,7 @@ use streamcast_shards::writeback;
 use super::error::StoreError;
 use super::objects::{MAX_WHOLE_BYTES, Object};
 use super::uri;
-use crate::journal::{self, hand_over};
+use crate::journal::{self, hand_over, no_link};
 
 /// How long a lock is waited for. Its holders make a few requests.
 const MAX_LOCK_WAIT: Duration = Duration::from_secs(30);
@@ -166,7 +166,7 @@ pub(super) fn delete_empty_directories(path: &Path) -> Result<(), StoreError> {
 
 /// Waits until nobody else holds the lock file at `path`, half a minute at most, and holds it until the value is dropped.
 pub(super) fn lock(path: &Path) -> Result<File, StoreError> {
-    let open = File::options().create(true).truncate(false).write(true).open(path);
+    let open = no_link().create(true).truncate(false).write(true).open(path);
     let file = open.map_err(fail("open", path))?;
     hand_over(path);
     let began = Instant::now();
