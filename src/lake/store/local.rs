@@ -193,6 +193,10 @@ pub(super) fn read_directory(path: &Path) -> Result<(Vec<Object>, Vec<PathBuf>),
     let (mut files, mut directories) = (Vec::new(), Vec::new());
     for entry in entries {
         let entry = entry.map_err(fail("list", path))?;
+        // No URI names it, so it is nothing of a table.
+        if entry.file_name().to_str().is_none() {
+            continue;
+        }
         let metadata = match entry.metadata() {
             Ok(metadata) => metadata,
             Err(error) if absent(&error) => continue, // deleted meanwhile
@@ -261,6 +265,16 @@ mod tests {
         assert_eq!(get(&path).expect("read"), None);
         delete_empty_directories(&dir.path().join("a b")).expect("deleted");
         assert!(!dir.path().join("a b").exists());
+    }
+
+    #[test]
+    fn a_name_that_is_no_text_is_not_listed() {
+        use std::os::unix::ffi::OsStrExt as _;
+        let dir = tempfile::tempdir().expect("a directory");
+        for name in [&b"caf\xe9"[..], b"tea"] {
+            fs::write(dir.path().join(std::ffi::OsStr::from_bytes(name)), "").expect("written");
+        }
+        assert_eq!(read_directory(dir.path()).expect("listed").0.len(), 1);
     }
 
     #[test]
