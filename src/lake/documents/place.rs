@@ -35,9 +35,11 @@ impl Document {
         self.data_root.as_ref().is_some_and(|writer| is_same(Path::new(writer), root))
     }
 
-    /// Keeps `store` from taking the stream's tables for missing while their directory is.
+    /// Keeps `store` from taking the stream's tables for missing while their directory is, or the path by which they know their data
+    /// root: after a move that is a link.
     pub fn require_directory(&self, store: &Store) {
-        if let Some(directory) = self.required_directory() {
+        let root = || root_of(self.live_log.published.as_deref()?, &self.stream);
+        if let Some(directory) = self.required_directory().or_else(root) {
             store.require(directory);
         }
     }

@@ -91,8 +91,8 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
         None => (of_table(estate.grounds.store, wanted).await?, true),
     };
     let former = former(estate.grounds.root, wanted, &found.document)?;
-    found.document.require_directory(estate.grounds.store);
     check_place(estate.grounds.store, wanted, &found.document).await?;
+    found.document.require_directory(estate.grounds.store);
     // A stream of that name that never had a row was created by mistake, before it was known to be lost.
     if estate.ledger.record(stream)?.is_some_and(|record| record.end_offset > record.first_offset) {
         return Err(LifeError::Exists { stream: stream.to_owned() });

@@ -12,6 +12,7 @@ use super::shared::Shared;
 use super::stream::Moved;
 use crate::journal::{self, StreamRecord};
 use crate::lake::catalog::LogView;
+use crate::lake::store::StoreError;
 use crate::lake::table::Table;
 
 /// How long the start of a data root that may be a copy waits for buckets, over all streams.
@@ -90,8 +91,8 @@ pub(super) async fn check_table_first(
         if !journal::may_be_copied(&shared.root, record) {
             return check(open().await.ok().flatten());
         }
-        if shared.store.check_there(&stream.location).is_err() {
-            return Err(MoverError::MayBeBehind { location: stream.location.clone() });
+        if let Err(StoreError::Away { directory }) = shared.store.check_there(&stream.location) {
+            return Err(MoverError::MayBeBehind { directory, location: stream.location.clone() });
         }
         return open().await.map_or(Ok(()), settle);
     }
