@@ -203,7 +203,7 @@ pub enum BrokerError {
     Thread(std::io::Error),
     /// There is no room for all threads.
     #[error(
-        "the broker needs room for {needed} threads, and cannot start as many: {source}; raise the limit on processes (`ulimit -u`, \
+        "the broker needs room for {needed} more threads, and cannot start as many: {source}; raise the limit on processes (`ulimit -u`, \
          TasksMax=, docker --pids-limit)"
     )]
     Threads {
