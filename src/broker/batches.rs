@@ -14,6 +14,7 @@ use crate::batches::retention::Retention;
 use crate::batches::{ApiError, Directory, FirstValidator};
 use crate::config::StreamConfig;
 use crate::journal::{Deleted, JournalError};
+use crate::lake::LakeError;
 use crate::lake::documents::Documents;
 use crate::lake::life::{self, Gone, delete_published};
 use crate::schema::Predicate;
@@ -73,6 +74,10 @@ impl Directory for Streams {
         }
         started.map_err(|error| match error {
             BrokerError::Served { .. } => taken(),
+            BrokerError::Lake(LakeError::Occupied { .. }) => {
+                tracing::warn!(%error, "a stream is not made");
+                ApiError::new(409, "stream_exists", format!("the name {name:?} is taken by files on the broker's disk"))
+            }
             BrokerError::Deleting { .. } => ApiError::unavailable(error.to_string()),
             BrokerError::Reserved { .. } | BrokerError::Journal(JournalError::Name(_)) => {
                 ApiError::new(400, "invalid_name", error.to_string())
@@ -224,8 +229,10 @@ impl Directory for Streams {
     }
 
     fn clear(&self, deleted: &Deleted) -> Result<(), ApiError> {
+        let claim = self.claim_for_request(&deleted.name)?;
         let is_recorded = self.record(&deleted.name).map_err(|error| failed(&error))?.is_some();
         remains::move_away(self.root(), deleted, is_recorded).map_err(|error| failed(&error))?;
+        drop(claim);
         let trash = remains::trash(self.root(), deleted);
         let gone = Gone { stream: &deleted.name, stream_id: &deleted.stream_id, home: &trash, root: self.root() };
         let published = self.lake().block_on(delete_published(self.lake().store(), &gone));

@@ -41,6 +41,7 @@ impl BrokerError {
             Self::Lake(LakeError::Elsewhere { stream, .. } | LakeError::Taken { stream, .. }) => {
                 Setting::stream(stream, "published")
             }
+            Self::Lake(LakeError::Occupied { stream, .. }) => Setting::stream(stream, "name"),
             Self::Journal(JournalError::Differs { name, what, .. }) => Setting::stream(name, what),
             Self::Schema { name, .. } | Self::Table { name, .. } => Setting::stream(name, "schema"),
             Self::HasLog { name } => Setting::stream(name, "durable"),

@@ -32,6 +32,7 @@ pub use check::{check, doubts};
 pub use directories::nearest_directory;
 pub use error::BrokerError;
 pub use limits::locked_bytes_needed;
+pub use remains::clear_name;
 pub use running::{Broker, run};
 pub use signals::{ignores_hangups, survive_file_limit};
 pub use streams::Streams;

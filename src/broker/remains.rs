@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 
 use super::error::BrokerError;
 use crate::config::Config;
-use crate::journal::{Deleted, Journal, make_directory, sync_directory};
+use crate::journal::{Deleted, Journal, sync_directory};
 use crate::lake::LakeError;
 use crate::lake::catalog::Catalog;
-use crate::lake::documents::Documents;
+use crate::lake::documents::{Documents, vacate};
 use crate::lake::mover::{Lake, MoverError};
 
 /// Where the directories of deleted streams wait to be removed, below the data root: `<UUID>/<name>`. No stream is
@@ -43,7 +43,17 @@ pub(super) fn clear_the_way<'a>(
     deletions.filter(|deleted| deleted.purged_us.is_none()).try_for_each(|one| move_away(root, one, is_recorded))
 }
 
-/// The same for every name, before streams are served.
+/// Takes the directory of a deleted stream called `name` out of the way where no broker runs, and none of that name is recorded.
+///
+/// # Errors
+/// When the disk refuses.
+pub fn clear_name(journal: &Journal, name: &str) -> Result<(), BrokerError> {
+    let deletions = journal.recorded()?.deleted;
+    let mut unfinished = deletions.iter().filter(|deleted| deleted.name == name && deleted.purged_us.is_none());
+    unfinished.try_for_each(|one| move_away(journal.root(), one, false))
+}
+
+/// [`clear_the_way`] for every name, before streams are served.
 ///
 /// # Errors
 /// When the disk refuses, and `config` declares a stream that it is in the way of. Others are told when they come.
@@ -68,26 +78,22 @@ pub(super) fn clear_all_ways(
     Ok(())
 }
 
-/// Takes the directory of a deleted stream out of the way, unless it is that of the next one.
+/// Takes what a deleted stream has in its directory out of the way, unless that is the next one's by now. Where streams
+/// are served, the caller has the claim of its name.
 ///
 /// # Errors
 /// When the disk refuses.
 pub(super) fn move_away(root: &Path, deleted: &Deleted, is_recorded: bool) -> Result<(), BrokerError> {
-    let (home, trash) = (root.join(&deleted.name), trash(root, deleted));
-    let target = trash.join(&deleted.name);
-    let is_its_own = match Documents::read_home(root, &deleted.name) {
+    let (name, trash) = (&deleted.name, trash(root, deleted));
+    let is_its_own = match Documents::read_home(root, name) {
         Ok(Some(current)) => current.document.stream_id == deleted.stream_id,
         _ => !is_recorded,
     };
-    if !is_its_own || target.exists() || matches!(home.try_exists(), Ok(false)) {
+    if !is_its_own || trash.join(name).exists() {
         return Ok(());
     }
-    let fail = |source| LakeError::Io { action: "move away", path: home.clone(), source };
-    make_directory(&trash).map_err(fail)?;
-    match std::fs::rename(&home, &target) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(fail(error).into()),
-        _ => Ok(sync_directory(&trash).and_then(|()| sync_directory(root)).map_err(fail)?),
-    }
+    let failed = |source| LakeError::Io { action: "move away", path: root.join(name), source };
+    Ok(vacate(root, name, &trash).map_err(failed)?)
 }
 
 /// Deletes what [`move_away`] has moved, so that no crash brings it back.

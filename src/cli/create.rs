@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use super::exit::Exit;
 use super::place::PlaceArgs;
 use super::tell::tell;
+use crate::broker::clear_name;
 use crate::config::load_schema;
 use crate::journal::{self, JournalError, JournalSettings, StreamSpec};
 use crate::lake::columns::Layout;
@@ -70,6 +71,9 @@ pub fn run(args: Args) -> Exit {
         Err(error) => return Exit::File.because(error),
     };
     let known = journal.record(&spec.name).is_some();
+    if !known && let Err(error) = clear_name(&journal, &spec.name) {
+        return Exit::File.because(error);
+    }
     if !known && let Err(error) = prepare_new(journal.root(), &spec.name, &Declared::default()) {
         return Exit::File.because(error);
     }

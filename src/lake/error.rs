@@ -46,6 +46,25 @@ pub enum LakeError {
         /// The document.
         path: PathBuf,
     },
+    /// The place of a new stream, or of its table, has something that would be taken for a part of it.
+    #[error("stream {stream:?} is new, and {} is where it would keep its rows; move that away, or choose another name", .path.display())]
+    Occupied {
+        /// The stream.
+        stream: String,
+        /// What is in its way.
+        path: PathBuf,
+    },
+    /// The directory of a stream looks like a mount point without its disk, which would hide what is written there now.
+    #[error(
+        "stream {stream:?} has rows, and its directory {} is empty; mount its disk. Only if what it had is lost, put any file into it",
+        .path.display()
+    )]
+    Empty {
+        /// The stream.
+        stream: String,
+        /// Its directory.
+        path: PathBuf,
+    },
     /// A document is there and belongs to another stream, or to an earlier one of the same name.
     #[error(
         "the metadata document {} describes the stream with {what} {found}, but the journal records {recorded}; restore the journal that belongs to it, or move the directory away",

@@ -147,10 +147,12 @@ class Moves(Case):
         self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/r")).code, 202)
         await broker.stop()
         # As if the stop had come before anything was cleared away.
-        shutil.copytree(broker.home / "kept", remains / "r", dirs_exist_ok=True)
+        shutil.rmtree(remains, ignore_errors=True)
+        shutil.copytree(broker.home / "kept", broker.root / "r", dirs_exist_ok=True)
         with closing(sqlite3.connect(broker.root / "journal.db")) as journal, journal:
             journal.execute("UPDATE deleted SET purged_us = NULL")
         broker.tool("create", "r", "--schema", schema_file(broker, A))
+        self.assertTrue(remains.exists())
         load(broker, 7)
         await broker.start()
         await eventually(lambda: not remains.exists(), "the end of the deletion")

@@ -1,13 +1,14 @@
 """Tables in a directory of their own: one whose disk is not mounted, and one that another data root has taken over."""
 
 import json
+import os
 import shutil
 import subprocess
 import unittest
 from contextlib import contextmanager
 from pathlib import Path
 
-from broker import ADAPTER, A, Broker, Case, StartFailed, eventually, row, rows, stream
+from broker import ADAPTER, A, Broker, Case, StartFailed, eventually, http, row, rows, stream
 
 WIDER = {**A, "properties": A["properties"] | {"venue": {"type": ["string", "null"]}}}
 BRISK = dict.fromkeys(("seal_every", "publish_every", "flush_every", "compact_every", "clean_every"), 0.1)
@@ -135,6 +136,82 @@ class Unmounted(Case):
             await broker.stop()
             with unmounted(broker):
                 self.assertIn("is missing; mount it", on(broker.root, "flush", "r").stderr)
+
+
+class InTheRoot(Case):
+    async def test_a_deleted_stream_takes_along_no_tables_that_are_under_its_name(self):
+        broker = Broker(stream("r", A))
+        broker.config["streams"][0]["published"] = f"file://{broker.root}/tables"
+        broker.config["maintenance"] = BRISK
+        async with broker:
+            await broker.publish("r", rows(1, 3))
+            await broker.restart()
+            for _ in "the first", "the next of its name":
+                self.assertEqual((await http(broker.port, "POST", "/v1/streams", body=b'{"name":"tables"}')).code, 201)
+                self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/tables")).code, 202)
+                await eventually(lambda: not list(broker.root.glob("**/tables.metadata")), "the deletion")
+            self.assertTrue(list(broker.root.glob("tables/r/r/data/*/*.parquet")))
+            self.assertEqual(await ids(broker), [1, 2, 3])
+
+    async def test_it_does_take_along_its_own(self):
+        broker = Broker(stream("r", A))
+        broker.config["streams"][0]["published"] = f"file://{broker.root}/r/tables"
+        broker.config["maintenance"] = BRISK
+        async with broker:
+            await broker.publish("r", rows(1, 3))
+            await broker.stop()
+            self.assertTrue(list(broker.root.glob("r/tables/**/*.parquet")))
+            broker.config["streams"] = []
+            await broker.start()
+            self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/r")).code, 202)
+            await eventually(lambda: not any(name.endswith(".parquet") for _, _, names in os.walk(broker.root) for name in names), "no rows")
+
+    async def test_no_stream_is_made_over_what_is_called_like_its_parts(self):
+        async with Broker(stream("r", A)) as broker:
+            (broker.root / "backup/backup-v2024").mkdir(parents=True)
+            (broker.root / "backup/backup-v2024/notes").write_text("mine")
+            self.assertEqual((await http(broker.port, "POST", "/v1/streams", body=b'{"name":"backup"}')).code, 409)
+            self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/backup")).code, 404)
+            self.assertIn("backup-v2024/notes is where it would keep its rows", broker.log_path.read_text())
+
+    async def test_nor_where_its_table_would_have_the_files_of_others(self):
+        broker = publishing()
+        self.addAsyncCleanup(broker.__aexit__)
+        theirs = broker.home / "tables/r/r/data/day=1/theirs.parquet"
+        theirs.parent.mkdir(parents=True)
+        theirs.write_text("rows")
+        with self.assertRaisesRegex(StartFailed, "theirs.parquet is where it would keep its rows"):
+            await broker.start()
+
+    async def test_rows_wait_in_the_journal_for_the_link_of_a_root_that_was_moved(self):
+        broker = Broker(stream("r", A))
+        broker.config["maintenance"] = BRISK
+        async with broker:
+            await broker.publish("r", rows(1, 3))
+            await broker.stop()
+            old, broker.root = broker.root, broker.root.rename(broker.home / "moved")
+            old.symlink_to(broker.root)
+            await broker.start()
+            old.unlink()
+            await broker.publish("r", rows(4, 2))
+            await eventually(lambda: "or put the link back" in broker.log_path.read_text() or old.exists(), "a seal")
+            await broker.stop()
+            old.symlink_to(broker.root)
+            await broker.start()
+            self.assertEqual(await ids(broker), [1, 2, 3, 4, 5])
+
+    async def test_a_stream_whose_directory_is_empty_waits_for_its_disk(self):
+        async with Broker(stream("r", A)) as broker:
+            await broker.publish("r", rows(1, 3))
+            await broker.stop()
+            mount = broker.root / "r"
+            disk = mount.rename(broker.home / "disk")
+            mount.mkdir()
+            with self.assertRaisesRegex(StartFailed, "is empty; mount its disk"):
+                await broker.start()
+            disk.rename(mount)
+            await broker.start()
+            self.assertEqual(await ids(broker), [1, 2, 3])
 
 
 class TakenOver(Case):

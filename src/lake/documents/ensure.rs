@@ -9,6 +9,7 @@ use serde_json::Value;
 
 use super::commit::{Change, Current, Documents, Order};
 use super::files::at_home;
+use super::home::{any_file, in_the_way, is_empty};
 use super::model::{Document, LiveLog, system_schema};
 use super::place::{check_neighbours, has_table, take_along};
 use super::remote::Objects;
@@ -40,7 +41,7 @@ pub struct Declared<'a> {
 ///
 /// # Errors
 /// When a place cannot be read or written, the root cannot be named in a document, documents of another stream are
-/// in the way, or the tables are declared to be elsewhere.
+/// in the way, the tables are declared to be elsewhere, or the directory of a stream that has rows is empty.
 pub fn ensure(root: &Path, stream: &StreamRecord, declared: &Declared<'_>) -> Result<Document, LakeError> {
     ensure_within(root, stream, declared, BUCKET_PATIENCE)
 }
@@ -53,6 +54,9 @@ fn ensure_within(
 ) -> Result<Document, LakeError> {
     let work = ensure_there(root, stream, declared);
     let home = Documents::read_home(root, &stream.name)?;
+    if stream.end_offset > stream.first_offset && is_empty(root, &stream.name) {
+        return Err(LakeError::Empty { stream: stream.name.clone(), path: root.join(&stream.name) });
+    }
     match declared.published.filter(|prefix| home.is_none() && prefix.starts_with("s3://")) {
         Some(prefix) => wait(root, &below(prefix, &stream.name), patience, work),
         None => at_home(work).map_err(|source| LakeError::Io {
@@ -206,13 +210,18 @@ pub(crate) fn default_prefix(root: &Path, stream: &str, log: &str) -> Result<Str
     Ok(format!("file://{}/{stream}/{log}/published", root_text.trim_end_matches('/')))
 }
 
-/// Refuses a place for the tables of a new stream that readers could not open.
+/// Refuses a place for the tables of a new stream that readers could not open, and a directory with something that would be deleted
+/// as the stream's own. Documents that are there are for others to tell of.
 ///
 /// # Errors
-/// [`LakeError::Prefix`] or [`LakeError::Root`], with what is wrong.
+/// [`LakeError::Prefix`] or [`LakeError::Root`], with what is wrong; [`LakeError::Taken`] and [`LakeError::Occupied`].
 pub fn check_new(root: &Path, stream: &str, published: Option<&str>) -> Result<(), LakeError> {
     let prefix = published.map_or_else(|| default_prefix(root, stream, stream), |prefix| Ok(below(prefix, stream)))?;
-    check_prefix(&prefix).map(drop)
+    check_prefix(&prefix)?;
+    let has_documents = || matches!(Documents::read_home(root, stream), Ok(Some(_)));
+    let Some(path) = in_the_way(root, stream).filter(|_| !has_documents()) else { return Ok(()) };
+    check_no_table(stream, &prefix)?;
+    Err(LakeError::Occupied { stream: stream.to_owned(), path })
 }
 
 /// Makes sure, before a stream is recorded, that no other has left documents or a table under its name, below `root` or where it is to
@@ -250,12 +259,15 @@ pub fn check_published(document: &Document, declared: Option<&str>) -> Result<()
     }
 }
 
-/// In a bucket the documents tell whose a table is. On disk they are in the data root that wrote it, so none is a new stream's.
+/// In a bucket the documents tell whose a table is. On disk they are in the data root that wrote it, so none is a new stream's; nor
+/// is a file in its place, which the sweep would delete.
 fn check_no_table(stream: &str, published: &str) -> Result<(), LakeError> {
     if published.starts_with("file://") && has_table(published, stream) {
         return Err(LakeError::Taken { stream: stream.to_owned(), published: published.to_owned() });
     }
-    Ok(())
+    let table = local_path(&below(published, stream));
+    let found = table.and_then(|table| ["data", "metadata"].iter().find_map(|part| any_file(&table.join(part))));
+    found.map_or(Ok(()), |path| Err(LakeError::Occupied { stream: stream.to_owned(), path }))
 }
 
 fn make_for_tables(path: PathBuf) -> Result<(), LakeError> {

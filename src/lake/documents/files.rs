@@ -21,9 +21,11 @@ pub(super) const HINT: &str = "version-hint.text";
 const LOCK_AGAIN: Duration = Duration::from_millis(10);
 
 /// The end of a version's name.
-const VERSION: &str = ".metadata.json";
+pub(super) const VERSION: &str = ".metadata.json";
 /// The end of a manifest's name.
-const MANIFEST: &str = ".manifest.parquet";
+pub(super) const MANIFEST: &str = ".manifest.parquet";
+/// How the name of the directory of versions ends.
+pub(super) const VERSIONS: &str = ".metadata";
 
 /// Where the documents of one stream are: below a directory of the data root, or below a prefix of a bucket.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -41,7 +43,7 @@ pub(super) struct Places {
 impl Places {
     /// The places below `home`, a path or a URI without a slash at its end.
     pub(super) fn new(home: &str, name: &str) -> Self {
-        let versions = format!("{home}/{name}.metadata");
+        let versions = format!("{home}/{name}{VERSIONS}");
         Self {
             hint: format!("{versions}/{HINT}"),
             plain: format!("{home}/{name}{VERSION}"),

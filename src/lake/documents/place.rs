@@ -167,6 +167,12 @@ pub(in crate::lake) fn lies_in(published: &str, root: &Path, directory: &str) ->
     })
 }
 
+/// Whether the table at `location` is in the directory of one of the logs that `stream` has in the data root `root`.
+pub(in crate::lake) fn lies_in_log(location: &str, root: &Path, stream: &str) -> bool {
+    let mut logs = location.split('/').filter(|name| log_number(stream, name).is_some());
+    logs.any(|log| lies_in(location, root, &format!("{stream}/{log}")))
+}
+
 /// Whether two paths lead to the same directory, over links or mounts.
 pub(in crate::lake) fn is_same(a: &Path, b: &Path) -> bool {
     let identity = |path: &Path| path.metadata().ok().map(|found| (found.dev(), found.ino()));

@@ -5,7 +5,7 @@ use std::path::Path;
 use super::error::LifeError;
 use super::finish::mark;
 use crate::lake::Owner;
-use crate::lake::documents::{Current, Documents, lies_in, local_path};
+use crate::lake::documents::{Current, Documents, lies_in, lies_in_log, local_path};
 use crate::lake::steps::step;
 use crate::lake::store::{Store, local_uri};
 use crate::lake::table::{Table, TableError, delete_all, delete_unnamed};
@@ -41,7 +41,7 @@ pub async fn check_own_directory(store: &Store, root: &Path, stream: &str) -> Re
     Ok(())
 }
 
-/// Deletes everything that the stream has published outside of its directory, as its documents tell: tables first, each
+/// Deletes everything that the stream has published outside of the directories of its logs, as its documents tell: tables first, each
 /// as [`delete_all`] does, documents last. A call that was cut off is made again. Nothing outside of the directories of
 /// its tables is touched, and nothing that belongs to a stream with another `stream_id`, or to a data root that has
 /// restored this one.
@@ -57,8 +57,10 @@ pub async fn delete_published(store: &Store, gone: &Gone<'_>) -> Result<(), Life
     }
     document.require_directory(store);
     for (prefix, log) in document.tables() {
-        // What was in its directory has been moved away with it; another stream may be there by now.
-        let moved = lies_in(prefix, gone.root, gone.stream);
+        // What was among its logs has gone with them, and another stream may be there by now.
+        let is_missing = || local_path(prefix).is_some_and(|path| !path.exists());
+        let moved = lies_in_log(&format!("{prefix}/{log}"), gone.root, gone.stream)
+            || lies_in(prefix, gone.root, gone.stream) && is_missing();
         let anothers = document.is_anothers(prefix, gone.root);
         if !moved && !anothers && documents.is_owned_below(prefix, document).await? {
             delete_table(store, prefix, log, document.owner.as_ref()).await?;
