@@ -237,7 +237,7 @@ impl Directory for Streams {
         let gone = Gone { stream: &deleted.name, stream_id: &deleted.stream_id, home: &trash, root: self.root() };
         let published = self.lake().block_on(delete_published(self.lake().store(), &gone));
         published.map_err(|error| ApiError::unavailable(error.to_string()))?;
-        remains::remove(&trash).map_err(|error| ApiError::unavailable(error.to_string()))
+        remains::remove(&trash, &deleted.name).map_err(|error| ApiError::unavailable(error.to_string()))
     }
 }
 

@@ -2,7 +2,8 @@
 //! it is deleted before anything of it is touched, so a crash or a full disk may keep the rest from it.
 
 use std::collections::BTreeMap;
-use std::io::ErrorKind;
+use std::fs;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use super::error::BrokerError;
@@ -16,6 +17,9 @@ use crate::lake::mover::{Lake, MoverError};
 /// Where the directories of deleted streams wait to be removed, below the data root: `<UUID>/<name>`. No stream is
 /// called like it.
 const TRASH: &str = ".deleted";
+
+/// What such a directory is called while it is removed.
+const DOOMED: &str = ".doomed";
 
 /// The directory that takes a deleted stream's.
 pub(super) fn trash(root: &Path, deleted: &Deleted) -> PathBuf {
@@ -96,10 +100,36 @@ pub(super) fn move_away(root: &Path, deleted: &Deleted, is_recorded: bool) -> Re
     Ok(vacate(root, name, &trash).map_err(failed)?)
 }
 
-/// Deletes what [`move_away`] has moved, so that no crash brings it back.
-pub(super) fn remove(trash: &Path) -> std::io::Result<()> {
-    match std::fs::remove_dir_all(trash) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        removed => removed.and_then(|()| trash.parent().map_or(Ok(()), sync_directory)),
+/// Deletes what [`move_away`] has moved of the stream `name`, so that no crash brings it back.
+pub(super) fn remove(trash: &Path, name: &str) -> io::Result<()> {
+    let unless_gone = |done: io::Result<()>| {
+        done.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
+    };
+    // Its documents go at once: half of them would be damaged ones for the next attempt, and for all after it.
+    let doomed = trash.join(DOOMED);
+    unless_gone(fs::remove_dir_all(&doomed))?;
+    unless_gone(fs::rename(trash.join(name), &doomed).and_then(|()| sync_directory(trash)))?;
+    unless_gone(fs::remove_dir_all(trash).and_then(|()| trash.parent().map_or(Ok(()), sync_directory)))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::AsRawFd as _;
+
+    use super::*;
+
+    #[test]
+    fn no_document_is_deleted_where_the_next_attempt_would_read_the_others() {
+        let root = tempfile::tempdir().expect("a directory");
+        let (trash, versions) = (root.path().join("id"), root.path().join("id/t/t.metadata"));
+        for directory in [&versions, &trash.join(DOOMED).join("of an earlier attempt")] {
+            fs::create_dir_all(directory).expect("made");
+        }
+        let hint = fs::File::create(versions.join("version-hint.text")).expect("made");
+        remove(&trash, "t").expect("removed");
+        assert!(!trash.exists());
+        let last_seen = fs::read_link(format!("/proc/self/fd/{}", hint.as_raw_fd())).expect("it is open");
+        assert!(!last_seen.to_string_lossy().contains("/id/t/"), "{}", last_seen.display());
+        remove(&trash, "t").expect("nothing is left");
     }
 }
