@@ -142,6 +142,16 @@ pub enum LifeError {
         /// Where it was looked for.
         published: String,
     },
+    /// Its table was moved or copied.
+    #[error(
+        "the table at {found} was made at {recorded}, and names its files by that path; put it there, or a link to it in that place"
+    )]
+    TableMoved {
+        /// Where it is.
+        found: String,
+        /// Where it says that it is.
+        recorded: String,
+    },
     /// Its document was moved away from where it says that the table is.
     #[error(
         "the document at {published} says that the table is at {table}, and there is none; tables name their files by absolute \

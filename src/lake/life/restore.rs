@@ -244,6 +244,12 @@ async fn of_table(store: &Store, wanted: &Wanted<'_>) -> Result<Current, LifeErr
         let Some(directory) = place.strip_prefix("file://").filter(|_| wanted.table_alone) else { break };
         let table = Table::open(store, &format!("{place}/{stream}")).await?;
         let Some(mut table) = table.filter(|table| table.retired().is_none()) else { continue };
+        // A copy of a table names the files of its original, and would delete them in time.
+        let recorded = table.recorded_location().to_owned();
+        let is_here = |made: &&str| local_path(made).is_some_and(|made| is_same(&made, Path::new(directory)));
+        let Some(published) = recorded.strip_suffix(&format!("/{stream}")).filter(is_here) else {
+            return Err(LifeError::TableMoved { found: table.location().to_owned(), recorded });
+        };
         let layout = match table.arrow_schema() {
             Some(hex) => Layout::from_arrow_schema_hex(hex)?,
             None => Layout::from_iceberg_schema(table.schema())?,
@@ -252,7 +258,7 @@ async fn of_table(store: &Store, wanted: &Wanted<'_>) -> Result<Current, LifeErr
             |error: serde_json::Error| LifeError::Schema { stream: stream.to_owned(), why: error.to_string() };
         let live = LiveLog {
             name: stream.to_owned(),
-            published: Some(place.clone()),
+            published: Some(published.to_owned()),
             start_offset: table.extent().await?.map_or(1, |(start, _)| start),
             start_ts: None,
             schema: serde_json::from_str(layout.schema().canonical()).map_err(refused)?,

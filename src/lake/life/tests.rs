@@ -351,6 +351,22 @@ fn a_stream_comes_back_from_its_table_alone_unless_that_is_finished() {
 }
 
 #[test]
+fn a_table_alone_is_restored_under_the_path_by_which_it_names_its_files() {
+    let (dir, path, record) = declared();
+    let uri = |name: &str| format!("file://{}/{name}", dir.path().display());
+    ensure(&path, &record, &Declared { published: Some(&uri("tables")), ..Declared::default() }).expect("documents");
+    load(&mut open(&path), &dir.path().join("rows.ndjson"), 1..6).expect("loaded");
+    fs::remove_dir_all(&path).expect("lost");
+    fs::rename(dir.path().join("tables"), dir.path().join("disk")).expect("moved");
+    let (mut root, published) = (open(&path), uri("disk"));
+    let wanted = Wanted { table_alone: true, ..Wanted::plain("r", &published) };
+    assert!(matches!(root.restore(&wanted), Err(LifeError::TableMoved { .. })));
+    std::os::unix::fs::symlink("disk", dir.path().join("tables")).expect("linked");
+    assert_eq!(root.restore(&wanted).expect("restored").rows, 5);
+    assert_eq!(root.find("r").expect("there").1.document.live_log.table(), uri("tables/r/r"));
+}
+
+#[test]
 fn a_stream_whose_table_was_moved_is_not_restored_without_its_rows() {
     let (dir, path) = made();
     load(&mut open(&path), &dir.path().join("rows.ndjson"), 1..6).expect("loaded");

@@ -149,6 +149,12 @@ impl Table {
         &self.location
     }
 
+    /// Where it was made, which is how it names its files.
+    #[must_use]
+    pub fn recorded_location(&self) -> &str {
+        self.metadata().location().trim_end_matches('/')
+    }
+
     /// The absolute URI of the current version's file.
     #[must_use]
     pub fn metadata_uri(&self) -> String {

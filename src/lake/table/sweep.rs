@@ -58,7 +58,9 @@ impl Swept {
     }
 }
 
-/// URIs by a hash of 64 bits. Should two be the same, a file that could go stays.
+/// Files by a hash of 64 bits. Should two be the same, a file that could go stays.
+///
+/// It is of the name alone, which has a random part: the table may spell its directory in another way than whoever has opened it.
 #[derive(Default)]
 struct Reachable(HashSet<u64>);
 
@@ -74,7 +76,7 @@ impl Reachable {
 
 fn hash(uri: &str) -> u64 {
     let mut hasher = DefaultHasher::new();
-    uri.strip_prefix("file://").unwrap_or(uri).hash(&mut hasher);
+    uri.rsplit('/').next().hash(&mut hasher);
     hasher.finish()
 }
 
