@@ -8,6 +8,7 @@ use super::{finish, plan, reconcile};
 use crate::lake::columns::Layout;
 use crate::lake::documents::{Document, Documents, Order};
 use crate::lake::steps::step;
+use crate::lake::table::Table;
 use crate::schema::Schema;
 use crate::telemetry::now_us;
 
@@ -67,6 +68,8 @@ pub async fn migrate(
     let mut next = plan.live_log;
     next.start_offset = finished.end;
     next.published = Some(current.document.next_prefix(estate.grounds.root, &next.name)?);
+    // Refuses the table of another program in that place.
+    Table::remains(estate.grounds.store, &next.table()).await?;
     let mut document: Document = current.document.clone();
     let stamps = finished.ts_us;
     document.sealed_logs.push(live.seal(finished.end, stamps.map(|ts| ts.0), stamps.map(|ts| ts.1)));

@@ -14,6 +14,7 @@ use crate::lake::store::{Object, Placed, Store};
 
 use super::error::TableError;
 use super::names;
+use super::spec::OFFSET_COLUMN;
 
 /// More links than that are not followed at once. A hint is behind by one, if at all.
 const MAX_LINKS: usize = 1000;
@@ -122,6 +123,9 @@ pub(super) async fn decode(location: &str, uri: &str, bytes: Bytes) -> Result<Ta
     }
     if !metadata.default_partition_spec().fields().is_empty() {
         return Err(foreign("is partitioned"));
+    }
+    if metadata.current_schema().field_by_name(OFFSET_COLUMN).is_none() {
+        return Err(foreign("has no offsets, and is no stream's"));
     }
     Ok(metadata)
 }

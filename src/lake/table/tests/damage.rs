@@ -2,7 +2,7 @@
 
 use super::fixture::{at, file, spec, table};
 use crate::lake::store::Store;
-use crate::lake::table::{Table, TableError};
+use crate::lake::table::{Sweep, Table, TableError};
 
 #[tokio::test]
 async fn a_table_that_has_lost_its_hint_is_not_taken_for_none() {
@@ -39,4 +39,28 @@ async fn a_manifest_that_is_another_one_is_refused() {
     let mut opened = Table::open(&Store::default(), made.location()).await.expect("read").expect("there");
     let error = opened.extent().await.expect_err("rows are missing").to_string();
     assert!(error.contains(&manifests[1]) && error.contains("its list says"), "{error}");
+}
+
+#[tokio::test]
+async fn no_file_is_an_orphan_for_the_path_by_which_its_table_is_opened() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let mut made = table(directory.path()).await;
+    made.append(&[file(&made, 1, 11)], &at(1)).await.expect("appended");
+    std::os::unix::fs::symlink("log", directory.path().join("link")).expect("linked");
+    let link = format!("file://{}/link", directory.path().display());
+    let mut opened = Table::open(&Store::default(), &link).await.expect("read").expect("there");
+    let swept = opened.orphans(&Sweep { now_ms: Some(i64::MAX), ..Sweep::default() }).await.expect("looked");
+    assert!(swept.seen > 4 && swept.orphans.is_empty(), "{swept:?}");
+}
+
+#[tokio::test]
+async fn the_table_of_another_program_is_not_taken_for_what_is_left_of_one() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let made = table(directory.path()).await;
+    let version = made.metadata_uri().replace("file://", "");
+    let others = std::fs::read_to_string(&version).expect("read").replace("litelink_offset", "id");
+    std::fs::write(&version, others).expect("written");
+    std::fs::remove_file(directory.path().join("log/metadata/version-hint.text")).expect("a catalog needs none");
+    let opened = Table::open_own(&Store::default(), made.location(), None).await;
+    assert!(matches!(opened, Err(TableError::Foreign { .. })), "{opened:?}");
 }
