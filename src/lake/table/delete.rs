@@ -12,6 +12,9 @@ use super::version;
 /// Files deleted at a time.
 const BATCH_FILES: usize = 1000;
 
+/// What else belongs to a table. The Python package keeps a replica of its buffer there, which has rows, and a lease.
+const BESIDE_DATA: [&str; 4] = ["metadata/", "_wal/", "_lease.json", "_lease.lock"];
+
 /// What a deletion has, or would have, deleted.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Deletion {
@@ -21,9 +24,10 @@ pub struct Deletion {
     pub bytes: u64,
 }
 
-/// Deletes everything below the table at `location`, whose log must be marked as finished (`litelink.retired`): data
+/// Deletes the files of the table at `location`, whose log must be marked as finished (`litelink.retired`): data
 /// first, then metadata, then the hint, and the version that has the mark last. So a call that was cut off can be made
-/// again until nothing is left. Nothing there is deleted already.
+/// again until nothing is left. Nothing there is deleted already. What else is below `location`, such as the tables of
+/// somebody who publishes there, stays.
 ///
 /// # Errors
 /// [`TableError::NotRetired`], or the store's.
@@ -35,12 +39,10 @@ pub async fn delete_all(store: &Store, location: &str, dry_run: bool) -> Result<
     let (hint, lock) = (names::hint(location), format!("{}/.lock", names::metadata_directory(location)));
     let mut deletion = Deletion::default();
     let lasting = [hint.clone(), last.clone(), lock.clone()];
-    let data = format!("{location}/data");
-    delete_below(store, &data, |_| true, dry_run, &mut deletion).await?;
-    // A dry run has left the data where it is.
-    let data = format!("{data}/");
-    let metadata = |uri: &str| !lasting.iter().any(|it| it == uri) && !uri.starts_with(&data);
-    delete_below(store, location, metadata, dry_run, &mut deletion).await?;
+    delete_below(store, &format!("{location}/data"), |_| true, dry_run, &mut deletion).await?;
+    let own = BESIDE_DATA.map(|name| format!("{location}/{name}"));
+    let goes_now = |uri: &str| own.iter().any(|own| uri.starts_with(own)) && !lasting.iter().any(|it| it == uri);
+    delete_below(store, location, goes_now, dry_run, &mut deletion).await?;
     for uri in [hint, last, lock] {
         if let Some(object) = store.head(&uri).await? {
             count(&mut deletion, &object);
@@ -79,18 +81,18 @@ async fn marked_version(store: &Store, location: &str) -> Result<Option<String>,
     }
 }
 
-/// Where there is no version there must be nothing; a lock and empty directories may be left.
+/// Where there is no version there must be nothing of a table; a lock and empty directories may be left.
 async fn left_over(store: &Store, location: &str, dry_run: bool) -> Result<Deletion, TableError> {
     let lock = format!("{}/.lock", names::metadata_directory(location));
-    let mut listing = store.list(location)?;
-    loop {
-        let page = listing.next_page().await?;
-        if page.is_empty() {
-            break;
-        }
-        if let Some(object) = page.iter().find(|object| object.uri != lock && object.size_bytes > 0) {
-            let what = "there are files at this place and no table's metadata, so it is not deleted".to_owned();
-            return Err(TableError::Damaged { uri: object.uri.clone(), what });
+    for directory in [format!("{location}/data"), names::metadata_directory(location)] {
+        let mut listing = store.list(&directory)?;
+        while let page = listing.next_page().await?
+            && !page.is_empty()
+        {
+            if let Some(object) = page.iter().find(|object| object.uri != lock && object.size_bytes > 0) {
+                let what = "there are files at this place and no table's metadata, so it is not deleted".to_owned();
+                return Err(TableError::Damaged { uri: object.uri.clone(), what });
+            }
         }
     }
     if !dry_run {

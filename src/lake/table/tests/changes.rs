@@ -327,6 +327,7 @@ async fn only_a_finished_log_is_deleted_and_a_broken_off_deletion_goes_on() {
     table.retire(&mark).await.expect("marked");
     table.retire(&Retired { through: None, at: String::new() }).await.expect("kept");
     assert_eq!(reopened(&table).await.retired(), Some(mark));
+    store.put(&format!("{location}/_wal/buffer.db/0"), "rows".into()).await.expect("written");
     let all = names(dir.path());
     let dry = delete_all(&store, &location, true).await.expect("counted");
     assert_eq!((dry.files, names(dir.path())), (all.len() as u64, all));
@@ -338,6 +339,18 @@ async fn only_a_finished_log_is_deleted_and_a_broken_off_deletion_goes_on() {
     assert!(done.files > 0);
     assert!(!dir.path().join("log").exists());
     assert_eq!(delete_all(&store, &location, false).await.expect("nothing there").files, 0);
+}
+
+#[tokio::test]
+async fn a_table_below_a_table_outlasts_it() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (mut outer, inner) = (table(dir.path()).await, table(&dir.path().join("log")).await);
+    outer.retire(&Retired { through: None, at: String::new() }).await.expect("marked");
+    for is_there in [true, false] {
+        let deleted = delete_all(&Store::default(), outer.location(), false).await.expect("deleted");
+        assert_eq!(deleted.files > 0, is_there);
+    }
+    assert_eq!(reopened(&inner).await.uuid(), inner.uuid());
 }
 
 #[tokio::test]
