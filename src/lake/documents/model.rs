@@ -201,6 +201,13 @@ impl Document {
         if end.is_some_and(|end| end > document.live_log.start_offset) {
             return Err(format!("the log {:?} starts before the one in front of it ends", document.live_log.name));
         }
+        // They are joined to paths of this host, and the document may come from a bucket.
+        let dropped = document.pending.iter().flat_map(|pending| pending.dropped.iter().map(|log| log.name.as_str()));
+        let mut names = document.schemas().map(|(log, _)| log).chain(dropped).chain(document.manifest.as_deref());
+        if let Some(name) = names.find(|name| name.contains('/') || matches!(*name, "" | "." | "..")) {
+            return Err(format!("{name:?} is no name of a log or a file"));
+        }
+        drop(names);
         Ok(document)
     }
 
@@ -370,5 +377,9 @@ mod tests {
         assert!(Document::parse(&newer).expect_err("newer").contains("its format is 4"));
         let without = document.text().replace("\"stream_id\"", "\"stream_ix\"");
         assert!(Document::parse(&without).expect_err("a key").contains("stream_id"));
+        for name in ["/etc", "..", "t/../../u"] {
+            let abroad = Document::new("t", "id", live(name, 1));
+            assert!(Document::parse(&abroad.text()).expect_err(name).contains("is no name"));
+        }
     }
 }
