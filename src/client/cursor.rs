@@ -72,13 +72,15 @@ pub struct Cursor {
 #[derive(Debug)]
 pub struct CursorLock {
     path: PathBuf,
-    _file: File,
+    file: File,
 }
 
 impl Drop for CursorLock {
     fn drop(&mut self) {
-        // Still locked, so it is nobody else's.
-        let _ = fs::remove_file(&self.path);
+        // Still locked, so it is no other client's. One with something in it only has the name of a lock.
+        if self.file.metadata().is_ok_and(|found| found.len() == 0) {
+            let _ = fs::remove_file(&self.path);
+        }
     }
 }
 
@@ -113,7 +115,7 @@ impl Cursor {
             // The one before may have deleted it since it was opened.
             let locked = file.metadata().map_err(failed)?;
             if fs::metadata(&self.lock).is_ok_and(|found| (found.dev(), found.ino()) == (locked.dev(), locked.ino())) {
-                return Ok(CursorLock { path: self.lock.clone(), _file: file });
+                return Ok(CursorLock { path: self.lock.clone(), file });
             }
         }
     }
@@ -232,6 +234,9 @@ mod tests {
         // What a killed client leaves.
         fs::write(&cursor.lock, "").expect("written");
         cursor.lock().expect("free");
+        fs::write(&cursor.lock, "another program's").expect("written");
+        cursor.lock().expect("free");
+        assert!(cursor.lock.exists());
     }
 
     #[test]
