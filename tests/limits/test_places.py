@@ -1,5 +1,6 @@
 """Tables in a directory of their own: one whose disk is not mounted, and one that another data root has taken over."""
 
+import fnmatch
 import json
 import os
 import shutil
@@ -58,6 +59,11 @@ def an_hour_passes(root: Path) -> None:
 
 def files(broker: Broker) -> list[Path]:
     return sorted(path for path in (broker.home / "tables").rglob("*") if path.is_file())
+
+
+def has_any(broker: Broker, pattern: str) -> bool:
+    """Whether something below the data root has such a name. `Path.glob` fails at a directory that is deleted meanwhile."""
+    return any(fnmatch.filter(directories + names, pattern) for _, directories, names in os.walk(broker.root))
 
 
 async def ids(broker: Broker) -> list[int]:
@@ -149,7 +155,7 @@ class InTheRoot(Case):
             for _ in "the first", "the next of its name":
                 self.assertEqual((await http(broker.port, "POST", "/v1/streams", body=b'{"name":"tables"}')).code, 201)
                 self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/tables")).code, 202)
-                await eventually(lambda: not list(broker.root.glob("**/tables.metadata")), "the deletion")
+                await eventually(lambda: not has_any(broker, "tables.metadata"), "the deletion")
             self.assertTrue(list(broker.root.glob("tables/r/r/data/*/*.parquet")))
             self.assertEqual(await ids(broker), [1, 2, 3])
 
@@ -164,7 +170,7 @@ class InTheRoot(Case):
             broker.config["streams"] = []
             await broker.start()
             self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/r")).code, 202)
-            await eventually(lambda: not any(name.endswith(".parquet") for _, _, names in os.walk(broker.root) for name in names), "no rows")
+            await eventually(lambda: not has_any(broker, "*.parquet"), "no rows")
 
     async def test_no_stream_is_made_over_what_is_called_like_its_parts(self):
         async with Broker(stream("r", A)) as broker:

@@ -5,10 +5,10 @@ import subprocess
 import unittest
 
 from broker import A, Broker, Case, StartFailed, eventually, http, rows, stream
+from test_places import BRISK
 
 # A user that has no other process, with the files of root and without the rights that lift the limit.
 ALONE = ["setpriv", "--ruid", str(2_000_000 + os.getpid()), "--bounding-set=-sys_resource,-sys_admin"]
-BRISK = dict.fromkeys(("seal_every", "publish_every", "flush_every"), 0.1)
 
 
 class Threads(Case):
