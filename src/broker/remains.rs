@@ -3,12 +3,12 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::path::{Path, PathBuf};
 
 use super::error::BrokerError;
 use crate::config::Config;
-use crate::journal::{Deleted, Journal, sync_directory};
+use crate::journal::{Deleted, Journal, sync_directory, unless_gone};
 use crate::lake::LakeError;
 use crate::lake::catalog::Catalog;
 use crate::lake::documents::{Documents, vacate};
@@ -102,9 +102,6 @@ pub(super) fn move_away(root: &Path, deleted: &Deleted, is_recorded: bool) -> Re
 
 /// Deletes what [`move_away`] has moved of the stream `name`, so that no crash brings it back.
 pub(super) fn remove(trash: &Path, name: &str) -> io::Result<()> {
-    let unless_gone = |done: io::Result<()>| {
-        done.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
-    };
     // Its documents go at once: half of them would be damaged ones for the next attempt, and for all after it.
     let doomed = trash.join(DOOMED);
     unless_gone(fs::remove_dir_all(&doomed))?;

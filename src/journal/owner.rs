@@ -14,8 +14,7 @@ pub fn hand_over(path: &Path) {
     }
     let Some(Ok(directory)) = path.parent().map(Path::metadata) else { return };
     if directory.uid() != 0
-        && let Err(error) = lchown(path, Some(directory.uid()), Some(directory.gid()))
-        && error.kind() != ErrorKind::NotFound
+        && let Err(error) = unless_gone(lchown(path, Some(directory.uid()), Some(directory.gid())))
     {
         tracing::warn!(%error, path = %path.display(), "a file stays root's, and the broker may not be able to use it");
     }
@@ -69,6 +68,14 @@ pub fn make_directory_below(required: Option<&Path>, path: &Path) -> io::Result<
 /// When the file system refuses.
 pub fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
+}
+
+/// What came of deleting or moving something, for those to whom it is as good that it was not there.
+///
+/// # Errors
+/// Any other of `done`.
+pub fn unless_gone(done: io::Result<()>) -> io::Result<()> {
+    done.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
 #[cfg(test)]

@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use tokio::runtime::Builder;
 
-use crate::journal::{self, hand_over, no_link};
+use crate::journal::{self, hand_over, no_link, unless_gone};
 use crate::lake::error::LakeError;
 
 /// The file in the directory of versions that names the current one.
@@ -145,12 +145,11 @@ pub(super) fn write(path: &Path, bytes: &[u8]) -> Result<(), LakeError> {
 
 /// Deletes a file if it is there.
 pub(super) fn delete(path: &Path) -> Result<(), LakeError> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            Err(LakeError::Io { action: "delete", path: path.to_owned(), source: error })
-        }
-        _ => Ok(()),
-    }
+    unless_gone(fs::remove_file(path)).map_err(|source| LakeError::Io {
+        action: "delete",
+        path: path.to_owned(),
+        source,
+    })
 }
 
 /// The names in a directory, but not of what is no UTF-8.

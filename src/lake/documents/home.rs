@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use super::files::{MANIFEST, VERSION, VERSIONS};
 use super::model::log_number;
-use crate::journal::{hand_over, make_directory, sync_directory};
+use crate::journal::{hand_over, make_directory, sync_directory, unless_gone};
 
 /// A copy of the documents while it is made, and when it is complete. No stream is called like them.
 const PARTIAL: &str = ".partial";
@@ -101,12 +101,8 @@ fn entries(root: &Path, stream: &str) -> io::Result<Vec<(Kind, PathBuf)>> {
 
 /// Deletes a file or a directory, if it is there. No link is followed.
 fn remove(path: &Path) -> io::Result<()> {
-    match path.symlink_metadata() {
-        Ok(found) if found.is_dir() => fs::remove_dir_all(path),
-        Ok(_) => fs::remove_file(path),
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(error),
-    }
+    let remove = |found: fs::Metadata| if found.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
+    unless_gone(path.symlink_metadata().and_then(remove))
 }
 
 /// Copies files and directories into a new one, so that it lasts. Links are left out.

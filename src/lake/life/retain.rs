@@ -11,6 +11,7 @@ use super::error::LifeError;
 use super::estate::Grounds;
 use super::finish::{cut_log, manifest_rows, mark, set_count, written};
 use super::first_newer::{first_newer, first_newer_in_live};
+use crate::journal::unless_gone;
 use crate::lake::LakeError;
 use crate::lake::columns::Layout;
 use crate::lake::documents::{
@@ -279,7 +280,8 @@ async fn drop_log(
     let has_others = document.tables().any(|(prefix, other)| other != log.name && is_inside(prefix))
         || may_have_more(&grounds.root.join(&own).join("published"), &log.name);
     if log.name.starts_with(stream) && (local_path(published).is_none() || is_inside(published)) && !has_others {
-        remove_directory(&grounds.root.join(&own))?;
+        let path = grounds.root.join(&own);
+        unless_gone(fs::remove_dir_all(&path)).map_err(|source| LakeError::Io { action: "delete", path, source })?;
     }
     if let Ok(known) = grounds.catalog.find(stream, &log.name) {
         grounds.catalog.remove_log(known.id)?;
@@ -292,15 +294,6 @@ fn may_have_more(directory: &Path, name: &str) -> bool {
     match directory.read_dir() {
         Ok(mut entries) => entries.any(|entry| !entry.is_ok_and(|entry| entry.file_name() == name)),
         Err(error) => error.kind() != ErrorKind::NotFound,
-    }
-}
-
-fn remove_directory(path: &Path) -> Result<(), LakeError> {
-    match fs::remove_dir_all(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            Err(LakeError::Io { action: "delete", path: path.to_owned(), source: error })
-        }
-        _ => Ok(()),
     }
 }
 

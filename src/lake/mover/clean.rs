@@ -13,6 +13,7 @@ use super::evict::due_us;
 use super::recall;
 use super::shared::{Shared, blocking};
 use super::stream::Moved;
+use crate::journal::unless_gone;
 use crate::lake::catalog::Trash;
 use crate::lake::columns::UNFINISHED_SUFFIX;
 use crate::lake::life::{LifeError, Passed, cutting_pass, deletion_pass, retention};
@@ -212,10 +213,6 @@ pub(super) fn list(directory: &Path) -> Result<Vec<(PathBuf, Duration)>, MoverEr
 
 /// Deletes a file; one that is not there is deleted.
 pub(super) fn remove(path: &Path) -> Result<(), MoverError> {
-    match std::fs::remove_file(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            Err(MoverError::Io { action: "delete", path: path.to_owned(), source: error })
-        }
-        _ => Ok(()),
-    }
+    let failed = |source| MoverError::Io { action: "delete", path: path.to_owned(), source };
+    unless_gone(std::fs::remove_file(path)).map_err(failed)
 }
