@@ -190,6 +190,29 @@ class InTheRoot(Case):
             await broker.start()
 
     async def test_rows_wait_in_the_journal_for_the_link_of_a_root_that_was_moved(self):
+        for is_replaced in False, True:
+            broker = Broker(stream("r", A))
+            broker.config["maintenance"] = BRISK
+            with self.subTest(is_replaced=is_replaced):
+                async with broker:
+                    await broker.publish("r", rows(1, 3))
+                    await broker.stop()
+                    old, broker.root = broker.root, broker.root.rename(broker.home / "moved")
+                    old.symlink_to(broker.root)
+                    await broker.start()
+                    old.unlink()
+                    if is_replaced:
+                        old.mkdir()
+                    await broker.publish("r", rows(4, 2))
+                    await eventually(lambda: "put the link back" in broker.log_path.read_text() or (old / "r").exists(), "a seal")
+                    await broker.stop()
+                    if is_replaced:
+                        old.rmdir()
+                    old.symlink_to(broker.root)
+                    await broker.start()
+                    self.assertEqual(await ids(broker), [1, 2, 3, 4, 5])
+
+    async def test_no_rows_are_purged_into_what_has_replaced_that_link(self):
         broker = Broker(stream("r", A))
         broker.config["maintenance"] = BRISK
         async with broker:
@@ -199,12 +222,10 @@ class InTheRoot(Case):
             old.symlink_to(broker.root)
             await broker.start()
             old.unlink()
-            await broker.publish("r", rows(4, 2))
-            await eventually(lambda: "or put the link back" in broker.log_path.read_text() or old.exists(), "a seal")
+            old.mkdir()
+            self.assertEqual((await http(broker.port, "POST", "/v1/streams/r/erasures", body=b'{"where":{"id":2}}')).code, 200)
             await broker.stop()
-            old.symlink_to(broker.root)
-            await broker.start()
-            self.assertEqual(await ids(broker), [1, 2, 3, 4, 5])
+            self.assertEqual(list(old.iterdir()), [])
 
     async def test_a_stream_whose_directory_is_empty_waits_for_its_disk(self):
         async with Broker(stream("r", A)) as broker:

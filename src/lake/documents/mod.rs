@@ -23,6 +23,6 @@ pub(in crate::lake) use files::at_home;
 pub use holes::Holes;
 pub use home::vacate;
 pub use model::{Document, Dropped, LiveLog, Pending, Retirement, SealedLog, system_schema};
-pub(in crate::lake) use place::{has_stream, is_same, lies_in, lies_in_log};
+pub(in crate::lake) use place::{has_stream, lies_in, lies_in_log};
 pub use remote::Objects;
 pub use uri::{local_path, uris};

@@ -1,7 +1,6 @@
 //! Which data root writes a stream. One that was moved takes its streams along; one that was copied has rows of its own
 //! under the offsets of the other, and must leave the tables of that one alone.
 
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use super::commit::{Change, Current, Documents};
@@ -10,7 +9,7 @@ use super::model::{Document, SealedLog, log_number};
 use super::uri::local_path;
 use crate::journal::JOURNAL_FILE;
 use crate::lake::error::LakeError;
-use crate::lake::store::{Store, check_mounted};
+use crate::lake::store::{Store, check_mounted, is_same};
 
 impl Documents {
     /// Makes sure that the data root `root`, whose documents these are, may write the stream that `current` describes, and
@@ -171,12 +170,6 @@ pub(in crate::lake) fn lies_in(published: &str, root: &Path, directory: &str) ->
 pub(in crate::lake) fn lies_in_log(location: &str, root: &Path, stream: &str) -> bool {
     let mut logs = location.split('/').filter(|name| log_number(stream, name).is_some());
     logs.any(|log| lies_in(location, root, &format!("{stream}/{log}")))
-}
-
-/// Whether two paths lead to the same directory, over links or mounts.
-pub(in crate::lake) fn is_same(a: &Path, b: &Path) -> bool {
-    let identity = |path: &Path| path.metadata().ok().map(|found| (found.dev(), found.ino()));
-    a == b || identity(a).is_some_and(|a| identity(b) == Some(a))
 }
 
 #[cfg(test)]

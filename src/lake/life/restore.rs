@@ -20,10 +20,10 @@ use crate::lake::Owner;
 use crate::lake::catalog::NewLog;
 use crate::lake::columns::Layout;
 use crate::lake::documents::{
-    Change, Current, Document, Documents, LiveLog, below, has_stream, is_same, lies_in, local_path, system_schema,
+    Change, Current, Document, Documents, LiveLog, below, has_stream, lies_in, local_path, system_schema,
 };
 use crate::lake::steps::step;
-use crate::lake::store::Store;
+use crate::lake::store::{Store, is_same};
 use crate::lake::table::{Commit, Table};
 use crate::schema::Schema;
 use crate::telemetry::now_us;

@@ -37,7 +37,9 @@ pub(super) async fn empty_trash(shared: &Arc<Shared>) -> Result<usize, MoverErro
     for trash @ Trash { uri, .. } in &due {
         match shared.store.delete(uri).await {
             // Its own stream tells of that; the files of others come first meanwhile.
-            Err(StoreError::Away { .. }) => shared.catalog.discard(trash, due_us(AWAY_PAUSE))?,
+            Err(StoreError::Away { .. } | StoreError::Replaced { .. }) => {
+                shared.catalog.discard(trash, due_us(AWAY_PAUSE))?
+            }
             deleted => deleted.map(|()| shared.catalog.forget_trash(uri))??,
         }
     }

@@ -119,6 +119,7 @@ pub(super) async fn write(
     view: &LogView,
     inputs: &[Arc<SealedFile>],
 ) -> Result<NewFile, MoverError> {
+    shared.store.check_there(&stream.location)?;
     let paths: Vec<PathBuf> = inputs.iter().filter_map(|file| file.path.clone()).collect();
     let worker = Arc::clone(stream);
     let merged = blocking(move || {
@@ -136,6 +137,8 @@ pub(super) async fn write(
     shared.catalog.intend(stream.log, Tier::Compacted, &path, range)?;
     let mut file = blocking(move || Ok(unnamed.place(&name)?)).await?;
     step("compact: the file has its name");
+    // Its parts are deleted for it, so it has to be where they are.
+    shared.store.check_there(&stream.location)?;
     file.uri = stream.uri(Tier::Compacted, &path);
     shared.catalog.describe_intent(&path, &file)?;
     step("compact: the file is noted");

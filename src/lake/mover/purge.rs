@@ -184,6 +184,7 @@ async fn write_rest(
     stream: &Arc<Moved>,
     file: &Arc<SealedFile>,
 ) -> Result<Option<(DataFile, PathBuf)>, MoverError> {
+    shared.store.check_there(&stream.location)?;
     let (shared, stream, file, handle) = (Arc::clone(shared), Arc::clone(stream), Arc::clone(file), Handle::current());
     blocking(move || {
         let source = source_of(&shared.store, Some(&handle), &file)?;

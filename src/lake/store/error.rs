@@ -38,6 +38,18 @@ pub enum StoreError {
         /// The directory.
         directory: std::path::PathBuf,
     },
+    /// Such a directory was reached by a link, and its path leads to another one by now.
+    #[error(
+        "the directory for tables {} led to {} and is another one now; put the link back, and the work goes on. If the tables were moved, start the broker again",
+        .directory.display(),
+        .target.display()
+    )]
+    Replaced {
+        /// The directory.
+        directory: std::path::PathBuf,
+        /// Where it led.
+        target: std::path::PathBuf,
+    },
     /// The object is larger than what is read whole.
     #[error(
         "{uri} has {size_bytes} bytes, more than the {max_bytes} that are read at once; it is not what it should be"
@@ -92,7 +104,14 @@ impl StoreError {
     /// Whether the same call may succeed later without anybody changing a setting.
     #[must_use]
     pub fn is_transient(&self) -> bool {
-        matches!(self, Self::Unavailable { .. } | Self::Ambiguous { .. } | Self::Away { .. } | Self::Io { .. })
+        matches!(
+            self,
+            Self::Unavailable { .. }
+                | Self::Ambiguous { .. }
+                | Self::Away { .. }
+                | Self::Replaced { .. }
+                | Self::Io { .. }
+        )
     }
 
     /// Whether it failed because the object is not there.

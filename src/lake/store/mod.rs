@@ -16,5 +16,6 @@ pub use config::{S3Config, Secret, StoreConfig};
 pub use error::StoreError;
 pub use listing::Listing;
 pub use mounts::check_mounted;
+pub(in crate::lake) use mounts::is_same;
 pub use objects::{Lock, Object, Placed, Store};
 pub use uri::local_uri;

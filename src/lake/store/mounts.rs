@@ -1,8 +1,9 @@
 //! Directories for tables that have to be there. One on a disk that is not mounted looks like one that nothing was ever written
 //! to: its tables would count as missing, their files as deleted, and new files would lie where the mount hides them later.
 
-use std::collections::HashSet;
+use std::collections::HashMap;
 use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{PoisonError, RwLock};
 
@@ -11,20 +12,25 @@ use super::local;
 use super::objects::{Store, blocking};
 use super::uri::{self, Place};
 
-/// The directories that a store was told of.
+/// The directories that a store was told of, and where those led at that time that were reached by a link.
 #[derive(Debug, Default)]
-pub(super) struct Required(RwLock<HashSet<PathBuf>>);
+pub(super) struct Required(RwLock<HashMap<PathBuf, Option<PathBuf>>>);
 
 impl Store {
-    /// From now on nothing below `directory` is read, written or deleted while that is missing, and nobody makes it.
+    /// From now on nothing below `directory` is read, written or deleted while that is missing, and nobody makes it. Nor
+    /// while something else has taken the place of a link that leads to it.
     pub fn require(&self, directory: PathBuf) {
-        self.required().0.write().unwrap_or_else(PoisonError::into_inner).insert(directory);
+        let target = directory.canonicalize().ok().filter(|target| *target != directory);
+        let mut all = self.required().0.write().unwrap_or_else(PoisonError::into_inner);
+        let known = all.entry(directory).or_default();
+        *known = known.take().or(target);
     }
 
     /// Whether a file may be written at `uri` by other means than the store.
     ///
     /// # Errors
-    /// [`StoreError::Away`] when it is below a required directory that is missing, and when it is no URI of a store.
+    /// [`StoreError::Away`] when it is below a required directory that is missing, [`StoreError::Replaced`], and when it is no
+    /// URI of a store.
     pub fn check_there(&self, uri: &str) -> Result<(), StoreError> {
         self.place(uri).map(drop)
     }
@@ -32,17 +38,24 @@ impl Store {
     /// The required directory that `path` is in, if it is in one.
     #[must_use]
     pub fn required_above(&self, path: &Path) -> Option<PathBuf> {
+        self.required_with_target(path).map(|(directory, _)| directory)
+    }
+
+    fn required_with_target(&self, path: &Path) -> Option<(PathBuf, Option<PathBuf>)> {
         let all = self.required().0.read().unwrap_or_else(PoisonError::into_inner);
-        path.ancestors().find_map(|above| all.get(above).cloned())
+        path.ancestors().find_map(|above| Some((above.to_owned(), all.get(above)?.clone())))
     }
 
     /// Where a URI points, if that is not away.
     pub(super) fn place(&self, uri: &str) -> Result<Place, StoreError> {
         let place = uri::parse(uri)?;
         if let Place::Local(path) = &place
-            && let Some(directory) = self.required_above(path)
+            && let Some((directory, target)) = self.required_with_target(path)
         {
             check_mounted(&directory)?;
+            if let Some(target) = target.filter(|target| !is_same(&directory, target)) {
+                return Err(StoreError::Replaced { directory, target });
+            }
         }
         Ok(place)
     }
@@ -67,6 +80,12 @@ pub fn check_mounted(directory: &Path) -> Result<(), StoreError> {
         Err(error) if error.kind() == ErrorKind::NotFound => Err(StoreError::Away { directory: directory.to_owned() }),
         _ => Ok(()),
     }
+}
+
+/// Whether two paths lead to the same directory, over links or mounts.
+pub(in crate::lake) fn is_same(a: &Path, b: &Path) -> bool {
+    let identity = |path: &Path| path.metadata().ok().map(|found| (found.dev(), found.ino()));
+    a == b || identity(a).is_some_and(|a| identity(b) == Some(a))
 }
 
 #[cfg(test)]
