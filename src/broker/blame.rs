@@ -38,9 +38,11 @@ impl BrokerError {
                 let is_stream = config.streams.iter().any(|stream| stream.name == part);
                 if is_stream { Setting::stream(part, "name") } else { Setting::Root }
             }
-            Self::Lake(LakeError::Elsewhere { stream, .. } | LakeError::Taken { stream, .. }) => {
-                Setting::stream(stream, "published")
-            }
+            Self::Lake(
+                LakeError::Elsewhere { stream, .. }
+                | LakeError::Taken { stream, .. }
+                | LakeError::Claimed { stream, .. },
+            ) => Setting::stream(stream, "published"),
             Self::Lake(LakeError::Occupied { stream, .. }) => Setting::stream(stream, "name"),
             Self::Journal(JournalError::Differs { name, what, .. }) => Setting::stream(name, what),
             Self::Schema { name, .. } | Self::Table { name, .. } => Setting::stream(name, "schema"),

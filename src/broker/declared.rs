@@ -7,8 +7,10 @@ use std::sync::Arc;
 
 use super::build::{as_recorded, check_name, compile, spec};
 use super::error::BrokerError;
+use super::remains::unfinished;
 use crate::config::{Config, StreamConfig};
 use crate::journal::{Journal, StreamSpec};
+use crate::lake::LakeError;
 use crate::lake::documents::{Declared, Documents, check_published, prepare_new};
 use crate::lake::life::may_migrate;
 use crate::lake::store::Store;
@@ -65,11 +67,15 @@ pub(super) fn admit<'c>(
             Some(record) => journal.check(&StreamSpec { exactly_once: record.exactly_once, ..spec })?,
             None => {
                 journal.check(&spec)?;
-                prepare_new(
-                    root,
-                    name,
-                    &Declared { published, first_ts_us: None, bucket: Some(Arc::new(store.clone())) },
-                )?;
+                let declared = Declared { published, first_ts_us: None, bucket: Some(Arc::new(store.clone())) };
+                match prepare_new(root, name, &declared) {
+                    Err(LakeError::Taken { .. } | LakeError::Claimed { .. })
+                        if !unfinished(journal, name)?.is_empty() =>
+                    {
+                        return Err(BrokerError::Deleting { name: name.clone() });
+                    }
+                    prepared => prepared?,
+                }
             }
         }
         if published.is_some()

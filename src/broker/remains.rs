@@ -52,9 +52,13 @@ pub(super) fn clear_the_way<'a>(
 /// # Errors
 /// When the disk refuses.
 pub fn clear_name(journal: &Journal, name: &str) -> Result<(), BrokerError> {
-    let deletions = journal.recorded()?.deleted;
-    let mut unfinished = deletions.iter().filter(|deleted| deleted.name == name && deleted.purged_us.is_none());
-    unfinished.try_for_each(|one| move_away(journal.root(), one, false))
+    unfinished(journal, name)?.iter().try_for_each(|one| move_away(journal.root(), one, false))
+}
+
+/// The deleted streams called `name` of which something may be left.
+pub(super) fn unfinished(journal: &Journal, name: &str) -> Result<Vec<Deleted>, BrokerError> {
+    let deletions = journal.recorded()?.deleted.into_iter();
+    Ok(deletions.filter(|deleted| deleted.name == name && deleted.purged_us.is_none()).collect())
 }
 
 /// [`clear_the_way`] for every name, before streams are served.

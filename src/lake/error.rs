@@ -122,6 +122,22 @@ pub enum LakeError {
         /// Where its tables were to be.
         published: String,
     },
+    /// A new stream would publish where one of another data root is going to.
+    #[error(
+        "stream {stream:?} is new in this data root, and one of that name has the directory of its tables, from the data root that was {} on the machine {host:?}; publish elsewhere. Only if that stream is no more, delete {}",
+        .data_root.display(),
+        .path.display()
+    )]
+    Claimed {
+        /// The stream.
+        stream: String,
+        /// The file that says so.
+        path: PathBuf,
+        /// The machine that the other one was made on.
+        host: String,
+        /// Its data root there.
+        data_root: PathBuf,
+    },
     /// The data root was moved after tables had been written.
     #[error(
         "the data root of stream {stream:?} was at {} and is now at {}, but its tables name their files by absolute paths; move it back, or make the old path lead here",

@@ -23,11 +23,10 @@ impl Owner {
     /// The data root at `data_root`, which takes a stream over now, at the time `at`.
     #[must_use]
     pub fn new(data_root: &Path, at: String) -> Self {
-        let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
         Self {
             id: uuid::Uuid::new_v4().simple().to_string(),
             at,
-            host: host.trim().to_owned(),
+            host: host_name(),
             data_root: data_root.display().to_string(),
         }
     }
@@ -36,6 +35,11 @@ impl Owner {
     pub(super) fn admits(found: Option<&Self>, ours: Option<&Self>) -> bool {
         found.is_none_or(|found| ours.is_some_and(|ours| ours.id == found.id))
     }
+}
+
+/// What this machine calls itself.
+pub(super) fn host_name() -> String {
+    std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
 }
 
 impl fmt::Display for Owner {

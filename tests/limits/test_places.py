@@ -136,6 +136,7 @@ class Unmounted(Case):
             await broker.stop()
             with document_of(broker.root) as document:
                 del document["has_directory"]
+            (broker.home / "tables/r/.claim").unlink()
             (broker.home / "tables/r").rmdir()
             broker.tool("flush", "r")
             await broker.start()
@@ -292,6 +293,70 @@ class TakenOver(Case):
             an_hour_passes(broker.root)
             broker.tool("maintain", "r")
             self.assertFalse((broker.home / "tables/r/r").exists())
+
+
+class Claimed(Case):
+    async def deleted(self, broker: Broker) -> None:
+        declared, broker.config["streams"] = broker.config["streams"], []
+        await broker.start()
+        self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/r")).code, 202)
+        await eventually(lambda: not has_any(broker, "r.metadata"), "the deletion")
+        await broker.stop()
+        broker.config["streams"] = declared
+
+    async def test_no_second_root_makes_a_stream_where_one_has_no_rows_yet(self):
+        """Not even at the path that the first one had."""
+        async with publishing() as broker:
+            await broker.stop()
+            second, first = broker.root, broker.root.rename(broker.home / "moved")
+            with self.assertRaisesRegex(StartFailed, f"from the data root that was {second} on the machine .* delete .*/r/.claim"):
+                await broker.start()
+            self.assertNotIn("no rows", broker.tool("streams"))
+            broker.root = first
+            await self.deleted(broker)
+            self.assertEqual(files(broker), [])
+            broker.root = second
+            await broker.start()
+
+    async def test_a_start_writes_one_that_is_missing(self):
+        async with publishing() as broker:
+            claim = broker.home / "tables/r/.claim"
+            before = claim.read_text()
+            claim.unlink()
+            await broker.restart()
+            self.assertEqual(claim.read_text(), before)
+
+    async def test_a_name_that_is_declared_before_its_deletion_is_through_says_so(self):
+        async with publishing() as broker:
+            declared, broker.config["streams"] = broker.config["streams"], []
+            await broker.restart()
+            await broker.publish("r", row(1))
+            await broker.restart()
+            with unmounted(broker):
+                self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/r")).code, 202)
+                await broker.stop()
+            broker.config["streams"] = declared
+            with self.assertRaisesRegex(StartFailed, "that was deleted .* start it once without"):
+                await broker.start()
+            broker.config["streams"] = []
+            await broker.start()
+            await eventually(lambda: not has_any(broker, "r.metadata"), "the deletion")
+            broker.config["streams"] = declared
+            await broker.restart()
+
+    async def test_it_ends_with_a_stream_that_was_restored(self):
+        for source, options in ("data", []), ("tables", ["--table-alone"]):
+            with self.subTest(source):
+                async with publishing() as broker:
+                    await broker.publish("r", row(1))
+                    await broker.stop()
+                    broker.tool("flush", "r")
+                    place = broker.root if source == "data" else broker.home / source
+                    broker.root = broker.home / "new"
+                    broker.tool("restore", "r", "--published", f"file://{place}", *options)
+                    self.assertIn(str(broker.root), (broker.home / "tables/r/.claim").read_text())
+                    await self.deleted(broker)
+                    self.assertEqual(files(broker), [])
 
 
 class PassedOver(Case):

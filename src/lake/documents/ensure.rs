@@ -1,12 +1,13 @@
 //! Making sure, before a stream is served, that its documents are there, complete and those of this stream.
 
 use std::future::Future;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::Value;
 
+use super::claim::check_claim;
 use super::commit::{Change, Current, Documents, Order};
 use super::files::at_home;
 use super::home::{any_file, in_the_way, is_empty};
@@ -132,7 +133,8 @@ async fn ensure_there(root: &Path, stream: &StreamRecord, declared: &Declared<'_
         document.data_root = root.to_str().map(str::to_owned);
         if let Some(directory) = document.chosen_directory() {
             directory.parent().map_or(Ok(()), |prefix| check_neighbours(root, prefix))?;
-            make_for_tables(directory)?;
+            make_for_tables(&directory)?;
+            document.claim_directory(root)?;
             document.has_directory = true;
         }
         return Ok(documents.commit(document, Change::Clear, None, Order::HomeFirst).await?.document);
@@ -141,6 +143,10 @@ async fn ensure_there(root: &Path, stream: &StreamRecord, declared: &Declared<'_
     let mut document = found.document.clone();
     fill(&mut document, root, stream, declared)?;
     check_published(&document, declared.published)?;
+    // For streams that are older than claims. Of a disk that is away, or a table that was taken over, publishing tells.
+    if let Err(error) = document.claim_directory(root) {
+        tracing::debug!(stream = stream.name, %error, "the directory of its tables is not claimed");
+    }
     let is_at_its_place = document.live_log.published == found.document.live_log.published;
     let outcome = if document != found.document || found.version.is_none() {
         let manifest = documents.manifest(&found).await?.map_or(Change::Clear, Change::Replace);
@@ -228,7 +234,8 @@ pub fn check_new(root: &Path, stream: &str, published: Option<&str>) -> Result<(
 /// publish, and that this place is there: none of it can be chosen anew afterwards.
 ///
 /// # Errors
-/// As [`check_new`], [`LakeError::Unrecorded`], [`LakeError::Taken`], and when the directory cannot be made or the bucket not be read.
+/// As [`check_new`], [`LakeError::Unrecorded`], [`LakeError::Taken`], [`LakeError::Claimed`], and when the directory cannot be made
+/// or the bucket not be read.
 pub fn prepare_new(root: &Path, stream: &str, declared: &Declared<'_>) -> Result<(), LakeError> {
     check_new(root, stream, declared.published)?;
     if let Some(found) = Documents::read_home(root, stream)? {
@@ -238,7 +245,9 @@ pub fn prepare_new(root: &Path, stream: &str, declared: &Declared<'_>) -> Result
     let prefix = below(published, stream);
     if let Some(directory) = local_path(published) {
         check_neighbours(root, &directory)?;
-        return check_no_table(stream, &prefix).and_then(|()| make_for_tables(directory));
+        check_no_table(stream, &prefix)?;
+        check_claim(&directory.join(stream), stream, None)?;
+        return make_for_tables(&directory);
     }
     let documents = Documents::new(root, stream, declared.bucket.clone());
     match wait(root, &prefix, BUCKET_PATIENCE, documents.current_below(&prefix))? {
@@ -270,10 +279,10 @@ fn check_no_table(stream: &str, published: &str) -> Result<(), LakeError> {
     found.map_or(Ok(()), |path| Err(LakeError::Occupied { stream: stream.to_owned(), path }))
 }
 
-fn make_for_tables(path: PathBuf) -> Result<(), LakeError> {
-    journal::make_directory(&path).map_err(|source| LakeError::Io {
+fn make_for_tables(path: &Path) -> Result<(), LakeError> {
+    journal::make_directory(path).map_err(|source| LakeError::Io {
         action: "make the directory for tables",
-        path,
+        path: path.to_owned(),
         source,
     })
 }

@@ -4,6 +4,7 @@
 //! A document is the list of a stream's logs. Committing one is what makes a migration, a retirement or a retention
 //! floor true; everything else on disk follows from it and is repaired from it.
 
+mod claim;
 mod commit;
 mod ensure;
 mod files;

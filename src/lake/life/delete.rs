@@ -56,6 +56,7 @@ pub async fn delete_published(store: &Store, gone: &Gone<'_>) -> Result<(), Life
         return Ok(());
     }
     document.require_directory(store);
+    let mut is_whole = true;
     for (prefix, log) in document.tables() {
         // What was among its logs has gone with them, and another stream may be there by now.
         let is_missing = || local_path(prefix).is_some_and(|path| !path.exists());
@@ -63,20 +64,24 @@ pub async fn delete_published(store: &Store, gone: &Gone<'_>) -> Result<(), Life
             || lies_in(prefix, gone.root, gone.stream) && is_missing();
         let anothers = document.is_anothers(prefix, gone.root);
         if !moved && !anothers && documents.is_owned_below(prefix, document).await? {
-            delete_table(store, prefix, log, document.owner.as_ref()).await?;
+            is_whole &= delete_table(store, prefix, log, document.owner.as_ref()).await?;
             step("delete: a table is deleted");
         }
     }
     for (prefix, _) in document.tables() {
         documents.remove_below(prefix, document).await?;
     }
+    if is_whole {
+        document.release_directory(|claimant| claimant == document.stream_id)?;
+    }
     Ok(())
 }
 
-async fn delete_table(store: &Store, prefix: &str, log: &str, owner: Option<&Owner>) -> Result<(), LifeError> {
+/// Returns whether it is gone: that of another owner stays.
+async fn delete_table(store: &Store, prefix: &str, log: &str, owner: Option<&Owner>) -> Result<bool, LifeError> {
     let location = format!("{prefix}/{log}");
     match Table::remains(store, &location).await? {
-        Some(table) if table.check_owner(owner).is_err() => return Ok(()),
+        Some(table) if table.check_owner(owner).is_err() => return Ok(false),
         // Without the mark no table is deleted, and without a hint none is marked.
         Some(table) if table.retired().is_none() => {
             table.put_hint_back().await?;
@@ -87,5 +92,5 @@ async fn delete_table(store: &Store, prefix: &str, log: &str, owner: Option<&Own
         None => delete_unnamed(store, &location).await?,
     }
     delete_all(store, &location, false).await?;
-    Ok(())
+    Ok(true)
 }

@@ -148,6 +148,9 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
         table.take_over(&Commit { writer_epoch, owner: Some(owner.clone()), ..Commit::default() }).await?;
     }
     step("older tables taken over");
+    // With the table alone the stream goes on under another UUID.
+    document.release_directory(|_| true)?;
+    document.claim_directory(estate.grounds.root)?;
     // Only now: the other server may have published until this moment.
     let mut files = table.files().await?;
     let published_end = files.last().map_or(live.start_offset, |file| file.end);

@@ -64,7 +64,7 @@ pub(super) fn head(path: &Path) -> Result<Option<Object>, StoreError> {
 }
 
 /// Writes a file that is not there yet; `false` if it is.
-pub(super) fn put_if_absent(path: &Path, bytes: &[u8]) -> Result<bool, StoreError> {
+pub(in crate::lake) fn put_if_absent(path: &Path, bytes: &[u8]) -> Result<bool, StoreError> {
     let temporary = fill(path, |file| file.write_all(bytes))?;
     // A link, unlike a rename, does not replace.
     let linked = fs::hard_link(&temporary.0, path);
