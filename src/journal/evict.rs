@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 
 use rusqlite::{Connection, params};
 
+use super::holes;
+
 /// How long what can be done later is put off for those who publish. Who publishes as much for longer is slowed down by it
 /// now and then, or it would never be done.
 pub const BURST: Duration = Duration::from_secs(10);
@@ -112,7 +114,7 @@ pub(super) struct End {
     pub last_ts_us: Option<i64>,
 }
 
-/// Deletes batches of `stream` that lie wholly below `below`, within a transaction that the caller began and commits.
+/// Deletes batches of `stream` that have no row from `below` on, within a transaction that the caller began and commits.
 pub(super) fn step(
     connection: &Connection,
     stream: u32,
@@ -120,7 +122,8 @@ pub(super) fn step(
     end: End,
     budget: Budget,
 ) -> rusqlite::Result<Step> {
-    let below = below.min(end.offset);
+    // No file ends behind rows that were erased, and their batch would wait for a later row that may never come.
+    let below = holes::first_outside(connection, stream, below, end.offset)?;
     let mut step = Step::default();
     let mut cut = None;
     {

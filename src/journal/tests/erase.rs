@@ -5,8 +5,8 @@ use std::path::Path;
 use proptest::prelude::*;
 use rusqlite::Connection;
 
-use super::support::{Event, Rig, errand, spec, texts};
-use crate::journal::{Erased, JOURNAL_FILE, Job, Keyed, Marker, Operation, PurgeAt, Renewal};
+use super::support::{Event, Rig, errand, settings, spec, texts};
+use crate::journal::{Erased, JOURNAL_FILE, Job, Keyed, Marker, Operation, PurgeAt, Renewal, RowReader, open};
 use crate::stream::replay::{NotReplayable, Requested, Resolution, ResolveRequest};
 
 fn erase(rig: &Rig, offsets: &[i64], key: Option<(&str, u8)>) -> Marker {
@@ -60,6 +60,21 @@ fn an_erasure_takes_an_offset_and_tells_where_the_stream_ends() {
     assert_eq!(reused.expect("asked"), Erased::KeyReused);
     assert_eq!(erase(&rig, &[3, 4, 4], None).records, 1, "only what is there, once");
     rig.stop();
+}
+
+#[test]
+fn a_batch_leaves_with_its_last_row_that_was_not_erased() {
+    for (erased, left) in [(&[4, 5][..], None), (&[5], Some(1)), (&[4], Some(1))] {
+        let dir = tempfile::tempdir().expect("a directory");
+        let rig = Rig::start(dir.path(), &[spec("a")]);
+        publish(&rig, &mut 1, &[5]);
+        erase(&rig, erased, None);
+        rig.stop();
+        open(dir.path(), settings()).expect("opens").evict(1, 4).expect("deleted");
+        assert_eq!(open(dir.path(), settings()).expect("opens").streams()[0].end_offset, 7);
+        let reader = RowReader::open(&dir.path().join(JOURNAL_FILE)).expect("opens");
+        assert_eq!(reader.first_offset(1).expect("read"), left, "{erased:?}");
+    }
 }
 
 #[test]

@@ -135,7 +135,7 @@ impl Shared {
     /// Has the writer delete what is sealed, unless it has. Without a writer the caller does that.
     pub(super) fn evict_journal(&self, stream: &Moved, below: i64) {
         if let Some(jobs) = self.jobs.get()
-            && stream.counters.lake.evicted_end() != Some(below)
+            && stream.counters.lake.evicted_end().is_none_or(|end| end < below)
         {
             // A writer that has stopped leaves the rows for the next start.
             let _ = jobs.send(Job::Evict { stream: stream.id, below });
