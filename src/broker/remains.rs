@@ -86,6 +86,21 @@ pub(super) fn clear_all_ways(
     Ok(())
 }
 
+/// Tells of streams that have documents in the data root and of which the journal knows nothing, not even their deletion. Their
+/// directory is all that tells of those that were made within commits that are lost.
+pub(super) fn tell_unrecorded(journal: &Journal, deletions: &[Deleted]) {
+    let names =
+        journal.root().read_dir().into_iter().flatten().filter_map(|home| home.ok()?.file_name().into_string().ok());
+    for stream in names.filter(|name| journal.record(name).is_none()) {
+        if let Ok(Some(found)) = Documents::read_home(journal.root(), &stream)
+            && !deletions.iter().any(|deleted| deleted.stream_id == found.document.stream_id)
+        {
+            let error = LakeError::Unrecorded { stream, path: found.source.into() };
+            tracing::warn!(%error, "a stream is not served; if journal.db-wal was lost, so are its rows that were in no file");
+        }
+    }
+}
+
 /// Takes what a deleted stream has in its directory out of the way, unless that is the next one's by now. Where streams
 /// are served, the caller has the claim of its name.
 ///

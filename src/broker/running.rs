@@ -127,6 +127,7 @@ impl Broker {
         let lake = Arc::new(Lake::open(&root, &path, &tables::lake_settings(config, Some(&plan)))?);
         let recorded = journal.recorded()?;
         remains::clear_all_ways(config, &lake, &journal, &recorded.deleted)?;
+        remains::tell_unrecorded(&journal, &recorded.deleted);
         life::follow_files(&root, lake.catalog(), &mut journal)?;
         let built = build::build(config, names.as_deref(), &mut journal, &lake, &telemetry, shards)?;
         let readers = Readers::start(

@@ -3,6 +3,7 @@
 import asyncio
 import itertools
 import json
+import re
 import shutil
 import signal
 import sqlite3
@@ -51,6 +52,18 @@ async def kept(broker: Broker) -> list:
 
 
 class Loss(Case):
+    async def test_a_stream_that_was_made_within_the_lost_commits_is_told_of(self):
+        async with Broker(stream("r", A)) as broker:
+            await broker.stop()
+            earlier = shutil.copy(broker.root / "journal.db", broker.home)
+            await broker.start()
+            self.assertEqual((await http(broker.port, "POST", "/v1/streams", body=b'{"name":"notes"}')).code, 201)
+            self.assertNotIn("that the journal does not have", broker.log_path.read_text())
+            await broker.stop()
+            shutil.copy(earlier, broker.root)
+            await broker.start()
+            await eventually(lambda: re.search("notes.* that the journal does not have", broker.log_path.read_text()), "the warning")
+
     async def test_offsets_of_lost_rows_are_not_given_out_again(self):
         async with Broker(stream("r", A), stream("whole", A)) as broker:
             await broker.publish("r", rows(1, 3))
