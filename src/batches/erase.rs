@@ -152,6 +152,7 @@ impl Service {
                 Ok(marker)
             }
             Erased::KeyReused => Err(ApiError::key_reused()),
+            Erased::ReceiptsFull => Err(ApiError::too_many_keys()),
             Erased::NotServed => self.still_served(stream).and_then(|()| Err(ApiError::out_of_service())),
             Erased::Exhausted => Err(ApiError::unavailable("the stream has no offsets left")),
         }

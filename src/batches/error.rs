@@ -50,6 +50,12 @@ impl ApiError {
         Self::new(404, "stream_not_found", format!("there is no stream {name:?}"))
     }
 
+    /// 429: a new key while all receipts that there is room for are young.
+    #[must_use]
+    pub fn too_many_keys() -> Self {
+        Self::busy("too many idempotency keys are remembered; try without one, or later")
+    }
+
     /// 409: a key that was used for another body.
     #[must_use]
     pub fn key_reused() -> Self {

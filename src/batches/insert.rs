@@ -62,9 +62,7 @@ impl Service {
                     return Ok((Inserted { first, count, ts_us, duplicate }, return_entry_ids));
                 }
                 Outcome::KeyReused => return Err(ApiError::key_reused()),
-                Outcome::ReceiptsFull => {
-                    return Err(ApiError::busy("too many idempotency keys are remembered; try without one, or later"));
-                }
+                Outcome::ReceiptsFull => return Err(ApiError::too_many_keys()),
                 Outcome::CommitFailed(detail) => {
                     self.still_served(stream)?;
                     return Err(ApiError::unavailable(format!("nothing was inserted: {detail}")));

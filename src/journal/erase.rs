@@ -11,7 +11,7 @@ use super::error::JournalError;
 use super::holes;
 use super::office::Office;
 use super::plan::StreamState;
-use super::receipts::{self, Keyed, Receipt};
+use super::receipts::{self, Keyed, MAX_RECEIPTS, Receipt};
 use super::transaction::{Failed, in_transaction};
 use crate::stream::holes::Erasure;
 use crate::stream::offsets::CommitProof;
@@ -50,6 +50,8 @@ pub enum Erased {
     Marked(Marker),
     /// Its key was used for another body.
     KeyReused,
+    /// Its key is new, and no further one can be remembered.
+    ReceiptsFull,
     /// The stream takes no rows: it is not served.
     NotServed,
     /// The stream has no offsets left.
@@ -89,11 +91,16 @@ impl Office<'_> {
         {
             return Ok(erased);
         }
+        let is_full = *self.receipts >= MAX_RECEIPTS;
+        let forget_until_us = receipts::out_of_date(is_full, now_us);
+        if keyed.is_some() && is_full && !receipts::any_out_of_date(self.connection, forget_until_us).unwrap_or(false) {
+            return Ok(Erased::ReceiptsFull);
+        }
         self.may_commit("erase rows")?;
         let state = &mut self.streams[place];
         let Some(marker) = state.end.assign(1) else { return Ok(Erased::Exhausted) };
         let ts_us = now_us.max(state.last_ts_us);
-        let written = write(self.connection, state, (marker.get(), ts_us), offsets, keyed, now_us);
+        let written = write(self.connection, state, (marker.get(), ts_us), offsets, keyed, (now_us, forget_until_us));
         let (records, forgotten) = match written {
             Ok(written) => written,
             Err(error) => {
@@ -160,7 +167,7 @@ fn write(
     (marker, ts_us): (i64, i64),
     offsets: &[i64],
     keyed: Option<&Keyed>,
-    now_us: i64,
+    (now_us, forget_until_us): (i64, i64),
 ) -> Result<(u32, u64), Failed> {
     let stream = state.id;
     in_transaction(connection, |connection| {
@@ -192,7 +199,7 @@ fn write(
         let Some(Keyed { operation, key, body_hash }) = keyed else { return Ok((records, 0)) };
         let receipt = Receipt { body_hash: *body_hash, first_offset: marker, count: records, ts_us };
         receipts::write(connection, (stream, *operation, key), &receipt, now_us)?;
-        Ok((records, receipts::forget(connection, 1, now_us)?))
+        Ok((records, receipts::forget(connection, 1, forget_until_us)?))
     })
 }
 

@@ -206,6 +206,16 @@ fn blank(connection: &Connection, stream: u32, first_offset: i64, end: i64) -> r
     let mut rows = statement.query([first_offset])?;
     let row = rows.next()?.ok_or(rusqlite::Error::QueryReturnedNoRows)?;
     let mut body = row.get_ref(4)?.as_bytes()?.to_vec();
+    let count = end.abs_diff(first_offset);
+    // Lines are told by their places. Other rows would go, which can still be mended, and the erased ones stay.
+    if memchr::memchr_iter(b'\n', &body).count() as u64 != count {
+        let why =
+            format!("the batch at offset {first_offset} of the journal is damaged: it does not have {count} lines");
+        return Err(rusqlite::Error::SqliteFailure(
+            rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_CORRUPT),
+            Some(why),
+        ));
+    }
     let mut holes = holes::within(connection, stream, first_offset, end)?.into_iter().peekable();
     let mut is_changed = false;
     for (line, offset) in body.split_mut(|byte| *byte == b'\n').zip(first_offset..end) {

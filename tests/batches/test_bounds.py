@@ -1,0 +1,144 @@
+"""What happens at the limits of the batch API, beside another process in the journal, and at a batch that is damaged."""
+
+import asyncio
+import random
+import sqlite3
+import subprocess
+from contextlib import closing
+from http.client import IncompleteRead
+
+from api import ENTRIES, Api, apart, until
+from api_case import ApiCase
+from broker import Closed
+
+MAX_ERASED, MAX_RECEIPTS = 100_000, 4_000_000
+TOO_LARGE, TOO_MANY, UNAVAILABLE = (413, "request_too_large"), (429, "too_many_requests"), (503, "unavailable")
+
+
+class Bounds(ApiCase):
+    async def asyncSetUp(self):
+        await super().asyncSetUp()
+        self.api.create("s")
+        self.journal = self.broker.root / "journal.db"
+
+    async def change_journal(self, script: str) -> None:
+        self.api.close()
+        self.assertEqual(await self.broker.stop(), 0)
+        with closing(sqlite3.connect(self.journal)) as journal:
+            journal.executescript(script)
+        await self.broker.start()
+
+    def has(self, text: str) -> bool:
+        """Another process looks: closing the journal here would give up the locks of a transaction."""
+        return subprocess.run(["grep", "-rqF", text, self.broker.root]).returncode == 0
+
+    def purged_at(self):
+        return self.api.get("/v1/streams/s/erasures").json["erasures"][0]["purgedAt"]
+
+    async def test_an_erasure_of_too_many_erases_none_and_leaves_its_key_free(self):
+        api = self.api
+        api.insert("s", [{"a": 1, "b": 1}] * MAX_ERASED, returnEntryIds=False)
+        last = api.insert("s", [{"a": 1}]).json["entries"][0]["id"]
+        self.assertEqual(api.erase("s", entryIds=[last] * (MAX_ERASED + 1), idempotencyKey="k").code, TOO_LARGE)
+        self.assertEqual(api.erase("s", where={"a": 1}, idempotencyKey="k").code, TOO_LARGE)
+        self.assertEqual(api.erase("s", where={"a": 1}, entryIds=[last]).code, (400, "invalid_request"))
+        self.assertEqual(api.erase("s", where={"b": 1}, idempotencyKey="k").json["erased"], MAX_ERASED)
+        self.assertEqual([one["id"] for one in api.everything("s")], [last])
+
+    async def test_a_key_in_the_head_is_refused(self):
+        for path, body in ("entries", {"entries": [{"a": 1}]}), ("erasures", {"where": {"a": 1}}):
+            self.assertEqual(self.api.call("POST", f"/v1/streams/s/{path}", body, {"Idempotency-Key": "k"}).code, (400, "invalid_request"))
+        self.assertIsNone(self.api.get("/v1/streams/s").json["cursor"])
+
+    async def test_no_new_key_is_taken_while_all_receipts_are_young(self):
+        api = self.api
+        api.insert("s", [{"a": 1}], idempotencyKey="first")
+        # So many real ones take long to write. These are counted, and neither found nor old.
+        await self.change_journal(f"""
+            CREATE TABLE thousand AS WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 1000) SELECT i FROM n;
+            ALTER TABLE receipts RENAME TO kept;
+            CREATE VIEW receipts AS SELECT * FROM kept UNION ALL
+                SELECT 0, 0, '', x'', 0, 0, 0, 1 << 62 FROM thousand a, thousand b, thousand c WHERE a.i <= {MAX_RECEIPTS // 10**6};
+            CREATE TRIGGER written INSTEAD OF INSERT ON receipts BEGIN INSERT INTO kept VALUES
+                (new.stream, new.operation, new.key, new.body_hash, new.first_offset, new.count, new.ts_us, new.kept_until_us); END;
+            CREATE TRIGGER forgotten INSTEAD OF DELETE ON receipts BEGIN DELETE FROM kept WHERE key = old.key; END;""")
+        self.assertEqual(api.insert("s", [{"a": 2}], idempotencyKey="new").code, TOO_MANY)
+        self.assertTrue(api.insert("s", [{"a": 1}], idempotencyKey="first").json["duplicate"])
+        self.assertEqual(api.insert("s", [{"a": 3}]).json["offset"], 2)
+        self.assertEqual(api.erase("s", where={"a": 3}).json["erased"], 1)
+        self.assertEqual(api.erase("s", where={"a": 1}, idempotencyKey="new").code, TOO_MANY)
+
+    async def test_nothing_is_called_purged_while_another_process_reads_the_journal(self):
+        self.api.insert("s", [{"a": 1, "text": "SECRET"}, {"a": 2}])
+        with closing(sqlite3.connect(self.journal, isolation_level=None)) as reader:
+            reader.execute("BEGIN")
+            reader.execute("SELECT * FROM streams").fetchall()
+            self.assertEqual(self.api.erase("s", where={"a": 1}).json["erased"], 1)
+            for _ in range(20):
+                await asyncio.sleep(0.05)
+                self.assertEqual(self.api.insert("s", [{"a": 3}]).status, 200)
+                self.assertIsNone(self.purged_at())
+            self.assertTrue(self.has("SECRET"))
+        until(self.purged_at)
+        self.assertFalse(self.has("SECRET"))
+
+    async def test_who_waits_with_a_filter_waits_on_behind_what_it_leaves_out(self):
+        with closing(Api(self.broker.port)) as other:
+            waiting = asyncio.create_task(apart(other.read, "s", where='{"a":1}', wait=30))
+            for a in 0, 0, 1:
+                await asyncio.sleep(0.1)
+                self.api.insert("s", [{"a": a}])
+            self.assertEqual([one["offset"] for one in (await waiting).json["entries"]], [3])
+
+    def failing(self, validator: str, values: list) -> dict:
+        """The reasons by index."""
+        self.assertEqual(self.api.call("PATCH", "/v1/streams/s", {"validator": validator}).status, 200)
+        failures = self.api.insert("s", [{"v": value} for value in values]).json["error"]["details"]["failures"]
+        return {one["index"]: one["reason"] for one in failures}
+
+    async def test_validators_know_booleans_and_numbers_of_any_size(self):
+        self.assertEqual(list(self.failing("entry.v", [True, False, 1])), [1, 2])
+        self.assertEqual(list(self.failing("entry.v < 100", [2**63, 2**64, 10**400, -(2**64), -(10**400)])), [0, 1, 2])
+
+    async def test_an_expression_whose_automaton_gives_up_is_matched_or_refused(self):
+        text = "".join(random.Random(1).choices("ab", k=200_000))
+        found = self.failing("entry.v.matches('a[ab]{20}c')", [text + "a" * 21 + "c", text + "b" * 21 + "c", "a" * 21 + "c"])
+        self.assertEqual(found, {1: "the validator is false"})
+        found = self.failing("entry.v.matches('a[ab]{900}c')", [text, "a" * 901 + "c"])
+        self.assertEqual(list(found), [0])
+        self.assertIn("too long", found[0])
+
+    async def damage(self, body: str) -> list[str]:
+        """Three batches of three rows, the second with another body; the ids."""
+        batches = [self.api.insert("s", [{"v": f"row-{first + n}"} for n in range(3)]) for first in (1, 4, 7)]
+        await self.change_journal(f"UPDATE batches_1 SET body = {body} WHERE first_offset = 4")
+        return [one["id"] for batch in batches for one in batch.json["entries"]]
+
+    async def test_nobody_passes_over_a_damaged_batch(self):
+        api, ids = self.api, await self.damage("replace(body, 'row-6', 'row-0')")
+        page = api.read("s").json
+        self.assertEqual([one["id"] for one in page["entries"]], ids[:3])
+        self.assertEqual(api.read("s", after=page["cursor"]).code, UNAVAILABLE)
+        with self.assertRaises(IncompleteRead):
+            api.get(ENTRIES.format("s"), {"Accept": "application/x-ndjson"})
+        with self.assertRaisesRegex(Closed, "1011"):
+            await self.broker.log_of("s")
+        self.assertEqual(api.erase("s", where={"v": "row-1"}).code, UNAVAILABLE)
+        # A purge writes the batch anew, and does not make it look whole.
+        api.erase("s", entryIds=[ids[4]])
+        await asyncio.sleep(0.5)
+        self.assertEqual(api.read("s", offset=4).code, UNAVAILABLE)
+        self.assertEqual(api.insert("s", [{}]).status, 200)
+        await self.broker.stop()
+        with self.assertRaisesRegex(AssertionError, "batch at offset 4 of the journal is damaged"):
+            self.broker.tool("flush", "s")
+
+    async def test_a_purge_does_not_take_another_row_where_the_end_of_a_line_is_damaged(self):
+        ids = await self.damage("""replace(body, 'row-4"}' || char(10), 'row-4"}*')""")
+        self.assertEqual(self.api.erase("s", entryIds=[ids[4]]).json["erased"], 1)
+        until(lambda: self.purged_at() or "does not have 3 lines" in self.broker.log_path.read_text())
+        self.assertIsNone(self.purged_at())
+        await self.change_journal("UPDATE batches_1 SET body = replace(body, '*', char(10))")
+        until(self.purged_at)
+        self.assertEqual([one["id"] for one in self.api.everything("s")], ids[:4] + ids[5:])
+        self.assertFalse(self.has("row-5"))
