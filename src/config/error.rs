@@ -21,8 +21,6 @@ enum Origin {
     Whole,
     /// A file, and the line and column in it where they are known. Both count from 1; columns count characters.
     File { path: PathBuf, at: Option<(usize, usize)> },
-    /// An option of the command line, such as `--listen`.
-    Option(&'static str),
 }
 
 impl fmt::Display for Origin {
@@ -31,7 +29,6 @@ impl fmt::Display for Origin {
             Self::Whole => Ok(()),
             Self::File { path, at: None } => write!(f, "{}: ", path.display()),
             Self::File { path, at: Some((line, column)) } => write!(f, "{}:{line}:{column}: ", path.display()),
-            Self::Option(name) => write!(f, "{name}: "),
         }
     }
 }
@@ -48,9 +45,9 @@ impl ConfigError {
         Self { origin, message: message.into(), excerpt: None }
     }
 
-    /// An error about an option of the command line.
-    pub fn option(name: &'static str, message: impl Into<String>) -> Self {
-        Self { origin: Origin::Option(name), message: message.into(), excerpt: None }
+    /// The same about a line that may have a secret, which is to be in no log.
+    pub(super) fn without_excerpt(self) -> Self {
+        Self { excerpt: None, ..self }
     }
 
     /// Line and column, counted from 1, when the error has a place in a file.
@@ -58,7 +55,7 @@ impl ConfigError {
     pub fn position(&self) -> Option<(usize, usize)> {
         match &self.origin {
             Origin::File { at, .. } => *at,
-            Origin::Whole | Origin::Option(_) => None,
+            Origin::Whole => None,
         }
     }
 

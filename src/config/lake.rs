@@ -136,7 +136,7 @@ pub(super) fn s3(top: &mut Table<'_>) -> Result<S3, ConfigError> {
         let scheme = value.starts_with("http://") || value.starts_with("https://");
         if !scheme || value.contains('@') {
             let message = "`endpoint` must be a URL such as \"https://s3.example.org\", without keys in it";
-            return Err(table.source.error(span, message));
+            return Err(table.source.error(span, message).without_excerpt());
         }
         s3.endpoint = Some(value.trim_end_matches('/').to_owned());
     }
@@ -151,7 +151,7 @@ pub(super) fn s3(top: &mut Table<'_>) -> Result<S3, ConfigError> {
                 "`{key}` does not belong in this file; put the keys into the environment (AWS_ACCESS_KEY_ID, \
                  AWS_SECRET_ACCESS_KEY) or into a profile of ~/.aws/credentials, and name that with `profile`"
             );
-            return Err(table.source.error(entry.span(), message));
+            return Err(table.source.error(entry.span(), message).without_excerpt());
         }
     }
     table.finish()?;
