@@ -23,6 +23,12 @@ const SETTLED: Duration = Duration::from_secs(3);
 /// Streams of a page of the list.
 const PAGE: usize = 200;
 
+/// How often a listing begins, when streams change between its pages.
+const LIST_ATTEMPTS: usize = 5;
+
+/// How long `create --wait 0` waits for the declaration, which may be in line behind other operations.
+const DECLARATION_WAIT: Duration = Duration::from_secs(60);
+
 /// Declare, serve, stop, migrate and retire streams of a broker that runs
 #[derive(Debug, clap::Args)]
 pub struct Args {
@@ -154,7 +160,10 @@ impl Session {
                     "exactly_once": exactly_once,
                     "initialization": if open_existing { "open_existing" } else { "create_if_absent" },
                 });
-                self.change(Method::PUT, &name, "", Precondition::New, &declaration, "declared").await?;
+                // It cannot be asked to serve before it is declared.
+                let wait = if self.wait.is_zero() && !stopped { DECLARATION_WAIT } else { self.wait };
+                let declaring = Self { control: self.control.clone(), wait };
+                declaring.change(Method::PUT, &name, "", Precondition::New, &declaration, "declared").await?;
                 if stopped {
                     return Ok(());
                 }
@@ -180,15 +189,18 @@ impl Session {
     }
 
     async fn list(&self) -> Result<(), Trouble> {
-        let mut next = String::new();
+        let (mut lines, mut next, mut attempt) = (Vec::new(), String::new(), 1);
         loop {
-            let page = self.read(&format!("/control/v1/streams?limit={PAGE}{next}")).await?.body;
-            for view in page["streams"].as_array().into_iter().flatten() {
-                say(&as_text(view))?;
+            let answer = self.control.get(&format!("/control/v1/streams?limit={PAGE}{next}")).await?;
+            if answer.code() == "collection_changed" && attempt < LIST_ATTEMPTS {
+                (lines, next, attempt) = (Vec::new(), String::new(), attempt + 1);
+                continue;
             }
+            let page = accepted(answer)?.body;
+            lines.extend(page["streams"].as_array().into_iter().flatten().map(as_text));
             match page["next_cursor"].as_str() {
                 Some(cursor) => next = format!("&cursor={cursor}"),
-                None => return Ok(()),
+                None => return lines.iter().try_for_each(|line| say(line)),
             }
         }
     }
@@ -319,6 +331,7 @@ fn hint(code: &str) -> &'static str {
         "precondition_required" => "; there is such a stream already",
         "precondition_failed" => "; somebody else has changed it meanwhile, try again",
         "transition_pending" => "; an operation is under way, or has failed and waits for the same command again",
+        "collection_changed" => "; streams keep changing while they are listed, try again",
         "must_be_stopped" => "; stop it first",
         "unknown_stream" => {
             "; `remote streams` lists those that are declared this way. Those of the broker's configuration never are, \
