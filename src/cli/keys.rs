@@ -136,26 +136,23 @@ fn add(name: &str, grants: Vec<Grant>, expires: Option<Duration>, path: &Path) -
 fn list(path: &Path, json: bool) -> Result<Exit, AuthError> {
     let file = KeyFile::load(path)?;
     let now = unix_s(SystemTime::now());
-    let mut out = std::io::stdout().lock();
-    for key in &file.keys {
-        let written = if json {
-            let shown = serde_json::json!({
-                "id": key.id, "name": key.name, "created": key.created, "expires": key.expires, "grants": key.grants,
-            });
-            writeln!(out, "{shown}")
-        } else {
-            let expires = match key.expires {
-                None => "no end".to_owned(),
-                Some(at) if at <= now => "expired".to_owned(),
-                Some(at) => format!("{} d left", (at - now).div_ceil(86_400)),
-            };
-            writeln!(out, "{}  {:<24} {:<12} {}", key.id, key.name, expires, grants_in_words(key.grants.as_ref()))
-        };
-        if written.is_err() {
-            break;
+    let line = |key: &Key| {
+        if json {
+            let Key { id, name, created, expires, grants, .. } = key;
+            return serde_json::json!({"id": id, "name": name, "created": created, "expires": expires, "grants": grants})
+                .to_string();
         }
-    }
-    Ok(Exit::Done)
+        let expires = match key.expires.map(|at| at.saturating_sub(now)) {
+            None => "no end".to_owned(),
+            Some(0) => "expired".to_owned(),
+            Some(left_s @ ..3600) => format!("{} min left", left_s.div_ceil(60)),
+            Some(left_s @ ..86_400) => format!("{} h left", left_s.div_ceil(3600)),
+            Some(left_s) => format!("{} d left", left_s.div_ceil(86_400)),
+        };
+        format!("{}  {:<24} {:<12} {}", key.id, key.name, expires, grants_in_words(key.grants.as_ref()))
+    };
+    let lines: Vec<String> = file.keys.iter().map(line).collect();
+    Ok(if lines.is_empty() { Exit::Done } else { tell(lines.join("\n")) })
 }
 
 fn grants_in_words(grants: Option<&GrantsText>) -> String {

@@ -274,9 +274,12 @@ impl Window {
     }
 
     /// Puts batches where they are sent next: numbered ones first of all, so that their numbers follow on; plain ones
-    /// behind those that are on their way.
+    /// behind those that are on their way, and behind earlier ones that came back as well.
     fn again(&mut self, batches: Vec<Vec<Line>>) {
-        let at = if self.numbered { 0 } else { self.sent };
+        let first_line = |batch: &Vec<Line>| batch.first().map(|line| line.number);
+        let is_earlier = |batch: &&Vec<Line>| first_line(batch) < batches.first().and_then(first_line);
+        let at =
+            if self.numbered { 0 } else { self.sent + self.queue.range(self.sent..).take_while(is_earlier).count() };
         for (index, batch) in batches.into_iter().enumerate() {
             self.queue.insert(at + index, batch);
         }

@@ -1,0 +1,239 @@
+"""The commands when things go wrong halfway, and the ways to start a broker that few take (operations.md)."""
+
+import asyncio
+import json
+import os
+import resource
+import signal
+import socket
+import tempfile
+import unittest
+from asyncio.subprocess import PIPE
+from contextlib import asynccontextmanager, contextmanager
+from pathlib import Path
+
+from broker import ADAPTER, PATIENCE_S, A, Broker, Case, http, row, rows, stream
+from websockets.asyncio.server import serve
+
+
+class Commands(Case):
+    async def begin(self, *args, prefix=(), **how) -> asyncio.subprocess.Process:
+        how = {"stdin": PIPE, "stdout": PIPE, "stderr": PIPE} | how
+        process = await asyncio.create_subprocess_exec(*prefix, ADAPTER.program(), *map(str, args), **how)
+        self.addAsyncCleanup(process.wait)
+        self.addCleanup(lambda: process.returncode is None and process.kill())
+        return process
+
+    async def end(self, process, code: int = 0, given: bytes = b"") -> str:
+        """What a command prints if it ends well, else what it tells."""
+        out, told = await asyncio.wait_for(process.communicate(given), PATIENCE_S)
+        self.assertEqual(process.returncode, code, told)
+        return (told if code else out).decode()
+
+    async def command(self, *args, code: int = 0, given: bytes = b"", **how) -> str:
+        return await self.end(await self.begin(*args, **how), code, given)
+
+
+async def told(process, text: str) -> None:
+    await asyncio.wait_for(process.stderr.readuntil(text.encode()), PATIENCE_S)
+
+
+def lines(count: int) -> bytes:
+    return "".join(row(i) + "\n" for i in range(count)).encode()
+
+
+async def ids(broker: Broker) -> list[int]:
+    return [found["id"] for _, _, found in await broker.log_of("r")]
+
+
+@contextmanager
+def unable_to_store(broker: Broker):
+    before = resource.prlimit(broker.process.pid, resource.RLIMIT_FSIZE)
+    resource.prlimit(broker.process.pid, resource.RLIMIT_FSIZE, (0, before[1]))
+    yield
+    resource.prlimit(broker.process.pid, resource.RLIMIT_FSIZE, before)
+
+
+@asynccontextmanager
+async def proxy(broker: Broker, meddle):
+    """An address of `r`. `meddle(bytes, is_answer)` gives what is passed on, or None to cut the connection."""
+
+    async def carry(reader, writer, is_answer):
+        while (data := await reader.read(1 << 16)) and (data := meddle(data, is_answer)) is not None:
+            writer.write(data)
+        writer.close()
+
+    async def connect(reader, writer):
+        answers, requests = await asyncio.open_connection("127.0.0.1", broker.port)
+        await asyncio.gather(carry(reader, requests, False), carry(answers, writer, True), return_exceptions=True)
+
+    server = await asyncio.start_server(connect, "127.0.0.1", 0)
+    yield f"ws://127.0.0.1:{server.sockets[0].getsockname()[1]}/r"
+    server.close()
+
+
+class Publish(Commands):
+    async def asyncSetUp(self):
+        await super().asyncSetUp()
+        self.broker = await self.enterAsyncContext(Broker(stream("r", A, exactly_once=True)))
+        self.input = self.broker.home / "input"
+        self.input.write_bytes(lines(1000))
+
+    async def through_failed_commits(self, *options) -> list[int]:
+        with unable_to_store(self.broker):
+            process = await self.begin("publish", self.broker.uri("r"), self.input, *options)
+            await told(process, "could not store rows")
+        await self.end(process)
+        return await ids(self.broker)
+
+    async def test_numbered_rows_outlast_failed_commits(self):
+        self.assertEqual(await self.through_failed_commits("--publisher", "p", "--batch", 10), list(range(1000)))
+
+    async def test_plain_rows_outlast_failed_commits(self):
+        self.assertEqual(sorted(await self.through_failed_commits("--batch", 10)), list(range(1000)))
+
+    async def test_plain_batches_that_fail_together_keep_their_order(self):
+        _, greeting = await self.broker.attach("r", "?publish")
+        stored = []
+
+        async def fail_three(peer):
+            await peer.send(json.dumps(greeting))
+            for _ in [await peer.recv() for _ in range(3)]:
+                await peer.send('{"error":"commit_failed","detail":"full"}')
+            async for frame in peer:
+                stored.append(json.loads(frame)["id"])
+                await peer.send(json.dumps({"ok": [len(stored)]}))
+
+        async with serve(fail_three, "127.0.0.1", 0) as server:
+            await self.command("publish", f"ws://127.0.0.1:{server.sockets[0].getsockname()[1]}/r", "--batch", 1, given=lines(3))
+        self.assertEqual(stored, [0, 1, 2])
+
+    async def test_failed_commits_are_given_up_when_the_time_is_over(self):
+        with unable_to_store(self.broker):
+            said = await self.command("publish", self.broker.uri("r"), self.input, "--retry", 0, code=3)
+        self.assertIn("error: the broker could not store rows", said)
+        self.assertEqual(await ids(self.broker), [])
+
+    async def test_rows_whose_replies_are_lost_are_stored_once(self):
+        cuts = [None] * 3
+
+        def meddle(data, is_answer):
+            return cuts.pop() if cuts and is_answer and b'{"ok"' in data else data
+
+        async with proxy(self.broker, meddle) as uri:
+            process = await self.begin("publish", uri, self.input, "--publisher", "p", "--batch", 10)
+            await told(process, "1000 rows stored")
+            await self.end(process)
+        self.assertEqual((cuts, await ids(self.broker)), ([], list(range(1000))))
+
+    async def test_an_interrupted_run_goes_on_as_it_advises(self):
+        command = "publish", self.broker.uri("r"), "--publisher", "p"
+        watcher, _ = await self.broker.attach("r")
+        process = await self.begin(*command)
+        process.stdin.write(lines(500))
+        await asyncio.wait_for(watcher.first(), PATIENCE_S)
+        process.send_signal(signal.SIGINT)
+        await told(process, "run the same input again")
+        await self.end(process, 130)
+        await self.command(*command, self.input)
+        self.assertEqual(await ids(self.broker), list(range(1000)))
+
+    async def test_on_a_terminal_the_summary_takes_the_place_of_the_progress(self):
+        screen, terminal = os.openpty()
+        self.addCleanup(os.close, screen)
+        self.addCleanup(os.close, terminal)
+        await self.command("publish", self.broker.uri("r"), self.input, stderr=terminal)
+        shown = b""
+        while not shown.endswith(b"\n"):
+            shown += os.read(screen, 1 << 16)
+        self.assertRegex(shown, rb"^(\r\x1b\[K\d+ rows? stored[^\r\n]*)+\r\x1b\[K1000 rows stored[^\r\n]*\r\n$")
+
+
+class Subscribe(Commands):
+    async def test_pages_that_fail_midway_leave_no_gap_and_no_duplicate(self):
+        # Each comes with the second page of an attempt.
+        troubles, is_due = [b"404", b"410", b"503", None], False
+
+        def meddle(data, is_answer):
+            nonlocal is_due
+            if not is_answer:
+                is_due = bool(troubles) and b"&after=" in data
+            elif is_due and data.startswith(b"HTTP/1.1 200"):
+                return (status := troubles.pop()) and data.replace(b"200", status, 1)
+            return data
+
+        count = 60_000
+        async with Broker(stream("r", A, max_replay=10)) as broker, proxy(broker, meddle) as uri:
+            await broker.publish("r", *(rows(start, 1000) for start in range(0, count, 1000)))
+            printed = await self.command("subscribe", uri, "--offset", 1, "--limit", count)
+        self.assertEqual([json.loads(line)[0] for line in printed.splitlines()], list(range(1, count + 1)))
+        self.assertEqual(troubles, [])
+
+
+class Remote(Commands):
+    async def test_numbered_rows_are_allowed_later_and_the_stream_is_retired(self):
+        async with Broker(registry={}) as broker:
+            remote = "remote", "--broker", f"http://127.0.0.1:{broker.port}"
+            publish = "publish", broker.uri("r"), "--publisher", "p"
+            (broker.home / "schema").write_text(json.dumps(A))
+            create = *remote, "create", "r", "--schema", broker.home / "schema"
+            self.assertIn("`no`, which is no column", await self.command(*create, "--sort-by", "no", code=3))
+            await self.command(*create)
+            self.assertIn("takes no numbered rows", await self.command(*publish, code=3))
+            await self.command(*remote, "stop", "r")
+            view = json.loads(await self.command(*remote, "streams", "r"))
+            headers = {"If-Match": f'"{view["revision"]}"', "Idempotency-Key": "k", "Content-Type": "application/json"}
+            body = json.dumps(view["definition"] | {"exactly_once": True}).encode()
+            self.assertEqual((await http(broker.port, "PUT", "/control/v1/streams/r", headers=headers, body=body)).code, 202)
+            while json.loads((await http(broker.port, "GET", "/control/v1/streams/r")).text)["pending"]:
+                pass
+            await self.command(*remote, "serve", "r")
+            for count in 2, 3:
+                await self.command(*publish, given=lines(count))
+            await self.command(*remote, "retire", "r")
+            self.assertIn("retired", await self.command(*publish, given=lines(4), code=3))
+            self.assertEqual(await ids(broker), [0, 1, 2])
+
+
+class Keys(Commands):
+    async def test_a_list_that_cannot_be_written_is_a_failure(self):
+        file = "--file", self.enterContext(tempfile.TemporaryDirectory()) + "/keys.json"
+        key = await self.command("keys", "add", "etl", "--grant", "data.read=a,b", "--expires", "90d", *file)
+        self.assertRegex(await self.command("keys", "list", *file), rf"^{key.split('_')[1]} +etl +90 d left +data.read=a,b\n$")
+        self.assertEqual(json.loads(await self.command("keys", "list", "--json", *file))["grants"], {"data.read": ["a", "b"]})
+        with open("/dev/full", "wb") as full:
+            self.assertEqual(await (await self.begin("keys", "list", *file, stdout=full)).wait(), 4)
+
+
+class Check(Commands):
+    async def test_keys_that_are_refused_are_not_repeated(self):
+        config = Path(self.enterContext(tempfile.TemporaryDirectory())) / "streamcast.toml"
+        for line in 'secret_access_key = "hush"', 'endpoint = "https://me:hush@s3.example.org"':
+            config.write_text(f"[s3]\n{line}\n")
+            said = await self.command("--check", "--config", config, code=2)
+            self.assertIn("streamcast.toml:2:", said)
+            self.assertNotIn("hush", said)
+
+
+class Service(Commands):
+    @unittest.skipIf(len(os.sched_getaffinity(0)) < 2, "two shards need two cores")
+    async def test_two_shards_share_one_socket_of_the_service_manager(self):
+        home = self.enterContext(tempfile.TemporaryDirectory())
+        listener = self.enterContext(socket.create_server(("127.0.0.1", 0)))
+        manager = self.enterContext(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
+        manager.bind(f"\0{home}")
+        manager.settimeout(PATIENCE_S)
+        first, second, *_ = os.sched_getaffinity(0)
+        handed = "sh", "-c", f'LISTEN_PID=$$ LISTEN_FDS=1 NOTIFY_SOCKET=@{home} exec "$@" 3<&0 </dev/null', "sh"
+        process = await self.begin("--cores", f"{first},{second}", "--writer-core", second, prefix=handed, stdin=listener, cwd=home)
+        self.assertEqual(manager.recv(64), b"READY=1")
+        self.assertIn('shard="1"', (await http(listener.getsockname()[1], "GET", "/metrics")).text)
+        process.terminate()
+        self.assertEqual(manager.recv(64), b"STOPPING=1")
+        self.assertEqual(await asyncio.wait_for(process.wait(), PATIENCE_S), 0)
+        # Clients wait there for the next start.
+        socket.create_connection(listener.getsockname()).close()
+
+
+if __name__ == "__main__":
+    unittest.main()
