@@ -3,19 +3,9 @@
 /// Nanoseconds of `CLOCK_MONOTONIC`, the same for every process of the machine.
 #[must_use]
 pub fn now_ns() -> u64 {
-    read(libc::CLOCK_MONOTONIC)
-}
-
-/// CPU time the calling thread has used, in nanoseconds.
-#[must_use]
-pub fn thread_cpu_ns() -> u64 {
-    read(libc::CLOCK_THREAD_CPUTIME_ID)
-}
-
-fn read(clock: libc::clockid_t) -> u64 {
     let mut at = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: `at` is a valid timespec for the call to fill; both clocks exist on every Linux.
-    unsafe { libc::clock_gettime(clock, &raw mut at) };
+    // SAFETY: `at` is a valid timespec for the call to fill; the clock exists on every Linux.
+    unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC, &raw mut at) };
     at.tv_sec as u64 * 1_000_000_000 + at.tv_nsec as u64
 }
 

@@ -65,15 +65,6 @@ pub enum Resource<'a> {
     Stream(&'a str),
 }
 
-impl fmt::Display for Resource<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Collection => "*",
-            Self::Stream(name) => name,
-        })
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -28,7 +28,7 @@ impl Follower {
     /// A read up to the present head. The first piece is read already, so that what is wrong is known.
     ///
     /// # Errors
-    /// As [`Service::read`].
+    /// As [`Service::read_until`].
     pub async fn to_head(service: Arc<Service>, stream: Arc<Stream>, wanted: Wanted) -> Result<Self, ApiError> {
         let until = Some(stream.end());
         let mut follower = Self { service, stream, wanted, first: None, until, watch: None };
@@ -39,7 +39,7 @@ impl Follower {
     /// A read without end.
     ///
     /// # Errors
-    /// As [`Service::read`], and 429 when too many follow already.
+    /// As [`Service::read_until`], and 429 when too many follow already.
     pub async fn for_ever(service: Arc<Service>, stream: Arc<Stream>, wanted: Wanted) -> Result<Self, ApiError> {
         let watch = Some(service.watch(&stream)?);
         let mut follower = Self { service, stream, wanted, first: None, until: None, watch };
@@ -62,7 +62,7 @@ impl Follower {
     /// The next piece; without rows once `deadline` has passed and none has come. `None` at the end.
     ///
     /// # Errors
-    /// As [`Service::read`].
+    /// As [`Service::read_until`].
     pub async fn next(&mut self, deadline: Instant) -> Result<Option<Arc<Shared>>, ApiError> {
         if let Some(first) = self.first.take()
             && first.rows > 0

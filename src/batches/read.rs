@@ -93,17 +93,12 @@ pub(super) fn row_filter(predicate: Arc<Predicate>) -> RowFilter {
 }
 
 impl Service {
-    /// Reads up to `wanted.limit` rows, or what makes an answer of 8 MiB. A filter that lets little through ends the read
-    /// after a while with the boundary it has come to.
+    /// Reads up to `wanted.limit` rows or `max_bytes`, before `until` or else the present head. A filter that lets little through
+    /// ends the read after a while with the boundary it has come to.
     ///
     /// # Errors
     /// 400 for a cursor beyond the head, 410 for one whose rows are gone, 503 when the log cannot be read.
-    pub async fn read(&self, stream: &Stream, wanted: &Wanted) -> Result<Found, ApiError> {
-        self.read_until(stream, wanted, None, MAX_PAGE_BYTES).await
-    }
-
-    /// As [`Service::read`], up to `until` and not to the present head, and up to so many bytes.
-    pub(super) async fn read_until(
+    pub async fn read_until(
         &self,
         stream: &Stream,
         wanted: &Wanted,
@@ -123,11 +118,11 @@ impl Service {
         self.rows(stream, wanted, (start, until), max_bytes).await
     }
 
-    /// As [`Service::read`], up to so many bytes, together with everybody who reads just this near the head. Who was
+    /// As [`Service::read_until`], up to so many bytes, together with everybody who reads just this near the head. Who was
     /// [gathered](Service::gather) for the moment `turn` gets what the first of that turn has read.
     ///
     /// # Errors
-    /// As [`Service::read`].
+    /// As [`Service::read_until`].
     pub(super) async fn read_shared(
         &self,
         stream: &Stream,
@@ -291,10 +286,10 @@ impl Service {
         }
     }
 
-    /// As [`Service::read`], but waits until `deadline` where there is nothing to give, and calls `waits` before that.
+    /// As [`Service::read_until`], but waits until `deadline` where there is nothing to give, and calls `waits` before that.
     ///
     /// # Errors
-    /// As [`Service::read`], and 429 when too many wait already.
+    /// As [`Service::read_until`], and 429 when too many wait already.
     pub async fn read_or_wait(
         &self,
         stream: &Stream,
@@ -324,7 +319,7 @@ impl Service {
     /// find no rows earlier where a filter lets nothing through.
     ///
     /// # Errors
-    /// As [`Service::read`], 410 when the stream is deleted, and 503 when it is out of service or the broker stops.
+    /// As [`Service::read_until`], 410 when the stream is deleted, and 503 when it is out of service or the broker stops.
     pub(super) async fn read_next(
         &self,
         stream: &Stream,

@@ -320,22 +320,10 @@ impl Broker {
         &self.streams
     }
 
-    /// Its counters.
-    #[must_use]
-    pub fn telemetry(&self) -> &Arc<Telemetry> {
-        &self.telemetry
-    }
-
     /// The runtime of its background work.
     #[must_use]
     pub fn runtime(&self) -> &tokio::runtime::Handle {
         self.http.runtime()
-    }
-
-    /// Who is let in.
-    #[must_use]
-    pub fn gate(&self) -> &Gate {
-        &self.gate
     }
 
     /// What has ended by itself, of the threads that a broker cannot do without.

@@ -65,10 +65,6 @@ impl Ledger for WritersLedger<'_> {
     fn adopt(&mut self, adopted: &Adopted) -> Result<(), JournalError> {
         Err(JournalError::Unavailable { why: format!("stream {:?} is taken up while no broker runs", adopted.name) })
     }
-
-    fn advance(&mut self, _stream: u32, _end: i64, _last_ts_us: i64) -> Result<(), JournalError> {
-        Err(JournalError::Unavailable { why: "files are loaded while no broker runs".to_owned() })
-    }
 }
 
 /// Ends a stream that is not served for good.

@@ -88,14 +88,6 @@ impl Definition {
         Reader { body, rules: None }.read()
     }
 
-    /// The compiled schema.
-    ///
-    /// # Errors
-    /// [`Fault::InvalidDeclaration`]; never for a definition that was read.
-    pub fn compile(&self) -> Result<Schema, Fault> {
-        Schema::compile_strict(&to_value(&self.schema), true).map_err(|_| Fault::InvalidDeclaration)
-    }
-
     /// The schema as a plain JSON value, key order kept.
     #[must_use]
     pub fn schema_value(&self) -> serde_json::Value {

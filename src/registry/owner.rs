@@ -14,7 +14,7 @@ use super::error::RegistryError;
 use super::fault::Fault;
 use super::judge::{Accepted, Change, Known, judge};
 use super::profile::Profile;
-use super::record::{self, Desired, Kind, Record, Status, number};
+use super::record::{self, Kind, Record, Status, number};
 use super::runtime::StreamRuntime;
 use super::settings::RegistrySettings;
 use super::store::{Receipt, ReceiptKey, Store};
@@ -134,14 +134,6 @@ impl Registry {
     #[must_use]
     pub fn declares(&self, name: &str) -> bool {
         self.0.book().records.contains_key(name)
-    }
-
-    /// The streams that are to be served, by what was declared last.
-    #[must_use]
-    pub fn wanted(&self) -> Vec<String> {
-        let book = self.0.book();
-        let wanted = book.records.values().filter(|record| record.desired != Desired::Stopped);
-        wanted.map(|record| record.name.clone()).collect()
     }
 
     /// Brings every stream back to what it shall be, ends what was under way when the broker ended, and starts the

@@ -42,12 +42,6 @@ pub trait Ledger: Send {
     /// # Errors
     /// When a stream of that name has rows or the journal cannot be written.
     fn adopt(&mut self, adopted: &Adopted) -> Result<(), JournalError>;
-
-    /// The rows up to `end` are in files that the journal never had; the last of them is stamped `last_ts_us`.
-    ///
-    /// # Errors
-    /// When the journal cannot be written.
-    fn advance(&mut self, stream: u32, end: i64, last_ts_us: i64) -> Result<(), JournalError>;
 }
 
 impl Ledger for Journal {
@@ -76,9 +70,5 @@ impl Ledger for Journal {
 
     fn adopt(&mut self, adopted: &Adopted) -> Result<(), JournalError> {
         Journal::adopt(self, adopted).map(|_| ())
-    }
-
-    fn advance(&mut self, stream: u32, end: i64, last_ts_us: i64) -> Result<(), JournalError> {
-        Journal::advance(self, stream, end, last_ts_us).map(|_| ())
     }
 }

@@ -23,7 +23,6 @@ use super::{
 };
 use crate::journal::{Archive, JobSender, RowReader, StreamRecord};
 use crate::lake::catalog::{Catalog, LogView};
-use crate::lake::documents::Objects;
 use crate::lake::store::Store;
 use crate::lake::table::{Swept, Table};
 use crate::schema::Predicate;
@@ -173,12 +172,6 @@ impl Lake {
         if let Some(moved) = self.shared.stream(stream) {
             moved.retain_due.store(true, Relaxed);
         }
-    }
-
-    /// The way to a bucket, if a published prefix is in one.
-    #[must_use]
-    pub fn bucket(&self, published: Option<&str>) -> Option<Arc<dyn Objects>> {
-        published.filter(|prefix| prefix.starts_with("s3://")).map(|_| Arc::new(self.shared.store.clone()) as _)
     }
 
     /// The stamp of the first row of a stream's current log, in microseconds, as far as it can be told.

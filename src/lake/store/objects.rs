@@ -16,7 +16,7 @@ use super::error::StoreError;
 use super::listing::Listing;
 use super::mounts::Required;
 use super::s3::Bucket;
-use super::uri::{self, Place};
+use super::uri::Place;
 use super::{local, s3};
 
 /// The largest object that is read as a whole, in bytes.
@@ -82,18 +82,6 @@ impl Store {
 
     pub(super) fn with_ambient(config: StoreConfig, ambient: Ambient) -> Self {
         Self { inner: Arc::new(Inner { config, ambient, buckets: Mutex::default(), required: Required::default() }) }
-    }
-
-    /// A store that can open what is below `prefix`.
-    ///
-    /// # Errors
-    /// When `prefix` is no URI of a store, or the settings for it cannot work. The store itself is not asked.
-    pub fn open(config: &StoreConfig, prefix: &str) -> Result<Self, StoreError> {
-        let store = Self::new(config.clone());
-        if let Place::S3 { bucket, .. } = uri::parse(prefix)? {
-            store.bucket(&bucket)?;
-        }
-        Ok(store)
     }
 
     /// The whole of an object, `None` if it is not there.

@@ -226,14 +226,6 @@ impl Table {
         Ok(self.index().await?.rows())
     }
 
-    /// How many bytes its live files have.
-    ///
-    /// # Errors
-    /// As [`Table::files`].
-    pub async fn size_bytes(&mut self) -> Result<u64, TableError> {
-        Ok(self.index().await?.size_bytes())
-    }
-
     pub(super) fn current_snapshot(&self) -> Option<&SnapshotRef> {
         self.version.metadata.current_snapshot()
     }
