@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import json
+import resource
 import socket
 import time
 import unittest
@@ -40,6 +41,19 @@ class Connections(Case):
                         break
                     except (Closed, Refused, OSError):
                         await asyncio.sleep(0.05)
+
+    async def test_a_connection_waits_while_the_process_gets_no_descriptor(self):
+        async with Broker(stream("r", A)) as broker:
+            subscriber, _ = await broker.attach("r")
+            publisher, _ = await broker.attach("r", "?publish")
+            limits = resource.prlimit(broker.process.pid, resource.RLIMIT_NOFILE)
+            resource.prlimit(broker.process.pid, resource.RLIMIT_NOFILE, (3, limits[1]))
+            late = asyncio.create_task(broker.attach("r"))
+            await eventually(lambda: "takes no further connections" in broker.log_path.read_text(), "the warning")
+            publisher.send(row(1).encode())
+            self.assertEqual(json.loads(await subscriber.first())[0], 1)
+            resource.prlimit(broker.process.pid, resource.RLIMIT_NOFILE, limits)
+            self.assertEqual((await late)[1]["end_offset"], 2)
 
     async def test_sockets_that_linger_take_no_more_descriptors(self):
         async with Broker(stream("r", A), max_connections=20) as broker:

@@ -123,6 +123,26 @@ class Shards(Case):
                         said += late.recv(4096)
                 self.assertEqual((answer[2:], int(end[1])), (b'{"ok":[%d]}' % (i + 1), i + 2))
 
+    async def test_publishers_of_a_live_stream_are_answered_on_shards_that_have_no_subscriber(self):
+        async with wide(stream("r", A, durable=False)) as broker:
+            subscriber, _ = await broker.attach("r")
+            publishers = [(await broker.attach("r", "?publish"))[0] for _ in range(2 * SHARDS)]
+            for i, publisher in enumerate(publishers):
+                publisher.send(row(i).encode())
+                self.assertEqual(await frames(publisher, 1), [{"ok": [None]}])
+            self.assertEqual([seen[2]["id"] for seen in await frames(subscriber, len(publishers))], list(range(len(publishers))))
+
+    async def test_shards_that_had_given_a_live_stream_up_get_it_again_and_once(self):
+        async with wide(stream("r", A, durable=False)) as broker:
+            for first in 0, 2:
+                subscribers = [(await broker.attach("r"))[0] for _ in range(2 * SHARDS)]
+                await broker.publish("r", row(first), row(first + 1))
+                for subscriber in subscribers:
+                    self.assertEqual([seen[2]["id"] for seen in await frames(subscriber, 2)], [first, first + 1])
+                    subscriber.abort()
+                # They do so when it has had no subscriber for 5 s, and tell nobody.
+                await asyncio.sleep(0 if first else 8)
+
     async def test_all_subscribers_see_one_order(self):
         for declared in stream("r", A), stream("r", A, durable=False):
             async with wide(declared) as broker:

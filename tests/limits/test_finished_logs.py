@@ -1,0 +1,97 @@
+"""Finished logs: retention inside of one, erasures after a restore, and what readers leave out by statistics and bounds."""
+
+import json
+import sqlite3
+import unittest
+
+import pyarrow.parquet
+import streamcast
+from broker import Broker, Case, http, rows, stream
+from pyiceberg.expressions import EqualTo
+from pyiceberg.table import StaticTable
+from test_places import WIDER, an_hour_passes, publishing, schema_file
+
+
+def columns(**properties: dict) -> dict:
+    return {"type": "object", "properties": properties, "required": list(properties)}
+
+
+def table(directory) -> StaticTable:
+    version = (directory / "metadata/version-hint.text").read_text()
+    return StaticTable.from_metadata(f"{directory}/metadata/{version}.metadata.json")
+
+
+async def in_files(broker: Broker, *frames: str) -> None:
+    """Leaves the broker stopped, with a file of `r` for each frame."""
+    for frame in frames:
+        await broker.publish("r", frame)
+        await broker.stop()
+        broker.tool("flush", "r")
+        await broker.start()
+    await broker.stop()
+
+
+async def snapshot(broker: Broker, *filters: tuple) -> list[int]:
+    async with await streamcast.Stream.snapshot(f"file://{broker.root}/r/r.metadata.json") as taken:
+        return (await taken.scan(filters=filters).read_all())["litelink_offset"].to_pylist()
+
+
+class Finished(Case):
+    async def test_retention_cuts_inside_of_it(self):
+        async with publishing() as broker:
+            await in_files(broker, rows(1, 2))
+            # The rest comes a day later: stamps never fall.
+            with sqlite3.connect(broker.root / "journal.db") as journal:
+                journal.execute("UPDATE streams SET last_ts_us = last_ts_us + 86400e6")
+            journal.close()
+            await broker.start()
+            await in_files(broker, rows(3, 2))
+            broker.tool("migrate", "r", "--schema", schema_file(broker, WIDER))
+            broker.tool("retain", "r", "--max-age", "1ms")
+            self.assertIn("rows below offset 3 are cut off", broker.tool("maintain", "r"))
+            self.assertEqual(await snapshot(broker), [3, 4])
+            an_hour_passes(broker.root)
+            self.assertIn("files below offset 3 would be deleted", broker.tool("retain", "r", "--dry-run"))
+            broker.tool("maintain", "r")
+            self.assertEqual(await snapshot(broker), [3, 4])
+            self.assertEqual(table(broker.home / "tables/r/r").scan().to_arrow()["id"].to_pylist(), [3, 4])
+
+    async def test_rows_are_erased_from_it_after_a_restore(self):
+        async with publishing() as broker:
+            await in_files(broker, rows(1, 3))
+            broker.tool("migrate", "r", "--schema", schema_file(broker, WIDER))
+            old, broker.root = broker.root, broker.home / "new"
+            broker.tool("restore", "r", "--published", f"file://{old}")
+            broker.config["streams"] = []
+            await broker.start()
+            self.assertIn('"erased":1', (await http(broker.port, "POST", "/v1/streams/r/erasures", body=b'{"where":{"id":2}}')).text)
+            await broker.stop()
+            broker.tool("maintain", "r")
+            self.assertEqual(table(broker.home / "tables/r/r").scan().to_arrow()["id"].to_pylist(), [1, 3])
+            self.assertEqual(await snapshot(broker), [1, 3])
+
+    async def test_its_statistics_of_narrow_numbers_outlast_the_next_migration(self):
+        narrow = {"i": {"type": "integer", "format": "int32"}, "f": {"type": "number", "format": "float"}}
+        async with Broker(stream("r", columns(**narrow))) as broker:
+            await in_files(broker, '{"i":0,"f":-0.0}', '{"i":-2147483648,"f":0.5}', '{"i":2147483647,"f":-1.5}')
+            for more in "a", "b":
+                broker.tool("migrate", "r", "--schema", schema_file(broker, columns(**narrow, **{more: {"type": "string"}})))
+            first = pyarrow.parquet.read_table(broker.root / "r/r.manifest.parquet").to_pylist()[0]
+            self.assertEqual([first[name][end] for name in "if" for end in ("min", "max")], [-(2**31), 2**31 - 1, -1.5, 0.5])
+            self.assertEqual([await snapshot(broker, term) for term in (("i", "<", 0), ("f", "<=", -1.5))], [[2], [3]])
+
+
+class Bounds(Case):
+    async def test_no_file_is_left_out_that_has_a_long_value(self):
+        texts = ["a" + "€" * 40, "\U0010ffff" * 17, "\ud7ff" * 40, "\b\f" * 40]
+        blobs = [b"a" + b"\xff" * 70, b"\xff" * 17, b"\x7f" * 17, bytes(70)]
+        async with Broker(stream("r", columns(s={"type": "string"}, b={"type": "string", "contentEncoding": "base16"}))) as broker:
+            await in_files(broker, *(json.dumps({"s": text, "b": blob.hex()}) for text, blob in zip(texts, blobs)))
+            published = table(broker.root / "r/r/published/r")
+            for name, values in ("s", texts), ("b", blobs):
+                for value in values:
+                    self.assertEqual(published.scan(EqualTo(name, value)).to_arrow()[name].to_pylist(), [value])
+
+
+if __name__ == "__main__":
+    unittest.main()

@@ -1,0 +1,125 @@
+"""Rows that lie ready for subscribers who are in the middle of a replay, and are erased: no gap, no duplicate, and little of them."""
+
+import asyncio
+import json
+import random
+import socket
+import unittest
+from pathlib import Path
+
+import websockets
+
+from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, http, row, stream
+from harness.ws import upgrade
+
+ROWS, ROW_BYTES = 1500, 4000
+#: What may still come of erased rows besides what sockets hold (docs/batches.md).
+ON_ITS_WAY_BYTES = 256 << 10
+#: Some replays are far from their end when their sockets are full, and of others all is queued.
+STARTS = range(1, ROWS, 50)
+#: The erasure takes an offset.
+LAST = ROWS + 2
+
+
+def held_bytes(port: int) -> dict[int, int]:
+    """What the sockets at both ends hold for each peer of a broker, by its port."""
+    held: dict[int, int] = {}
+    for line in Path("/proc/net/tcp").read_text().splitlines()[1:]:
+        _, local, remote, _, queues, *_ = line.split()
+        (local, remote), (unsent, unread) = (int(end[-4:], 16) for end in (local, remote)), (int(it, 16) for it in queues.split(":"))
+        if port in (local, remote):
+            peer, size = (remote, unsent) if local == port else (local, unread)
+            held[peer] = held.get(peer, 0) + size
+    return held
+
+
+def offsets_at(peer: socket.socket) -> list[int]:
+    """Reads the answer to a handshake, the greeting and rows up to the last."""
+    offsets = []
+    with peer, peer.makefile("rb") as said:
+        while said.readline().strip():
+            pass
+        while LAST not in offsets[-1:]:
+            length = said.read(2)[1]
+            frame = json.loads(said.read(length if length < 126 else int.from_bytes(said.read(2))))
+            offsets += frame[:1] if isinstance(frame, list) else []
+    return offsets
+
+
+class TakenBack(Case):
+    async def filled(self, **settings) -> Broker:
+        broker = await self.enterAsyncContext(Broker(stream("r", A), args=TWO_CORES, **settings))
+        rows = [{"id": i % 2, "price": i, "name": random.randbytes(ROW_BYTES // 2).hex()} for i in range(1, ROWS + 1)]
+        await broker.publish("r", *(json.dumps(rows[first : first + 100]) for first in range(0, ROWS, 100)))
+        return broker
+
+    async def erase_odd(self, broker: Broker) -> dict[int, int]:
+        """Once nothing moves any more. What sockets hold afterwards."""
+        before = None
+        while before != (before := held_bytes(broker.port)):
+            await asyncio.sleep(0.2)
+        erased = await http(broker.port, "POST", "/v1/streams/r/erasures", body=b'{"where":{"id":1}}')
+        self.assertEqual(json.loads(erased.text)["erased"], ROWS // 2)
+        # The shard has heard of the erasure when it answers this.
+        self.assertEqual(await broker.publish("r", row(0)), [{"ok": [LAST]}])
+        return held_bytes(broker.port)
+
+    def rows_before_the_erasure(self, start: int, offsets: list[int]) -> int:
+        """How many came as if there had been none. All after these have to be what it has left."""
+        seam = max((offset + 1 for offset in offsets if offset % 2), default=start)
+        self.assertEqual(offsets, [offset for offset in range(start, ROWS + 1) if offset < seam or offset % 2 == 0] + [LAST])
+        return seam - start
+
+    async def test_queued_pages_are_read_anew(self):
+        broker = await self.filled()
+        peers = {start: socket.socket() for start in STARTS}
+        for start, peer in peers.items():
+            peer.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65_536)
+            peer.settimeout(PATIENCE_S)
+            peer.connect(("127.0.0.1", broker.port))
+            peer.sendall(upgrade(f"/r?offset={start}", broker.port))
+        held = await self.erase_odd(broker)
+        for start, peer in peers.items():
+            most_bytes = held[peer.getsockname()[1]] + ON_ITS_WAY_BYTES + ROW_BYTES
+            self.assertLessEqual(self.rows_before_the_erasure(start, offsets_at(peer)) * ROW_BYTES, most_bytes, start)
+
+    async def test_so_are_compressed_ones(self):
+        broker = await self.filled(compression=True)
+        peers = {}
+        for start in STARTS[::3]:
+            peers[start] = await websockets.connect(broker.uri("r", f"?offset={start}"), max_queue=1, ping_interval=None)
+            self.assertTrue(peers[start].protocol.extensions)
+        await self.erase_odd(broker)
+        for start, peer in peers.items():
+            await peer.recv()
+            offsets = []
+            while LAST not in offsets[-1:]:
+                offsets.append(json.loads(await asyncio.wait_for(peer.recv(), PATIENCE_S))[0])
+            self.rows_before_the_erasure(start, offsets)
+
+    async def test_so_are_those_that_are_being_read(self):
+        """Erasures without a pause beside replays that go on, each at another moment of them."""
+        broker = await self.filled(compression=True)
+        left = set(range(2, ROWS + 1))
+        await broker.publish("r", *(row(offset) for offset in range(ROWS + 1, LAST + 1)))
+
+        async def replay(compression: str | None) -> list[int]:
+            async with websockets.connect(broker.uri("r", "?offset=1"), max_queue=1, compression=compression) as peer:
+                await peer.recv()
+                offsets = []
+                while LAST not in offsets[-1:]:
+                    offsets.append(json.loads(await asyncio.wait_for(peer.recv(), PATIENCE_S))[0])
+                return offsets
+
+        replays = asyncio.gather(*map(replay, [None, "deflate"] * 4))
+        while not replays.done() and len(left) > 100:
+            chosen = random.sample(sorted(left), 8)
+            answer = await http(broker.port, "POST", "/v1/streams/r/erasures", body=json.dumps({"where": {"price": chosen}}).encode())
+            self.assertEqual(json.loads(answer.text)["erased"], len(chosen))
+            left -= set(chosen)
+        for offsets in await replays:
+            self.assertEqual(offsets, sorted(left.union(offsets)))
+
+
+if __name__ == "__main__":
+    unittest.main()
