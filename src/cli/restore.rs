@@ -78,8 +78,8 @@ pub fn run(args: Args) -> Exit {
             let told = tell(format_args!(
                 "{} is restored: its present log {} has {} and ends before offset {}, older logs are where they were; the \
                  next row gets offset {}\nvalidators and idempotency keys of the batch API were in the lost journal: set a \
-                 validator again\nso were the marks of exactly-once publishers: they begin at 1, and rows that they send again \
-                 are stored again{}",
+                 validator again\nso were the erasures of its last seconds: make them again\nand the marks of exactly-once \
+                 publishers: they begin at 1, and rows that they send again are stored again{}",
                 args.name,
                 restored.log,
                 counted(restored.rows, "row"),
