@@ -15,8 +15,8 @@ async def drain(peer, last: int | None = None) -> tuple[list[int], Closed | None
     """Offsets of everything that still comes until the close. With `last`, until that one and what comes soon after it."""
     offsets: list[int] = []
     try:
-        async with asyncio.timeout(PATIENCE_S):
-            while last is None or not offsets or offsets[-1] < last:
+        while last is None or not offsets or offsets[-1] < last:
+            async with asyncio.timeout(PATIENCE_S):
                 offsets += [json.loads(payload)[0] for payload in await peer.take()]
         async with asyncio.timeout(0.5):
             while True:

@@ -129,7 +129,7 @@ class Shards(Case):
             publishers = [(await broker.attach("r", "?publish"))[0] for _ in range(2 * SHARDS)]
             for i, publisher in enumerate(publishers):
                 publisher.send(row(i).encode())
-                self.assertEqual(await frames(publisher, 1), [{"ok": [None]}])
+                self.assertEqual(await asyncio.wait_for(frames(publisher, 1), PATIENCE_S), [{"ok": [None]}])
             self.assertEqual([seen[2]["id"] for seen in await frames(subscriber, len(publishers))], list(range(len(publishers))))
 
     async def test_shards_that_had_given_a_live_stream_up_get_it_again_and_once(self):
