@@ -110,7 +110,8 @@ class Publish(Commands):
 
     async def test_failed_commits_are_given_up_when_the_time_is_over(self):
         with unable_to_store(self.broker):
-            said = await self.command("publish", self.broker.uri("r"), self.input, "--retry", 0, code=3)
+            # Further frames on their way would be stored as soon as the broker can again.
+            said = await self.command("publish", self.broker.uri("r"), self.input, "--retry", 0, "--window", 1, code=3)
         self.assertIn("error: the broker could not store rows", said)
         self.assertEqual(await ids(self.broker), [])
 
