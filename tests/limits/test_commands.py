@@ -13,6 +13,7 @@ from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 
 from broker import ADAPTER, PATIENCE_S, A, Broker, Case, http, row, rows, stream
+from test_places import ids
 from websockets.asyncio.server import serve
 
 
@@ -40,10 +41,6 @@ async def told(process, text: str) -> None:
 
 def lines(count: int) -> bytes:
     return "".join(row(i) + "\n" for i in range(count)).encode()
-
-
-async def ids(broker: Broker) -> list[int]:
-    return [found["id"] for _, _, found in await broker.log_of("r")]
 
 
 @contextmanager

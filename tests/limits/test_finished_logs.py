@@ -9,6 +9,7 @@ import streamcast
 from broker import Broker, Case, http, rows, stream
 from pyiceberg.expressions import EqualTo
 from pyiceberg.table import StaticTable
+from test_loss import flushed
 from test_places import WIDER, an_hour_passes, publishing, schema_file
 
 
@@ -25,8 +26,7 @@ async def in_files(broker: Broker, *frames: str) -> None:
     """Leaves the broker stopped, with a file of `r` for each frame."""
     for frame in frames:
         await broker.publish("r", frame)
-        await broker.stop()
-        broker.tool("flush", "r")
+        await flushed(broker)
         await broker.start()
     await broker.stop()
 

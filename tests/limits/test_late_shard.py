@@ -48,26 +48,23 @@ def unread_bytes(port: int, peer_port: int) -> int:
     raise AssertionError("no such connection")
 
 
-def caller(api: HTTPConnection):
-    """One connection for all calls: a new one would have to be accepted by the shard."""
-
-    def call(method: str, path: str, **body) -> int:
-        api.request(method, path, json.dumps(body) if body else None)
-        with api.getresponse() as answer:
-            answer.read()
-            return answer.status
-
-    return call
-
-
 class LateShard(Case):
-    def connect(self, broker: Broker) -> HTTPConnection:
-        return self.enterContext(contextlib.closing(HTTPConnection("127.0.0.1", broker.port, timeout=PATIENCE_S)))
+    def caller(self, broker: Broker):
+        """One connection for all calls: a new one would have to be accepted by the shard."""
+        api = self.enterContext(contextlib.closing(HTTPConnection("127.0.0.1", broker.port, timeout=PATIENCE_S)))
+
+        def call(method: str, path: str, **body) -> int:
+            api.request(method, path, json.dumps(body) if body else None)
+            with api.getresponse() as answer:
+                answer.read()
+                return answer.status
+
+        return call
 
     async def test_rows_for_which_its_inbox_had_no_room_leave_no_gap(self):
         """256 MiB of other rows fill it. Of these it only hears that there were some, and their subscriber goes on from the log."""
         async with Broker(*(stream(name, A) for name in ("filling", "skipped", "quiet")), args=TWO_CORES) as broker:
-            call = caller(self.connect(broker))
+            call = self.caller(broker)
 
             def insert(name: str, count: int, text: str = "") -> None:
                 entries = [{"id": 1, "price": 1, "name": text}] * count
@@ -87,7 +84,7 @@ class LateShard(Case):
 
     async def test_a_row_that_was_read_before_a_deletion_ends_its_publisher_and_is_in_no_other_stream(self):
         async with Broker(args=TWO_CORES) as broker:
-            call = caller(self.connect(broker))
+            call = self.caller(broker)
             self.assertEqual(call("POST", "/v1/streams", name="old", schema=A), 201)
             publisher, _ = await broker.attach("old", "?publish")
             ports = broker.port, publisher.transport.get_extra_info("sockname")[1]

@@ -191,7 +191,7 @@ class InTheRoot(Case):
             await broker.start()
 
     async def test_rows_wait_in_the_journal_for_the_link_of_a_root_that_was_moved(self):
-        for is_replaced in False, True:
+        for is_replaced, warning in (False, "or put the link back"), (True, "is another one now; put the link back"):
             broker = Broker(stream("r", A))
             broker.config["maintenance"] = BRISK
             with self.subTest(is_replaced=is_replaced):
@@ -205,7 +205,7 @@ class InTheRoot(Case):
                     if is_replaced:
                         old.mkdir()
                     await broker.publish("r", rows(4, 2))
-                    await eventually(lambda: "put the link back" in broker.log_path.read_text() or (old / "r").exists(), "a seal")
+                    await eventually(lambda: warning in broker.log_path.read_text() or (old / "r").exists(), "a seal")
                     await broker.stop()
                     if is_replaced:
                         old.rmdir()

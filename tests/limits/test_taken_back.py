@@ -46,6 +46,15 @@ def offsets_at(peer: socket.socket) -> list[int]:
     return offsets
 
 
+async def received(peer: websockets.ClientConnection) -> list[int]:
+    """The same of a client that can take compressed frames."""
+    await peer.recv()
+    offsets = []
+    while LAST not in offsets[-1:]:
+        offsets.append(json.loads(await asyncio.wait_for(peer.recv(), PATIENCE_S))[0])
+    return offsets
+
+
 class TakenBack(Case):
     async def filled(self, **settings) -> Broker:
         broker = await self.enterAsyncContext(Broker(stream("r", A), args=TWO_CORES, **settings))
@@ -91,11 +100,7 @@ class TakenBack(Case):
             self.assertTrue(peers[start].protocol.extensions)
         await self.erase_odd(broker)
         for start, peer in peers.items():
-            await peer.recv()
-            offsets = []
-            while LAST not in offsets[-1:]:
-                offsets.append(json.loads(await asyncio.wait_for(peer.recv(), PATIENCE_S))[0])
-            self.rows_before_the_erasure(start, offsets)
+            self.rows_before_the_erasure(start, await received(peer))
 
     async def test_so_are_those_that_are_being_read(self):
         """Erasures without a pause beside replays that go on, each at another moment of them."""
@@ -105,11 +110,7 @@ class TakenBack(Case):
 
         async def replay(compression: str | None) -> list[int]:
             async with websockets.connect(broker.uri("r", "?offset=1"), max_queue=1, compression=compression) as peer:
-                await peer.recv()
-                offsets = []
-                while LAST not in offsets[-1:]:
-                    offsets.append(json.loads(await asyncio.wait_for(peer.recv(), PATIENCE_S))[0])
-                return offsets
+                return await received(peer)
 
         replays = asyncio.gather(*map(replay, [None, "deflate"] * 4))
         while not replays.done() and len(left) > 100:
