@@ -130,7 +130,7 @@ impl Office<'_> {
             connection.execute_batch(&format!("DROP TABLE batches_{stream}"))?;
             Ok(false)
         })?;
-        *self.receipts = self.receipts.saturating_sub(receipts as u64);
+        self.receipts.remove(receipts as u64);
         Ok(has_more)
     }
 

@@ -11,7 +11,7 @@ use super::error::JournalError;
 use super::holes;
 use super::office::Office;
 use super::plan::StreamState;
-use super::receipts::{self, Keyed, MAX_RECEIPTS, Receipt};
+use super::receipts::{self, Keyed, Receipt, Tally};
 use super::transaction::{Failed, in_transaction};
 use crate::stream::holes::Erasure;
 use crate::stream::offsets::CommitProof;
@@ -91,24 +91,24 @@ impl Office<'_> {
         {
             return Ok(erased);
         }
-        let is_full = *self.receipts >= MAX_RECEIPTS;
-        let forget_until_us = receipts::out_of_date(is_full, now_us);
-        if keyed.is_some() && is_full && !receipts::any_out_of_date(self.connection, forget_until_us).unwrap_or(false) {
+        if keyed.is_some() && !self.receipts.has_room(self.connection, 0, now_us) {
             return Ok(Erased::ReceiptsFull);
         }
         self.may_commit("erase rows")?;
         let state = &mut self.streams[place];
         let Some(marker) = state.end.assign(1) else { return Ok(Erased::Exhausted) };
         let ts_us = now_us.max(state.last_ts_us);
-        let written = write(self.connection, state, (marker.get(), ts_us), offsets, keyed, (now_us, forget_until_us));
-        let (records, forgotten) = match written {
-            Ok(written) => written,
+        let written = write(self.connection, state, (marker.get(), ts_us), offsets, keyed, (self.receipts, now_us));
+        let records = match written {
+            Ok(records) => records,
             Err(error) => {
                 state.end.abandon();
+                if keyed.is_some() {
+                    self.receipts.recount(self.connection);
+                }
                 return Err(self.undone("erase rows", error));
             }
         };
-        *self.receipts = (*self.receipts + u64::from(keyed.is_some())).saturating_sub(forgotten);
         let proof = CommitProof::after_commit();
         state.end.settle(&proof);
         self.ends.note(stream, state.tag, state.end.durable());
@@ -160,15 +160,15 @@ impl Office<'_> {
     }
 }
 
-/// Records an erasure. Returns how many rows it erased, and how many old receipts were forgotten for its own.
+/// Records an erasure. Returns how many rows it erased.
 fn write(
     connection: &mut Connection,
     state: &StreamState,
     (marker, ts_us): (i64, i64),
     offsets: &[i64],
     keyed: Option<&Keyed>,
-    (now_us, forget_until_us): (i64, i64),
-) -> Result<(u32, u64), Failed> {
+    (tally, now_us): (&Tally, i64),
+) -> Result<u32, Failed> {
     let stream = state.id;
     in_transaction(connection, |connection| {
         let mut holes = holes::Holes::new(connection, stream);
@@ -196,10 +196,11 @@ fn write(
         connection
             .prepare_cached("UPDATE streams SET end_offset = ?2, last_ts_us = ?3 WHERE id = ?1")?
             .execute(params![stream, marker + 1, ts_us])?;
-        let Some(Keyed { operation, key, body_hash }) = keyed else { return Ok((records, 0)) };
+        let Some(Keyed { operation, key, body_hash }) = keyed else { return Ok(records) };
         let receipt = Receipt { body_hash: *body_hash, first_offset: marker, count: records, ts_us };
         receipts::write(connection, (stream, *operation, key), &receipt, now_us)?;
-        Ok((records, receipts::forget(connection, 1, forget_until_us)?))
+        tally.add(connection, 1, now_us)?;
+        Ok(records)
     })
 }
 

@@ -56,8 +56,7 @@ pub struct Office<'a> {
     pub(super) settings: &'a JournalSettings,
     /// To be set when a COMMIT has failed.
     pub(super) commit_failed: &'a mut bool,
-    /// How many receipts there are. Too high a figure would have them forgotten before their time.
-    pub(super) receipts: &'a mut u64,
+    pub(super) receipts: &'a receipts::Tally,
     /// Streams whose ends have moved without rows: number, block without frames, stamp.
     pub(super) moved: &'a mut Vec<(u32, Block, i64)>,
 }

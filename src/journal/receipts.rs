@@ -2,7 +2,9 @@
 //!
 //! A receipt is written by the transaction that does what it tells of, so the two are there together or not at all.
 
+use std::cell::Cell;
 use std::collections::HashMap;
+use std::time::{Duration, Instant};
 
 use rusqlite::{Connection, OptionalExtension as _, params};
 
@@ -23,6 +25,9 @@ pub const RECEIPT_KEPT_FOR_SURE_US: i64 = 3600 * 1_000_000;
 /// Receipts that a transaction forgets for each one that it writes, if they are old enough, and on top of it.
 const FORGOTTEN_EACH: u64 = 4;
 const FORGOTTEN_MORE: u64 = 64;
+
+/// How often receipts are counted while there seem to be too many: it takes a fraction of a second for all there may be.
+const COUNT_EVERY: Duration = Duration::from_secs(10);
 
 pub(super) const TABLES: &str = "
     CREATE TABLE receipts (
@@ -147,13 +152,61 @@ pub(super) fn write(
     Ok(())
 }
 
+/// How many receipts there are, and the bound on that. Too high a figure would have them forgotten before their time.
+pub(super) struct Tally {
+    /// One that has taken the place of another is in it twice, until they are counted again.
+    receipts: Cell<u64>,
+    counted: Cell<Instant>,
+}
+
+impl Tally {
+    pub(super) fn new(connection: &Connection) -> rusqlite::Result<Self> {
+        Ok(Self { receipts: Cell::new(count(connection)?), counted: Cell::new(Instant::now()) })
+    }
+
+    pub(super) fn get(&self) -> u64 {
+        self.receipts.get()
+    }
+
+    /// Whether a transaction with `pending` receipts may write one more.
+    pub(super) fn has_room(&self, connection: &Connection, pending: usize, now_us: i64) -> bool {
+        let has_room = || self.get() + (pending as u64) < MAX_RECEIPTS;
+        if has_room() || any_out_of_date(connection, out_of_date(true, now_us)).unwrap_or(false) {
+            return true;
+        }
+        if self.counted.get().elapsed() >= COUNT_EVERY {
+            self.recount(connection);
+        }
+        has_room()
+    }
+
+    /// Takes note of `written` new receipts, in their transaction, and forgets a few old ones for each. If that transaction
+    /// fails, [`Tally::recount`] is due.
+    pub(super) fn add(&self, connection: &Connection, written: u64, now_us: i64) -> rusqlite::Result<()> {
+        let receipts = self.get() + written;
+        let forgotten = forget(connection, written, out_of_date(receipts > MAX_RECEIPTS, now_us))?;
+        self.receipts.set(receipts.saturating_sub(forgotten));
+        Ok(())
+    }
+
+    /// Takes note of receipts that went with their stream.
+    pub(super) fn remove(&self, deleted: u64) {
+        self.receipts.set(self.get().saturating_sub(deleted));
+    }
+
+    pub(super) fn recount(&self, connection: &Connection) {
+        self.counted.set(Instant::now());
+        self.receipts.set(count(connection).unwrap_or(self.get()));
+    }
+}
+
 /// The moment that a receipt is out of date at: with `is_full` all that need not be kept for sure are.
-pub(super) fn out_of_date(is_full: bool, now_us: i64) -> i64 {
+fn out_of_date(is_full: bool, now_us: i64) -> i64 {
     if is_full { now_us.saturating_add(RECEIPT_KEPT_US - RECEIPT_KEPT_FOR_SURE_US) } else { now_us }
 }
 
 /// Forgets receipts that were to be kept until `until_us` at most, a few for each of the `written` new ones. Returns how many.
-pub(super) fn forget(connection: &Connection, written: u64, until_us: i64) -> rusqlite::Result<u64> {
+fn forget(connection: &Connection, written: u64, until_us: i64) -> rusqlite::Result<u64> {
     let mut statement = connection.prepare_cached(
         "DELETE FROM receipts WHERE (stream, operation, key) IN
          (SELECT stream, operation, key FROM receipts WHERE kept_until_us <= ?1 ORDER BY kept_until_us LIMIT ?2)",
@@ -163,13 +216,13 @@ pub(super) fn forget(connection: &Connection, written: u64, until_us: i64) -> ru
 }
 
 /// Whether there is a receipt that was to be kept until `until_us` at most.
-pub(super) fn any_out_of_date(connection: &Connection, until_us: i64) -> rusqlite::Result<bool> {
+fn any_out_of_date(connection: &Connection, until_us: i64) -> rusqlite::Result<bool> {
     let mut statement = connection.prepare_cached("SELECT 1 FROM receipts WHERE kept_until_us <= ?1 LIMIT 1")?;
     Ok(statement.query_row([until_us], |_| Ok(())).optional()?.is_some())
 }
 
 /// How many receipts there are.
-pub(super) fn count(connection: &Connection) -> rusqlite::Result<u64> {
+fn count(connection: &Connection) -> rusqlite::Result<u64> {
     connection.query_row("SELECT count(*) FROM receipts", [], |row| row.get::<_, i64>(0)).map(|count| count as u64)
 }
 

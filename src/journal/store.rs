@@ -6,11 +6,9 @@
 //! first of these frames and so breaks the chain of checksums. Only when that is on disk is the failed
 //! transaction known to be void. Until then no transaction is tried.
 
-use std::cell::Cell;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::time::{Duration, Instant};
 
 use rusqlite::config::DbConfig;
 use rusqlite::types::{ToSqlOutput, ValueRef};
@@ -19,7 +17,7 @@ use rusqlite::{Connection, ErrorCode, OptionalExtension as _, ToSql, params};
 use super::error::JournalError;
 use super::evict::{self, End, Step};
 use super::plan::{Batch, Plan, StreamState};
-use super::receipts::{self, Keyed, MAX_RECEIPTS, Receipt};
+use super::receipts::{self, Keyed, Receipt, Tally};
 use super::settings::JournalSettings;
 use super::{checkpoint, sql, stamps};
 use crate::stream::marks::Mark;
@@ -41,14 +39,8 @@ pub(super) struct Store {
     unsure: bool,
     /// Whether one was made void since somebody asked.
     pub made_good: bool,
-    /// How many receipts there are, and when they were last counted because there seemed to be no room: one that takes the
-    /// place of another is counted twice.
-    receipts: Cell<u64>,
-    counted: Cell<Instant>,
+    receipts: Tally,
 }
-
-/// How often receipts are counted while there seem to be too many: it takes a fraction of a second for all there may be.
-const COUNT_EVERY: Duration = Duration::from_secs(10);
 
 /// Statements that are kept compiled, of a few KiB each. A stream that gets rows has three; where streams take turns and these do not
 /// fit, every batch has its own compiled anew.
@@ -67,7 +59,7 @@ impl Store {
     pub(super) fn new(connection: Connection, path: PathBuf, settings: JournalSettings) -> Result<Self, JournalError> {
         let fail = |source| JournalError::Sql { action: "read the page size", path: path.clone(), source };
         let page_bytes = connection.pragma_query_value(None, "page_size", |row| row.get::<_, u32>(0)).map_err(fail)?;
-        let receipts = receipts::count(&connection).map_err(|source| JournalError::Sql {
+        let receipts = Tally::new(&connection).map_err(|source| JournalError::Sql {
             action: "count the receipts",
             path: path.clone(),
             source,
@@ -80,8 +72,7 @@ impl Store {
             wal_page_bytes: u64::from(page_bytes) + 24,
             unsure: false,
             made_good: false,
-            receipts: Cell::new(receipts),
-            counted: Cell::new(Instant::now()),
+            receipts,
         };
         store.watch().map_err(fail)?;
         Ok(store)
@@ -112,21 +103,7 @@ impl Store {
 
     /// Whether a transaction with `pending` receipts may write one more.
     pub(super) fn has_room_for_receipt(&self, pending: usize, now_us: i64) -> bool {
-        let has_room = || self.receipts.get() + (pending as u64) < MAX_RECEIPTS;
-        if has_room()
-            || receipts::any_out_of_date(&self.connection, receipts::out_of_date(true, now_us)).unwrap_or(false)
-        {
-            return true;
-        }
-        if self.counted.get().elapsed() >= COUNT_EVERY {
-            self.count_receipts();
-        }
-        has_room()
-    }
-
-    fn count_receipts(&self) {
-        self.counted.set(Instant::now());
-        self.receipts.set(receipts::count(&self.connection).unwrap_or(self.receipts.get()));
+        self.receipts.has_room(&self.connection, pending, now_us)
     }
 
     /// Writes `plan` in one transaction. The text of the error is for the publishers.
@@ -134,7 +111,7 @@ impl Store {
         let committed = self.try_commit(plan, streams, now_us);
         if committed.is_err() && !plan.receipts.is_empty() {
             // Some may have been counted that were not written, or the other way round.
-            self.count_receipts();
+            self.receipts.recount(&self.connection);
         }
         committed
     }
@@ -191,13 +168,13 @@ impl Store {
     /// Lends the connection between two transactions.
     ///
     /// What a COMMIT of the borrower's that failed has left is made void before the next one, as if it were our own.
-    pub(super) fn lend(&mut self, borrower: impl FnOnce(&mut Connection, &Path, &mut bool, &mut u64)) {
+    pub(super) fn lend(&mut self, borrower: impl FnOnce(&mut Connection, &Path, &mut bool, &Tally)) {
         if self.unsure
             && let Err(error) = self.make_void()
         {
             tracing::error!(%error, "the failed commit cannot be undone yet");
         }
-        borrower(&mut self.connection, &self.path, &mut self.unsure, self.receipts.get_mut());
+        borrower(&mut self.connection, &self.path, &mut self.unsure, &self.receipts);
         self.roll_back();
     }
 
@@ -249,11 +226,7 @@ impl Store {
                     Receipt { body_hash: pending.body_hash, first_offset, count: pending.count, ts_us: pending.ts_us };
                 receipts::write(&self.connection, (*stream, *operation, key), &receipt, now_us)?;
             }
-            let written = plan.receipts.len() as u64;
-            let is_full = self.receipts.get() + written > MAX_RECEIPTS;
-            let until_us = receipts::out_of_date(is_full, now_us);
-            let forgotten = receipts::forget(&self.connection, written, until_us)?;
-            self.receipts.set((self.receipts.get() + written).saturating_sub(forgotten));
+            self.receipts.add(&self.connection, plan.receipts.len() as u64, now_us)?;
         }
         Ok(())
     }

@@ -93,9 +93,9 @@ fn receipts_of_erasures_are_counted_and_those_of_a_purged_stream_no_more() {
     let counts = errand(&rig, |office| {
         let keyed = Keyed { operation: Operation::Erase, key: "k".to_owned(), body_hash: [0; 32] };
         office.erase(1, &[1], Some(&keyed), 0).expect("erased");
-        let before = *office.receipts;
+        let before = office.receipts.get();
         office.purge_deleted(1).expect("a step");
-        (before, *office.receipts)
+        (before, office.receipts.get())
     });
     assert_eq!(counts, (2, 0));
     rig.stop();
