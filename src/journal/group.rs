@@ -64,13 +64,14 @@ impl Alone {
 pub(super) struct Weight {
     pub stream: usize,
     pub frames: usize,
+    /// Those that the stream's counters have. Each service has its own, and those of an earlier one have gone with it.
     pub rows: usize,
     pub bytes: usize,
 }
 
 impl Weight {
-    pub(super) fn new(stream: usize, append: &Append) -> Self {
-        let (rows, bytes) = (append.rows.ends.len(), append.rows.body.len());
+    pub(super) fn new(stream: usize, append: &Append, is_of_this_service: bool) -> Self {
+        let (rows, bytes) = (if is_of_this_service { append.rows.ends.len() } else { 0 }, append.rows.body.len());
         Self { stream, frames: append.frames as usize, rows, bytes }
     }
 }

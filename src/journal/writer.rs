@@ -343,7 +343,7 @@ impl Worker {
                         shared.refuse(append.token, append.stream, OUT_OF_SERVICE.to_owned());
                         continue;
                     };
-                    let weight = Weight::new(index, &append);
+                    let weight = Weight::new(index, &append, self.streams[index].is_in(append.service));
                     // Whether the claim holds is a matter of the frame's place in the queue.
                     let admitted = self.streams[index].admits(&append);
                     if self.streams[index].group_commit {

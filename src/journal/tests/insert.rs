@@ -1,5 +1,7 @@
 //! Inserts with receipts: one commit for each key, through transactions, restarts and failures.
 
+use std::sync::atomic::Ordering::Relaxed;
+
 use rusqlite::Connection;
 
 use super::fault::{Call, arm};
@@ -7,9 +9,13 @@ use super::support::{Event, Rig, errand, ok, rows, settings, spec};
 use crate::journal::{Append, Errand, Insert, JOURNAL_FILE, Job, Keyed, Operation, Outcome, open};
 
 fn insert(rig: &Rig, token: u64, key: Option<(&str, u8)>, count: usize, validator_version: u64) {
+    rig.send(Job::Append(request(rig, token, key, count, validator_version)));
+}
+
+fn request(rig: &Rig, token: u64, key: Option<(&str, u8)>, count: usize, validator_version: u64) -> Append {
     let keyed =
         key.map(|(key, body)| Keyed { operation: Operation::Insert, key: key.to_owned(), body_hash: [body; 32] });
-    rig.send(Job::Append(Append {
+    Append {
         stream: 1,
         service: rig.service(1),
         token,
@@ -19,7 +25,7 @@ fn insert(rig: &Rig, token: u64, key: Option<(&str, u8)>, count: usize, validato
         frames: 1,
         ts_us: 0,
         insert: Some(Box::new(Insert { keyed, validator_version })),
-    }));
+    }
 }
 
 /// First offset, rows and whether it was done before.
@@ -82,6 +88,17 @@ fn a_key_belongs_to_nobody_when_its_transaction_fails() {
     assert_eq!(outcomes[2].1, Outcome::KeyReused);
     insert(&rig, 5, Some(("new", 2)), 1, 0);
     assert!(!done(&rig.outcomes(1)[0].1).2);
+    rig.stop();
+}
+
+#[test]
+fn an_insert_of_an_earlier_service_takes_nothing_off_the_queue_of_this_one() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let rig = Rig::start(dir.path(), &[spec("a")]);
+    let late = Append { service: rig.service(1).wrapping_sub(1), ..request(&rig, 1, None, 9, 0) };
+    rig.jobs.send(Job::Append(late)).expect("the writer runs");
+    assert!(matches!(rig.outcomes(1)[0].1, Outcome::CommitFailed(_)));
+    assert_eq!(rig.counters[0].queued_rows.load(Relaxed), 0);
     rig.stop();
 }
 
