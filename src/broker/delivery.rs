@@ -99,12 +99,11 @@ impl CommitSink for Delivery {
             }
         }
         self.answers.deliver(news);
-        let inboxes = &self.inboxes;
-        self.seen.take_waiting(|stream, shard| {
-            if let Some(inbox) = inboxes.get(shard) {
-                inbox.send(Command::App(Remote::Room { stream }), 0);
-            }
-        });
+        if self.seen.was_room_asked_for() {
+            // The stream may have come into service since the look above.
+            self.look_up();
+            self.seen.take_waiting(|stream, shard| self.send(shard, Remote::Room { stream }, 0));
+        }
     }
 
     fn claimed(&mut self, _stream: u32, token: u64, last_seq: u64, last_offset: Option<i64>) {

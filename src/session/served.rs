@@ -284,17 +284,21 @@ impl Catalog {
     pub fn wait_for_room(&self, stream: &ServedStream, shard: usize) {
         stream.waiting_shards.add(shard);
         self.bounds.anyone_waits.store(true, Ordering::SeqCst);
-        // With the writer's before `take_waiting`: the look that follows sees the room, or the writer sees the question.
+        // With the writer's before `was_room_asked_for`: the look that follows sees the room, or the writer sees the question.
         fence(Ordering::SeqCst);
+    }
+
+    /// Whether anybody has asked for room since the last call, which may be for a stream that only a later catalog has.
+    #[must_use]
+    pub fn was_room_asked_for(&self) -> bool {
+        let waits = &self.bounds.anyone_waits;
+        waits.load(Ordering::SeqCst) && waits.swap(false, Ordering::SeqCst)
     }
 
     /// Calls `each` with every stream and shard that asked for room since the last call.
     pub fn take_waiting(&self, mut each: impl FnMut(u32, usize)) {
-        let waits = &self.bounds.anyone_waits;
-        if waits.load(Ordering::SeqCst) && waits.swap(false, Ordering::SeqCst) {
-            for stream in &self.streams {
-                stream.waiting_shards.take().for_each(|shard| each(stream.index, shard));
-            }
+        for stream in &self.streams {
+            stream.waiting_shards.take().for_each(|shard| each(stream.index, shard));
         }
     }
 
