@@ -158,10 +158,12 @@ pub enum BrokerError {
         detail: String,
     },
     /// More shards than a connection's token can name.
-    #[error("{shards} shards are more than the 256 that one process can run; name fewer cores")]
+    #[error("{shards} shards are more than the {most} that one process can run; name fewer cores")]
     TooManyShards {
         /// How many.
         shards: usize,
+        /// How many there may be.
+        most: usize,
     },
     /// Shards lock memory, and this process may not lock enough.
     #[error(

@@ -90,7 +90,7 @@ impl Broker {
         let allowed = cores::allowed_cores();
         let plan = cores::plan(&config.cores, &allowed)?;
         if plan.shards.len() > MAX_SHARDS {
-            return Err(BrokerError::TooManyShards { shards: plan.shards.len() });
+            return Err(BrokerError::TooManyShards { shards: plan.shards.len(), most: MAX_SHARDS });
         }
         directories::check(config)?;
         report_cores(&plan, &allowed);
