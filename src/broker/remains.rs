@@ -1,7 +1,7 @@
 //! What a deleted stream leaves behind: out of the way of the next one of its name first, gone later. The journal says that
 //! it is deleted before anything of it is touched, so a crash or a full disk may keep the rest from it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -91,7 +91,8 @@ pub(super) fn clear_all_ways(
 pub(super) fn tell_unrecorded(journal: &Journal, deletions: &[Deleted]) {
     let names =
         journal.root().read_dir().into_iter().flatten().filter_map(|home| home.ok()?.file_name().into_string().ok());
-    for stream in names.filter(|name| journal.record(name).is_none()) {
+    let recorded: HashSet<String> = journal.streams().into_iter().map(|record| record.name).collect();
+    for stream in names.filter(|name| !recorded.contains(name)) {
         if let Ok(Some(found)) = Documents::read_home(journal.root(), &stream)
             && !deletions.iter().any(|deleted| deleted.stream_id == found.document.stream_id)
         {
