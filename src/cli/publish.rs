@@ -185,16 +185,7 @@ fn conclude(
     not_skipped: u64,
 ) -> Exit {
     match result {
-        None if plan.continued => Exit::Interrupted.because(format_args!(
-            "interrupted after {} of this input, and those that were on their way may be stored as well; with --continue the \
-             same input would store them twice",
-            counted(progress.stored, "row")
-        )),
-        None => Exit::Interrupted.because(if plan.publisher.is_some() {
-            "interrupted; run the same input again to go on"
-        } else {
-            "interrupted; rows that were on their way may be stored as well"
-        }),
+        None => Exit::Interrupted.because(format_args!("interrupted{}", left_open(plan, progress))),
         Some(Err(stopped @ FeedError::Stopped { .. })) => match trouble {
             Some(error) => Exit::File.because(format_args!("the file for refused rows cannot be written: {error}")),
             None if plan.continued => Exit::Failed.because(format_args!(
@@ -207,6 +198,9 @@ fn conclude(
             )),
         },
         Some(Err(FeedError::Client(error @ ClientError::Address { .. }))) => Exit::Usage.because(error),
+        Some(Err(FeedError::Client(error))) if progress.connected && error.is_retryable_later() => {
+            Exit::Broker.because(format_args!("{error}; given up{}", left_open(plan, progress)))
+        }
         Some(Err(FeedError::Client(error))) => Exit::Broker.because(error),
         Some(Err(error @ FeedError::Input(_))) => Exit::File.because(error),
         Some(Ok(())) if not_skipped > 0 => Exit::Failed.because(format_args!(
@@ -215,6 +209,21 @@ fn conclude(
         )),
         Some(Ok(())) if progress.refused > 0 => Exit::Failed,
         Some(Ok(())) => Exit::Done,
+    }
+}
+
+/// What it means that a run has ended without the replies that it was owed, as the rest of a sentence.
+fn left_open(plan: &Feed, progress: &Progress) -> String {
+    if plan.continued {
+        format!(
+            " after {} of this input, and those that were on their way may be stored as well; with --continue the same input \
+             would store them twice",
+            counted(progress.stored, "row")
+        )
+    } else if plan.publisher.is_some() {
+        "; run the same input again to go on".to_owned()
+    } else {
+        "; rows that were on their way may be stored as well".to_owned()
     }
 }
 

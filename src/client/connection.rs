@@ -188,7 +188,9 @@ async fn upgrade(
     let config = WebSocketConfig::default().max_message_size(limit).max_frame_size(limit);
     match client_async_with_config(request, socket, Some(config)).await {
         Ok((socket, _)) => Ok(socket),
-        Err(Error::Http(response)) => Err(ClientError::Http { status: response.status().as_u16() }),
+        Err(Error::Http(response)) => {
+            Err(ClientError::Http { status: response.status().as_u16(), wanted: "a WebSocket" })
+        }
         Err(error) => Err(failure(error)),
     }
 }

@@ -225,7 +225,7 @@ async fn what_is_no_websocket_is_told_apart() {
         .await;
         let error = open(&address, &quick()).await.err().expect("no connection");
         match (&error, status) {
-            (ClientError::Http { status }, Some(expected)) => assert_eq!(*status, expected),
+            (ClientError::Http { status, .. }, Some(expected)) => assert_eq!(*status, expected),
             (ClientError::Lost(_), None) => {}
             _ => panic!("{error}"),
         }

@@ -40,11 +40,13 @@ pub enum ClientError {
         /// How long was waited.
         after: Duration,
     },
-    /// An HTTP answer instead of an upgrade.
-    #[error("the server answered HTTP {status} instead of a WebSocket{}", status_hint(*.status))]
+    /// An HTTP answer instead of an upgrade, or of a page.
+    #[error("the server answered HTTP {status} instead of {wanted}{}", status_hint(*.status))]
     Http {
         /// Status code.
         status: u16,
+        /// What was asked for.
+        wanted: &'static str,
     },
     /// The connection broke without a close.
     #[error("the connection was lost: {0}")]
@@ -82,7 +84,7 @@ impl ClientError {
             Self::Connect { .. } | Self::TimedOut { .. } | Self::Lost(_) | Self::Storing(_) => true,
             Self::Closed(closed) => closed.is_retryable(),
             // A proxy or a broker that is just starting or stopping.
-            Self::Http { status } => matches!(status, 429 | 502 | 503 | 504),
+            Self::Http { status, .. } => matches!(status, 429 | 502 | 503 | 504),
             Self::Address { .. }
             | Self::Insecure { .. }
             | Self::Protocol(_)

@@ -122,7 +122,7 @@ impl Follower {
                         self.pages = None;
                         return self.failed(match error {
                             // Stopped, migrated or cut meanwhile: a subscription is told which.
-                            ClientError::Http { status: status @ (404 | 410) } => {
+                            ClientError::Http { status: status @ (404 | 410), .. } => {
                                 ClientError::Lost(format!("no further rows come over HTTP (status {status})"))
                             }
                             other => other,

@@ -89,7 +89,7 @@ impl Pages {
         self.fetch = None;
         match fetched? {
             (200, body) => self.take(&body),
-            (status, _) => Err(ClientError::Http { status }),
+            (status, _) => Err(ClientError::Http { status, wanted: "a page of rows" }),
         }
     }
 

@@ -9,8 +9,10 @@ import socket
 import tempfile
 import unittest
 from asyncio.subprocess import PIPE
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, closing, contextmanager
+from http.client import HTTPConnection
 from pathlib import Path
+from string import ascii_lowercase
 
 from broker import ADAPTER, PATIENCE_S, A, Broker, Case, http, row, rows, stream
 from test_places import ids
@@ -110,7 +112,15 @@ class Publish(Commands):
             # Further frames on their way would be stored as soon as the broker can again.
             said = await self.command("publish", self.broker.uri("r"), self.input, "--retry", 0, "--window", 1, code=3)
         self.assertIn("error: the broker could not store rows", said)
+        self.assertIn("given up; rows that were on their way may be stored as well", said)
         self.assertEqual(await ids(self.broker), [])
+
+    async def test_a_run_that_is_given_up_goes_on_as_it_advises(self):
+        command = self.input, "--publisher", "p", "--batch", 10, "--retry", 0
+        async with proxy(self.broker, lambda data, is_answer: None if is_answer and b'{"ok"' in data else data) as uri:
+            self.assertIn("given up; run the same input again", await self.command("publish", uri, *command, code=3))
+        await self.command("publish", self.broker.uri("r"), *command)
+        self.assertEqual(await ids(self.broker), list(range(1000)))
 
     async def test_rows_whose_replies_are_lost_are_stored_once(self):
         cuts = [None] * 3
@@ -164,8 +174,10 @@ class Subscribe(Commands):
         async with Broker(stream("r", A, max_replay=10)) as broker, proxy(broker, meddle) as uri:
             await broker.publish("r", *(rows(start, 1000) for start in range(0, count, 1000)))
             printed = await self.command("subscribe", uri, "--offset", 1, "--limit", count)
-        self.assertEqual([json.loads(line)[0] for line in printed.splitlines()], list(range(1, count + 1)))
-        self.assertEqual(troubles, [])
+            self.assertEqual([json.loads(line)[0] for line in printed.splitlines()], list(range(1, count + 1)))
+            self.assertEqual(troubles, [])
+            troubles.append(b"500")
+            self.assertIn("HTTP 500 instead of a page of rows", await self.command("subscribe", uri, "--offset", 1, code=3))
 
 
 class Remote(Commands):
@@ -191,6 +203,38 @@ class Remote(Commands):
             await self.command(*remote, "retire", "r")
             self.assertIn("retired", await self.command(*publish, given=lines(4), code=3))
             self.assertEqual(await ids(broker), [0, 1, 2])
+
+    async def test_a_stream_that_is_created_without_waiting_comes_to_be_served(self):
+        async with Broker(registry={}) as broker:
+            (broker.home / "schema").write_text(json.dumps(A))
+            create = "remote", "--broker", f"http://127.0.0.1:{broker.port}", "--wait", 0, "create", "--schema", broker.home / "schema"
+            # Side by side, so that declarations have to stand in line.
+            await asyncio.gather(*(self.command(*create, name) for name in ascii_lowercase))
+            for name in ascii_lowercase:
+                while json.loads((await http(broker.port, "GET", f"/control/v1/streams/{name}")).text)["pending"]:
+                    pass
+                self.assertEqual(await broker.publish(name, row(0)), [{"ok": [1]}])
+
+    async def test_a_list_begins_again_when_streams_change_between_its_pages(self):
+        names = [f"s{number:03}" for number in range(202)]
+        late = [names[0]]
+
+        def declare(name):
+            headers = {"If-None-Match": "*", "Idempotency-Key": name, "Content-Type": "application/json"}
+            with closing(HTTPConnection("127.0.0.1", broker.port, timeout=PATIENCE_S)) as api:
+                api.request("PUT", f"/control/v1/streams/{name}", json.dumps({"schema": A, "storage_profile": "local", "initialization": "create_if_absent"}), headers)
+                return api.getresponse().status
+
+        def meddle(data, is_answer):
+            if late and not is_answer and b"&cursor=" in data:
+                self.assertEqual(declare(late.pop()), 202)
+            return data
+
+        async with Broker(registry={}) as broker, proxy(broker, meddle) as uri:
+            for name in names[1:]:
+                self.assertEqual(declare(name), 202)
+            listed = await self.command("remote", "--broker", uri.replace("ws:", "http:").removesuffix("/r"), "streams")
+        self.assertEqual([line.split()[0] for line in listed.splitlines()], names)
 
 
 class Keys(Commands):
