@@ -32,7 +32,7 @@ const MAX_FOREIGN_TEXT_BYTES: usize = 512;
 const MAX_CACHE_BYTES: usize = 1 << 20;
 const MAX_CLEARS: usize = 8;
 
-/// States of an expression times bytes of a text, where its automaton gave up: a second's work.
+/// States of an expression times bytes of a text, where its automaton gave up: up to 3 s on a Xeon of 2 GHz.
 const MAX_LOOKS: usize = 1 << 27;
 
 /// A compiled expression.
