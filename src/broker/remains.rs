@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use super::error::BrokerError;
 use crate::config::Config;
-use crate::journal::{Deleted, Journal, sync_directory, unless_gone};
+use crate::journal::{Deleted, Journal, remove_for_good, sync_directory, unless_gone};
 use crate::lake::LakeError;
 use crate::lake::catalog::Catalog;
 use crate::lake::documents::{Documents, vacate};
@@ -126,7 +126,7 @@ pub(super) fn remove(trash: &Path, name: &str) -> io::Result<()> {
     let doomed = trash.join(DOOMED);
     unless_gone(fs::remove_dir_all(&doomed))?;
     unless_gone(fs::rename(trash.join(name), &doomed).and_then(|()| sync_directory(trash)))?;
-    unless_gone(fs::remove_dir_all(trash).and_then(|()| trash.parent().map_or(Ok(()), sync_directory)))
+    remove_for_good(trash, fs::remove_dir_all)
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
-use crate::client::{Refused, SetAside};
+use crate::client::{Refused, SetAside, sync_name};
 
 /// Where refused rows are set aside.
 #[derive(Default)]
@@ -34,6 +34,8 @@ impl Aside {
         let mut before = SetAside::new();
         let is_file = file.metadata().map_err(told)?.is_file();
         if is_file {
+            // As /dev/fd/3 it is in a directory that is on no disk.
+            path.canonicalize().map_or(Ok(()), |path| sync_name(&path)).map_err(told)?;
             let entries = entries(&mut file).map_err(told)?;
             for (entry, number) in entries.iter().zip(1..) {
                 let Some(publisher) = publisher else { break };

@@ -155,10 +155,17 @@ impl Cursor {
         file.write_all(format!("{line}\n").as_bytes())?;
         file.sync_data()?;
         fs::rename(&self.temporary, path)?;
-        let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
-        // One that may be written and not read cannot be synced.
-        File::open(directory.unwrap_or(Path::new("."))).map_or(Ok(()), |directory| directory.sync_all())
+        sync_name(path)
     }
+}
+
+/// Waits until the name of a file is on disk, unless its directory may be written and not read: that cannot be synced.
+///
+/// # Errors
+/// When the file system refuses.
+pub fn sync_name(path: &Path) -> io::Result<()> {
+    let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
+    File::open(directory.unwrap_or(Path::new("."))).map_or(Ok(()), |directory| directory.sync_all())
 }
 
 /// The text of a small file without the space around it; `None` when there is no such file.

@@ -25,7 +25,7 @@ pub use batch::{BatchLimits, Batches, Next, SetAside};
 pub use close::{CloseKind, Closed, NotReplayable};
 pub use connection::Options;
 pub use control::{Control, ControlAnswer, Precondition};
-pub use cursor::{Cursor, CursorError, CursorLock, Position};
+pub use cursor::{Cursor, CursorError, CursorLock, Position, sync_name};
 pub use error::ClientError;
 pub use feeder::{Feed, FeedError, FeedEvent, feed};
 pub use follow::{Event, Follow, Follower};

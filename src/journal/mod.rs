@@ -68,7 +68,9 @@ pub use job::{Append, ClaimRef, CommitSink, GroupCommit, Job, Outcome};
 pub use lock::{LOCK_FILE, RootLock, is_locked};
 pub use loss::Mended;
 pub use office::{Errand, Office};
-pub use owner::{hand_over, make_directory, make_directory_below, no_link, sync_directory, unless_gone};
+pub use owner::{
+    hand_over, make_directory, make_directory_below, no_link, remove_for_good, sync_directory, unless_gone,
+};
 pub use purge::{PurgeAt, Renewal};
 pub use receipts::{Keyed, Operation, Receipt};
 pub use registry::{Journal, Recorded, open, open_as_it_is};

@@ -78,6 +78,15 @@ pub fn unless_gone(done: io::Result<()>) -> io::Result<()> {
     done.or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
 }
 
+/// Has `path` deleted by `remove`, and waits until no loss of power brings it back. It may be gone already.
+///
+/// # Errors
+/// When the file system refuses.
+pub fn remove_for_good<'p>(path: &'p Path, remove: impl FnOnce(&'p Path) -> io::Result<()>) -> io::Result<()> {
+    unless_gone(remove(path))?;
+    unless_gone(path.parent().map_or(Ok(()), sync_directory))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use rusqlite::{OptionalExtension as _, params};
 
 use super::error::CatalogError;
-use super::sql::BUSY_TIMEOUT;
+use super::sql::{BUSY_TIMEOUT, void};
 use super::store::Catalog;
 use super::view::LogId;
 
@@ -94,8 +94,20 @@ impl Catalog {
         })
     }
 
-    /// Moves the write-ahead log into the file and empties it, so that nothing of what was deleted is left in it. False if another
-    /// process is in the way.
+    /// As [`Catalog::empty_log`], and nothing of what was deleted is in the log after a loss of power either.
+    ///
+    /// # Errors
+    /// When SQLite refuses.
+    pub fn wipe_log(&self) -> Result<bool, CatalogError> {
+        let is_empty = self.empty_log()?;
+        if is_empty {
+            // SQLite syncs a log for a commit, and not when it has cut it off.
+            self.lock().read("sync the write-ahead log", void)?;
+        }
+        Ok(is_empty)
+    }
+
+    /// Moves the write-ahead log into the file and empties it. False if another process is in the way.
     ///
     /// # Errors
     /// When SQLite refuses.

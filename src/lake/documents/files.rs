@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use tokio::runtime::Builder;
 
-use crate::journal::{self, hand_over, no_link, unless_gone};
+use crate::journal::{self, hand_over, no_link, remove_for_good};
 use crate::lake::error::LakeError;
 
 /// The file in the directory of versions that names the current one.
@@ -145,7 +145,7 @@ pub(super) fn write(path: &Path, bytes: &[u8]) -> Result<(), LakeError> {
 
 /// Deletes a file if it is there.
 pub(super) fn delete(path: &Path) -> Result<(), LakeError> {
-    unless_gone(fs::remove_file(path)).map_err(|source| LakeError::Io {
+    remove_for_good(path, fs::remove_file).map_err(|source| LakeError::Io {
         action: "delete",
         path: path.to_owned(),
         source,

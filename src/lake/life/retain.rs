@@ -11,7 +11,7 @@ use super::error::LifeError;
 use super::estate::Grounds;
 use super::finish::{cut_log, manifest_rows, mark, set_count, written};
 use super::first_newer::{first_newer, first_newer_in_live};
-use crate::journal::unless_gone;
+use crate::journal::remove_for_good;
 use crate::lake::LakeError;
 use crate::lake::columns::Layout;
 use crate::lake::documents::{
@@ -281,7 +281,11 @@ async fn drop_log(
         || may_have_more(&grounds.root.join(&own).join("published"), &log.name);
     if log.name.starts_with(stream) && (local_path(published).is_none() || is_inside(published)) && !has_others {
         let path = grounds.root.join(&own);
-        unless_gone(fs::remove_dir_all(&path)).map_err(|source| LakeError::Io { action: "delete", path, source })?;
+        remove_for_good(&path, fs::remove_dir_all).map_err(|source| LakeError::Io {
+            action: "delete",
+            path,
+            source,
+        })?;
     }
     if let Ok(known) = grounds.catalog.find(stream, &log.name) {
         grounds.catalog.remove_log(known.id)?;

@@ -13,7 +13,7 @@ use super::evict::due_us;
 use super::recall;
 use super::shared::{Shared, blocking};
 use super::stream::Moved;
-use crate::journal::unless_gone;
+use crate::journal::remove_for_good;
 use crate::lake::catalog::Trash;
 use crate::lake::columns::UNFINISHED_SUFFIX;
 use crate::lake::life::{LifeError, Passed, cutting_pass, deletion_pass, retention};
@@ -213,8 +213,8 @@ pub(super) fn list(directory: &Path) -> Result<Vec<(PathBuf, Duration)>, MoverEr
     Ok(files)
 }
 
-/// Deletes a file; one that is not there is deleted.
+/// Deletes a file for good, as it may have erased rows; one that is not there is deleted.
 pub(super) fn remove(path: &Path) -> Result<(), MoverError> {
     let failed = |source| MoverError::Io { action: "delete", path: path.to_owned(), source };
-    unless_gone(std::fs::remove_file(path)).map_err(failed)
+    remove_for_good(path, std::fs::remove_file).map_err(failed)
 }
