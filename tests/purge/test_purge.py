@@ -34,10 +34,10 @@ LAKE = EAGER + f", snapshot_retention_s = {RETENTION}, local_max_bytes = 2000"
 
 
 def holders(secret: bytes, files: dict[str, bytes]) -> list[str]:
-    """The files that hold a text, as bytes or as a value of a data file."""
+    """The files that hold a text: as bytes, as a value of a data file, or as the catalog spells the bounds of one."""
     found = []
     for name, content in files.items():
-        if secret in content:
+        if secret in content or ",".join(map(str, secret[:16])).encode() in content:
             found.append(name)
         elif name.endswith(".parquet") and "metadata" not in Path(name).parts:
             notes = pyarrow.parquet.read_table(io.BytesIO(content), columns=["note"]).column("note").to_pylist()
@@ -346,6 +346,21 @@ class FailingBucket(unittest.TestCase):
 
 
 class Deleted(Case):
+    def test_no_byte_of_it_is_left_in_the_data_root(self):
+        secret = "S" + secrets.token_hex(7) + "x"
+        with Served() as broker, contextlib.closing(Api(broker.port)) as api:
+            api.insert("t", [{"id": 1, "note": secret}])
+            broker.stop()
+            broker.config.write_text(broker.config.read_text().split("[[stream]]")[0])
+            api.close()
+            broker.start()
+            api.insert("t", [{"id": 2, "note": secret}])
+            until(lambda: broker.metrics()["streamcast_stream_published_end_offset"] > 2, "it is not published")
+            self.assertIn(str(broker.root / "lake.db-wal"), holders(secret.encode(), below(broker.root)), "the test would find nothing")
+            gone = f"/v1/streams/{api.call('DELETE', '/v1/streams/t').json['id']}"
+            until(lambda: api.get(gone).json["error"]["details"]["state"] == "deleted", "it is not deleted")
+            self.assertEqual(holders(secret.encode(), below(broker.root)), [])
+
     async def test_a_deleted_stream_leaves_the_bucket_and_nothing_else_does(self):
         """The deletion is cut off by a kill at an arbitrary line, and goes on."""
         await asyncio.to_thread(self.delete)
