@@ -44,9 +44,9 @@ max_replay = "unbounded"
         self.env = os.environ | (env or {})
         self.process = None
 
-    def start(self) -> None:
+    def start(self, prefix=()) -> None:
         with open(self.home / "log", "ab") as log:
-            command = [BINARY, "--config", self.config]
+            command = [*prefix, BINARY, "--config", self.config]
             self.process = subprocess.Popen(command, stdout=log, stderr=log, env=self.env)
         until = time.monotonic() + PATIENCE
         while time.monotonic() < until:

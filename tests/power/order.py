@@ -1,0 +1,110 @@
+"""What a process has changed and not synced, read from its system calls: the disk that POSIX allows, which no real one is.
+
+On ext4 and XFS a sync of almost anything takes earlier changes of names along, so a cut of power there does not show that the sync
+of a directory is missing. Here bytes last once their file is synced, names once their directory is, and nothing else lasts.
+"""
+
+import re
+import shutil
+import subprocess
+import unittest
+from functools import cache
+from pathlib import Path
+
+WRITES = "write writev pwrite64 pwritev pwritev2 sendfile copy_file_range ftruncate".split()
+MAKES, DELETES = "open openat mkdir mkdirat".split(), "unlink unlinkat rmdir".split()
+MOVES, LINKS, SYNCS = "rename renameat renameat2".split(), "link linkat".split(), "fsync fdatasync".split()
+UNFINISHED = " <unfinished ...>"
+#: A path in a call: that of a descriptor, a name below that, or a name alone.
+PATH = re.compile(r'(?:\d+|AT_FDCWD)<([^>]*)>(?:, "([^"]*)")?|"([^"]*)"')
+#: Files that may be anything after a loss of power.
+FLEETING = re.compile(r".*(\.tmp|\.new|[./]lock|-shm|-journal|/journal.ends)")
+
+
+@cache
+def can_trace() -> bool:
+    return bool(shutil.which("strace")) and subprocess.run(["strace", "true"], capture_output=True).returncode == 0
+
+
+class Trace:
+    """Of what is done below `top` by a command that has `prefix` before it. Skips the test where there can be none.
+
+    `faults` has the files that got a name before their bytes were synced. Of a process that does one thing after the other it also
+    has whatever was not synced when the next began to count: at a new name, a commit, or a mark of `STREAMCAST_STEPS=print`.
+    """
+
+    def __init__(self, top: Path, file: Path, in_sequence: bool):
+        if not can_trace():
+            raise unittest.SkipTest("needs strace")
+        # Not every architecture has all of them.
+        calls = ",".join(f"?{call}" for call in WRITES + MAKES + DELETES + MOVES + LINKS + SYNCS)
+        # The command stays the child of its caller.
+        self.prefix = ["strace", "-D", "-f", "--seccomp-bpf", "-y", "-s", "8", "-e", f"trace={calls}", "-o", file]
+        file.write_text("")
+        self.top, self.file, self.in_sequence, self.lines = top, file, in_sequence, 0
+        self.there, self.contents, self.names = set(top.rglob("*")), set(), set()
+        self.begun: dict[str, str] = {}
+        self.faults: list[str] = []
+
+    def unsynced(self) -> list[str]:
+        """What a loss of power could undo by now."""
+        lines = self.file.read_text().split("\n")[:-1]
+        for line in lines[self.lines :]:
+            thread, text = line.split(maxsplit=1)
+            # A call that others came between is in two lines.
+            text = self.begun.pop(thread, "") + re.sub(r"^<\.\.\. \w+ resumed>", "", text)
+            if text.endswith(UNFINISHED):
+                self.begun[thread] = text.removesuffix(UNFINISHED)
+            elif found := re.match(r"(\w+)\((.*) = \d", text):
+                self._take(*found.groups())
+        self.lines = len(lines)
+        return self._unsynced()
+
+    def _unsynced(self) -> list[str]:
+        both = [("bytes", path) for path in self.contents] + [("name", path) for path in self.names]
+        return sorted(f"the {what} of {path}" for what, path in both if not FLEETING.fullmatch(str(path)))
+
+    def _begins(self, what: str) -> None:
+        if self.in_sequence:
+            self.faults += [f"{what} before {unsynced}" for unsynced in self._unsynced()]
+
+    def _take(self, call: str, arguments: str) -> None:
+        is_of_bytes = call in WRITES + SYNCS
+        paths = [Path(at, name or alone) for at, name, alone in PATH.findall(arguments.split('"')[0] if is_of_bytes else arguments)]
+        source, path = paths[0], paths[0 if call == "sendfile" else -1]
+        if not path.is_relative_to(self.top):
+            if '"step "' in arguments:
+                self._begins("a mark")
+        elif call in SYNCS:
+            self.contents.discard(path)
+            self.names = {name for name in self.names if name.parent != path}
+            if path.name.endswith("-wal") and path not in self.names:
+                self._begins(f"a commit to {path}")
+        elif call in WRITES:
+            # SQLite cuts its logs off when they are all in their databases. Only a purge relies on that.
+            if call != "ftruncate" or not (self.in_sequence and path.name.endswith("-wal")):
+                self.contents.add(path)
+        elif call in MAKES:
+            if path not in self.there and (call.startswith("mkdir") or "O_CREAT" in arguments):
+                self.there.add(path)
+                self.names.add(path)
+        elif call in DELETES:
+            is_directory = call == "rmdir" or "AT_REMOVEDIR" in arguments
+            # A directory may come back empty, and a log that is all in its database.
+            may_return = not any(name.parent == path for name in self.names) if is_directory else path.name.endswith("-wal")
+            self._forget(path)
+            if not may_return:
+                self.names.add(path)
+        else:
+            if any(each.is_relative_to(source) for each in self.contents):
+                self.faults.append(f"{path} has its name before its bytes")
+            self._begins(f"the name {path}")
+            self.there |= {path / each.relative_to(source) for each in self.there if each.is_relative_to(source)}
+            if call in MOVES:
+                self._forget(source)
+                self.names.add(source)
+            self.names.add(path)
+
+    def _forget(self, path: Path) -> None:
+        for paths in self.there, self.contents, self.names:
+            paths -= {each for each in paths if each.is_relative_to(path)}

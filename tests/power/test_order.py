@@ -1,0 +1,158 @@
+"""Nothing is relied on before it is synced, and nothing stays unsynced: by the rules of POSIX, whatever the file system forgives."""
+
+import asyncio
+import contextlib
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+import unittest
+from pathlib import Path
+
+import s3
+from api import Api, until
+from broker import A, row
+from order import Trace
+from served import BINARY, EAGER, PATIENCE, Served
+from test_mover import s3_env, s3_head
+
+OTHER = {"type": "object", "properties": {"id": {"type": "integer"}}, "required": ["id"]}
+
+
+class Traced(unittest.TestCase):
+    maxDiff = None
+
+    def setUp(self):
+        self.home = Path(self.enterContext(tempfile.TemporaryDirectory())).resolve()
+        self.top = self.home / "disk"
+        self.top.mkdir()
+        self.root, self.env = self.top / "root", {}
+
+    def faults(self, *command, code: int = 0, **how) -> list[str]:
+        trace = Trace(self.top, self.home / "trace", in_sequence=True)
+        how = {"stdout": subprocess.PIPE, "env": os.environ | self.env | {"STREAMCAST_STEPS": "print"}} | how
+        done = subprocess.run([*trace.prefix, *map(str, command)], stderr=subprocess.PIPE, text=True, timeout=PATIENCE, **how)
+        self.assertEqual(done.returncode, code, done.stderr)
+        self.printed = done.stdout
+        return [*(f"the end before {unsynced}" for unsynced in trace.unsynced()), *dict.fromkeys(trace.faults)]
+
+    def command(self, *words, **how) -> None:
+        faults = self.faults(BINARY, *words, **how)
+        with self.subTest(words[0]):
+            self.assertEqual(faults, [])
+
+    def file(self, name: str, text: str) -> Path:
+        (self.home / name).write_text(text)
+        return self.home / name
+
+
+class Judge(Traced):
+    def test_it_finds_every_sync_that_is_left_out(self):
+        work = ["os.mkdir(d)", "sync(top)", "Path(d, 'a.tmp').write_text('x')", "sync(d + '/a.tmp')", "os.rename(d + '/a.tmp', d + '/a')", "sync(d)"]
+        work += ["os.link(d + '/a', d + '/b')", "sync(d)", "os.write(2, b'step ')", "shutil.rmtree(d)", "sync(top)"]
+        head = f"import os, shutil; from pathlib import Path; top = '{self.top}'; d = top + '/d'; sync = lambda path: os.fsync(os.open(path, 0))"
+        for without in [None, *(place for place, line in enumerate(work) if line.startswith("sync"))]:
+            script = "\n".join([head, *(line for place, line in enumerate(work) if place != without)])
+            self.assertEqual(self.faults(sys.executable, "-ISc", script) == [], without is None, without)
+
+
+class Commands(Traced):
+    def life(self, prefix: str) -> None:
+        config = self.file("config", f'root = "{self.root}"\n[[stream]]\nname = "r"\ndurable = true\npublished = "{prefix}"\n')
+
+        def on_stream(verb, *words):
+            self.command(verb, "r", *words, "--config", config)
+
+        on_stream("create", "--schema", self.file("a", json.dumps(A)))
+        on_stream("ingest", self.file("rows", f"{row(1)}\n{row(2)}\n"))
+        if prefix.startswith("s3:"):
+            shutil.rmtree(self.root)
+            on_stream("restore", "--published", prefix)
+            self.assertTrue(list(self.root.rglob("data/*/*.parquet")), "nothing was fetched")
+        on_stream("migrate", "--schema", self.file("b", json.dumps(OTHER)))
+        on_stream("retain", "--max-age", "1ms")
+        on_stream("maintain")
+        hint = self.root / "r/r.metadata/version-hint.text"
+        document = hint.with_name(hint.read_text().strip())
+        found = json.loads(document.read_text())
+        found["pending"]["at"] -= 2 * 3600 * 10**6
+        document.write_text(json.dumps(found))
+        on_stream("maintain")
+        self.assertEqual(list(self.top.rglob("data/*/*.parquet")), [])
+        on_stream("retire")
+        on_stream("revive")
+
+    def test_of_a_stream_with_tables_on_disk(self):
+        (self.top / "tables").mkdir()
+        self.life(f"file://{self.top}/tables")
+
+    def test_of_a_stream_with_tables_in_a_bucket(self):
+        with s3.Server("tables") as store:
+            self.env = s3_env() | {"AWS_ENDPOINT_URL": store.endpoint, "AWS_REGION": "us-east-1"}
+            self.life("s3://tables/pre")
+
+    def test_of_keys(self):
+        keys = "--file", self.top / "keys.json"
+        self.command("keys", "add", "somebody", *keys)
+        self.command("keys", "revoke", self.printed.split("_")[1], *keys)
+
+    def test_of_publishers_and_subscribers(self):
+        with Served(stream="exactly_once = true") as broker, open(self.top / "printed", "w") as printed:
+            uri = f"ws://127.0.0.1:{broker.port}/t"
+            self.command("publish", uri, self.file("rows", '{}\n{"id":1}\n'), "--publisher", "p", "--refused", self.top / "refused", code=1)
+            self.command("subscribe", uri, "--offset", 1, "--limit", 1, "--cursor", self.top / "cursor", stdout=printed)
+
+
+class Broker(Traced):
+    def start(self, broker: Served) -> None:
+        self.trace = Trace(self.top, Path(tempfile.mkdtemp(dir=self.home), "trace"), in_sequence=False)
+        broker.start(self.trace.prefix)
+
+    def comes_to_rest(self, after: str) -> None:
+        """Its work goes on side by side, so all that can be asked is that each sync comes, and without further work."""
+        deadline = time.monotonic() + PATIENCE
+        while (unsynced := self.trace.unsynced()) and time.monotonic() < deadline:
+            time.sleep(0.02)
+        self.assertEqual(unsynced + self.trace.faults, [], f"after {after}")
+
+    def test_from_its_first_start_to_the_deletion_of_its_streams(self):
+        tables = self.top / "tables"
+        tables.mkdir()
+        broker = Served(EAGER + ", snapshot_retention_s = 1", head="registry = {}", stream=f'published = "file://{tables}"', root=self.root)
+        self.addCleanup(broker.__exit__, None)
+        api = self.enterContext(contextlib.closing(Api(broker.port)))
+
+        def delete(name: str) -> None:
+            stream_id = api.get(f"/v1/streams/{name}").json["id"]
+            self.assertEqual(api.call("DELETE", f"/v1/streams/{name}").status, 202)
+            until(lambda: api.get(f"/v1/streams/{stream_id}").json["error"]["details"]["state"] == "deleted")
+            self.comes_to_rest(f"the deletion of {name}")
+
+        self.start(broker)
+        self.comes_to_rest("the first start")
+        for first in 0, 500, 1000:
+            stored = asyncio.run(broker.publish(first, 500, 500))
+            until(lambda: broker.metrics()["streamcast_stream_published_end_offset"] > stored)
+            self.comes_to_rest("a commit to the table")
+        until(lambda: list(tables.rglob("compacted/*.parquet")) and not list(tables.rglob("sealed/*")))
+        self.comes_to_rest("a merge")
+        api.create("h")
+        inserted = api.insert("h", [{"text": "first"}, {"text": "second"}]).json
+        until(lambda: broker.metrics("h")["streamcast_stream_published_end_offset"] > 2)
+        api.erase("h", entryIds=[inserted["entries"][1]["id"]])
+        until(lambda: api.get("/v1/streams/h/erasures").json["erasures"][0]["purgedAt"])
+        self.comes_to_rest("a purge")
+        delete("h")
+        broker.kill()
+        broker.config.write_text(broker.config.read_text().split("[[stream]]")[0])
+        # Its directory cannot be moved away as a whole then.
+        (self.root / "t/foreign").touch()
+        self.start(broker)
+        self.trace.contents.add(self.root / "journal.db-wal")
+        self.comes_to_rest("a start after a kill, which may have come between a write and its sync")
+        delete("t")
+        broker.stop()
+        self.comes_to_rest("the stop")
