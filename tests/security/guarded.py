@@ -3,15 +3,20 @@
 import asyncio
 import base64
 import json
+import signal
 import subprocess
 import time
+import uuid
 
-from broker import A, ADAPTER, PATIENCE_S, Broker, Case, stream
+import websockets
+
+from broker import A, ADAPTER, PATIENCE_S, Broker, Case, eventually, http, stream
 
 PASSWORD = "correct-horse-battery"
 WRONG = "wrong-horse-battery"
 KEY = "dGhlIHNhbXBsZSBub25jZQ=="
 GREETING = b'{"streamcast"'
+REGISTRY = {"registry.profiles.local.revision": "1"}
 
 
 def tool(*args, **how) -> str:
@@ -22,6 +27,14 @@ def tool(*args, **how) -> str:
 
 def basic(user: str = "ann", password: str = PASSWORD) -> dict:
     return {"Authorization": "Basic " + base64.b64encode(f"{user}:{password}".encode()).decode()}
+
+
+def conditions(path: str, revision: int = 0) -> dict:
+    """The fields that a change over the control API needs; none for other paths."""
+    if not path.startswith("/control/"):
+        return {}
+    match = {"If-Match": f'"{revision}"'} if revision else {"If-None-Match": "*"}
+    return {"Idempotency-Key": uuid.uuid4().hex, "Content-Type": "application/json"} | match
 
 
 def request(method: str, target: str, fields: dict | list = (), body: bytes = b"") -> bytes:
@@ -101,6 +114,23 @@ class Guarded(Case):
 
     async def codes(self, sent: bytes) -> list[int]:
         return codes(await answers(self.port, sent))
+
+    async def reload(self, says: str):
+        before = self.log().count(says)
+        self.broker.signal(signal.SIGHUP)
+        await eventually(lambda: self.log().count(says) > before, f"no {says!r} in the log")
+
+    async def closed(self, socket) -> int:
+        try:
+            while True:
+                await asyncio.wait_for(socket.recv(), PATIENCE_S)
+        except websockets.exceptions.ConnectionClosed as end:
+            return end.rcvd.code
+
+    async def described(self) -> dict[tuple[str, str], dict]:
+        """The calls that the broker says it has, by method and path."""
+        paths = json.loads((await http(self.port, "GET", "/openapi.json", headers=basic("ops"))).text)["paths"]
+        return {(method.upper(), path): call for path, calls in paths.items() for method, call in calls.items()}
 
     def log(self) -> str:
         return self.broker.log_path.read_text(errors="replace")

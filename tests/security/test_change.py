@@ -4,7 +4,6 @@ import asyncio
 import base64
 import json
 import os
-import signal
 import socket
 import ssl
 import subprocess
@@ -13,25 +12,13 @@ from unittest import mock
 
 import websockets
 
-from broker import PATIENCE_S, eventually, http
+from broker import A, PATIENCE_S, eventually, http
 from certificates import certificate
-from guarded import PASSWORD, WRONG, Guarded, answers, basic, codes, request, tool, upgrade
+from guarded import PASSWORD, REGISTRY, WRONG, Guarded, answers, basic, codes, conditions, request, tool, upgrade
 
 
 class Change(Guarded):
     policy = "[limits]\nfailures = 5\nfailure_s = 600\n"
-
-    async def reload(self, says: str):
-        before = self.log().count(says)
-        self.broker.signal(signal.SIGHUP)
-        await eventually(lambda: self.log().count(says) > before, f"no {says!r} in the log")
-
-    async def closed(self, socket) -> int:
-        try:
-            while True:
-                await asyncio.wait_for(socket.recv(), PATIENCE_S)
-        except websockets.exceptions.ConnectionClosed as end:
-            return end.rcvd.code
 
     async def test_a_revoked_key_ends_its_connections_and_no_others(self):
         headers = {"Authorization": f"Bearer {self.key}"}
@@ -105,17 +92,23 @@ class Change(Guarded):
             self.assertLess(size, times * 7_000_000)
 
     async def test_what_is_asked_for_slowly_needs_the_right_at_its_end(self):
+        self.broker.adapter.settings = self.settings | REGISTRY
+        await self.broker.restart()
         calls = [
             ("POST", "/v1/streams", {"name": "late"}), ("PATCH", "/v1/streams/r", {"validator": None}),
             ("PUT", "/v1/streams/r/retention", {"maxAgeS": 60}), ("POST", "/v1/streams/r/erasures", {"entryIds": ["ent_1"]}),
             ("POST", "/v1/streams/r/entries", {"entries": [{"id": 1, "price": 1}]}),
+            ("PUT", "/control/v1/streams/late", {"schema": A, "storage_profile": "local"}),
+            ("PUT", "/control/v1/streams/late/desired", {"state": "serving"}), ("POST", "/control/v1/streams/late/migrations", {"schema": A}),
         ]
+        with_a_body = [(method, path.format(stream="r", name="late")) for (method, path), call in (await self.described()).items() if "requestBody" in call]
+        self.assertCountEqual([(method, path) for method, path, _ in calls], with_a_body)
         begun = []
         for method, path, body in calls:
             body = json.dumps(body).encode()
             reader, writer = await asyncio.open_connection("127.0.0.1", self.port)
             self.addCleanup(writer.close)
-            writer.write(request(method, path, basic("ops") | {"Content-Length": str(len(body))}) + body[:-1])
+            writer.write(request(method, path, basic("ops") | conditions(path) | {"Content-Length": str(len(body))}) + body[:-1])
             begun.append((reader, writer, body[-1:]))
         await asyncio.sleep(0.5)
         self.rules.write_text(self.rules.read_text().replace('name = "ops"', 'name = "other"'))
@@ -125,6 +118,8 @@ class Change(Guarded):
             writer.write(last)
             answer = await asyncio.wait_for(reader.readuntil(b"\r\n"), PATIENCE_S)
             self.assertEqual(answer.split()[1], b"401", (call, answer))
+        declared = await http(self.port, "GET", "/control/v1/streams", headers=basic("other"))
+        self.assertEqual(json.loads(declared.text)["streams"], [])
 
     async def test_a_policy_with_a_mistake_changes_nothing(self):
         self.rules.write_text("[[principal]]\nname = 7\n")
@@ -200,8 +195,9 @@ class Tokens(Guarded):
             self.assertEqual(await self.codes(upgrade("/r", self.token(**wrong))), [401], wrong)
         for life_s in (3, 10, 30):
             until = time.time() + life_s
+            token = self.token(exp=until)
             try:
-                async with websockets.connect(self.broker.uri("r"), additional_headers=self.token(exp=until)) as socket:
+                async with websockets.connect(self.broker.uri("r"), additional_headers=token) as socket:
                     await socket.recv()
                     with self.assertRaises(websockets.exceptions.ConnectionClosed) as end:
                         await asyncio.wait_for(socket.recv(), life_s + PATIENCE_S)
@@ -211,3 +207,7 @@ class Tokens(Guarded):
                 self.assertEqual((refused.response.status_code, time.time() >= until), (401, True))
         self.assertEqual((end.exception.rcvd.code, end.exception.rcvd.reason), (4401, '{"error":"credentials_expired"}'))
         self.assertGreaterEqual(time.time(), until - 0.1)
+        # That it was good once is still remembered.
+        await eventually(lambda: time.time() > until, "its end")
+        self.assertEqual((await http(self.port, "GET", "/v1/streams/r/entries", headers=token)).code, 401)
+        self.assertEqual(await self.codes(upgrade("/r", token)), [401])

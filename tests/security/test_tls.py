@@ -16,7 +16,7 @@ import websockets
 
 from broker import A, ADAPTER, PATIENCE_S, Broker, eventually, metrics, row, rows, stream
 from certificates import certificate
-from guarded import GREETING, PASSWORD, Guarded, answers, basic, codes, greeting, request, tool, upgrade
+from guarded import GREETING, PASSWORD, REGISTRY, Guarded, answers, basic, codes, greeting, request, tool, upgrade
 from harness.ws import CLOSE, TEXT, frame
 
 ROWS = 30_000
@@ -196,6 +196,17 @@ class Tls(Secured):
         await eventually(lambda: "certificates cannot be read" in self.log(), "nothing is said of it")
         self.assertEqual(codes(await self.secret(request("GET", "/healthz"))), [200])
 
+    async def test_sockets_end_with_what_they_were_let_in_with_and_no_others(self):
+        key = {"Authorization": f"Bearer {self.key}"}
+        async with self.connect("r?publish", additional_headers=key) as etl, self.connect("r", "ann") as ann, self.connect("r?publish") as ops:
+            await etl.recv(), await ann.recv(), await ops.recv()
+            tool("keys", "revoke", self.key.split("_")[1], "--file", self.keys)
+            self.rules.write_text(self.rules.read_text().replace('"data.read" = "r"', '"data.read" = "q"'))
+            await self.reload("policy was read again")
+            self.assertEqual((await self.closed(etl), await self.closed(ann)), (4401, 4401))
+            await ops.send(row(1))
+            self.assertEqual(json.loads(await asyncio.wait_for(ops.recv(), PATIENCE_S)), {"ok": [1]})
+
     async def test_a_hello_that_is_refused_is_told_why(self):
         self.context.set_alpn_protocols(["h2"])
         with self.assertRaisesRegex(ssl.SSLError, "alert|ALERT"):
@@ -282,7 +293,7 @@ class Kernel(Secured):
 class Commands(Secured):
     """The commands of this program that reach a broker, on their way through TLS."""
 
-    settings = {"registry.profiles.local.revision": "1"}
+    settings = REGISTRY
 
     async def command(self, *args, token: str = "", **how) -> subprocess.CompletedProcess:
         env = os.environ | {"STREAMCAST_TOKEN": token}

@@ -121,6 +121,7 @@ fn every_wrong_token_is_refused() {
     let (head, rest) = good.split_once('.').unwrap();
     let (body, signature) = rest.split_once('.').unwrap();
     let other_body = part(&claims().to_string().replace("ann", "eve"));
+    let critical = Header { crit: Some(vec!["x".to_owned()]), ..Header::new(Algorithm::RS256) };
     let wrong = [
         ("expired", with(&|claims| claims["exp"] = json!(in_seconds(-31)))),
         ("not valid yet", with(&|claims| claims["nbf"] = json!(in_seconds(60)))),
@@ -139,7 +140,7 @@ fn every_wrong_token_is_refused() {
         ("another body", format!("{head}.{other_body}.{signature}")),
         ("no signature", format!("{head}.{body}.")),
         ("algorithm none", format!("{}.{body}.", part(r#"{"alg":"none"}"#))),
-        ("critical fields", format!("{}.{body}.{signature}", part(r#"{"alg":"RS256","kid":"rsa","crit":["x"]}"#))),
+        ("critical fields", encode(&critical, &claims(), &EncodingKey::from_rsa_pem(RSA).unwrap()).unwrap()),
         ("two parts", format!("{head}.{body}")),
         ("four parts", format!("{good}.x")),
         ("rubbish", "a.b.c".to_owned()),
