@@ -4,7 +4,7 @@ use super::error::LifeError;
 use super::estate::Grounds;
 use super::finish::{layout, table_spec};
 use super::holes::holes;
-use super::restore::FENCE;
+use super::restore::{FENCE, last_stamp};
 use crate::journal::{Lost, Mended, StreamRecord};
 use crate::lake::DataFile;
 use crate::lake::catalog::SealedFile;
@@ -69,7 +69,7 @@ pub(super) async fn mend(
             table.issue_through(next_offset - 1).await?;
         }
     }
-    let last_ts_us = files.iter().map(|file| file.ts_us.1).max();
+    let last_ts_us = last_stamp(&current.document, &files, &known.erasures);
     let mended = Mended { holes, erasures: known.erasures, end_offset: next_offset, last_ts_us };
     Ok((mended, GivenUp { stream: record.name.clone(), offsets, next_offset }))
 }

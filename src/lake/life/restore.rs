@@ -16,7 +16,6 @@ use super::retire::revived;
 use super::returned::returned;
 use super::time;
 use crate::journal::{Adopted, RootLock};
-use crate::lake::Owner;
 use crate::lake::catalog::NewLog;
 use crate::lake::columns::Layout;
 use crate::lake::documents::{
@@ -25,7 +24,9 @@ use crate::lake::documents::{
 use crate::lake::steps::step;
 use crate::lake::store::{Store, is_same};
 use crate::lake::table::{Commit, Table};
+use crate::lake::{DataFile, Owner};
 use crate::schema::Schema;
+use crate::stream::holes::Erasure;
 use crate::telemetry::now_us;
 
 /// Offsets that are left out after the last one that a table knows of.
@@ -154,7 +155,7 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     // Only now: the other server may have published until this moment.
     let mut files = table.files().await?;
     let published_end = files.last().map_or(live.start_offset, |file| file.end);
-    let last_ts_us = files.iter().map(|file| file.ts_us.1).max();
+    let last_ts_us = last_stamp(&document, &files, &recorded.erasures);
     // Retention may have cut off the first rows of a file that the others keep in the table.
     let start_offset = files.first().map_or(live.start_offset, |file| file.start.min(live.start_offset));
     let range = (start_offset, next_offset);
@@ -209,6 +210,13 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     let needs_former =
         former.as_ref().is_some_and(|root| document.tables().any(|(prefix, _)| lies_in(prefix, root, "")));
     Ok(Restored { log: live.name.clone(), rows, published_end, next_offset, former, needs_former, is_of_table_alone })
+}
+
+/// The latest stamp that is known of a stream whose last log has these `files`, which may be none. Later rows get no earlier one,
+/// whatever the clock of this machine says.
+pub(super) fn last_stamp(document: &Document, files: &[DataFile], erasures: &[Erasure]) -> Option<i64> {
+    let finished = document.sealed_logs.iter().filter_map(|log| log.end_ts);
+    finished.chain(files.iter().map(|file| file.ts_us.1)).chain(erasures.iter().map(|erasure| erasure.ts_us)).max()
 }
 
 /// The data root that has written the stream so far, if it is on this machine. Nothing is taken from one that somebody uses.

@@ -321,6 +321,27 @@ fn a_lost_stream_comes_back_behind_a_fence() {
 }
 
 #[test]
+fn stamps_do_not_fall_where_a_stream_comes_back_on_a_machine_whose_clock_is_behind() {
+    for (is_migrated, revive) in [(false, false), (true, false), (false, true)] {
+        let (dir, path) = made();
+        let (file, ahead_us) = (dir.path().join("rows.ndjson"), now_us() + 3_600_000_000);
+        journal::open(&path, JournalSettings::default()).expect("opened").advance(1, 1, ahead_us).expect("noted");
+        let mut root = open(&path);
+        load(&mut root, &file, 1..3).expect("loaded");
+        if is_migrated {
+            root.migrate("r", &second(), None).expect("migrated");
+        } else if revive {
+            root.retire("r").expect("retired");
+        }
+        drop(root);
+        let (mut root, published) = (open(&dir.path().join("other")), format!("file://{}", path.display()));
+        root.restore(&Wanted { revive, ..Wanted::plain("r", &published) }).expect("restored");
+        load(&mut root, &file, 3..4).expect("loaded");
+        assert_eq!(root.retire("r").expect("retired").end_ts, Some(ahead_us), "{is_migrated} {revive}");
+    }
+}
+
+#[test]
 fn a_stream_comes_back_from_its_table_alone_unless_that_is_finished() {
     for is_migrated in [false, true] {
         let (dir, path, record) = declared();
