@@ -14,6 +14,10 @@ COUNT, TEXT = 1_000, "x" * 300
 BACKLOG = {"max_backlog": 100}
 
 
+async def has_dropped(broker: Broker) -> bool:
+    return any("too_slow" in name and value for name, value in (await broker.metrics()).items())
+
+
 class Far(Case):
     def setUp(self):
         open_link()
@@ -23,6 +27,14 @@ class Far(Case):
         peer = await connecting
         self.addCleanup(peer.transport.abort)
         await peer.recv()
+        return peer
+
+    async def stalled(self, broker: Broker):
+        small = socket.socket()
+        small.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65_536)
+        small.connect((FAR, broker.port))
+        peer = await self.subscriber(broker, sock=small)
+        peer.transport.pause_reading()
         return peer
 
     async def read(self, peer, most: int) -> tuple[list[int], int | None]:
@@ -50,16 +62,12 @@ class Far(Case):
 
     async def test_one_that_does_not_read_is_dropped_when_its_time_is_over(self):
         async with Broker(stream("r", A, limits=BACKLOG)) as broker:
-            small = socket.socket()
-            small.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65_536)
-            small.connect((FAR, broker.port))
-            peer = await self.subscriber(broker, sock=small)
-            peer.transport.pause_reading()
+            peer = await self.stalled(broker)
             await self.burst(broker, 0)
             await self.burst(broker, COUNT)
             for count in range(2 * COUNT, 2 * COUNT + PATIENCE_S * 10):
                 await broker.publish("r", rows(count, 1))
-                if any("too_slow" in name and value for name, value in (await broker.metrics()).items()):
+                if await has_dropped(broker):
                     break
                 await asyncio.sleep(0.1)
             else:
@@ -67,6 +75,14 @@ class Far(Case):
             peer.transport.resume_reading()
             ids, code = await self.read(peer, count)
             self.assertEqual((ids, code), (list(range(len(ids))), 4429))
+
+    async def test_it_has_no_such_time_for_more_than_max_backlog_bytes(self):
+        async with Broker(stream("r", A, limits=BACKLOG), max_backlog_bytes=2 << 20) as broker:
+            await self.stalled(broker)
+            # Twice as much as its feed and its socket can have together.
+            for start in range(0, 1_200, 10):
+                await broker.publish("r", rows(start, 10, "x" * 10_000))
+            self.assertTrue(await has_dropped(broker))
 
     async def test_a_stop_sends_what_was_acknowledged_before_it(self):
         async with Broker(stream("r", A), stop_timeout_s=PATIENCE_S) as broker:

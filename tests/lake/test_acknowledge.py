@@ -1,6 +1,7 @@
 """Inserts that are answered when their rows are in the published table."""
 
 import asyncio
+import functools
 import json
 import shutil
 import subprocess
@@ -15,10 +16,18 @@ SCHEMA = {"type": "object", "properties": {"id": {"type": "integer"}}, "required
 
 
 class Acknowledged(Case):
+    @classmethod
+    @functools.cache
+    def store(cls):
+        """One for all tests: it takes long to start."""
+        import s3
+
+        return cls.enterClassContext(s3.Server("tables"))
+
     async def test_what_was_answered_outlasts_the_machine(self):
         import s3
 
-        with s3.Server("tables") as store, s3.FaultProxy(store.endpoint) as proxy:
+        with s3.FaultProxy(self.store().endpoint) as proxy:
             # Nothing is published by itself in this time.
             lake, stream = 'acknowledge = "table", publish_every_s = 3600', 'published = "s3://tables/pre"'
             with Served(lake, s3_head(proxy.endpoint), stream, s3_env()) as broker:
@@ -32,14 +41,36 @@ class Acknowledged(Case):
                 proxy.heal()
                 status, answer = await asyncio.to_thread(self.insert, broker, last, "last")
                 self.assertEqual((status, answer["duplicate"]), (200, True), answer)
-                broker.kill()
-                shutil.rmtree(broker.root)
-                command = [BINARY, "restore", "t", "--published", "s3://tables/pre", "--config", broker.config]
-                subprocess.run(command, env=broker.env, check=True, capture_output=True, timeout=PATIENCE)
-                await asyncio.to_thread(broker.start)
-                found = await asyncio.to_thread(self.ids, broker)
+                found = await asyncio.to_thread(self.restored, broker, "s3://tables/pre")
                 want = {writer * 1_000 + turn * 10 + row for writer in range(WRITERS) for turn in range(TURNS) for row in range(ROWS)}
                 self.assertEqual(sorted(found), sorted(want | {1_000_000}))
+
+    async def test_rows_in_the_table_are_not_answered_while_the_bucket_lacks_the_documents(self):
+        """A start writes these again, and does not wait for it."""
+        import s3
+
+        store = self.store()
+        with s3.FaultProxy(store.endpoint) as proxy:
+            with Served('acknowledge = "table"', s3_head(proxy.endpoint), 'published = "s3://tables/other"', s3_env()) as broker:
+                self.assertEqual(self.insert(broker, [{"id": 7}], "key")[0], 200)
+                broker.kill()
+                for key in store.keys("tables", "other/t/t.metadata"):
+                    store.client().delete_object(Bucket="tables", Key=key)
+                proxy.fail("deny", method="PUT", path=r"/t\.metadata", times=3)
+                broker.start()
+                status, answer = self.insert(broker, [{"id": 7}], "key")
+                self.assertEqual((status, answer["duplicate"], len(proxy.struck)), (200, True, 3), answer)
+                self.assertEqual(self.restored(broker, "s3://tables/other"), [7])
+
+    def restored(self, broker: Served, published: str) -> list[int]:
+        """The ids that there are after the loss of the machine."""
+        broker.kill()
+        shutil.rmtree(broker.root)
+        command = [BINARY, "restore", "t", "--published", published, "--config", broker.config]
+        done = subprocess.run(command, env=broker.env, capture_output=True, text=True, timeout=PATIENCE)
+        self.assertEqual(done.returncode, 0, done.stderr)
+        broker.start()
+        return self.ids(broker)
 
     async def test_rows_that_were_answered_do_not_age_as_unpublished(self):
         with Served('acknowledge = "table", publish_every_s = 3600') as broker:

@@ -1,6 +1,7 @@
 """What a subscriber may be behind: `max_backlog` frames, `max_backlog_bytes`, and the policy `slow` (wire.md section 8)."""
 
 import asyncio
+import itertools
 import json
 import time
 import unittest
@@ -11,14 +12,14 @@ TINY = 4096  # bytes of receive buffer: a peer that does not read blocks the bro
 WIDE = "x" * 2000
 
 
-async def drain(peer, last: int | None = None) -> tuple[list[int], Closed | None]:
+async def drain(peer, last: int | None = None, soon_s: float = 0.5) -> tuple[list[int], Closed | None]:
     """Offsets of everything that still comes until the close. With `last`, until that one and what comes soon after it."""
     offsets: list[int] = []
     try:
         while last is None or not offsets or offsets[-1] < last:
             async with asyncio.timeout(PATIENCE_S):
                 offsets += [json.loads(payload)[0] for payload in await peer.take()]
-        async with asyncio.timeout(0.5):
+        async with asyncio.timeout(soon_s):
             while True:
                 offsets += [json.loads(payload)[0] for payload in await peer.take()]
     except Closed as end:
@@ -244,6 +245,37 @@ class Backlog(Case):
             for waiting in (peer, filtered):
                 offsets, end = await drain(waiting, reply["ok"][0])
                 self.assertEqual((offsets, end), ([last[-1]["ok"][0] + 1], None))
+
+    async def test_who_comes_back_from_the_log_has_each_row_that_it_wants_however_few_came_meanwhile(self):
+        """One, up to its backlog, or more. Rows with the id 0 are not for the filter."""
+        for query, ids, counts in ("", (0, 1), (1, 4, 5)), ("?where=%7B%22id%22:1%7D", (1,), (2,)):
+            with self.subTest(query):
+                async with Broker(stream("r", A, max_backlog=4, max_replay=None, slow="replay"), args=TWO_CORES) as broker:
+                    peer, _ = await broker.attach("r", query, receive_buffer=65_536)
+
+                    async def publish(*sent: int, name: str = "") -> list[int]:
+                        """The offsets of those that it wants."""
+                        replies = await broker.publish("r", *(row(i, name) for i in sent))
+                        return [reply["ok"][0] for i, reply in zip(sent, replies) if i in ids]
+
+                    async def demoted() -> float:
+                        return (await broker.metrics())['streamcast_demoted_subscribers_total{shard="0"}']
+
+                    turns = itertools.cycle([0, 1, 1, 1])
+                    for meanwhile in counts:
+                        peer.transport.pause_reading()
+                        before, want = await demoted(), []
+                        # So wide that its backlog is more than is read ahead for it.
+                        while await demoted() == before:
+                            want += await publish(next(turns), name="x" * 500_000)
+                            self.assertLess(len(want), 200, "it stays in the feed")
+                        last = want[-1]
+                        want += await publish(*[1, 0, 1, 0, 1][:meanwhile])
+                        Stalled.wake(peer)
+                        offsets, _ = await drain(peer, last, soon_s=0)
+                        want += await publish(0, 1)
+                        more, end = await drain(peer, want[-1], soon_s=0)
+                        self.assertEqual((offsets + more, end), (want, None), meanwhile)
 
     async def test_who_is_alone_in_the_log_for_long_comes_back_to_the_feed(self):
         """Nobody is in the feed meanwhile, for longer than a shard gets the rows of a stream that nobody follows."""

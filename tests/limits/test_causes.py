@@ -7,19 +7,21 @@ from broker import A, PATIENCE_S, Broker, Case, Closed, row, rows, stream
 from test_backlog import WIDE, Stalled
 
 
-class Causes(Case):
-    async def comes_to(self, broker: Broker, name: str, is_it) -> None:
-        """Waits until the sum of the series that have `name` in theirs is as wanted."""
-        found = None
-        try:
-            async with asyncio.timeout(PATIENCE_S):
-                while not is_it(found := sum(value for key, value in (await broker.metrics()).items() if name in key)):
-                    await asyncio.sleep(0.05)
-        except TimeoutError:
-            self.fail(f"{name} stays at {found}")
+async def comes_to(broker: Broker, name: str, is_it) -> float:
+    """Waits until the sum of the series that have `name` in theirs is as wanted; that sum."""
+    found = None
+    try:
+        async with asyncio.timeout(PATIENCE_S):
+            while not is_it(found := sum(value for key, value in (await broker.metrics()).items() if name in key)):
+                await asyncio.sleep(0.05)
+    except TimeoutError:
+        raise AssertionError(f"{name} stays at {found}") from None
+    return found
 
+
+class Causes(Case):
     async def closed(self, broker: Broker, cause: str, count: int) -> None:
-        await self.comes_to(broker, f'cause="{cause}"', lambda found: found == count)
+        await comes_to(broker, f'cause="{cause}"', lambda found: found == count)
 
     async def test_a_subscriber_counts_when_it_is_dropped_and_not_again_when_it_is_killed(self):
         async with Broker(stream("r", A, max_backlog=64)) as broker:
@@ -28,7 +30,7 @@ class Causes(Case):
             await self.closed(broker, "too_slow", 1)
             self.assertEqual((await broker.metrics())['streamcast_stream_subscribers{stream="r"}'], 1, "it is not let go yet")
             stalled.abort()
-            await self.comes_to(broker, "streamcast_stream_subscribers", lambda found: found == 0)
+            await comes_to(broker, "streamcast_stream_subscribers", lambda found: found == 0)
             await self.closed(broker, "too_slow", 1)
             await self.closed(broker, "peer", 1)
 

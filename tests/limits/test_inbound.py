@@ -5,6 +5,8 @@ import asyncio
 import contextlib
 import json
 import signal
+import socket
+import struct
 import unittest
 
 from broker import A, PATIENCE_S, Broker, Case, Closed, Conn, row, rows, stream
@@ -126,6 +128,24 @@ class Inbound(Case):
             while replies < sent:
                 replies += len(await asyncio.wait_for(deaf.take(), PATIENCE_S))
             self.assertEqual(replies, sent)
+
+    async def test_a_publisher_that_was_forgotten_for_4096_others_goes_on_at_its_mark(self):
+        """Of the offsets of its rows only the last is told then (wire.md section 5.3)."""
+        async with Broker(stream("r", A, exactly_once=True)) as broker:
+            publisher, _ = await broker.attach("r", "?publish&publisher=p")
+
+            async def send(seq: int, count: int) -> dict:
+                publisher.send(f"[{seq},{rows(seq, count)}]".encode())
+                return json.loads(await asyncio.wait_for(publisher.first(), PATIENCE_S))
+
+            self.assertEqual(await send(1, 2), {"ok": [1, 2]})
+            for first in range(0, 4096, 128):
+                for other, _ in await asyncio.gather(*(broker.attach("r", f"?publish&publisher={first + i}") for i in range(128))):
+                    # With a reset, or thousands of sockets would stay in the system's tables for a minute.
+                    other.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+                    other.abort()
+            self.assertEqual(await send(1, 3), {"ok": [None, 2, 3], "dup": 2})
+            self.assertEqual([found["id"] for _, _, found in await broker.log_of("r")], [1, 2, 3])
 
     async def test_max_message_bytes(self):
         """A8: exactly at the limit is a frame, one beyond it is 1009 behind the replies owed."""

@@ -5,27 +5,36 @@ import contextlib
 import ctypes
 import json
 import os
+import signal
+import socket
 import time
 import unittest
 from http.client import HTTPConnection
 from pathlib import Path
 
-from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, Closed, Peer, row, stream
+from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, Closed, Peer, eventually, row, rows, stream, tcp_queues
+from harness.ws import TEXT, frame, upgrade
 from test_backlog import drain
+from test_causes import comes_to
 
 PTRACE_DETACH, PTRACE_SYSCALL, PTRACE_SEIZE, PTRACE_INTERRUPT = 17, 24, 0x4206, 0x4207
 ANY_CHILD = 0x40000000  # __WALL
+QUEUED_ROWS = 'streamcast_stream_queued_rows{stream="r"}'
 
 
 def ptrace(request: int, thread: int) -> int:
     return ctypes.CDLL(None).ptrace(*map(ctypes.c_long, (request, thread, 0, 0)))
 
 
+def thread_of(broker: Broker, name: str) -> int:
+    tasks = Path(f"/proc/{broker.process.pid}/task").iterdir()
+    return min(int(task.name) for task in tasks if (task / "comm").read_text().strip() == name)
+
+
 @contextlib.contextmanager
 def held(broker: Broker, name: str):
     """Holds one thread while the others go on. Gives a function that lets it go into a system call or out of one."""
-    tasks = Path(f"/proc/{broker.process.pid}/task").iterdir()
-    thread = min(int(task.name) for task in tasks if (task / "comm").read_text().strip() == name)
+    thread = thread_of(broker, name)
     if ptrace(PTRACE_SEIZE, thread) != 0:
         raise unittest.SkipTest("ptrace is not allowed here")
 
@@ -37,18 +46,16 @@ def held(broker: Broker, name: str):
     try:
         yield lambda: until_stopped(PTRACE_SYSCALL)
     finally:
-        ptrace(PTRACE_DETACH, thread)
+        if ptrace(PTRACE_DETACH, thread) != 0:
+            # It has ended with its process, of which nobody is told before this.
+            os.waitpid(thread, ANY_CHILD)
 
 
 def unread_bytes(port: int, peer_port: int) -> int:
-    for line in Path("/proc/net/tcp").read_text().splitlines():
-        _, local, remote, _, queues, *_ = line.split()
-        if local.endswith(f":{port:04X}") and remote.endswith(f":{peer_port:04X}"):
-            return int(queues.split(":")[1], 16)
-    raise AssertionError("no such connection")
+    return tcp_queues()[port, peer_port][1]
 
 
-class LateShard(Case):
+class Late(Case):
     def caller(self, broker: Broker):
         """One connection for all calls: a new one would have to be accepted by the shard."""
         api = self.enterContext(contextlib.closing(HTTPConnection("127.0.0.1", broker.port, timeout=PATIENCE_S)))
@@ -61,6 +68,8 @@ class LateShard(Case):
 
         return call
 
+
+class LateShard(Late):
     async def test_rows_for_which_its_inbox_had_no_room_leave_no_gap(self):
         """256 MiB of other rows fill it. Of these it only hears that there were some, and their subscriber goes on from the log."""
         async with Broker(*(stream(name, A) for name in ("filling", "skipped", "quiet")), args=TWO_CORES) as broker:
@@ -100,8 +109,23 @@ class LateShard(Case):
                 await publisher.first()
             self.assertEqual(await broker.publish("new", row(2)), [{"ok": [1]}])
 
+    async def test_a_name_whose_publisher_has_gone_is_free_even_for_one_that_has_ended_before_it_is_read(self):
+        """Such a one takes the name from nobody (wire.md section 5.4)."""
+        async with Broker(stream("r", A, exactly_once=True), args=TWO_CORES) as broker:
+            for leave in Peer.close, Peer.abort:
+                former, _ = await broker.attach("r", "?publish&publisher=p")
+                before = await comes_to(broker, "connections_closed_total", lambda _: True)
+                leave(former)
+                await comes_to(broker, "connections_closed_total", lambda closed: closed > before)
+                with held(broker, "shard-0"):
+                    hasty = self.enterContext(socket.create_connection(("127.0.0.1", broker.port), PATIENCE_S))
+                    hasty.sendall(upgrade("/r?publish&publisher=p", broker.port))
+                    hasty.shutdown(socket.SHUT_WR)
+                with hasty.makefile("rb") as said:
+                    self.assertIn(b'"publisher":{"id":"p","last_seq":0', said.read())
 
-class LateWriter(Case):
+
+class LateWriter(Late):
     async def test_a_frame_that_waits_behind_the_claim_of_a_successor_is_not_stored(self):
         async with Broker(stream("r", A, exactly_once=True), args=TWO_CORES) as broker:
             former, _ = await broker.attach("r", "?publish&publisher=p")
@@ -117,6 +141,63 @@ class LateWriter(Case):
             successor.send(f"[1,{row(2)}]".encode())
             self.assertEqual(json.loads(await successor.first()), {"ok": [1]})
             self.assertEqual([found["id"] for _, _, found in await broker.log_of("r")], [2])
+
+    async def queued(self, broker: Broker, figure: str, names: str, text: str, count: int) -> float:
+        """A figure of the queue when a publisher of each of these streams has sent more than gets in. Afterwards all is stored."""
+        publishers = [(await broker.attach(name, "?publish"))[0] for name in names]
+        with held(broker, "sc-writer"):
+            for publisher in publishers:
+                publisher.transport.write(frame(TEXT, text.encode()) * count)
+            # The shard takes a turn for each question, and has stopped reading when three of them change nothing.
+            seen = [await comes_to(broker, figure, bool)]
+            while len(seen) < 4 or len(set(seen[-4:])) > 1:
+                seen.append((await broker.metrics())[figure])
+        for publisher in publishers * count:
+            self.assertIn("ok", json.loads(await asyncio.wait_for(publisher.first(), PATIENCE_S)))
+        return seen[-1]
+
+    async def test_each_publisher_has_max_in_flight_frames_queued_and_no_more(self):
+        async with Broker(stream("r", A, max_in_flight=4), args=TWO_CORES) as broker:
+            self.assertEqual(await self.queued(broker, QUEUED_ROWS, "rr", rows(0, 3), 20), 2 * 4 * 3)
+
+    async def test_a_stream_has_max_inbound_rows_queued_and_no_more(self):
+        async with Broker(stream("r", A, max_inbound=20), args=TWO_CORES) as broker:
+            for batch, most in (1, 20), (7, 14), (21, 21):
+                self.assertEqual(await self.queued(broker, QUEUED_ROWS, "rr", rows(0, batch), 15), most, batch)
+
+    async def test_all_streams_together_have_max_inbound_bytes_queued_and_no_more(self):
+        async with Broker(stream("r", A), stream("s", A), args=TWO_CORES, max_inbound_bytes=1 << 20) as broker:
+            text = row(1, "x" * 20_000)
+            found = await self.queued(broker, "streamcast_queued_bytes", "rs", text, 50)
+            self.assertTrue((1 << 20) - len(text) <= found <= 1 << 20, found)
+
+    async def test_a_stop_that_waits_for_it_is_not_ready_and_answers_what_was_queued(self):
+        async with Broker(stream("r", A), args=TWO_CORES, stop_timeout_s=4 * PATIENCE_S) as broker:
+            call = self.caller(broker)
+            await eventually(lambda: call("GET", "/readyz") == 200, "it is not ready")
+            publisher, _ = await broker.attach("r", "?publish")
+            with held(broker, "sc-writer"):
+                await self.stop_behind_a_row(broker, publisher)
+                await eventually(lambda: "no longer accepting" in broker.log_path.read_text(), "it does not stop")
+                self.assertEqual((call("GET", "/readyz"), call("GET", "/healthz")), (503, 200))
+            self.assertEqual(json.loads(await publisher.first()), {"ok": [1]})
+            self.assertEqual(await asyncio.to_thread(broker.process.wait, PATIENCE_S), 0)
+
+    async def test_a_stop_that_cannot_wait_for_it_ends_with_1_and_says_why(self):
+        async with Broker(stream("r", A), args=TWO_CORES, stop_timeout_s=1) as broker:
+            publisher, _ = await broker.attach("r", "?publish")
+            with held(broker, "sc-writer"):
+                await self.stop_behind_a_row(broker, publisher)
+                await eventually(lambda: ") Z " in Path(f"/proc/{broker.process.pid}/stat").read_text(), "it does not end")
+            self.assertEqual(await asyncio.to_thread(broker.process.wait, PATIENCE_S), 1)
+            self.assertIn("the writer did not commit what was queued", broker.log_path.read_text())
+            with self.assertRaises(Closed):
+                await publisher.first()
+
+    async def stop_behind_a_row(self, broker: Broker, publisher: Peer) -> None:
+        publisher.send(row(1).encode())
+        await comes_to(broker, QUEUED_ROWS, bool)
+        broker.signal(signal.SIGTERM)
 
 
 if __name__ == "__main__":

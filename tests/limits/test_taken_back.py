@@ -9,8 +9,9 @@ from pathlib import Path
 
 import websockets
 
-from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, http, row, stream
+from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, http, row, stream, tcp_queues
 from harness.ws import upgrade
+from test_late_shard import held, thread_of
 
 ROWS, ROW_BYTES = 1500, 4000
 #: What may still come of erased rows besides what sockets hold (docs/batches.md).
@@ -23,14 +24,37 @@ LAST = ROWS + 2
 
 def held_bytes(port: int) -> dict[int, int]:
     """What the sockets at both ends hold for each peer of a broker, by its port."""
-    held: dict[int, int] = {}
-    for line in Path("/proc/net/tcp").read_text().splitlines()[1:]:
-        _, local, remote, _, queues, *_ = line.split()
-        (local, remote), (unsent, unread) = (int(end[-4:], 16) for end in (local, remote)), (int(it, 16) for it in queues.split(":"))
+    found: dict[int, int] = {}
+    for (local, remote), (unsent, unread) in tcp_queues().items():
         if port in (local, remote):
             peer, size = (remote, unsent) if local == port else (local, unread)
-            held[peer] = held.get(peer, 0) + size
-    return held
+            found[peer] = found.get(peer, 0) + size
+    return found
+
+
+async def pages_read(broker: Broker) -> float:
+    return (await broker.metrics())["streamcast_replay_pages_total"]
+
+
+async def inserted(broker: Broker, entries: list[dict]) -> list[str]:
+    """Their ids. An erasure by these needs no reader."""
+    answer = await http(broker.port, "POST", "/v1/streams/r/entries", body=json.dumps({"entries": entries}).encode())
+    return [entry["id"] for entry in json.loads(answer.text)["entries"]]
+
+
+async def erased(broker: Broker, **which) -> int:
+    answer = await http(broker.port, "POST", "/v1/streams/r/erasures", body=json.dumps(which).encode())
+    return json.loads(answer.text)["erased"]
+
+
+def replaying(broker: Broker, start: int) -> socket.socket:
+    """A subscriber that reads nothing yet."""
+    peer = socket.socket()
+    peer.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65_536)
+    peer.settimeout(PATIENCE_S)
+    peer.connect(("127.0.0.1", broker.port))
+    peer.sendall(upgrade(f"/r?offset={start}", broker.port))
+    return peer
 
 
 def offsets_at(peer: socket.socket) -> list[int]:
@@ -46,11 +70,11 @@ def offsets_at(peer: socket.socket) -> list[int]:
     return offsets
 
 
-async def received(peer: websockets.ClientConnection) -> list[int]:
+async def received(peer: websockets.ClientConnection, last: int = LAST) -> list[int]:
     """The same of a client that can take compressed frames."""
     await peer.recv()
     offsets = []
-    while LAST not in offsets[-1:]:
+    while last not in offsets[-1:]:
         offsets.append(json.loads(await asyncio.wait_for(peer.recv(), PATIENCE_S))[0])
     return offsets
 
@@ -59,7 +83,7 @@ class TakenBack(Case):
     async def filled(self, **settings) -> Broker:
         broker = await self.enterAsyncContext(Broker(stream("r", A), args=TWO_CORES, **settings))
         rows = [{"id": i % 2, "price": i, "name": random.randbytes(ROW_BYTES // 2).hex()} for i in range(1, ROWS + 1)]
-        await broker.publish("r", *(json.dumps(rows[first : first + 100]) for first in range(0, ROWS, 100)))
+        self.ids = [found for first in range(0, ROWS, 100) for found in await inserted(broker, rows[first : first + 100])]
         return broker
 
     async def erase_odd(self, broker: Broker) -> dict[int, int]:
@@ -67,8 +91,7 @@ class TakenBack(Case):
         before = None
         while before != (before := held_bytes(broker.port)):
             await asyncio.sleep(0.2)
-        erased = await http(broker.port, "POST", "/v1/streams/r/erasures", body=b'{"where":{"id":1}}')
-        self.assertEqual(json.loads(erased.text)["erased"], ROWS // 2)
+        self.assertEqual(await erased(broker, entryIds=self.ids[::2]), ROWS // 2)
         # The shard has heard of the erasure when it answers this.
         self.assertEqual(await broker.publish("r", row(0)), [{"ok": [LAST]}])
         return held_bytes(broker.port)
@@ -79,18 +102,29 @@ class TakenBack(Case):
         self.assertEqual(offsets, [offset for offset in range(start, ROWS + 1) if offset < seam or offset % 2 == 0] + [LAST])
         return seam - start
 
+    def little_comes(self, start: int, peer: socket.socket, in_sockets: dict[int, int]) -> None:
+        most_bytes = in_sockets[peer.getsockname()[1]] + ON_ITS_WAY_BYTES + ROW_BYTES
+        self.assertLessEqual(self.rows_before_the_erasure(start, offsets_at(peer)) * ROW_BYTES, most_bytes, start)
+
     async def test_queued_pages_are_read_anew(self):
         broker = await self.filled()
-        peers = {start: socket.socket() for start in STARTS}
+        peers = {start: replaying(broker, start) for start in STARTS}
+        in_sockets = await self.erase_odd(broker)
         for start, peer in peers.items():
-            peer.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65_536)
-            peer.settimeout(PATIENCE_S)
-            peer.connect(("127.0.0.1", broker.port))
-            peer.sendall(upgrade(f"/r?offset={start}", broker.port))
-        held = await self.erase_odd(broker)
-        for start, peer in peers.items():
-            most_bytes = held[peer.getsockname()[1]] + ON_ITS_WAY_BYTES + ROW_BYTES
-            self.assertLessEqual(self.rows_before_the_erasure(start, offsets_at(peer)) * ROW_BYTES, most_bytes, start)
+            self.little_comes(start, peer, in_sockets)
+
+    async def test_also_while_the_next_one_is_awaited(self):
+        """Sockets take the first page and some of the second. The third is queued, and the reader is held before the fourth."""
+        broker = await self.filled(reader_threads=1)
+        with held(broker, "sc-reader-0") as step:
+            peer = replaying(broker, 1)
+            async with asyncio.timeout(PATIENCE_S):
+                while await pages_read(broker) < 3:
+                    step()
+            # In which it wakes the shard.
+            step()
+            in_sockets = await self.erase_odd(broker)
+        self.little_comes(1, peer, in_sockets)
 
     async def test_so_are_compressed_ones(self):
         broker = await self.filled(compression=True)
@@ -115,11 +149,33 @@ class TakenBack(Case):
         replays = asyncio.gather(*map(replay, [None, "deflate"] * 4))
         while not replays.done() and len(left) > 100:
             chosen = random.sample(sorted(left), 8)
-            answer = await http(broker.port, "POST", "/v1/streams/r/erasures", body=json.dumps({"where": {"price": chosen}}).encode())
-            self.assertEqual(json.loads(answer.text)["erased"], len(chosen))
+            self.assertEqual(await erased(broker, where={"price": chosen}), len(chosen))
             left -= set(chosen)
         for offsets in await replays:
             self.assertEqual(offsets, sorted(left.union(offsets)))
+
+    async def test_nothing_comes_of_rows_that_are_erased_while_their_page_is_read(self):
+        """One after each time that the reader has read from a file, until it has the page."""
+        for compression in None, "deflate":
+            with self.subTest(compression):
+                async with Broker(stream("r", A), args=TWO_CORES, compression=True, reader_threads=1) as broker:
+                    ids = await inserted(broker, [{"id": 1, "price": 1, "name": "x" * 200}] * 100)
+                    left, doomed = list(range(1, 101)), random.sample(range(2, 101), 99)
+                    io = Path(f"/proc/{broker.process.pid}/task/{thread_of(broker, 'sc-reader-0')}/io")
+                    with held(broker, "sc-reader-0") as step:
+                        peer = await websockets.connect(broker.uri("r", "?offset=1"), compression=compression)
+                        async with asyncio.timeout(PATIENCE_S):
+                            before = io.read_text()
+                            while not await pages_read(broker):
+                                # At other calls it may have a lock that the writer needs.
+                                if before != (before := io.read_text()):
+                                    left.remove(offset := doomed.pop())
+                                    self.assertEqual(await erased(broker, entryIds=[ids[offset - 1]]), 1)
+                                    # The shard has heard of the erasure when it answers this.
+                                    left += (await broker.publish("r", row(0)))[0]["ok"]
+                                step()
+                    self.assertLess(len(doomed), 99, "nothing was erased")
+                    self.assertEqual(await received(peer, left[-1]), left)
 
 
 if __name__ == "__main__":

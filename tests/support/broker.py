@@ -32,6 +32,7 @@ from peer import Closed, Peer, Refused  # noqa: E402
 
 __all__ = [
     "A", "PATIENCE_S", "TWO_CORES", "Broker", "Case", "Closed", "Conn", "Peer", "Refused", "StartFailed", "eventually", "http", "metrics", "row", "rows", "stream",
+    "tcp_queues",
 ]
 
 #: Ends a wait that is hopeless. A machine may stand still for seconds, of a test, of the broker or of both: nothing is
@@ -192,6 +193,12 @@ LINE = re.compile(r"^(\w+(?:\{[^}]*\})?) (\S+)$", re.MULTILINE)
 def metrics(text: str) -> dict[str, float]:
     """Prometheus text as name and labels → value."""
     return {name: float(value) for name, value in LINE.findall(text)}
+
+
+def tcp_queues() -> dict[tuple[int, int], tuple[int, int]]:
+    """Bytes unsent and unread of every socket of IPv4, by its port and its peer's."""
+    found = (line.split() for line in Path("/proc/net/tcp").read_text().splitlines()[1:])
+    return {(int(at[1][-4:], 16), int(at[2][-4:], 16)): (int(at[4][:8], 16), int(at[4][9:], 16)) for at in found}
 
 
 def row(i: int, name: str | None = None) -> str:
