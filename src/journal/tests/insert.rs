@@ -68,6 +68,28 @@ fn retries_in_one_transaction_and_in_later_ones_get_the_first_answer() {
 }
 
 #[test]
+fn a_key_counts_for_its_own_stream_only() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let rig = Rig::start(dir.path(), &[spec("a"), spec("b"), spec("c")]);
+    // Each stream gets as many rows as its number, which tells the receipts apart.
+    let together = |streams: &[u32]| {
+        // Keeps the writer until all are queued, for one transaction.
+        let (go, wait) = std::sync::mpsc::channel::<()>();
+        rig.send(Job::Errand(Errand::new(move |_| wait.recv().unwrap_or_default())));
+        for &stream in streams {
+            let append = request(&rig, 0, Some(("k", 1)), stream as usize, 0);
+            rig.send(Job::Append(Append { stream, service: rig.service(stream), ..append }));
+        }
+        drop(go);
+        rig.outcomes(streams.len()).iter().map(|(_, outcome)| done(outcome)).collect::<Vec<_>>()
+    };
+    assert_eq!(together(&[1, 2, 2, 1]), [(1, 1, false), (1, 2, false), (1, 2, true), (1, 1, true)]);
+    assert_eq!(together(&[3]), [(1, 3, false)]);
+    assert_eq!(together(&[1, 2, 3]), [(1, 1, true), (1, 2, true), (1, 3, true)]);
+    rig.stop();
+}
+
+#[test]
 fn a_key_belongs_to_nobody_when_its_transaction_fails() {
     let dir = tempfile::tempdir().expect("a directory");
     let rig = Rig::start(dir.path(), &[spec("a")]);
@@ -115,6 +137,27 @@ fn receipts_of_erasures_are_counted_and_those_of_a_purged_stream_no_more() {
         (before, office.receipts.get())
     });
     assert_eq!(counts, (2, 0));
+    rig.stop();
+}
+
+#[test]
+fn a_receipt_is_kept_for_seven_days_while_others_are_written() {
+    const WEEK_US: i64 = 7 * 86_400_000_000;
+    let dir = tempfile::tempdir().expect("a directory");
+    let rig = Rig::start(dir.path(), &[spec("a")]);
+    insert(&rig, 1, Some(("k", 1)), 3, 0);
+    let Outcome::Inserted { ts_us, .. } = rig.outcomes(1)[0].1 else { panic!("inserted") };
+    // Erasures are told what time it is, and whoever writes a receipt forgets old ones of any kind.
+    let kept = errand(&rig, move |office| {
+        let keyed = |operation, key: &str| Keyed { operation, key: key.to_owned(), body_hash: [1; 32] };
+        let (inserted, erased) = (keyed(Operation::Insert, "k"), keyed(Operation::Erase, "k"));
+        let last_us = ts_us + WEEK_US - 1;
+        office.erase(1, &[1], Some(&erased), ts_us).expect("erased");
+        office.erase(1, &[2], Some(&keyed(Operation::Erase, "later")), last_us).expect("erased");
+        [(&inserted, last_us), (&erased, last_us), (&erased, last_us + 1)]
+            .map(|(keyed, now_us)| office.receipt(1, keyed, now_us).expect("read").map(|found| found.first_offset))
+    });
+    assert_eq!(kept, [Some(1), Some(4), None]);
     rig.stop();
 }
 

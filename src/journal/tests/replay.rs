@@ -7,7 +7,7 @@ use crossbeam_channel::{bounded, unbounded};
 
 use super::support::{Event, PATIENCE, Rig, request, settings, spec, texts};
 use crate::journal::reader::Page;
-use crate::journal::{JournalSettings, open};
+use crate::journal::{Errand, Job, JournalSettings, open};
 use crate::stream::replay::{NotReplayable, Requested, Resolution, ResolveRequest};
 
 /// Publishes some hundred rows in frames of many sizes and returns the bytes that went out live.
@@ -187,6 +187,39 @@ fn a_batch_that_has_changed_is_not_served_until_somebody_vouches_for_it() {
         assert!(matches!(rig.page(1, 1, 2, 1 << 20, None), Page::Rows { rows: 1, .. }), "{damage}");
         rig.stop();
     }
+}
+
+#[test]
+fn the_checksum_of_a_batch_is_the_documented_one_and_covers_its_stamps() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let rig = Rig::start(dir.path(), &[spec("a")]);
+    // Keeps the writer until both are queued, for one batch.
+    let (go, wait) = bounded::<()>(0);
+    rig.send(Job::Errand(Errand::new(move |_| wait.recv().unwrap_or_default())));
+    rig.append(1, 0, 1_795_979_200_460_601, &[r#"{"x":7}"#, r#"{"x":8}"#]);
+    rig.append(1, 0, 1_795_979_200_460_613, &[r#"{"x":9}"#]);
+    drop(go);
+    rig.outcomes(2);
+    rig.append(1, 0, 1_795_979_200_461_520, &[r#"{"x":10}"#]);
+    rig.outcomes(1);
+    let file = rusqlite::Connection::open(dir.path().join(crate::journal::JOURNAL_FILE)).expect("opens");
+    let stored = |first: i64| -> (Option<String>, String) {
+        let query = "SELECT stamps, hex(checksum) FROM batches_1 WHERE first_offset = ?1";
+        file.query_row(query, [first], |row| Ok((row.get(0)?, row.get(1)?))).expect("a batch")
+    };
+    // From Python: zlib.crc32(struct.pack("<qqq", first_offset, count, ts_us) + stamps + body).
+    assert_eq!(stored(1), (Some("1795979200460601x2 +12".to_owned()), "94B758D2".to_owned()));
+    assert_eq!(stored(4), (None, "334BCA6C".to_owned()));
+    // All of them would do for three rows with that last stamp.
+    for stamps in [Some("1795979200460600x2 +13"), Some("1795979200460601 +12x2"), None] {
+        file.execute("UPDATE batches_1 SET stamps = ?1 WHERE first_offset = 1", [stamps]).expect("damaged");
+        let page = rig.page(1, 1, 4, 1 << 20, None);
+        assert!(
+            matches!(&page, Page::Failed(why) if why.contains("offset 1 of the journal is damaged")),
+            "{stamps:?}: {page:?}"
+        );
+    }
+    rig.stop();
 }
 
 #[test]

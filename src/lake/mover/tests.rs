@@ -22,6 +22,7 @@ mod faults;
 mod hints;
 mod over;
 mod purge;
+mod retention;
 
 const SCHEMA: &str =
     r#"{"type":"object","properties":{"id":{"type":"integer"},"note":{"type":["string","null"]}},"required":["id"]}"#;

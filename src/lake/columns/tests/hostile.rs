@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::support::{assert_same, canonical, path, read, read_file, schema, seal, stored, without_footer_sum};
 use crate::lake::columns::rows::Rows;
-use crate::lake::columns::{FileRows, Layout, Source, WriteOptions, describe, merge};
+use crate::lake::columns::{FileRows, Layout, Source, WriteOptions, describe, merge, omit};
 
 #[test]
 fn a_thousand_columns() {
@@ -147,6 +147,44 @@ fn no_bit_of_a_page_changes_unnoticed() {
         bytes[place as usize] ^= 1 << (place % 8);
         let error = is_read(Source::memory("a file", Bytes::from(bytes))).expect_err("damaged").to_string();
         assert!(error.contains("a file") && error.contains("checksum"), "byte {place}: {error}");
+    }
+}
+
+#[test]
+fn no_damaged_row_group_of_a_file_on_disk_is_replayed_merged_or_written_anew() {
+    let layout = Layout::new(&schema(r#"{"n":{"type":"integer"}}"#)).expect("a layout");
+    let all = stored(1, (0..60).map(|n| format!("{{\"n\":{}}}", n * n % 61)));
+    for sort_by in [vec![], vec!["n".to_owned()]] {
+        let directory = tempfile::tempdir().expect("a directory");
+        let options = WriteOptions { row_group_bytes: 500, ..WriteOptions::new(&sort_by) };
+        let file = seal(&layout, directory.path(), &options, &all);
+        // Groups that were found intact vouch neither for those of other files nor for their neighbours.
+        assert_same(&read_file(&layout, &file, 0, i64::MAX), &all);
+        let original = Bytes::from(std::fs::read(path(&file)).expect("read"));
+        let footer = parquet::file::metadata::ParquetMetaDataReader::new().parse_and_finish(&original);
+        let footer = footer.expect("a footer");
+        assert!(footer.num_row_groups() > 2);
+        for (number, group) in footer.row_groups().iter().enumerate() {
+            let (start, length) = group.column(1).byte_range();
+            let mut bytes = original.to_vec();
+            bytes[(start + length - 1) as usize] ^= 1;
+            let name = format!("damaged-{number}.parquet");
+            let copy = directory.path().join(&name);
+            std::fs::write(&copy, bytes).expect("written");
+            let source = || Source::file(&copy).expect("opens");
+            let replayed = FileRows::open(source(), &layout, 0, i64::MAX).and_then(|mut rows| {
+                while rows.peek()?.is_some() {
+                    rows.advance();
+                }
+                Ok(())
+            });
+            let merged = merge(&[source()], &layout, directory.path(), u64::MAX, &options).map(drop);
+            let anew = omit(&source(), &layout, directory.path(), &options, &mut |offset| Ok(offset == 1)).map(drop);
+            for outcome in [replayed, merged, anew] {
+                let error = outcome.expect_err("damaged").to_string();
+                assert!(error.contains(&name) && error.contains("checksum"), "{error}");
+            }
+        }
     }
 }
 

@@ -6,5 +6,6 @@ mod ingest;
 mod manifest;
 mod merge;
 mod round_trip;
+mod statistics;
 mod support;
 mod wide;

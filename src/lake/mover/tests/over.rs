@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use super::purge::{data_files, erase, next_log};
 use super::*;
 use crate::lake::documents::Documents;
-use crate::lake::life::{Passed, Root, cutting_pass, deletion_pass};
+use crate::lake::life::{Passed, Root, Wanted, cutting_pass, deletion_pass};
 use crate::lake::table::Table;
 
 /// When rows 101 to 150 came, as [`append`] stamps them.
@@ -107,6 +107,31 @@ fn a_finished_log_keeps_only_the_files_of_its_last_state_and_is_done_with_then()
         let open = || here.lake.block_on(Table::open(here.lake.store(), &location)).expect("read").expect("a table");
         work_until(&here, || !open().is_cleared() && open().snapshots().len() == 1 && data_files(&place).len() == live);
         assert_eq!(here.lake.block_on(open().row_count()).expect("counted"), 799);
+    }
+}
+
+#[test]
+fn the_offset_of_an_erasure_from_a_retired_stream_goes_to_no_row_when_that_is_taken_up_again() {
+    for is_restored in [false, true] {
+        let [dir, other] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+        let open = |root: &Path| Root::open(root, &LakeSettings::default()).expect("opens");
+        append(dir.path(), &[], 1..11);
+        assert_eq!(open(dir.path()).retire("t").expect("retired").end_offset, 11);
+        erase(dir.path(), &[], vec![7]);
+        rig_with(dir.path(), &[], None, true, still()).lake.purge("t").expect("its holes are published");
+        let root = if is_restored {
+            let published = format!("file://{}", dir.path().display());
+            let wanted = Wanted { revive: true, ..Wanted::plain("t", &published) };
+            assert_eq!(open(other.path()).restore(&wanted).expect("restored").next_offset, 12);
+            other.path()
+        } else {
+            open(dir.path()).revive("t").expect("revived");
+            dir.path()
+        };
+        append(root, &[], 12..15);
+        let mut here = rig(root, &[], None, true);
+        here.flush();
+        assert_eq!(here.replay(11, 4_096), offsets(12..15), "{is_restored}");
     }
 }
 

@@ -1,0 +1,87 @@
+//! Retention takes the rows that are too old, and no others.
+
+use super::purge::next_log;
+use super::*;
+use crate::lake::life::{Passed, Root, cutting_pass, preview, retention_pass};
+use crate::lake::table::Table;
+
+/// When rows 1 to 50 came, as [`append`] stamps them; each next fifty came a microsecond later.
+const FIRST_FRAME_US: i64 = 1_700_000_000_000_000;
+
+/// So long after a cut its files are deleted.
+const HOUR_US: i64 = 3_600_000_000;
+
+/// A stream that keeps rows for a microsecond, with three published files of two frames each.
+fn kept_briefly(root: &Path, sort_by: &[&str]) -> Root {
+    append(root, sort_by, 1..301);
+    rig(root, sort_by, None, true).flush();
+    let mut root = Root::open(root, &LakeSettings::default()).expect("opens");
+    root.retain("t", Some(1)).expect("set");
+    root
+}
+
+fn pass(root: &Root, now_us: i64) -> Passed {
+    root.lake().block_on(retention_pass(root.lake().shared().grounds(), "t", now_us)).expect("a pass")
+}
+
+fn foreseen(root: &Root, now_us: i64) -> Passed {
+    root.lake().block_on(preview(root.lake().shared().grounds(), "t", None, now_us)).expect("looked")
+}
+
+fn cut_off(floor: i64) -> Passed {
+    Passed::CutOff { floor, dropped: Vec::new() }
+}
+
+/// Has the first log of [`kept_briefly`] cut in the middle of its second file, and the first file deleted.
+fn cut_through_a_file(root: &Root) {
+    assert_eq!(foreseen(root, FIRST_FRAME_US), Passed::Nothing);
+    for frames in 1..6 {
+        assert_eq!(foreseen(root, FIRST_FRAME_US + frames), cut_off(1 + 50 * frames));
+    }
+    let now_us = FIRST_FRAME_US + 3;
+    assert_eq!(pass(root, now_us), cut_off(151));
+    assert_eq!(pass(root, now_us + HOUR_US), Passed::Deleted { floor: 151, dropped: Vec::new() });
+    let lake = root.lake();
+    let log = lake.catalog().find("t", "t").expect("known");
+    let known: Vec<_> = log.files.iter().map(|file| (file.start, file.end)).collect();
+    assert_eq!(known, [(101, 201), (201, 301)]);
+    let mut table = lake.block_on(Table::open(lake.store(), &log.location)).expect("read").expect("a table");
+    let published = lake.block_on(table.files()).expect("read");
+    assert_eq!(published.iter().map(|file| (file.start, file.end)).collect::<Vec<_>>(), known);
+}
+
+#[test]
+fn the_floor_is_the_first_young_row_and_the_file_that_has_it_is_still_replayed() {
+    for sort_by in [&[][..], &["id"]] {
+        let dir = tempfile::tempdir().expect("a directory");
+        cut_through_a_file(&kept_briefly(dir.path(), sort_by));
+        assert_eq!(rig(dir.path(), sort_by, None, true).replay(101, 4_096), offsets(101..301));
+    }
+}
+
+#[test]
+fn a_finished_log_is_dropped_only_when_its_last_row_is_too_old() {
+    for is_revived in [false, true] {
+        let dir = tempfile::tempdir().expect("a directory");
+        let mut root = kept_briefly(dir.path(), &[]);
+        match is_revived {
+            true => next_log(&mut root),
+            false => assert!(root.migrate("t", &schema(), Some(&["id".to_owned()])).expect("migrated").changed),
+        }
+        cut_through_a_file(&root);
+        assert_eq!(pass(&root, FIRST_FRAME_US + 6), Passed::CutOff { floor: 301, dropped: vec!["t".to_owned()] });
+    }
+}
+
+#[test]
+fn nothing_is_cut_off_a_retired_stream_until_it_is_revived() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut root = kept_briefly(dir.path(), &[]);
+    root.retire("t").expect("retired");
+    for now_us in [FIRST_FRAME_US + 3, i64::MAX] {
+        let cut = root.lake().block_on(cutting_pass(root.lake().shared().grounds(), "t", now_us)).expect("a pass");
+        assert_eq!([cut, foreseen(&root, now_us), pass(&root, now_us)], [const { Passed::Nothing }; 3]);
+    }
+    root.revive("t").expect("revived");
+    assert_eq!(pass(&root, FIRST_FRAME_US + 3), cut_off(151));
+}
