@@ -1,5 +1,6 @@
 """Erasures by a filter find rows wherever they are: in the journal, in the table alone, in logs that are over."""
 
+import base64
 import json
 import time
 
@@ -90,6 +91,14 @@ class Lifelong(ApiCase):
         # Also base64, of other bytes.
         self.assertEqual(self.api.erase("t", where={"h": "11112222"}).json["erased"], 0)
         self.assertEqual(self.api.erase("t", where={"h": "AQI="}).json["erased"], 2)
+
+    async def test_a_filter_finds_each_of_many_values_whose_texts_had_another_order_in_a_log(self):
+        values = [bytes([first, 1, 2]) for first in range(0, 256, 8)]
+        self.api.create("t", schema=hashes("base16"))
+        self.insert(*(value.hex() for value in values))
+        await self.migrate(hashes("base64"))
+        texts = [base64.b64encode(value).decode() for value in values]
+        self.assertEqual(self.api.erase("t", where={"h": texts[1:]}).json["erased"], len(values) - 1)
 
     async def test_holes_in_what_retention_has_dropped_are_not_taken_off_the_count_after_a_restore(self):
         self.api.create("t", schema=hashes("base16"))

@@ -94,6 +94,10 @@ class History(ApiCase):
         self.assertEqual(api.erase("t", entryIds=ids[:2]).json["erased"], 0)
         self.assertEqual(api.call("POST", "/v1/streams/t/erasures", body | {"entryIds": ids[:1]}).code, (409, "idempotency_key_reused"))
         until(lambda: api.erase("t", **body).json["purgedAt"])
+        # At that moment, and in the write-ahead log as well, which a stop takes away.
+        on_disk = b"".join(path.read_bytes() for path in self.broker.root.glob("*.db*"))
+        self.assertEqual([i for i in sorted(gone) if f'"secret-{i}"'.encode() in on_disk], [])
+        self.assertTrue(b'"secret-2"' in on_disk, "the test would find nothing")
         again = api.erase("t", **body).json
         self.assertEqual((again["duplicate"], again["batchId"], again["cursor"]),
                          (True, marker.json["batchId"], marker.json["cursor"]))

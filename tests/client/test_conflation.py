@@ -8,7 +8,7 @@ import time
 import streamcast as sc
 import websockets
 
-from broker import A, Broker, Case, Closed, stream
+from broker import A, Broker, Case, Closed, http, stream
 
 KEYS = 10
 
@@ -86,6 +86,19 @@ class Conflation(Case):
                 # One that joins the same feed does.
                 async with sc.connect(uri):
                     self.assertEqual(await until(live, 31), [1, *range(22, 32)])
+
+    async def test_a_row_that_is_erased_while_it_waits_does_not_come(self):
+        async with Broker(stream("r", A)) as broker, sc.publish(broker.uri("r")) as pub:
+            uri = f"{broker.uri('r')}?conflate=name&every_ms=60000"
+            async with sc.connect(uri) as live:
+                await pub.send(quote(1))
+                await until(live, 1)
+                await pub.send_many([quote(2), quote(3)])
+                answer = await http(broker.port, "POST", "/v1/streams/r/erasures", body=b'{"where":{"id":2}}')
+                self.assertEqual(json.loads(answer.text)["erased"], 1)
+                # One that joins brings what still waits.
+                async with sc.connect(uri):
+                    self.assertEqual(await until(live, 3), [3])
 
     async def test_who_resumes_misses_no_latest_row(self):
         async with Broker({**stream("r", A), "slow": "replay", "max_backlog": 50}) as broker:

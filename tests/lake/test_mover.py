@@ -263,6 +263,15 @@ class Outage(Case):
                 # It starts without the store as well.
                 await asyncio.to_thread(broker.start)
                 last = await broker.publish(last, 100)
+                # After hours the store answers, and takes no rows yet. The sweep deletes only the file that is nobody's.
+                stray = broker.root / "t/t/data/sealed/stray.parquet"
+                stray.touch()
+                for path in list(stray.parents[1].glob("*/*.parquet")):
+                    with contextlib.suppress(FileNotFoundError):
+                        os.utime(path, (0, 0))
+                proxy.heal()
+                proxy.fail("deny", method="PUT", path="/data/")
+                await asyncio.to_thread(until, lambda: not stray.exists(), "nothing is swept", 120)
                 proxy.heal()
                 await asyncio.to_thread(until, lambda: broker.metrics()[published] == last + 1, "it does not catch up", 120)
                 properties = store.pyiceberg()

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import re
 import resource
 import signal
 import socket
@@ -178,6 +179,48 @@ class Subscribe(Commands):
             self.assertEqual(troubles, [])
             troubles.append(b"500")
             self.assertIn("HTTP 500 instead of a page of rows", await self.command("subscribe", uri, "--offset", 1, code=3))
+
+    async def test_a_filter_gives_each_match_once_through_an_empty_page_rows_that_come_meanwhile_and_a_lost_connection(self):
+        def insert(*names: str) -> None:
+            with closing(HTTPConnection("127.0.0.1", broker.port, timeout=PATIENCE_S)) as api:
+                api.request("POST", "/v1/streams/r/entries", '{"entries":[%s]}' % ",".join(row(0, name) for name in names))
+                self.assertEqual(api.getresponse().status, 200)
+
+        def meddle(data, is_answer):
+            if not is_answer and b"/entries?" in data and b"&offset=" in data:
+                # Without its one row, the answer is that of a search whose time was over before it had found any.
+                return re.sub(rb"limit=\d+&where=[^&]*", b"limit=1", data)
+            if is_answer and (found := re.search(rb'"entries":\[(.*"first".*)\]', data)):
+                insert("no", "yes")
+                return data.replace(found[1], b" " * len(found[1]))
+            return cuts.pop() if is_answer and cuts and b'"name":"cut"' in data else data
+
+        async def prints(*offsets: int) -> None:
+            for offset in offsets:
+                self.assertEqual(json.loads(await asyncio.wait_for(process.stdout.readline(), PATIENCE_S))[0], offset)
+
+        cuts = [None]
+        async with Broker(stream("r", A, max_replay=10)) as broker, proxy(broker, meddle) as uri:
+            insert("first", *["yes", "no"] * 10)
+            process = await self.begin("subscribe", uri, "--offset", 1, "--where", '{"name":["yes","cut"]}')
+            await prints(*range(2, 21, 2), 23)
+            insert("no", "yes")
+            await prints(25)
+            insert("no", "cut", "no", "yes")
+            await prints(27, 29)
+            self.assertEqual(cuts, [])
+
+    async def test_a_cursor_is_not_taken_for_one_of_another_stream_that_is_long_enough(self):
+        async with Broker(stream("r", A)) as broker:
+            await broker.publish("r", rows(0, 5))
+            command = "subscribe", broker.uri("r"), "--offset", 1, "--cursor", broker.home / "cursor", "--limit", 2
+            await self.command(*command)
+            kept = (broker.home / "cursor").read_text()
+            broker.root = broker.home / "new"
+            await broker.restart()
+            await broker.publish("r", rows(0, 5))
+            self.assertIn("another stream", await self.command(*command, code=3))
+            self.assertEqual((broker.home / "cursor").read_text(), kept)
 
 
 class Remote(Commands):

@@ -6,7 +6,7 @@ import unittest
 
 import pyarrow.parquet
 import streamcast
-from broker import Broker, Case, http, rows, stream
+from broker import A, Broker, Case, http, rows, stream
 from pyiceberg.expressions import EqualTo
 from pyiceberg.table import StaticTable
 from test_loss import flushed
@@ -31,8 +31,8 @@ async def in_files(broker: Broker, *frames: str) -> None:
     await broker.stop()
 
 
-async def snapshot(broker: Broker, *filters: tuple) -> list[int]:
-    async with await streamcast.Stream.snapshot(f"file://{broker.root}/r/r.metadata.json") as taken:
+async def snapshot(broker: Broker, *filters: tuple, **as_of: int) -> list[int]:
+    async with await streamcast.Stream.snapshot(f"file://{broker.root}/r/r.metadata.json", **as_of) as taken:
         return (await taken.scan(filters=filters).read_all())["litelink_offset"].to_pylist()
 
 
@@ -69,6 +69,16 @@ class Finished(Case):
             broker.tool("maintain", "r")
             self.assertEqual(table(broker.home / "tables/r/r").scan().to_arrow()["id"].to_pylist(), [1, 3])
             self.assertEqual(await snapshot(broker), [1, 3])
+
+    async def test_a_snapshot_as_of_a_time_inside_of_it_has_the_rows_until_then(self):
+        async with Broker(stream("r", A)) as broker:
+            for first in 1, 3, 5:
+                await broker.publish("r", rows(first, 2))
+            stamps = [stamp for _, stamp, _ in await broker.log_of("r")]
+            # No start has seen a row of this log.
+            await broker.stop()
+            broker.tool("migrate", "r", "--schema", schema_file(broker, WIDER))
+            self.assertEqual([await snapshot(broker, as_of_ts=stamps[at]) for at in (0, 2)], [[1, 2], [1, 2, 3, 4]])
 
     async def test_its_statistics_of_narrow_numbers_outlast_the_next_migration(self):
         narrow = {"i": {"type": "integer", "format": "int32"}, "f": {"type": "number", "format": "float"}}

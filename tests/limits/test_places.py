@@ -262,6 +262,25 @@ class TakenOver(Case):
             self.assertIn("which restored it", on(broker.root, "flush", "r").stderr)
             self.assertEqual(files(broker), before)
 
+    async def test_the_former_root_sweeps_away_no_file_that_its_heir_has_yet_to_publish(self):
+        async with publishing() as broker:
+            await broker.publish("r", rows(1, 3))
+            await broker.stop()
+            broker.tool("flush", "r")
+            self.restore(broker)
+            former, broker.root = broker.root, broker.home / "new"
+            broker.config["maintenance"] = {"flush_every": 0.1, "publish_every": 3600}
+            await broker.start()
+            await broker.publish("r", row(4))
+            await eventually(lambda: len(list((broker.home / "tables").rglob("*.parquet"))) == 2, "a sealed file")
+            broker.kill()
+            before = files(broker)
+            for path in before:
+                os.utime(path, (0, 0))
+            self.assertIn("which restored it", on(former, "maintain", "r").stderr)
+            self.assertEqual(files(broker), before)
+            self.assertIn("which restored it", on(former, "maintain", "r", "--dry-run").stderr)
+
     async def test_the_retention_of_the_former_root_deletes_no_table(self):
         async with publishing() as broker:
             await broker.publish("r", rows(1, 3))

@@ -14,6 +14,7 @@ import sqlite3
 import sys
 import tempfile
 import unittest
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pyarrow.parquet
@@ -39,7 +40,7 @@ def holders(secret: bytes, files: dict[str, bytes]) -> list[str]:
     for name, content in files.items():
         if secret in content or ",".join(map(str, secret[:16])).encode() in content:
             found.append(name)
-        elif name.endswith(".parquet") and "metadata" not in Path(name).parts:
+        elif name.endswith(".parquet") and "metadata" not in Path(name).parts and not name.endswith(".manifest.parquet"):
             notes = pyarrow.parquet.read_table(io.BytesIO(content), columns=["note"]).column("note").to_pylist()
             if any(secret.decode() in (note or "") for note in notes):
                 found.append(name)
@@ -156,6 +157,106 @@ class Purged(Case):
         api.close()
 
 
+def offline(broker: Served, *words: str, status: int = 0) -> str:
+    """A command on the root of a broker that is stopped; what it tells."""
+    command = [served.BINARY, *words, "--config", str(broker.config)]
+    done = served.subprocess.run(command, capture_output=True, text=True, env=broker.env, timeout=120)
+    assert done.returncode == status, (done.returncode, done.stderr)
+    return done.stderr
+
+
+def migrate(broker: Served, *more: str) -> None:
+    """Ends the log of a broker that is stopped. The next has these further columns."""
+    columns = {"id": {"type": "integer"}} | {name: {"type": ["string", "null"]} for name in ("note", *more)}
+    wider = broker.home / "wider.json"
+    wider.write_text(json.dumps({"type": "object", "required": ["id"], "properties": columns}))
+    offline(broker, "migrate", "t", "--schema", str(wider))
+    broker.config.write_text(re.sub("schema = .*", f"schema = '{wider.read_text()}'", broker.config.read_text()))
+
+
+class SeveralLogs(unittest.TestCase):
+    """Two logs are over, and the rows of the third stay in the journal. Every erasure takes the rows with one note."""
+
+    def setUp(self):
+        tables = self.enterContext(tempfile.TemporaryDirectory())
+        lake = f"flush_every_s = 3600, clean_every_s = 0.1, snapshot_retention_s = {RETENTION}"
+        self.tables, self.broker = Path(tables), self.enterContext(Served(lake, stream=f'published = "file://{tables}"'))
+        self.api = self.enterContext(contextlib.closing(Api(self.broker.port)))
+        self.notes = {name: "S" + secrets.token_hex(7) + "x" for name in ("kept", "first", "second", *"abcdefgh")}
+        #: Notes by the batch of their erasure.
+        self.erased: dict[str, str] = {}
+        for more, names in (["x"], ("first", "kept", "a", "kept", "second")), (["x", "y"], ("b", "kept", "first")):
+            self.insert(*names)
+            self.api.close()
+            self.broker.stop()
+            migrate(self.broker, *more)
+            self.broker.start()
+
+    def insert(self, *names: str) -> list[dict]:
+        return self.api.insert("t", [{"id": i, "note": self.notes[name]} for i, name in enumerate(names)]).json["entries"]
+
+    def erase(self, name: str, count: int, **which) -> None:
+        with contextlib.closing(Api(self.broker.port)) as api:
+            answer = api.erase("t", **(which or {"where": {"note": self.notes[name]}})).json
+        self.assertEqual(answer.get("erased"), count, answer)
+        self.erased[answer["batchId"]] = name
+
+    def holders(self, name: str) -> list[str]:
+        return holders(self.notes[name].encode(), below(self.broker.root) | below(self.tables))
+
+    def purged(self) -> set[str]:
+        """The notes whose erasures are said to be purged, of which nothing may be left."""
+        erasures = self.api.get("/v1/streams/t/erasures").json["erasures"]
+        names = {self.erased[erasure["batchId"]] for erasure in erasures if erasure["purgedAt"]}
+        for name in names:
+            self.assertEqual(self.holders(name), [], name)
+        return names
+
+    def in_tables(self) -> list[list[int]]:
+        return [offsets_of(self.tables / "t" / log) for log in ("t", "t-v2")]
+
+    def test_nothing_is_left_of_any_erasure_from_the_moment_that_it_is_said_to_be_purged(self):
+        self.insert("first", "kept")
+        self.erase("first", 3)
+        # The second comes while the files that the first has replaced wait for their readers.
+        until(lambda: self.purged() or self.in_tables() == [[2, 3, 4, 5], [6, 7]], "the tables keep the rows")
+        self.erase("second", 1)
+        until(self.purged, "the first is not purged")
+        # The others come all at once, when the first is through, also to the log that has nothing to wait for.
+        entries = [self.insert(name, "kept")[0] for name in "cdefgh"]
+        self.assertTrue(all(map(self.holders, "abcdefgh")), "the test would find nothing")
+        with ThreadPoolExecutor(8) as pool:
+            erasing = [pool.submit(self.erase, name, 1, entryIds=[entry["id"]]) for name, entry in zip("cdefgh", entries)]
+            erasing += [pool.submit(self.erase, name, 1) for name in "ab"]
+        for each in erasing:
+            each.result()
+        until(lambda: self.purged() == self.notes.keys() - {"kept"}, "not all are purged")
+        self.assertEqual(self.in_tables(), [[2, 4], [7]])
+        self.assertEqual([one["entry"]["note"] for one in self.api.everything("t")], [self.notes["kept"]] * 7)
+        logs = pyarrow.parquet.read_table(self.broker.root / "t/t.manifest.parquet").to_pylist()
+        self.assertEqual([(log["record_count"], log["id"]["min"], log["id"]["max"]) for log in logs], [(2, 1, 3), (1, 1, 1)])
+
+    def test_whoever_restores_purges_what_was_only_erased(self):
+        # No file can be written anew.
+        in_the_way = [self.tables / "t" / log / "data/compacted" for log in ("t", "t-v2")]
+        for path in in_the_way:
+            path.touch(exist_ok=False)
+        self.erase("first", 2)
+        holes = self.broker.root / "t/t.metadata/holes.json"
+        until(lambda: holes.exists() and json.loads(holes.read_text())["erasures"], "the erasure is not published")
+        self.broker.kill()
+        self.api.close()
+        for path in in_the_way:
+            path.unlink()
+        self.assertEqual(self.in_tables(), [[1, 2, 3, 4, 5], [6, 7, 8]])
+        lost, self.broker.root = self.broker.root, self.broker.home / "fresh"
+        self.broker.config.write_text(self.broker.config.read_text().replace('root = "root"', 'root = "fresh"'))
+        offline(self.broker, "restore", "t", "--published", f"file://{lost}")
+        self.broker.start()
+        until(self.purged, "it is not purged")
+        self.assertEqual(self.in_tables(), [[2, 3, 4, 5], [6, 7]])
+
+
 @contextlib.contextmanager
 def writes_in(directory: str):
     """Something to read from once a file there is written, even one that has no name (inotify)."""
@@ -231,10 +332,7 @@ class FailingBucket(unittest.TestCase):
 
     def offline(self, *words: str, status: int = 0) -> str:
         self.api.close()
-        command = [served.BINARY, *words, "--config", str(self.broker.config)]
-        done = served.subprocess.run(command, capture_output=True, text=True, env=self.broker.env, timeout=120)
-        self.assertEqual(done.returncode, status, done.stderr)
-        return done.stderr
+        return offline(self.broker, *words, status=status)
 
     def erase(self) -> None:
         self.assertEqual(self.api.erase("t", entryIds=[self.entries[3]["id"]]).json["erased"], 1)
@@ -249,11 +347,8 @@ class FailingBucket(unittest.TestCase):
 
     def test_what_a_failed_purge_of_a_finished_log_has_written_is_deleted(self):
         self.broker.stop()
-        wider = self.broker.home / "wider.json"
-        wider.write_text(json.dumps({"type": "object", "required": ["id"], "properties": {
-            "id": {"type": "integer"}, "note": {"type": ["string", "null"]}, "more": {"type": ["string", "null"]}}}))
-        self.offline("migrate", "t", "--schema", str(wider))
-        self.broker.config.write_text(re.sub("schema = .*", f"schema = '{wider.read_text()}'", self.broker.config.read_text()))
+        self.api.close()
+        migrate(self.broker, "more")
         self.broker.start()
         self.proxy.fail("deny", method="PUT", path="/data/compacted/")
         self.erase()
