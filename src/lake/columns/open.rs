@@ -99,10 +99,24 @@ impl Opened {
 
     /// Gets the pages of a row group in one request, if they are far away, and sees that they are as they were written.
     pub fn fetch(&self, group: usize) -> Result<(), String> {
-        if let Some((start, length)) = plan::byte_range(self.metadata(), group) {
-            self.source.fetch(start, length).map_err(|error| error.to_string())?;
-        }
+        self.fetch_unchecked(group)?;
         checksum::check(&self.source, self.metadata(), group)
+    }
+
+    fn fetch_unchecked(&self, group: usize) -> Result<(), String> {
+        let Some((start, length)) = plan::byte_range(self.metadata(), group) else { return Ok(()) };
+        self.source.fetch(start, length).map_err(|error| error.to_string())
+    }
+
+    /// Whether a row group does not have its checksum, so that only what the footer says of it counts. That has one of its own.
+    fn is_damaged(&self, group: usize) -> Result<bool, String> {
+        if checksum::sums(self.metadata()).is_none() {
+            return Ok(false);
+        }
+        self.fetch_unchecked(group)?;
+        let checked = checksum::check(&self.source, self.metadata(), group);
+        let file = self.source.name();
+        Ok(checked.inspect_err(|why| tracing::warn!(file, why, "no offset of a row group is given up")).is_err())
     }
 
     /// Reads a row group in its own order, without the rows that a `probe` of it has found below its offset. The batches are to be
@@ -208,11 +222,15 @@ impl Opened {
         leaves.iter().position(|leaf| leaf.as_ref().is_some_and(|leaf| leaf.is_column(name)))
     }
 
-    /// The lowest offset of a row whose stamp is above `ts_us`.
+    /// The lowest offset of a row whose stamp is above `ts_us`, or may be.
     pub fn first_offset_after(&self, ts_us: i64) -> Result<Option<i64>, String> {
         let (stamps, mut lowest) = (self.extents(STAMP_COLUMN)?, None);
+        let offsets = self.extents(OFFSET_COLUMN)?;
+        let mut take = |offset| lowest = Some(lowest.map_or(offset, |lowest: i64| lowest.min(offset)));
         for (group, stamps_us) in stamps.iter().enumerate() {
-            if stamps_us.is_none_or(|(_, last)| last <= ts_us) {
+            let Some((oldest_us, _)) = stamps_us.filter(|(_, last)| *last > ts_us) else { continue };
+            if oldest_us > ts_us || self.is_damaged(group)? {
+                offsets[group].into_iter().for_each(|(first, _)| take(first));
                 continue;
             }
             let mut newer = Vec::new();
@@ -220,7 +238,7 @@ impl Opened {
             let mut newer = newer.into_iter();
             self.column(group, OFFSET_COLUMN, |offset| {
                 if newer.next() == Some(true) {
-                    lowest = Some(lowest.map_or(offset, |lowest: i64| lowest.min(offset)));
+                    take(offset);
                 }
             })?;
         }
@@ -228,9 +246,13 @@ impl Opened {
     }
 
     /// The offsets of all rows as runs without a gap, in order. Holds the offsets of one row group.
-    pub fn offset_runs(&self) -> Result<Vec<(i64, i64)>, String> {
+    pub fn offset_runs(&self, is_checked: bool) -> Result<Vec<(i64, i64)>, String> {
         let mut runs: Vec<(i64, i64)> = Vec::new();
         for group in 0..self.metadata().num_row_groups() {
+            if is_checked && self.is_damaged(group)? {
+                runs.extend(self.extents(OFFSET_COLUMN)?[group].map(|(first, last)| (first, last.saturating_add(1))));
+                continue;
+            }
             let mut offsets = Vec::new();
             self.column(group, OFFSET_COLUMN, |offset| offsets.push((offset, offset.saturating_add(1))))?;
             offsets.sort_unstable();

@@ -78,24 +78,25 @@ pub fn describe(source: Source, layout: &Layout, uri: &str) -> Result<DataFile, 
     guarded(|| Opened::open(source, layout)?.describe(uri)).map_err(|why| ColumnsError::file(&name, why))
 }
 
-/// The lowest offset of a row that came after `ts_us` (microseconds); none if there is no such row. Only stamps and
-/// offsets are read, and only of row groups that may have one.
+/// The lowest offset of a row that came after `ts_us` (microseconds); none if there is no such row. Only row groups with rows from
+/// before and after are read. Of one that does not have its checksum all rows count as later.
 ///
 /// # Errors
-/// [`ColumnsError::File`] if it is damaged.
+/// [`ColumnsError::File`] if it cannot be read.
 pub fn first_offset_after(source: Source, layout: &Layout, ts_us: i64) -> Result<Option<i64>, ColumnsError> {
     let name = source.name().to_owned();
     let found = guarded(|| Opened::open(source, layout)?.first_offset_after(ts_us));
     found.map_err(|why| ColumnsError::file(&name, why))
 }
 
-/// The offsets of all rows of a file, as runs `[start, end)` without a gap, in order. Nothing else of it is read.
+/// The offsets of all rows of a file, as runs `[start, end)` without a gap, in order. Nothing else of it is read, unless it
+/// `is_checked`: then a row group that does not have its checksum counts as one run.
 ///
 /// # Errors
-/// [`ColumnsError::File`] if it is damaged.
-pub fn offset_runs(source: Source, layout: &Layout) -> Result<Vec<(i64, i64)>, ColumnsError> {
+/// [`ColumnsError::File`] if it cannot be read.
+pub fn offset_runs(source: Source, layout: &Layout, is_checked: bool) -> Result<Vec<(i64, i64)>, ColumnsError> {
     let name = source.name().to_owned();
-    guarded(|| Opened::open(source, layout)?.offset_runs()).map_err(|why| ColumnsError::file(&name, why))
+    guarded(|| Opened::open(source, layout)?.offset_runs(is_checked)).map_err(|why| ColumnsError::file(&name, why))
 }
 
 impl FileRows {

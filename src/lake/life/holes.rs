@@ -9,7 +9,8 @@ use crate::lake::store::Store;
 use crate::stream::holes::Hole;
 
 /// All holes below `until`: the `known` ones, and every other offset from `from` on that is in none of `files`. A file is
-/// read, and only for its offsets, if it has fewer rows than offsets.
+/// read, and only for its offsets, if it has fewer rows than offsets. A hole is for ever, so where that would make a new one all
+/// of the file is read, for its checksums.
 pub(super) async fn holes(
     store: &Store,
     layout: &Layout,
@@ -23,11 +24,27 @@ pub(super) async fn holes(
             rows.push((file.start, file.end));
             continue;
         }
-        let (source, layout, uri) = (open(store, file)?, layout.clone(), file.uri.clone());
-        let runs = tokio::task::spawn_blocking(move || offset_runs(source, &layout)).await;
-        rows.extend(runs.map_err(|error| LifeError::Moving { stream: uri, why: error.to_string() })??);
+        let later = &known[known.partition_point(|hole| hole.end <= file.start)..];
+        let inside = &later[..later.partition_point(|hole| hole.first < file.end)];
+        let is_explained = |runs: Vec<_>| complete(inside.to_vec(), &runs, file.start, file.end).len() == inside.len();
+        if runs_of(store, layout, file, false).await.is_ok_and(is_explained) {
+            rows.push((file.start, file.end));
+        } else {
+            rows.extend(runs_of(store, layout, file, true).await?);
+        }
     }
     Ok(complete(known, &rows, from, until))
+}
+
+async fn runs_of(
+    store: &Store,
+    layout: &Layout,
+    file: &DataFile,
+    is_checked: bool,
+) -> Result<Vec<(i64, i64)>, LifeError> {
+    let (source, layout) = (open(store, file)?, layout.clone());
+    let runs = tokio::task::spawn_blocking(move || offset_runs(source, &layout, is_checked)).await;
+    Ok(runs.map_err(|error| LifeError::Moving { stream: file.uri.clone(), why: error.to_string() })??)
 }
 
 /// The known holes below `until`, and between them those offsets from `from` on that are not in `rows` either.
@@ -54,6 +71,38 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::lake::columns::{FileName, Sealer, WriteOptions};
+    use crate::lake::store::local_uri;
+    use crate::schema::Schema;
+
+    #[tokio::test]
+    async fn no_bit_of_a_file_makes_a_hole_of_a_row() {
+        let schema = Schema::compile_text(r#"{"type":"object","properties":{"n":{"type":["integer","null"]}}}"#, true);
+        let (layout, store) = (Layout::new(&schema.expect("a schema")).expect("a layout"), Store::default());
+        let directory = tempfile::tempdir().expect("a directory");
+        let mut sealer = Sealer::create(&layout, directory.path(), &WriteOptions::new(&[])).expect("created");
+        for offset in (1..30).filter(|offset| offset % 10 != 0) {
+            sealer.push(offset, 0, br#"{"n":null}"#).expect("taken");
+        }
+        let file = sealer.finish_named(FileName::Extent).expect("written");
+        let hole = |first, marker| Hole { first, end: first + 1, marker };
+        let erased = vec![hole(10, Some(99)), hole(20, Some(99))];
+        let found = holes(&store, &layout, erased[..1].to_vec(), std::slice::from_ref(&file), (1, 30)).await;
+        assert_eq!(found.expect("read"), [erased[0], hole(20, None)]);
+        let original = std::fs::read(file.uri.trim_start_matches("file://")).expect("read");
+        // The offsets come first, behind four magic bytes.
+        for place in 4..4 + file.columns[0].size_bytes as usize {
+            let (mut bytes, path) = (original.clone(), directory.path().join(place.to_string()));
+            bytes[place] ^= 1 << (place % 8);
+            std::fs::write(&path, bytes).expect("written");
+            let damaged = [DataFile { uri: local_uri(&path), ..file.clone() }];
+            assert_eq!(
+                holes(&store, &layout, erased.clone(), &damaged, (1, 30)).await.expect("read"),
+                erased,
+                "{place}"
+            );
+        }
+    }
 
     proptest! {
         #[test]

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::support::{assert_same, canonical, path, read, read_file, schema, seal, stored, without_footer_sum};
 use crate::lake::columns::rows::Rows;
-use crate::lake::columns::{FileRows, Layout, Source, WriteOptions, describe, merge, omit};
+use crate::lake::columns::{FileRows, Layout, Source, WriteOptions, describe, first_offset_after, merge, omit};
 
 #[test]
 fn a_thousand_columns() {
@@ -147,6 +147,23 @@ fn no_bit_of_a_page_changes_unnoticed() {
         bytes[place as usize] ^= 1 << (place % 8);
         let error = is_read(Source::memory("a file", Bytes::from(bytes))).expect_err("damaged").to_string();
         assert!(error.contains("a file") && error.contains("checksum"), "byte {place}: {error}");
+    }
+}
+
+#[test]
+fn no_bit_of_a_page_makes_a_young_row_count_as_old() {
+    let (layout, original) = any_file();
+    let cutoff_us = stored(151, [""])[0].1;
+    let floor = |bytes: Vec<u8>| first_offset_after(Source::memory("a file", bytes.into()), &layout, cutoff_us);
+    assert_eq!(floor(original.clone()).expect("read"), Some(153));
+    let footer = parquet::file::metadata::ParquetMetaDataReader::new().parse_and_finish(&Bytes::from(original.clone()));
+    let footer = footer.expect("a footer");
+    let chunks = footer.row_groups().iter().flat_map(|group| [group.column(0), group.column(group.num_columns() - 1)]);
+    for place in chunks.map(|chunk| chunk.byte_range()).flat_map(|(start, length)| start..start + length) {
+        let mut bytes = original.clone();
+        bytes[place as usize] ^= 1 << (place % 8);
+        let found = floor(bytes).expect("retention goes on");
+        assert!(found.is_some_and(|floor| floor <= 153), "byte {place}: {found:?}");
     }
 }
 
