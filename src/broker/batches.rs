@@ -231,17 +231,18 @@ impl Directory for Streams {
     fn clear(&self, deleted: &Deleted) -> Result<(), ApiError> {
         let claim = self.claim_for_request(&deleted.name)?;
         let is_recorded = self.record(&deleted.name).map_err(|error| failed(&error))?.is_some();
-        let catalog = self.lake().catalog();
-        remains::clear_the_way(self.root(), catalog, &deleted.name, [deleted], is_recorded)
-            .map_err(|error| failed(&error))?;
+        remains::move_away(self.root(), deleted, is_recorded).map_err(|error| failed(&error))?;
         drop(claim);
         let trash = remains::trash(self.root(), deleted);
         let gone = Gone { stream: &deleted.name, stream_id: &deleted.stream_id, home: &trash, root: self.root() };
         let published = self.lake().block_on(delete_published(self.lake().store(), &gone));
         published.map_err(|error| ApiError::unavailable(error.to_string()))?;
         remains::remove(&trash, &deleted.name).map_err(|error| ApiError::unavailable(error.to_string()))?;
-        // It had the least and the greatest values of every file.
-        let is_wiped = catalog.wipe_log().map_err(|error| ApiError::unavailable(error.to_string()))?;
+        // The catalog has the least and the greatest values of every file. It comes last: on a full disk it needs the room of the files.
+        let claim = self.claim_for_request(&deleted.name)?;
+        self.clear_the_way(&deleted.name).map_err(|error| failed(&error))?;
+        drop(claim);
+        let is_wiped = self.lake().catalog().wipe_log().map_err(|error| ApiError::unavailable(error.to_string()))?;
         if is_wiped { Ok(()) } else { Err(ApiError::unavailable("another process reads lake.db")) }
     }
 }

@@ -107,7 +107,7 @@ pub(super) fn tell_unrecorded(journal: &Journal, deletions: &[Deleted]) {
 ///
 /// # Errors
 /// When the disk refuses.
-fn move_away(root: &Path, deleted: &Deleted, is_recorded: bool) -> Result<(), BrokerError> {
+pub(super) fn move_away(root: &Path, deleted: &Deleted, is_recorded: bool) -> Result<(), BrokerError> {
     let (name, trash) = (&deleted.name, trash(root, deleted));
     let is_its_own = match Documents::read_home(root, name) {
         Ok(Some(current)) => current.document.stream_id == deleted.stream_id,

@@ -11,7 +11,8 @@ import time
 import unittest
 from pathlib import Path
 
-from broker import A, PATIENCE_S, Broker, Case, eventually, rows, stream
+from broker import A, PATIENCE_S, Broker, Case, eventually, http, rows, stream
+from test_causes import comes_to
 
 
 @contextlib.contextmanager
@@ -55,6 +56,12 @@ def fill(disk: Path, leave: int) -> Path:
                 remaining -= out.write(b"\0" * min(remaining, 65_536))
     assert ballast.stat().st_size > 4 << 20, "nothing to free later"
     return ballast
+
+
+async def fill_all(disk: Path, broker: Broker) -> None:
+    """Leaves the broker only the room that it keeps for its write-ahead log."""
+    await eventually(lambda: (broker.root / "journal.db-wal").stat().st_size >= 20 << 20, "the whole log")
+    fill(disk, leave=0)
 
 
 class Full(Case):
@@ -123,6 +130,20 @@ class Full(Case):
                 await self.check(broker, "r", acked)
                 await self.check(broker, "x", marked)
 
+    async def test_the_deletion_of_a_stream_makes_room(self):
+        with small_disk(64) as disk:
+            broker = Broker(root=disk / "root")
+            broker.config["maintenance"] = {"flush_every": 0.1, "seal_every": 0.02, "publish_every": 0.05}
+            async with broker:
+                await http(broker.port, "POST", "/v1/streams", body=b'{"name":"h"}')
+                entries = json.dumps({"entries": [{"text": os.urandom(5000).hex()} for _ in range(200)]}).encode()
+                await http(broker.port, "POST", "/v1/streams/h/entries", body=entries)
+                await comes_to(broker, "stream_published_end_offset", lambda end: end > 200)
+                self.assertTrue(list(broker.root.rglob("*.parquet")))
+                await fill_all(disk, broker)
+                self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/h")).code, 202)
+                await eventually(lambda: not any(name.endswith(".parquet") for *_, names in os.walk(disk) for name in names), "its files")
+
     async def test_killed_with_a_full_disk(self):
         """kill -9 with no room left: the next start serves what was acked."""
         with small_disk(64) as disk:
@@ -143,8 +164,7 @@ class Full(Case):
     async def test_a_disk_without_a_free_byte_is_started_on_and_no_failed_row_comes_back(self):
         with small_disk(64) as disk:
             async with Broker(*self.STREAMS, root=disk / "root") as broker:
-                await eventually(lambda: (broker.root / "journal.db-wal").stat().st_size >= 20 << 20, "the whole log")
-                fill(disk, leave=0)
+                await fill_all(disk, broker)
                 acked, _ = await self.until_failed(broker, "?publish", "r")
                 while more := (await broker.publish("r", rows(0, 1)))[0].get("ok"):
                     acked += more

@@ -50,7 +50,12 @@ pub fn vacate(root: &Path, stream: &str, trash: &Path) -> io::Result<()> {
     if all(Kind::Foreign).count() == entries.len() && !complete.exists() {
         return Ok(());
     }
-    make_directory(trash)?;
+    let remove_logs = || all(Kind::Log).try_for_each(|log| remove(log));
+    match make_directory(trash) {
+        // A deletion is how room is made.
+        Err(error) if error.kind() == ErrorKind::StorageFull => remove_logs().and_then(|()| make_directory(trash))?,
+        made => made?,
+    }
     if let Some(other) = all(Kind::Foreign).next() {
         tracing::warn!(stream, first = %other.display(), "the directory of a deleted stream stays, with what is not the stream's");
     } else if !home.is_symlink() && !complete.exists() {
@@ -60,7 +65,7 @@ pub fn vacate(root: &Path, stream: &str, trash: &Path) -> io::Result<()> {
             moved => return moved.and_then(|()| sync_directory(trash)).and_then(|()| sync_directory(root)),
         }
     }
-    all(Kind::Log).try_for_each(|log| remove(log))?;
+    remove_logs()?;
     if !complete.exists() {
         remove(&partial)?;
         copy(all(Kind::Documents).cloned().collect(), &partial)?;
