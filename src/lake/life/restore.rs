@@ -216,7 +216,9 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
 /// whatever the clock of this machine says.
 pub(super) fn last_stamp(document: &Document, files: &[DataFile], erasures: &[Erasure]) -> Option<i64> {
     let finished = document.sealed_logs.iter().filter_map(|log| log.end_ts);
-    finished.chain(files.iter().map(|file| file.ts_us.1)).chain(erasures.iter().map(|erasure| erasure.ts_us)).max()
+    let all = finished.chain(files.iter().map(|file| file.ts_us.1)).chain(erasures.iter().map(|erasure| erasure.ts_us));
+    // Which stands for a stamp that the table of another writer does not tell.
+    all.filter(|ts_us| *ts_us != i64::MAX).max()
 }
 
 /// The data root that has written the stream so far, if it is on this machine. Nothing is taken from one that somebody uses.

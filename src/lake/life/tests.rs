@@ -342,6 +342,14 @@ fn stamps_do_not_fall_where_a_stream_comes_back_on_a_machine_whose_clock_is_behi
 }
 
 #[test]
+fn a_stamp_that_is_not_known_is_not_the_last() {
+    let (_dir, path) = made();
+    let mut document = open(&path).document("r").expect("read").expect("there").document;
+    document.sealed_logs = [7, i64::MAX].map(|end_ts| document.live_log.clone().seal(1, None, Some(end_ts))).into();
+    assert_eq!(restore::last_stamp(&document, &[], &[]), Some(7));
+}
+
+#[test]
 fn a_stream_comes_back_from_its_table_alone_unless_that_is_finished() {
     for is_migrated in [false, true] {
         let (dir, path, record) = declared();
