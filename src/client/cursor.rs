@@ -159,13 +159,17 @@ impl Cursor {
     }
 }
 
-/// Waits until the name of a file is on disk, unless its directory may be written and not read: that cannot be synced.
+/// Waits until the name of a file is on disk, unless its directory cannot be synced: one that may be written and not read, or
+/// one of a file system that has no such call.
 ///
 /// # Errors
 /// When the file system refuses.
 pub fn sync_name(path: &Path) -> io::Result<()> {
     let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
-    File::open(directory.unwrap_or(Path::new("."))).map_or(Ok(()), |directory| directory.sync_all())
+    match File::open(directory.unwrap_or(Path::new("."))).map_or(Ok(()), |directory| directory.sync_all()) {
+        Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => Ok(()),
+        synced => synced,
+    }
 }
 
 /// The text of a small file without the space around it; `None` when there is no such file.

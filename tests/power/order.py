@@ -4,6 +4,8 @@ On ext4 and XFS a sync of almost anything takes earlier changes of names along, 
 of a directory is missing. Here bytes last once their file is synced, names once their directory is, and nothing else lasts.
 """
 
+import codecs
+import os
 import re
 import shutil
 import subprocess
@@ -19,11 +21,17 @@ UNFINISHED = " <unfinished ...>"
 PATH = re.compile(r'(?:\d+|AT_FDCWD)<([^>]*)>(?:, "([^"]*)")?|"([^"]*)"')
 #: Files that may be anything after a loss of power.
 FLEETING = re.compile(r".*(\.tmp|\.new|[./]lock|-shm|-journal|/journal.ends)")
+#: The command stays the child of its caller. Not every architecture has all calls.
+STRACE = "strace -D -f --seccomp-bpf -y -s 8 -e".split() + ["trace=?" + ",?".join(WRITES + MAKES + DELETES + MOVES + LINKS + SYNCS)]
 
 
 @cache
 def can_trace() -> bool:
-    return bool(shutil.which("strace")) and subprocess.run(["strace", "true"], capture_output=True).returncode == 0
+    return bool(shutil.which("strace")) and subprocess.run([*STRACE, "true"], capture_output=True).returncode == 0
+
+
+def path_of(*escaped: str) -> Path:
+    return Path(*(os.fsdecode(codecs.escape_decode(part)[0]) for part in escaped))
 
 
 class Trace:
@@ -36,10 +44,7 @@ class Trace:
     def __init__(self, top: Path, file: Path, in_sequence: bool):
         if not can_trace():
             raise unittest.SkipTest("needs strace")
-        # Not every architecture has all of them.
-        calls = ",".join(f"?{call}" for call in WRITES + MAKES + DELETES + MOVES + LINKS + SYNCS)
-        # The command stays the child of its caller.
-        self.prefix = ["strace", "-D", "-f", "--seccomp-bpf", "-y", "-s", "8", "-e", f"trace={calls}", "-o", file]
+        self.prefix = [*STRACE, "-o", file]
         file.write_text("")
         self.top, self.file, self.in_sequence, self.lines = top, file, in_sequence, 0
         self.there, self.contents, self.names = set(top.rglob("*")), set(), set()
@@ -70,7 +75,7 @@ class Trace:
 
     def _take(self, call: str, arguments: str) -> None:
         is_of_bytes = call in WRITES + SYNCS
-        paths = [Path(at, name or alone) for at, name, alone in PATH.findall(arguments.split('"')[0] if is_of_bytes else arguments)]
+        paths = [path_of(at, name or alone) for at, name, alone in PATH.findall(arguments.split('"')[0] if is_of_bytes else arguments)]
         source, path = paths[0], paths[0 if call == "sendfile" else -1]
         if not path.is_relative_to(self.top):
             if '"step "' in arguments:

@@ -15,7 +15,7 @@ from pathlib import Path
 import s3
 from api import Api, until
 from broker import A, row
-from order import Trace
+from order import STRACE, Trace
 from served import BINARY, EAGER, PATIENCE, Served
 from test_mover import s3_env, s3_head
 
@@ -104,6 +104,10 @@ class Commands(Traced):
             uri = f"ws://127.0.0.1:{broker.port}/t"
             self.command("publish", uri, self.file("rows", '{}\n{"id":1}\n'), "--publisher", "p", "--refused", self.top / "refused", code=1)
             self.command("subscribe", uri, "--offset", 1, "--limit", 1, "--cursor", self.top / "cursor", stdout=printed)
+            # Some file systems cannot sync a directory.
+            refusing = [*STRACE, "-o", os.devnull, "-e", "inject=fsync:error=EINVAL", BINARY]
+            for words in ("publish", uri, "--refused", "other"), ("subscribe", uri, "--limit", "1", "--cursor", "cursor"):
+                subprocess.run([*refusing, *words], input=b'{"id":2}\n', cwd=self.top, capture_output=True, timeout=PATIENCE, check=True)
 
 
 class Broker(Traced):
