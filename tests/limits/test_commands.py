@@ -46,6 +46,13 @@ def lines(count: int) -> bytes:
     return "".join(row(i) + "\n" for i in range(count)).encode()
 
 
+def status_of(broker: Broker, method: str, path: str, body: str, **how) -> int:
+    """A call that holds the event loop up, and with it what a proxy is about to pass on."""
+    with closing(HTTPConnection("127.0.0.1", broker.port, timeout=PATIENCE_S)) as api:
+        api.request(method, path, body, **how)
+        return api.getresponse().status
+
+
 @contextmanager
 def unable_to_store(broker: Broker):
     before = resource.prlimit(broker.process.pid, resource.RLIMIT_FSIZE)
@@ -182,9 +189,8 @@ class Subscribe(Commands):
 
     async def test_a_filter_gives_each_match_once_through_an_empty_page_rows_that_come_meanwhile_and_a_lost_connection(self):
         def insert(*names: str) -> None:
-            with closing(HTTPConnection("127.0.0.1", broker.port, timeout=PATIENCE_S)) as api:
-                api.request("POST", "/v1/streams/r/entries", '{"entries":[%s]}' % ",".join(row(0, name) for name in names))
-                self.assertEqual(api.getresponse().status, 200)
+            body = '{"entries":[%s]}' % ",".join(row(0, name) for name in names)
+            self.assertEqual(status_of(broker, "POST", "/v1/streams/r/entries", body), 200)
 
         def meddle(data, is_answer):
             if not is_answer and b"/entries?" in data and b"&offset=" in data:
@@ -264,9 +270,8 @@ class Remote(Commands):
 
         def declare(name):
             headers = {"If-None-Match": "*", "Idempotency-Key": name, "Content-Type": "application/json"}
-            with closing(HTTPConnection("127.0.0.1", broker.port, timeout=PATIENCE_S)) as api:
-                api.request("PUT", f"/control/v1/streams/{name}", json.dumps({"schema": A, "storage_profile": "local", "initialization": "create_if_absent"}), headers)
-                return api.getresponse().status
+            body = json.dumps({"schema": A, "storage_profile": "local", "initialization": "create_if_absent"})
+            return status_of(broker, "PUT", f"/control/v1/streams/{name}", body, headers=headers)
 
         def meddle(data, is_answer):
             if late and not is_answer and b"&cursor=" in data:

@@ -6,7 +6,7 @@ use rusqlite::Connection;
 
 use super::fault::{Call, arm};
 use super::support::{Event, Rig, errand, ok, rows, settings, spec};
-use crate::journal::{Append, Errand, Insert, JOURNAL_FILE, Job, Keyed, Operation, Outcome, open};
+use crate::journal::{Append, Insert, JOURNAL_FILE, Job, Keyed, Operation, Outcome, open};
 
 fn insert(rig: &Rig, token: u64, key: Option<(&str, u8)>, count: usize, validator_version: u64) {
     rig.send(Job::Append(request(rig, token, key, count, validator_version)));
@@ -74,8 +74,7 @@ fn a_key_counts_for_its_own_stream_only() {
     // Each stream gets as many rows as its number, which tells the receipts apart.
     let together = |streams: &[u32]| {
         // Keeps the writer until all are queued, for one transaction.
-        let (go, wait) = std::sync::mpsc::channel::<()>();
-        rig.send(Job::Errand(Errand::new(move |_| wait.recv().unwrap_or_default())));
+        let go = rig.hold();
         for &stream in streams {
             let append = request(&rig, 0, Some(("k", 1)), stream as usize, 0);
             rig.send(Job::Append(Append { stream, service: rig.service(stream), ..append }));
@@ -96,8 +95,7 @@ fn a_key_belongs_to_nobody_when_its_transaction_fails() {
     insert(&rig, 1, Some(("old", 1)), 1, 0);
     rig.outcomes(1);
     // Keeps the writer until all are queued, for one transaction.
-    let (go, wait) = std::sync::mpsc::channel::<()>();
-    rig.send(Job::Errand(Errand::new(move |_| wait.recv().unwrap_or_default())));
+    let go = rig.hold();
     insert(&rig, 2, Some(("new", 1)), 1, 0);
     insert(&rig, 3, Some(("new", 2)), 1, 0);
     insert(&rig, 4, Some(("old", 2)), 1, 0);

@@ -7,7 +7,7 @@ use crossbeam_channel::{bounded, unbounded};
 
 use super::support::{Event, PATIENCE, Rig, request, settings, spec, texts};
 use crate::journal::reader::Page;
-use crate::journal::{Errand, Job, JournalSettings, open};
+use crate::journal::{JournalSettings, open};
 use crate::stream::replay::{NotReplayable, Requested, Resolution, ResolveRequest};
 
 /// Publishes some hundred rows in frames of many sizes and returns the bytes that went out live.
@@ -194,8 +194,7 @@ fn the_checksum_of_a_batch_is_the_documented_one_and_covers_its_stamps() {
     let dir = tempfile::tempdir().expect("a directory");
     let rig = Rig::start(dir.path(), &[spec("a")]);
     // Keeps the writer until both are queued, for one batch.
-    let (go, wait) = bounded::<()>(0);
-    rig.send(Job::Errand(Errand::new(move |_| wait.recv().unwrap_or_default())));
+    let go = rig.hold();
     rig.append(1, 0, 1_795_979_200_460_601, &[r#"{"x":7}"#, r#"{"x":8}"#]);
     rig.append(1, 0, 1_795_979_200_460_613, &[r#"{"x":9}"#]);
     drop(go);

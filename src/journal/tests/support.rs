@@ -155,6 +155,13 @@ impl Rig {
         self.counters.get(stream as usize - 1).map_or(0, |counters| counters.service)
     }
 
+    /// Keeps the writer from what is sent next until the result is dropped.
+    pub fn hold(&self) -> std::sync::mpsc::Sender<()> {
+        let (go, wait) = std::sync::mpsc::channel();
+        self.send(Job::Errand(Errand::new(move |_| wait.recv().unwrap_or_default())));
+        go
+    }
+
     pub fn send(&self, job: Job) {
         if let Job::Append(append) = &job {
             self.telemetry.writer.queued_bytes.fetch_add(append.rows.body.len() as i64, Relaxed);
