@@ -9,7 +9,7 @@ import unittest
 from pathlib import Path
 
 import streamcast as sc
-from websockets.exceptions import InvalidMessage
+from websockets.exceptions import ConnectionClosed, InvalidMessage
 
 from broker import A, Broker, Case, stream
 
@@ -76,14 +76,25 @@ class Kills(Case):
         await supervised(session)
         await store.close()
 
-    async def inbox(self, name: str, want: int) -> list[tuple[int, dict]]:
+    async def store_at_earliest(self, name: str) -> sc.SqliteStore:
+        """A store with the position of the subscriber `name`, which may be given once only."""
         store = await sc.SqliteStore.open(self.path(f"{name}.db"))
+        async with sc.inbox(self.broker.uri("x"), subscriber=name, store=store, offset=sc.EARLIEST):
+            return store
+
+    async def inbox(self, name: str, store: sc.SqliteStore, want: int) -> list[tuple[int, dict]]:
         got: list[tuple[int, dict]] = []
 
         async def session() -> None:
-            # A position that is in the store may not be given again.
-            start = {} if got else {"offset": sc.EARLIEST}
-            async with sc.inbox(self.broker.uri("x"), subscriber=name, store=store, **start, **RETRY) as box:
+            async with contextlib.AsyncExitStack() as stack:
+                box = None
+                while box is None:
+                    # An inbox connects again only once it is open.
+                    try:
+                        opening = sc.inbox(self.broker.uri("x"), subscriber=name, store=store, **RETRY)
+                        box = await stack.enter_async_context(opening)
+                    except (OSError, ConnectionClosed):
+                        await asyncio.sleep(0.05)
                 while len(got) < want:
                     offset, _, value, _ = await box.recv()
                     await box.commit()
@@ -95,8 +106,9 @@ class Kills(Case):
         return got
 
     async def test_outboxes_and_inboxes_exactly_once(self):
+        stores = {name: await self.store_at_earliest(name) for name in ("reader0", "reader1")}
         writers = [asyncio.create_task(self.outbox(who)) for who in range(3)]
-        readers = [asyncio.create_task(self.inbox(f"reader{k}", 3 * ROWS)) for k in range(2)]
+        readers = [asyncio.create_task(self.inbox(name, store, 3 * ROWS)) for name, store in stores.items()]
         await self.storm()
         await asyncio.gather(*writers)
         log = await self.broker.log_of("x")
