@@ -19,16 +19,13 @@ answers after `seconds`, `hold` keeps it from the server until `heal`, whether t
 after it has answered 500. `mismatch` answers 412, `unknown` 501. A deletion is a POST.
 """
 
-import contextlib
 import http.client
 import http.server
 import json
 import os
-import random
 import re
 import shutil
 import signal
-import socket
 import ssl
 import subprocess
 import sys
@@ -38,27 +35,14 @@ import time
 from pathlib import Path
 from urllib.parse import urlsplit
 
-sys.path.append(str(Path(__file__).parent))
+sys.path += [str(Path(__file__).parent), str(Path(__file__).resolve().parents[1] / "conformance")]
 from conda import programs  # noqa: E402
+from harness.server import free_port  # noqa: E402
 
 ACCESS_KEY = "testkey"
 SECRET_KEY = "testsecret"
 START_SECONDS = 60
 VERSION = "4.18"
-
-#: A socket named after each port that this process has chosen, so that no other that chooses meanwhile takes the same.
-_chosen: list[socket.socket] = []
-
-
-def free_ports(count: int) -> list[int]:
-    """Below those that Linux gives out by itself: other tests would get one of these before the server has it, or during an outage."""
-    ports: set[int] = set()
-    while len(ports) < count:
-        port = random.SystemRandom().randrange(10_000, 32_000)
-        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
-            _chosen.append(socket.create_server(f"\0streamcast-test-port-{port}", family=socket.AF_UNIX))
-            ports.add(port)
-    return list(ports)
 
 
 class Server:
@@ -68,7 +52,7 @@ class Server:
         self.directory = None
         self.buckets = buckets or ("bucket",)
         self.process = None
-        self.ports = free_ports(9)
+        self.ports = [free_port() for _ in range(9)]
         self.endpoint = f"http://127.0.0.1:{self.ports[0]}"
 
     def _prepare(self) -> None:

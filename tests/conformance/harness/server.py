@@ -1,9 +1,11 @@
 """Starting, stopping and killing the server under test through its adapter."""
 
 import asyncio
+import contextlib
 import ctypes
 import json
 import os
+import random
 import signal
 import socket
 import subprocess
@@ -12,6 +14,10 @@ import time
 from pathlib import Path
 
 UNSUPPORTED = 64
+
+#: A socket named after each of the last ports that this process has chosen, so that no other that chooses meanwhile takes the same.
+_chosen: list[socket.socket] = []
+MAX_CHOSEN = 200
 
 
 class Unsupported(Exception):
@@ -62,9 +68,14 @@ def spawn(command: list[str], log: Path) -> subprocess.Popen:
 
 
 def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return probe.getsockname()[1]
+    """Below those that Linux gives out by itself: other tests would get one of these before the server has it, or while it is down."""
+    if len(_chosen) >= MAX_CHOSEN:
+        _chosen.pop(0).close()
+    while True:
+        port = random.SystemRandom().randrange(10_000, 32_000)
+        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
+            _chosen.append(socket.create_server(f"\0streamcast-test-port-{port}", family=socket.AF_UNIX))
+            return port
 
 
 class Server:
