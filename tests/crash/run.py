@@ -153,7 +153,7 @@ class Storm:
         stop = asyncio.Event()
         publishers = [a for a in self.actors if isinstance(a, Publisher)]
         tasks = [asyncio.create_task(actor.run(self.server.port, stop)) for actor in self.actors]
-        await asyncio.sleep(0.3)
+        await self.at_work(publishers)
         stop.set()
         await asyncio.wait(tasks[: len(publishers)], timeout=PATIENCE_S)
         await self.delivered()
@@ -171,12 +171,25 @@ class Storm:
         if status not in (0, -signal.SIGTERM):
             raise SystemExit(f"exit status {status} after SIGTERM")
 
+    async def at_work(self, publishers: list[Publisher]) -> None:
+        """Some load, until every publisher has sent a new row, every subscriber has a row, and those that are owed all a new one."""
+        sent, deadline = [publisher.sent for publisher in publishers], time.monotonic() + PATIENCE_S
+        await asyncio.sleep(0.3)
+        while time.monotonic() < deadline and not (
+            all(publisher.sent > before for publisher, before in zip(publishers, sent))
+            and all(actor.last for actor in self.actors if isinstance(actor, Subscriber))
+            and all(actor.last >= actor.stream.next for actor in self.owed())
+        ):
+            await asyncio.sleep(0.025)
+
+    def owed(self) -> list[Subscriber]:
+        return [a for a in self.actors if isinstance(a, Subscriber) and a.who is None and not a.slow]
+
     async def delivered(self) -> None:
         """Every subscriber that asked for all rows and reads in time has them without another crash."""
-        owed = [a for a in self.actors if isinstance(a, Subscriber) and a.who is None and not a.slow]
         deadline = time.monotonic() + PATIENCE_S
         while True:
-            behind = [a for a in owed if a.last < max((ack[0] for ack in a.stream.acks), default=0)]
+            behind = [a for a in self.owed() if a.last < max((ack[0] for ack in a.stream.acks), default=0)]
             if not behind or time.monotonic() > deadline:
                 break
             await asyncio.sleep(0.025)

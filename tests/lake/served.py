@@ -6,8 +6,8 @@ import os
 import re
 import shutil
 import signal
-import socket
 import subprocess
+import sys
 import tempfile
 import time
 import urllib.request
@@ -16,6 +16,10 @@ from pathlib import Path
 import websockets
 
 REPOSITORY = Path(__file__).resolve().parents[2]
+sys.path.append(str(REPOSITORY / "tests" / "conformance"))
+
+from harness.server import free_port  # noqa: E402
+
 BINARY = os.environ.get("STREAMCAST_BIN", str(REPOSITORY / "target/release/streamcast-uring"))
 EAGER = "flush_every_s = 0.4, seal_every_s = 0.05, publish_every_s = 0.1, compact_every_s = 0.1, clean_every_s = 0.2, " \
         "target_seal_rows = 500, compact_min_files = 3"
@@ -28,8 +32,7 @@ class Served:
     def __init__(self, lake: str = EAGER, head: str = "", stream: str = "", env: dict | None = None, root: Path | None = None):
         self.home = Path(tempfile.mkdtemp(prefix="lake-"))
         self.root = root or self.home / "root"
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            self.port = free.getsockname()[1]
+        self.port = free_port()
         self.config = self.home / "streamcast.toml"
         self.config.write_text(f"""listen = "127.0.0.1:{self.port}"
 root = "{root or "root"}"
@@ -136,16 +139,26 @@ max_replay = "unbounded"
 
 
 def offsets_of(table, properties: dict | None = None) -> list[int]:
-    from pyiceberg.io import load_file_io
+    """As PyIceberg finds them. A reader that is slower than the retention of snapshots has to begin again with the next one."""
     from pyiceberg.table import StaticTable
 
-    hint = f"{table}/metadata/version-hint.text"
-    source = load_file_io(properties or {}, str(table)).new_input(hint)
+    stem = version_of(table, properties or {})
+    while stem is not None:
+        try:
+            state = StaticTable.from_metadata(f"{table}/metadata/{stem}.metadata.json", properties or {})
+            return sorted(state.scan(selected_fields=("litelink_offset",)).to_arrow().column("litelink_offset").to_pylist())
+        except FileNotFoundError:
+            read, stem = stem, version_of(table, properties or {})
+            if stem == read:
+                raise
+    return []
+
+
+def version_of(table, properties: dict) -> str | None:
+    from pyiceberg.io import load_file_io
+
+    source = load_file_io(properties, str(table)).new_input(f"{table}/metadata/version-hint.text")
     if not source.exists():
-        return []
+        return None
     with source.open() as file:
-        stem = file.read().decode().strip()
-    found = StaticTable.from_metadata(f"{table}/metadata/{stem}.metadata.json", properties or {}).scan(
-        selected_fields=("litelink_offset",)
-    )
-    return sorted(found.to_arrow().column("litelink_offset").to_pylist())
+        return file.read().decode().strip()

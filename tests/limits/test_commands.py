@@ -278,7 +278,7 @@ class Remote(Commands):
                 self.assertEqual(declare(late.pop()), 202)
             return data
 
-        async with Broker(registry={}) as broker, proxy(broker, meddle) as uri:
+        async with Broker(**{"registry.max_pending": len(names)}) as broker, proxy(broker, meddle) as uri:
             for name in names[1:]:
                 self.assertEqual(declare(name), 202)
             listed = await self.command("remote", "--broker", uri.replace("ws:", "http:").removesuffix("/r"), "streams")

@@ -142,14 +142,14 @@ class LateWriter(Late):
             self.assertEqual(json.loads(await successor.first()), {"ok": [1]})
             self.assertEqual([found["id"] for _, _, found in await broker.log_of("r")], [2])
 
-    async def queued(self, broker: Broker, figure: str, names: str, text: str, count: int) -> float:
+    async def queued(self, broker: Broker, figure: str, names: str, text: str, count: int, least: int = 1) -> float:
         """A figure of the queue when a publisher of each of these streams has sent more than gets in. Afterwards all is stored."""
         publishers = [(await broker.attach(name, "?publish"))[0] for name in names]
         with held(broker, "sc-writer"):
             for publisher in publishers:
                 publisher.transport.write(frame(TEXT, text.encode()) * count)
             # The shard takes a turn for each question, and has stopped reading when three of them change nothing.
-            seen = [await comes_to(broker, figure, bool)]
+            seen = [await comes_to(broker, figure, lambda found: found >= least)]
             while len(seen) < 4 or len(set(seen[-4:])) > 1:
                 seen.append((await broker.metrics())[figure])
         for publisher in publishers * count:
@@ -168,8 +168,9 @@ class LateWriter(Late):
     async def test_all_streams_together_have_max_inbound_bytes_queued_and_no_more(self):
         async with Broker(stream("r", A), stream("s", A), args=TWO_CORES, max_inbound_bytes=1 << 20) as broker:
             text = row(1, "x" * 20_000)
-            found = await self.queued(broker, "streamcast_queued_bytes", "rs", text, 50)
-            self.assertTrue((1 << 20) - len(text) <= found <= 1 << 20, found)
+            least = (1 << 20) - len(text)
+            found = await self.queued(broker, "streamcast_queued_bytes", "rs", text, 50, least)
+            self.assertTrue(least <= found <= 1 << 20, found)
 
     async def test_a_stop_that_waits_for_it_is_not_ready_and_answers_what_was_queued(self):
         async with Broker(stream("r", A), args=TWO_CORES, stop_timeout_s=4 * PATIENCE_S) as broker:
