@@ -1,11 +1,16 @@
 //! What is known of all streams, in memory: the declarations, their pending operations, and the last look at each.
 
 use std::collections::{BTreeMap, HashMap};
+use std::time::{Duration, Instant};
 
 use super::judge::Accepted;
 use super::record::{Observed, Operation, Record, State, Status, now_s};
 use super::runtime::Admission;
 use super::store::Loaded;
+
+/// How long an operation that has failed counts towards `max_pending`. It stays pending until it succeeds, which may be never:
+/// if it counted all that time, a few wrong declarations would keep every other stream from being changed.
+pub(super) const FAILURE_COUNTS: Duration = Duration::from_mins(1);
 
 /// The streams and what is pending of them.
 #[derive(Default)]
@@ -14,6 +19,8 @@ pub(super) struct Book {
     pub(super) observed: HashMap<String, Observed>,
     /// Pending operations by id.
     pub(super) pending: HashMap<String, Operation>,
+    /// When an operation of a stream has last failed, by the stream's name.
+    pub(super) failed_at: HashMap<String, Instant>,
     /// The number of the last accepted change of any stream.
     pub(super) collection: u64,
 }
@@ -41,10 +48,13 @@ impl Book {
         self.pending.get(record.pending.as_deref()?)
     }
 
-    /// Streams other than `name` with a pending operation.
+    /// Streams other than `name` with an operation that waits, runs, or has failed within [`FAILURE_COUNTS`].
     pub(super) fn others_pending(&self, name: &str) -> usize {
-        let of_name = self.records.get(name).is_some_and(|record| record.pending.is_some());
-        self.pending.len() - usize::from(of_name)
+        let counts = |operation: &&Operation| {
+            operation.status != Status::Failed
+                || self.failed_at.get(&operation.name).is_some_and(|at| at.elapsed() < FAILURE_COUNTS)
+        };
+        self.pending.values().filter(|operation| operation.name != name).filter(counts).count()
     }
 
     /// Takes an accepted change over. `children_ready` is what a stream that is new shows.
@@ -74,6 +84,9 @@ impl Book {
     pub(super) fn update(&mut self, record: Record, operation: Option<Operation>) {
         self.records.insert(record.name.clone(), record);
         if let Some(operation) = operation {
+            if operation.status == Status::Failed {
+                self.failed_at.insert(operation.name.clone(), Instant::now());
+            }
             match operation.status {
                 Status::Succeeded => {
                     self.pending.remove(&operation.id);

@@ -35,7 +35,7 @@ pub struct Known<'a> {
     pub pending: Option<&'a Operation>,
     /// What it was last seen to be.
     pub state: State,
-    /// Other streams with a pending operation.
+    /// Other streams with a pending operation, but for those that have failed long ago.
     pub others_pending: usize,
     /// How many may have one.
     pub max_pending: usize,

@@ -1,5 +1,6 @@
 //! Every refusal of wire.md section 11.4, checks 8 to 15, and that the earlier check comes first.
 
+use super::super::book::FAILURE_COUNTS;
 use super::super::judge::{Known, judge};
 use super::super::record::State;
 use super::super::{Call, Change, Fault, Kind, Receipt, Registry};
@@ -270,6 +271,44 @@ fn only_so_many_operations_wait() {
     assert_eq!(rig.create("d", ""), Err(Fault::OperationQueueFull));
     rig.work();
     assert_eq!(status(&rig.create("d", "")), 202);
+}
+
+#[test]
+fn operations_that_have_failed_keep_others_out_for_a_while_only() {
+    let rig = Rig::new();
+    for name in ["a", "b", "c"] {
+        rig.create(name, "").expect("created");
+        rig.work();
+        rig.fleet.state().failing.push(name.to_owned());
+        rig.desire(name, "serving", 1).expect("accepted");
+        assert_eq!(rig.settled(name).1, "error");
+    }
+    assert_eq!(rig.create("d", ""), Err(Fault::OperationQueueFull));
+    rig.registry.0.book().failed_at.values_mut().for_each(|at| *at -= FAILURE_COUNTS);
+    assert_eq!(rig.desire("a", "stopped", 2), Err(Fault::TransitionPending), "it is still to be done again");
+    // Then it counts again.
+    rig.desire("a", "serving", 2).expect("accepted");
+    let created = ["d", "e", "f"].map(|name| status(&rig.create(name, "")));
+    assert_eq!(created, [202, 202, 429]);
+}
+
+#[test]
+fn what_failed_is_brought_to_its_end_under_a_profile_that_has_changed_since() {
+    for redeclares in [false, true] {
+        let mut rig = Rig::new();
+        rig.create("a", "").expect("created");
+        rig.work();
+        rig.fleet.state().failing.push("a".to_owned());
+        rig.desire("a", "serving", 1).expect("accepted");
+        assert_eq!(rig.settled("a").1, "error");
+        rig.fleet.state().failing.clear();
+        let mut changed = settings();
+        changed.rules.profiles.insert("local".to_owned(), super::super::Profile::new("2"));
+        rig.registry = Registry::open(rig.root.path(), changed).expect("a registry");
+        let sent = if redeclares { rig.change("a", "", 2) } else { rig.desire("a", "serving", 2) };
+        assert_eq!(status(&sent), 202);
+        assert_eq!(rig.settled("a"), ("serving".to_owned(), "serving".to_owned()));
+    }
 }
 
 #[test]
