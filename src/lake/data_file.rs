@@ -2,6 +2,9 @@
 
 use serde::{Deserialize, Serialize};
 
+/// What stands for the stamps of a file where the table of another writer does not tell them: any are possible.
+pub const UNKNOWN_STAMPS: (i64, i64) = (i64::MIN, i64::MAX);
+
 /// One immutable Parquet file: the rows of `[start, end)` of one log, in full.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DataFile {
@@ -15,7 +18,7 @@ pub struct DataFile {
     pub rows: u64,
     /// Its exact size in bytes.
     pub size_bytes: u64,
-    /// The lowest and the highest `streamcast_ts` in it, in microseconds.
+    /// The lowest and the highest `streamcast_ts` in it, in microseconds, or [`UNKNOWN_STAMPS`].
     pub ts_us: (i64, i64),
     /// The byte positions at which its row groups start.
     pub split_offsets: Vec<i64>,

@@ -15,6 +15,6 @@ pub mod steps;
 pub mod store;
 pub mod table;
 
-pub use data_file::{ColumnStats, DataFile};
+pub use data_file::{ColumnStats, DataFile, UNKNOWN_STAMPS};
 pub use error::LakeError;
 pub use owner::Owner;

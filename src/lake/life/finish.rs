@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use super::error::LifeError;
 use super::estate::Estate;
 use super::time;
-use crate::lake::Owner;
 use crate::lake::columns::{Layout, LogStatistics, log_statistics, read_manifest_parquet, write_manifest_parquet};
 use crate::lake::documents::{Change, Current, Document, Documents, LiveLog};
 use crate::lake::steps::step;
 use crate::lake::store::Store;
 use crate::lake::table::{Retired, Table, TableSpec};
+use crate::lake::{DataFile, Owner, UNKNOWN_STAMPS};
 use crate::stream::record::StreamRecord;
 
 /// A log whose rows are all in its table.
@@ -18,7 +18,7 @@ use crate::stream::record::StreamRecord;
 pub(super) struct Finished {
     /// The offset after its last row.
     pub end: i64,
-    /// The lowest and the highest stamp, in microseconds.
+    /// The lowest and the highest stamp, in microseconds, if they are known.
     pub ts_us: Option<(i64, i64)>,
     /// What the manifest says of it.
     pub statistics: LogStatistics,
@@ -48,9 +48,13 @@ pub(super) async fn finish(
     }
     let end = record.end_offset;
     let statistics = log_statistics(&layout, &live.name, live.start_offset, Some(end), &files);
-    let lowest = files.iter().map(|file| file.ts_us.0).min();
-    let highest = files.iter().map(|file| file.ts_us.1).max();
-    Ok(Finished { end, ts_us: lowest.zip(highest), statistics })
+    Ok(Finished { end, ts_us: stamps(&files), statistics })
+}
+
+/// The lowest and the highest stamp in `files`, if all of them tell theirs.
+pub(super) fn stamps(files: &[DataFile]) -> Option<(i64, i64)> {
+    let all = files.iter().map(|file| file.ts_us).reduce(|one, other| (one.0.min(other.0), one.1.max(other.1)));
+    all.filter(|all| *all != UNKNOWN_STAMPS)
 }
 
 /// The manifest with the row of a log that is finished.

@@ -5,6 +5,7 @@ use std::path::Path;
 use super::error::LifeError;
 use super::ledger::Ledger;
 use crate::journal::Journal;
+use crate::lake::UNKNOWN_STAMPS;
 use crate::lake::catalog::Catalog;
 use crate::lake::documents::{Document, Documents, at_home};
 use crate::lake::error::LakeError;
@@ -59,7 +60,8 @@ pub fn follow_files(root: &Path, catalog: &Catalog, journal: &mut Journal) -> Re
             .is_some_and(|current| current.document.stream_id == record.stream_id)
         {
             tracing::info!(stream = record.name, end = last.end, "the journal goes on behind files that were loaded");
-            journal.advance(record.id, last.end, last.ts_us.1)?;
+            let last_ts_us = if last.ts_us == UNKNOWN_STAMPS { 0 } else { last.ts_us.1 };
+            journal.advance(record.id, last.end, last_ts_us)?;
         }
     }
     Ok(())

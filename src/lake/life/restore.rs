@@ -24,7 +24,7 @@ use crate::lake::documents::{
 use crate::lake::steps::step;
 use crate::lake::store::{Store, is_same};
 use crate::lake::table::{Commit, Table};
-use crate::lake::{DataFile, Owner};
+use crate::lake::{DataFile, Owner, UNKNOWN_STAMPS};
 use crate::schema::Schema;
 use crate::stream::holes::Erasure;
 use crate::telemetry::now_us;
@@ -217,8 +217,7 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
 pub(super) fn last_stamp(document: &Document, files: &[DataFile], erasures: &[Erasure]) -> Option<i64> {
     let finished = document.sealed_logs.iter().filter_map(|log| log.end_ts);
     let all = finished.chain(files.iter().map(|file| file.ts_us.1)).chain(erasures.iter().map(|erasure| erasure.ts_us));
-    // Which stands for a stamp that the table of another writer does not tell.
-    all.filter(|ts_us| *ts_us != i64::MAX).max()
+    all.filter(|ts_us| *ts_us != UNKNOWN_STAMPS.1).max()
 }
 
 /// The data root that has written the stream so far, if it is on this machine. Nothing is taken from one that somebody uses.

@@ -10,10 +10,10 @@ use serde_json::{Value, json};
 use super::first_newer::first_newer;
 use super::*;
 use crate::journal::{self, JournalSettings, StreamSpec};
-use crate::lake::LakeError;
 use crate::lake::documents::{Change, Declared, Document, Documents, Order, Pending, ensure};
 use crate::lake::mover::{LakeSettings, MoverSettings};
 use crate::lake::table::Table;
+use crate::lake::{LakeError, UNKNOWN_STAMPS};
 use crate::schema::Schema;
 use crate::stream::record::StreamRecord;
 use crate::telemetry::now_us;
@@ -277,7 +277,10 @@ fn rows_are_found_by_their_age_where_a_table_does_not_say_how_old_its_files_are(
     let files = lake.block_on(async { Table::open(store, &live.table()).await?.expect("there").files().await });
     let mut files = files.expect("read");
     let newest_us: Vec<i64> = files.iter().map(|file| file.ts_us.1).collect();
-    files.iter_mut().for_each(|file| file.ts_us = (i64::MIN, i64::MAX));
+    assert_eq!(finish::stamps(&files), Some((files[0].ts_us.0, newest_us[2])));
+    files[1].ts_us = UNKNOWN_STAMPS;
+    assert_eq!(finish::stamps(&files), None, "a document says null for what is not known");
+    files.iter_mut().for_each(|file| file.ts_us = UNKNOWN_STAMPS);
     let found = |cutoff_us| lake.block_on(first_newer(store, &layout, &files, cutoff_us)).expect("looked");
     assert_eq!(
         [newest_us[0] - 1, newest_us[0], newest_us[1], newest_us[2]].map(found),

@@ -11,7 +11,7 @@ use iceberg::spec::{
     ManifestWriterBuilder, Schema, Struct, TableMetadata,
 };
 
-use crate::lake::data_file::{ColumnStats, DataFile};
+use crate::lake::data_file::{ColumnStats, DataFile, UNKNOWN_STAMPS};
 use crate::lake::store::Store;
 
 use super::error::TableError;
@@ -184,7 +184,7 @@ pub(super) fn live(metadata: &TableMetadata, entry: &Entry) -> Result<Live, Tabl
         end: last.saturating_add(1),
         rows: entry.record_count(),
         size_bytes: entry.file_size_in_bytes(),
-        ts_us: bounds(STAMP_COLUMN).unwrap_or((i64::MIN, i64::MAX)),
+        ts_us: bounds(STAMP_COLUMN).unwrap_or(UNKNOWN_STAMPS),
         split_offsets: entry.split_offsets().unwrap_or_default().into(),
     })
 }
