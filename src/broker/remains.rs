@@ -39,12 +39,20 @@ pub(super) fn clear_the_way<'a>(
 ) -> Result<(), BrokerError> {
     let mut deletions = deletions.into_iter().peekable();
     if deletions.peek().is_some() && !is_recorded {
-        // The next one has other files.
-        for log in catalog.logs(name) {
-            catalog.remove_log(log.id).map_err(MoverError::from)?;
-        }
+        forget_files(catalog, name)?;
     }
     deletions.filter(|deleted| deleted.purged_us.is_none()).try_for_each(|one| move_away(root, one, is_recorded))
+}
+
+/// Takes the logs of deleted streams called `name` out of the catalog, where none of that name is recorded: the next has other files.
+///
+/// # Errors
+/// When the disk refuses.
+pub(super) fn forget_files(catalog: &Catalog, name: &str) -> Result<(), BrokerError> {
+    for log in catalog.logs(name) {
+        catalog.remove_log(log.id).map_err(MoverError::from)?;
+    }
+    Ok(())
 }
 
 /// Takes the directory of a deleted stream called `name` out of the way where no broker runs, and none of that name is recorded.
