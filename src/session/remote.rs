@@ -206,4 +206,17 @@ mod tests {
         send();
         assert_eq!(take(), (1, 1), "there is room again");
     }
+
+    #[test]
+    fn it_still_hears_of_what_was_erased() {
+        let (sender, inbox) = inbox().unwrap();
+        sender.send(Command::App(Remote::StopSubscribers { stream: None }), MAX_INBOX_BYTES as usize + 1);
+        send_commit(&sender, vec![(3, Arc::new(Block { taken_back: vec![7], ..Block::default() }))], Vec::new());
+        inbox.take();
+        let Some(Command::App(Remote::Commit { blocks, .. })) = inbox.take() else { panic!("no commit") };
+        assert_eq!(
+            blocks.iter().map(|(stream, block)| (*stream, &*block.taken_back)).collect::<Vec<_>>(),
+            [(3, &[7][..])]
+        );
+    }
 }

@@ -31,6 +31,7 @@ fn the_same_call_is_answered_again_whatever_has_happened_since() {
     assert_eq!(send(&rig, "p", &body, (Some("\"1\""), None)), mismatch);
     assert_eq!(send(&rig, "q", &body, (Some("\"9\""), None)), Err(Fault::PreconditionFailed));
     assert_eq!(rig.send_as("p", "key", Kind::Desired, "a", &body, (None, Some("*"))), mismatch);
+    assert_eq!(rig.send_as("p", "key", Kind::Definition, "b", &body, (None, Some("*"))), mismatch, "another stream");
     // A refusal leaves no receipt.
     assert!(send(&rig, "q", &declaration(r#","max_replay":9"#), (Some("\"2\""), None)).is_ok());
 }

@@ -255,6 +255,7 @@ fn equal_filters_share_a_key() {
         (r#"{"a":9007199254740993}"#, r#"{"a":9007199254740992.0}"#),
         (r#"{"a":["x,","y"]}"#, r#"{"a":["x","y,"]}"#),
         ("{}", r#"{"a":null}"#),
+        (r#"{"a":1}"#, r#"{"a":[1,null]}"#),
     ] {
         assert_ne!(key(one), key(other), "{one} {other}");
     }
@@ -295,6 +296,27 @@ fn many_terms_are_found_among_many_keys_row_after_row() {
     ] {
         index.scan(None, row.as_bytes());
         assert_eq!(predicate.matches_indexed(row.as_bytes(), &index), expected, "{row}");
+    }
+}
+
+#[test]
+fn many_filters_find_their_keys_among_many_row_after_row() {
+    let predicates: Vec<Predicate> =
+        (0..50).map(|key| compile(&format!(r#"{{"k{key}":{key}}}"#), None).unwrap()).collect();
+    let mut index = RowIndex::new();
+    for keys in [(0..60).collect::<Vec<usize>>(), (0..40).rev().collect(), (3..48).collect()] {
+        let members: Vec<String> = keys.iter().map(|key| format!(r#""k{key}":{key}"#)).collect();
+        let row = format!("{{{}}}", members.join(","));
+        index.scan(None, row.as_bytes());
+        for (key, predicate) in predicates.iter().enumerate() {
+            let found = index.value(row.as_bytes(), None, format!(r#""k{key}""#).as_bytes());
+            assert_eq!(
+                found,
+                keys.contains(&key).then(|| key.to_string()).as_ref().map(String::as_bytes),
+                "{key} in {row}"
+            );
+            assert_eq!(predicate.matches_indexed(row.as_bytes(), &index), keys.contains(&key), "{key} in {row}");
+        }
     }
 }
 

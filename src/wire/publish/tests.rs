@@ -89,6 +89,45 @@ fn numbered_frames_of_appendix_a() {
 }
 
 #[test]
+fn a_number_before_a_row_that_is_taken_as_it_stands_is_checked_all_the_same() {
+    let row = r#"{"id":1,"price":1.5,"name":null}"#;
+    for (seq, expected) in [("1", Ok(vec![row.to_owned()])), ("0", Err("bad_frame")), ("01", Err("bad_frame"))] {
+        assert_eq!(outcome(Some(&appendix_a()), Numbering::ExactlyOnce, format!("[{seq},{row}]")), expected, "{seq}");
+    }
+}
+
+#[test]
+fn every_byte_of_a_key_counts() {
+    for length in 1..=24 {
+        let name = "a".repeat(length);
+        let document = format!(r#"{{"properties":{{"{name}":{{"type":"integer"}}}},"required":["{name}"]}}"#);
+        let schema = Schema::compile_text(&document, true).unwrap();
+        // With a space, a row is not taken as it stands.
+        for space in ["", " "] {
+            let row = |key: &str| outcome(Some(&schema), Numbering::Plain, format!(r#"{{"{key}":{space}1}}"#));
+            assert_eq!(row(&name), Ok(vec![format!(r#"{{"{name}":1}}"#)]));
+            for place in 0..length {
+                let other = format!("{}b{}", &name[..place], &name[place + 1..]);
+                assert_eq!(row(&other), Err("rejected"), "{other}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_key_is_stored_once_among_any_number_of_others() {
+    let map = r#"{"properties":{"m":{"type":"object","additionalProperties":{"type":"integer"}}},"required":["m"]}"#;
+    let schema = Schema::compile_text(map, true).unwrap();
+    for count in 0..40 {
+        let others = (0..count).map(|key| format!(r#","k{key}":0"#)).collect::<Vec<_>>().concat();
+        let (sent, stored) = (format!(r#"{{"m":{{"a":1{others},"a":2}}}}"#), format!(r#"{{"m":{{"a":2{others}}}}}"#));
+        for schema in [None, Some(&schema)] {
+            assert_eq!(outcome(schema, Numbering::Plain, &sent), Ok(vec![stored.clone()]));
+        }
+    }
+}
+
+#[test]
 fn json_of_a_stream_without_schema() {
     check(
         None,
