@@ -26,11 +26,20 @@ fn append(engine: &mut Engine<()>, feed: FeedId, count: usize) -> Vec<crate::eng
     engine.append(feed, &vec![b'x'; count * FRAME_BYTES], &ends)
 }
 
+/// A page of a replay, with one frame that can be told from live ones.
+fn page() -> Vec<u8> {
+    vec![b'p'; FRAME_BYTES]
+}
+
+fn flush(engine: &mut Engine<()>) {
+    engine.flush(Instant::now() + Duration::from_secs(60), None).unwrap();
+}
+
 /// Everything that comes, as long as anything does.
 fn heard(engine: &mut Engine<()>, id: ConnId, socket: &mut UnixStream) -> Vec<u8> {
     let mut all = Vec::new();
     loop {
-        engine.flush(Instant::now() + Duration::from_secs(60), None).unwrap();
+        flush(engine);
         let before = all.len();
         // It ends with an error, as nothing more is there for now.
         let _ = socket.read_to_end(&mut all);
@@ -84,6 +93,47 @@ fn who_was_dropped_in_a_replay_and_is_closed_hears_of_one_close() {
 }
 
 #[test]
+fn who_was_dropped_in_a_replay_gets_that_and_its_close_when_accepted_frames_are_taken_back() {
+    let mut engine = Engine::new(Settings::default()).unwrap();
+    let feed = engine.create_feed(LIMITS);
+    for is_meant in [false, true] {
+        let (id, mut socket) = connected(&mut engine);
+        engine.conn_mut(id).unwrap().session = Some(());
+        engine.subscribe(id, feed, true);
+        engine.queue_page(id, page());
+        let lagging = append(&mut engine, feed, 30).pop().unwrap();
+        engine.drop_lagging(lagging, 4429, "slow");
+        engine.take_back_accepted(|()| is_meant);
+        engine.queue_page(id, page());
+        engine.release(id);
+        let accepted = vec![b'x'; if is_meant { 0 } else { 20 * FRAME_BYTES }];
+        let expected = [page(), page(), accepted, close(4429, "slow")].concat();
+        assert!(heard(&mut engine, id, &mut socket) == expected, "{is_meant}");
+    }
+}
+
+#[test]
+fn who_was_dropped_gets_the_frame_that_has_begun_and_its_close_when_accepted_frames_are_taken_back() {
+    for is_meant in [false, true] {
+        let mut engine = Engine::new(Settings::default()).unwrap();
+        let feed = engine.create_feed(LIMITS);
+        let (id, mut socket) = connected(&mut engine);
+        engine.conn_mut(id).unwrap().session = Some(());
+        engine.subscribe(id, feed, false);
+        // More than a socket takes.
+        append(&mut engine, feed, 2_000);
+        flush(&mut engine);
+        let begun = (engine.counts.sent_bytes_total as usize).div_ceil(FRAME_BYTES);
+        let lagging = engine.overrun(feed).pop().unwrap();
+        engine.drop_lagging(lagging, 4429, "slow");
+        engine.take_back_accepted(|()| is_meant);
+        let frames = if is_meant { begun } else { begun + 20 };
+        let expected = [vec![b'x'; frames * FRAME_BYTES], close(4429, "slow")].concat();
+        assert!(heard(&mut engine, id, &mut socket) == expected, "{is_meant}");
+    }
+}
+
+#[test]
 fn a_frame_that_has_begun_is_completed_before_a_close() {
     for by in ["peer", "timeout", "lag"] {
         let mut engine = Engine::new(Settings { ping_s: 20, pong_timeout_s: 5, ..Settings::default() }).unwrap();
@@ -93,7 +143,7 @@ fn a_frame_that_has_begun_is_completed_before_a_close() {
         engine.subscribe(id, feed, false);
         // More than a socket takes, which ends in the middle of a frame.
         append(&mut engine, feed, 2_000);
-        engine.flush(Instant::now() + Duration::from_secs(60), None).unwrap();
+        flush(&mut engine);
         match by {
             "peer" => {
                 // The answer to a ping has the rest of the frame queued.
@@ -130,9 +180,42 @@ fn live_frames_follow_a_replay_that_had_none() {
     engine.queue_page(id, Vec::new());
     engine.release(id);
     append(&mut engine, feed, 2);
-    engine.flush(Instant::now() + Duration::from_secs(60), None).unwrap();
+    flush(&mut engine);
     let mut all = Vec::new();
     // It ends with an error, as nothing more is there for now.
     let _ = socket.read_to_end(&mut all);
     assert_eq!(all.len(), 2 * FRAME_BYTES);
+}
+
+#[test]
+fn live_frames_do_not_overtake_a_last_page_that_waits_for_its_turn() {
+    let mut engine = Engine::new(Settings::default()).unwrap();
+    let feed = engine.create_feed(LIMITS);
+    // More than have their pages sent in one turn.
+    let mut peers: Vec<_> = (0..10).map(|_| connected(&mut engine)).collect();
+    for (id, _) in &peers {
+        engine.queue_page(*id, page());
+        engine.subscribe(*id, feed, false);
+    }
+    append(&mut engine, feed, 2);
+    for (id, socket) in &mut peers {
+        assert!(heard(&mut engine, *id, socket) == [page(), vec![b'x'; 2 * FRAME_BYTES]].concat(), "{id:?}");
+    }
+}
+
+#[test]
+fn a_socket_that_has_room_again_between_two_pages_gets_no_live_frames() {
+    let mut engine = Engine::new(Settings::default()).unwrap();
+    let feed = engine.create_feed(LIMITS);
+    let (id, _socket) = connected(&mut engine);
+    engine.subscribe(id, feed, true);
+    append(&mut engine, feed, 2);
+    while !engine.conn(id).unwrap().blocked {
+        engine.queue_page(id, page());
+        flush(&mut engine);
+    }
+    assert!(engine.take_back_pages(id, |_| true).is_some(), "a socket takes so small a page whole or not at all");
+    assert_eq!(engine.with_next_bytes(id, <[u8]>::len), None);
+    engine.release(id);
+    assert_eq!(engine.with_next_bytes(id, <[u8]>::len), Some(2 * FRAME_BYTES));
 }

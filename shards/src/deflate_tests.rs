@@ -238,6 +238,26 @@ fn who_changes_over_after_it_was_found_lagging_gets_whole_frames() {
 }
 
 #[test]
+fn who_changes_over_in_the_middle_of_a_frame_gets_the_rest_of_it_before_a_close() {
+    let (mut engine, feed) = engine();
+    let _other = Peer::subscribed(&mut engine, feed, true);
+    append_in_time(&mut engine, feed, 0..200);
+    let mut late = Peer::subscribed(&mut engine, feed, true);
+    socket2::SockRef::from(&engine.conn(late.id).unwrap().socket).set_send_buffer_size(4_096).unwrap();
+    let wide = ["x".repeat(NEAR_BYTES as usize / 2)];
+    let (bytes, ends) = frames(&wide);
+    engine.append(feed, &bytes, &ends);
+    flush(&mut engine);
+    assert!(engine.conn(late.id).unwrap().blocked);
+    append_in_time(&mut engine, feed, 200..400);
+    assert!(engine.feeds[feed.0 as usize].slots.is_empty(), "it has changed over");
+    engine.echo_close(late.id);
+    late.read(&mut engine);
+    assert_eq!(late.taken.split_off(late.taken.len() - 4), [0x88, 2, 0x03, 0xe8]);
+    assert_eq!(late.messages(), wide);
+}
+
+#[test]
 fn frames_go_as_they_are_when_compressing_has_had_its_time() {
     let (mut engine, feed) = engine();
     let mut peer = Peer::subscribed(&mut engine, feed, true);

@@ -11,6 +11,7 @@ import websockets
 
 from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, http, row, stream, tcp_queues
 from harness.ws import upgrade
+from test_backlog import Stalled, drain
 from test_late_shard import held, thread_of
 
 ROWS, ROW_BYTES = 1500, 4000
@@ -176,6 +177,23 @@ class TakenBack(Case):
                                 step()
                     self.assertLess(len(doomed), 99, "nothing was erased")
                     self.assertEqual(await received(peer, left[-1]), left)
+
+    async def test_who_was_dropped_gets_little_of_a_backlog_that_is_erased(self):
+        backlog = 8 * ON_ITS_WAY_BYTES // ROW_BYTES
+        async with Broker(stream("r", A, max_backlog=backlog), args=TWO_CORES) as broker:
+            peer, _ = await Stalled.open(broker, "r")
+            ids: list[str] = []
+            while not any(count for name, count in (await broker.metrics()).items() if "too_slow" in name):
+                self.assertLess(len(ids), 20_000, "it stays in the feed")
+                ids += await inserted(broker, [{"id": 1, "price": 1, "name": "x" * ROW_BYTES}] * 100)
+            self.assertEqual(await erased(broker, entryIds=ids), len(ids))
+            # The shard has heard of the erasure when it answers this.
+            await broker.publish("r", row(0))
+            in_sockets = held_bytes(broker.port)[peer.transport.get_extra_info("sockname")[1]]
+            Stalled.wake(peer)
+            offsets, end = await drain(peer, len(ids))
+            self.assertLessEqual(len(offsets) * ROW_BYTES, in_sockets + ON_ITS_WAY_BYTES)
+            self.assertEqual((offsets, end.code), (list(range(1, len(offsets) + 1)), 4429))
 
 
 if __name__ == "__main__":
