@@ -37,6 +37,11 @@ async def pages_read(broker: Broker) -> float:
     return (await broker.metrics())["streamcast_replay_pages_total"]
 
 
+def calls(io: Path) -> list[str]:
+    """How often a thread has read and written. The other figures also move when it touches a mapped page, as it does under a lock."""
+    return [line for line in io.read_text().splitlines() if line.startswith("sysc")]
+
+
 async def inserted(broker: Broker, entries: list[dict]) -> list[str]:
     """Their ids. An erasure by these needs no reader."""
     answer = await http(broker.port, "POST", "/v1/streams/r/entries", body=json.dumps({"entries": entries}).encode())
@@ -166,10 +171,10 @@ class TakenBack(Case):
                     with held(broker, "sc-reader-0") as step:
                         peer = await websockets.connect(broker.uri("r", "?offset=1"), compression=compression)
                         async with asyncio.timeout(PATIENCE_S):
-                            before = io.read_text()
+                            before = calls(io)
                             while not await pages_read(broker):
                                 # At other calls it may have a lock that the writer needs.
-                                if before != (before := io.read_text()):
+                                if before != (before := calls(io)):
                                     left.remove(offset := doomed.pop())
                                     self.assertEqual(await erased(broker, entryIds=[ids[offset - 1]]), 1)
                                     # The shard has heard of the erasure when it answers this.
