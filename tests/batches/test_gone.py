@@ -8,7 +8,7 @@ from contextlib import closing
 
 from api import until
 from api_case import ApiCase
-from broker import PATIENCE_S
+from broker import PATIENCE_S, metrics
 
 # Moments after the request at which the client leaves, from before it is read to after it is answered.
 LEAVES_S = [step * 0.0004 for step in range(25)]
@@ -30,12 +30,20 @@ class Gone(ApiCase):
             ask_and_leave(self.broker.port, "PATCH", "/v1/streams/v", {"validator": f"entry.n > {number}"}, after_s)
             # Either validator is right; none of them is lost between the journal and the requests.
             self.assertEqual(self.api.insert("v", [{"n": 1000}]).status, 200, (number, after_s))
+        # A new connection is taken after those that were left, whose changes may still be on their way.
+        self.api.close()
+        until(self.is_alone)
         self.assertEqual(self.api.call("PATCH", "/v1/streams/v", {"validator": "entry.n > 5"}).status, 200)
         known = self.api.get("/v1/streams/v").json["validatorVersion"]
         self.assertEqual(self.api.insert("v", [{"n": 5}]).code, (422, "validation_failed"))
         await self.broker.restart()
         self.api.close()
         self.assertEqual(self.api.get("/v1/streams/v").json["validatorVersion"], known)
+
+    def is_alone(self) -> bool:
+        """Whether the broker has no connection but the one that asks."""
+        found = metrics(self.api.get("/metrics").body.decode())
+        return sum(count for name, count in found.items() if name.startswith(("streamcast_connections{", "streamcast_http_connections"))) == 1
 
     async def test_a_validator_of_another_version_can_be_replaced(self):
         self.api.create("v", validator="entry.n > 1")

@@ -156,10 +156,11 @@ class Declared(ApiCase):
     def slowly(self, path: str, body: dict):
         """A request that is under way meanwhile, and whose body ends afterwards. The answer's first line follows."""
         text, answer = json.dumps(body).encode(), []
-        head = f"POST {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: {len(text)}\r\n\r\n"
+        head = f"POST {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nExpect: 100-continue\r\nContent-Length: {len(text)}\r\n\r\n"
         with socket.create_connection(("127.0.0.1", self.broker.port), timeout=60) as slow:
-            slow.sendall(head.encode() + text[:5])
-            time.sleep(0.5)
+            slow.sendall(head.encode())
+            self.assertIn(b" 100 ", slow.recv(4096), "the stream is looked up")
+            slow.sendall(text[:5])
             yield answer
             slow.sendall(text[5:])
             answer.append(slow.recv(4096).split(b"\r\n")[0])

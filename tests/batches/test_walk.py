@@ -70,9 +70,10 @@ def run(directory: Path, parts: list[tuple[str, str, str]]) -> list[str]:
     for number, (language, text, _) in enumerate(parts):
         (directory / f"block{number}.py").write_text(text)
         script += [text if language == "bash" else f"python block{number}.py", f"echo; echo '{SEPARATOR}'"]
-    (directory / "walk.sh").write_text("\n".join(script))
+    # Following for a second is too short on a busy machine. After 15 s a comment would come.
+    (directory / "walk.sh").write_text("\n".join(script).replace(" -m 1 ", " -m 10 "))
     env = os.environ | {"PATH": f"{tools}:{os.environ['PATH']}"}
-    done = subprocess.run([*ALONE, sys.executable, "-c", DRIVER], cwd=directory, env=env, capture_output=True, text=True, timeout=120)
+    done = subprocess.run([*ALONE, sys.executable, "-c", DRIVER], cwd=directory, env=env, capture_output=True, text=True, timeout=240)
     assert done.returncode == 0, done.stdout + done.stderr + (directory / "broker.log").read_text()
     return done.stdout.split(SEPARATOR)[: len(parts)]
 

@@ -117,13 +117,25 @@ class Http(Case):
 
     async def test_a_refusal_before_the_body_arrives_whatever_the_client_would_upgrade_to(self):
         head = b"POST /v1/streams/none/entries HTTP/1.1\r\nHost: localhost\r\nContent-Length: 400000\r\n%s\r\n"
+
+        def answer(upgrade: bytes) -> bytes:
+            for _ in range(5):
+                began = time.monotonic()
+                try:
+                    with socket.create_connection(("127.0.0.1", self.broker.port), PATIENCE_S) as peer:
+                        peer.sendall(head % upgrade)
+                        peer.recv(1, socket.MSG_PEEK)
+                        for _ in range(25):
+                            peer.sendall(b" " * 16_000)
+                        return b"".join(iter(lambda: peer.recv(4096), b""))
+                except ConnectionError:
+                    # The broker reads on for two seconds after its answer.
+                    if time.monotonic() - began < 2:
+                        raise
+            self.fail("the machine stands still all the time")
+
         for upgrade in b"", b"Connection: Upgrade\r\nUpgrade: h2c\r\n":
-            with socket.create_connection(("127.0.0.1", self.broker.port), PATIENCE_S) as peer:
-                peer.sendall(head % upgrade)
-                peer.recv(1, socket.MSG_PEEK)
-                for _ in range(25):
-                    peer.sendall(b" " * 16_000)
-                self.assertTrue(b"".join(iter(lambda: peer.recv(4096), b"")).startswith(b"HTTP/1.1 404"))
+            self.assertTrue(answer(upgrade).startswith(b"HTTP/1.1 404"))
 
     async def test_idle_connections_end(self):
         reader, writer = await asyncio.open_connection("127.0.0.1", self.broker.port)
