@@ -16,16 +16,23 @@ const WRITE_AGAIN: Duration = Duration::from_millis(500);
 
 /// Brings every stream to what it shall be: first what was pending, then the rest.
 pub(super) fn recover(inner: &Arc<Inner>, runtime: &Arc<dyn StreamRuntime>) {
+    let step = Step { inner, runtime: &**runtime, booting: true };
     let pending: Vec<_> = inner.queue().waiting.drain(..).collect();
-    for (id, _) in pending {
-        Step { inner, runtime: &**runtime, booting: true }.operation(&id);
+    for (id, begin) in pending {
+        if let Some(name) = failed_far(inner, &id) {
+            // It may wait for its bucket again, and nobody is let in before this has ended. The worker does it.
+            runtime.hold(std::slice::from_ref(&name));
+            step.observe(&name, State::TransitionFailed, None);
+            inner.queue().waiting.push_back((id, begin));
+        } else {
+            step.operation(&id);
+        }
     }
     let records: Vec<Record> = inner.book().records.values().cloned().collect();
     for mut record in records {
         if inner.book().state(&record.name) != State::Unknown {
             continue;
         }
-        let step = Step { inner, runtime: &**runtime, booting: true };
         if let Err(error) = step.reconcile(&mut record) {
             tracing::error!(stream = record.name, %error, "a stream could not be brought back");
             step.observe(&record.name, State::RecoveryFailed, None);
@@ -33,6 +40,14 @@ pub(super) fn recover(inner: &Arc<Inner>, runtime: &Arc<dyn StreamRuntime>) {
         runtime.release_unless_served(&record.name);
     }
     inner.queue().open = true;
+}
+
+/// The stream of an operation, if that has failed before and its tables are in a bucket.
+fn failed_far(inner: &Inner, id: &str) -> Option<String> {
+    let book = inner.book();
+    let operation = book.pending.get(id).filter(|operation| operation.status == Status::Failed)?;
+    let profile = inner.profile(book.records.get(&operation.name)?).ok()?;
+    profile.published.as_ref()?.starts_with("s3://").then(|| operation.name.clone())
 }
 
 /// Starts the thread, which calls `settle` first.

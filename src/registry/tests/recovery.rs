@@ -2,7 +2,10 @@
 //! for a reason, and the stream is what its declaration says.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 
+use super::super::{Profile, Registry, StreamRuntime, worker};
+use super::fleet::settings;
 use super::judged::Rig;
 
 const NEW_SCHEMA: &str = r#"{"type":"object","properties":{"id":{"type":"number"}},"required":["id"]}"#;
@@ -76,6 +79,30 @@ fn what_cannot_be_brought_back_says_so_and_does_not_stop_the_others() {
     assert_eq!(rig.settled("b"), ("serving".to_owned(), "serving".to_owned()));
     assert!(!rig.fleet.state().stored.contains_key("a"), "what was bound is never made anew");
     assert!(rig.fleet.state().held.is_empty());
+}
+
+#[test]
+fn a_start_does_not_wait_for_what_has_failed_in_a_bucket() {
+    let mut rig = Rig::new();
+    for name in ["failed", "waiting"] {
+        rig.create(name, "").expect("accepted");
+    }
+    rig.work();
+    rig.fleet.state().failing.push("failed".to_owned());
+    rig.desire("failed", "serving", 1).expect("accepted");
+    rig.work();
+    rig.desire("waiting", "serving", 1).expect("accepted");
+    rig.fleet.state().failing.clear();
+    rig.fleet.reboot();
+    let mut far = settings();
+    let profile = Profile { published: Some("s3://bucket/prefix".to_owned()), ..Profile::new("1") };
+    far.rules.profiles.insert("local".to_owned(), profile);
+    rig.registry = Registry::open(rig.root.path(), far).expect("a registry");
+    worker::recover(&rig.registry.0, &(Arc::new(rig.fleet.clone()) as Arc<dyn StreamRuntime>));
+    assert_eq!(rig.fleet.state().running.keys().collect::<Vec<_>>(), ["waiting"]);
+    assert_eq!(rig.fleet.state().held, ["failed"], "its clients are to come back");
+    assert!(rig.view("failed").ends_with(r#""error":"transition_failed"}}"#), "{}", rig.view("failed"));
+    assert_eq!(rig.settled("failed"), ("serving".to_owned(), "serving".to_owned()));
 }
 
 #[test]
