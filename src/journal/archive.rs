@@ -18,6 +18,11 @@ pub trait Archive: Send + Sync {
         false
     }
 
+    /// The name of the place that far rows of a stream come from. Streams whose rows are there fall silent together.
+    fn far_place(&self, stream: u32) -> String {
+        stream.to_string()
+    }
+
     /// Gives rows of `[from, until)` in order, as offset, stamp in microseconds and canonical row, from the first one
     /// there is on and until `take` returns false or an adjacent stretch ends. What is near ends where it is far.
     ///

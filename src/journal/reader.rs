@@ -19,12 +19,15 @@ use super::error::JournalError;
 use super::page::{self, PageError};
 use super::recent::{KEPT_FOR, Recent};
 use super::sql;
-use super::turns::{Lane, Turns};
+use super::turns::{Lane, Shares, Turns};
 use crate::stream::replay::{Resolution, ResolveRequest};
 use crate::telemetry::Telemetry;
 
 /// Threads for what is read from far away. They wait most of the time.
 const FAR_THREADS: usize = 4;
+
+/// How many of them read from one place: one that falls silent must not take them all.
+const FAR_THREADS_A_PLACE: usize = FAR_THREADS - 1;
 
 /// How long an end waits for those of them that are waiting for somebody else.
 const FAR_PATIENCE: Duration = Duration::from_secs(1);
@@ -211,12 +214,14 @@ impl Readers {
         let handle = ReaderHandle { requests, waiting: Arc::clone(&waiting) };
         let mut readers = Self { handle, threads: Vec::new(), far: Vec::new(), closing: Arc::clone(&closing) };
         let recent = Arc::new(Recent::new(Arc::clone(&telemetry)));
+        let shares = Arc::new(Mutex::new(Shares::new(FAR_THREADS_A_PLACE)));
         let reader = |connection, queue: &Arc<Mutex<Queue>>, far| Reader {
             path: path.to_owned(),
             archive: Arc::clone(archive),
             connection,
             queue: Arc::clone(queue),
             far,
+            shares: Arc::clone(&shares),
             recent: Arc::clone(&recent),
             closing: Arc::clone(&closing),
             waiting: Arc::clone(&waiting),
@@ -312,6 +317,8 @@ struct Reader {
     queue: Arc<Mutex<Queue>>,
     /// Who reads what is far; nobody else if that is this one.
     far: Option<Sender<Request>>,
+    /// How those share the places.
+    shares: Arc<Mutex<Shares<Request>>>,
     recent: Arc<Recent>,
     closing: Arc<AtomicBool>,
     waiting: Arc<AtomicUsize>,
@@ -322,22 +329,45 @@ impl Reader {
     fn run(mut self) {
         let mut last = (Lane::Short, Duration::ZERO);
         while let Some(request) = Queue::next(&self.queue, last, &self.recent) {
-            self.waiting.fetch_sub(1, Relaxed);
-            let (lane, begun) = (request.lane(), Instant::now());
-            match request {
+            last = match &request {
                 Request::Stop => break,
-                request if self.closing.load(Relaxed) => refuse(request, CLOSED),
-                request if request.is_abandoned() => refuse(request, "nobody wants it any more"),
-                Request::Resolve { stream, request, reply } => {
-                    let archive = Arc::clone(&self.archive);
-                    let resolution =
-                        self.ask(stream, |connection| page::resolve(connection, &*archive, stream, &request));
-                    reply(resolution.unwrap_or_else(Resolution::Failed));
+                Request::Page(page) if self.far.is_none() => {
+                    self.answer_far(&self.archive.far_place(page.stream), request)
                 }
-                Request::Page(request) => self.read_page(request),
-            }
-            last = (lane, begun.elapsed());
+                _ => self.answer(request),
+            };
         }
+    }
+
+    /// Answers a request and those that come to wait for its place meanwhile, unless that has its share of threads.
+    fn answer_far(&mut self, place: &str, request: Request) -> (Lane, Duration) {
+        let shares = Arc::clone(&self.shares);
+        let shares = || shares.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = (request.lane(), Duration::ZERO);
+        let mut next = shares().enter(place, last.0, request);
+        while let Some(request) = next {
+            last = self.answer(request);
+            next = shares().next(place, last);
+        }
+        last
+    }
+
+    /// Returns where the request has waited, and how long it took.
+    fn answer(&mut self, request: Request) -> (Lane, Duration) {
+        self.waiting.fetch_sub(1, Relaxed);
+        let (lane, begun) = (request.lane(), Instant::now());
+        match request {
+            request if self.closing.load(Relaxed) => refuse(request, CLOSED),
+            request if request.is_abandoned() => refuse(request, "nobody wants it any more"),
+            Request::Stop => {}
+            Request::Resolve { stream, request, reply } => {
+                let archive = Arc::clone(&self.archive);
+                let resolution = self.ask(stream, |connection| page::resolve(connection, &*archive, stream, &request));
+                reply(resolution.unwrap_or_else(Resolution::Failed));
+            }
+            Request::Page(request) => self.read_page(request),
+        }
+        (lane, begun.elapsed())
     }
 
     /// Answers with a page, or leaves that to those who read what is far.

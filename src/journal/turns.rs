@@ -70,6 +70,43 @@ impl<T> Turns<T> {
     }
 }
 
+/// Keeps requests for one place from taking more than so many threads. The others wait for one of these to come free, in turns of
+/// their own.
+pub(super) struct Shares<T> {
+    most: usize,
+    /// The threads at work for a place and what waits for them, as long as there are any.
+    places: HashMap<String, (usize, Turns<T>)>,
+}
+
+impl<T> Shares<T> {
+    pub(super) fn new(most: usize) -> Self {
+        Self { most, places: HashMap::new() }
+    }
+
+    /// Gives a request back if the caller may answer it. That one then calls [`Shares::next`] until it gets no more.
+    pub(super) fn enter(&mut self, place: &str, lane: Lane, request: T) -> Option<T> {
+        let (threads, waiting) = self.places.entry(place.to_owned()).or_insert_with(|| (0, Turns::new()));
+        if *threads >= self.most {
+            waiting.push(lane, request);
+            return None;
+        }
+        *threads += 1;
+        Some(request)
+    }
+
+    /// What waits for a place, after one of `lane` that `took` so long.
+    pub(super) fn next(&mut self, place: &str, (lane, took): (Lane, Duration)) -> Option<T> {
+        let (threads, waiting) = self.places.get_mut(place)?;
+        waiting.charge(lane, took);
+        let next = waiting.pop();
+        *threads -= usize::from(next.is_none());
+        if *threads == 0 {
+            self.places.remove(place);
+        }
+        next
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -88,5 +125,17 @@ mod tests {
         assert_eq!(answered(&mut turns, "aaaabbc"), "abcabaa");
         assert_eq!(answered(&mut turns, "aaaa........"), ".a...a...a.a");
         assert!(turns.long.is_empty());
+    }
+
+    #[test]
+    fn a_place_has_its_share_of_threads_and_is_forgotten_with_the_last() {
+        let mut shares = Shares::new(2);
+        let entered = [("a", 1), ("a", 2), ("a", 3), ("b", 4)].map(|(place, it)| shares.enter(place, Lane::Short, it));
+        assert_eq!(entered, [Some(1), Some(2), None, Some(4)]);
+        let next = ["b", "a", "a"].map(|place| shares.next(place, (Lane::Short, Duration::ZERO)));
+        assert_eq!(next, [None, Some(3), None]);
+        assert_eq!([5, 6].map(|it| shares.enter("a", Lane::Short, it)), [Some(5), None]);
+        let next = ["a"; 3].map(|place| shares.next(place, (Lane::Short, Duration::ZERO)));
+        assert_eq!((next, shares.places.len()), ([Some(6), None, None], 0));
     }
 }

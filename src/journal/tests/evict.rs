@@ -200,7 +200,7 @@ impl Archive for Defective {
     }
 }
 
-/// Far away, and silent until the lock is free.
+/// Far away, and for the second stream silent until the lock is free.
 struct Silent(Arc<Mutex<()>>);
 
 impl Archive for Silent {
@@ -212,8 +212,10 @@ impl Archive for Silent {
         true
     }
 
-    fn rows(&self, _: u32, _: i64, _: i64, _: &mut dyn FnMut(i64, i64, &[u8]) -> bool) -> Result<(), String> {
-        drop(self.0.lock());
+    fn rows(&self, stream: u32, _: i64, _: i64, _: &mut dyn FnMut(i64, i64, &[u8]) -> bool) -> Result<(), String> {
+        if stream == 2 {
+            drop(self.0.lock());
+        }
         Err("nobody is there".to_owned())
     }
 }
@@ -224,11 +226,13 @@ fn a_bucket_that_does_not_answer_keeps_nobody_else_waiting_nor_the_end() {
     let lock = Arc::new(Mutex::new(()));
     let silence = lock.lock().expect("no panic");
     let archive = Arc::new(Silent(Arc::clone(&lock)));
-    let rig = Rig::start_over(dir.path(), &[spec("a"), spec("b")], settings(), archive);
+    let rig = Rig::start_over(dir.path(), &[spec("a"), spec("b"), spec("c")], settings(), archive);
     publish(&rig, 1, 3);
     let waiting: Vec<_> = (0..20).map(|_| rig.ask_page(2)).collect();
     // What is in the journal comes nevertheless.
     assert!(matches!(rig.page(1, 1, 4, 1 << 20, None), Page::Rows { rows: 3, .. }));
+    // And so does the answer of another place.
+    assert!(matches!(rig.page(3, 1, 4, 1 << 20, None), Page::Failed(why) if why.contains("nobody is there")));
     let began = Instant::now();
     rig.stop();
     assert!(began.elapsed() < PATIENCE / 2, "{:?}", began.elapsed());

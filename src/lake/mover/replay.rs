@@ -228,6 +228,10 @@ impl Archive for LakeArchive {
         view.file_at_or_above(offset, readable(&moved)).is_some_and(|(_, file)| file.path.is_none())
     }
 
+    fn far_place(&self, stream: u32) -> String {
+        self.shared.stream(stream).and_then(|moved| moved.bucket().map(str::to_owned)).unwrap_or_default()
+    }
+
     fn rows(
         &self,
         stream: u32,

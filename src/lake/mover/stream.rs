@@ -202,6 +202,11 @@ impl Moved {
         self.location.starts_with("file://")
     }
 
+    /// The bucket of its table, unless that is on this machine.
+    pub(super) fn bucket(&self) -> Option<&str> {
+        self.location.strip_prefix("s3://")?.split('/').next()
+    }
+
     pub(super) fn view(&self, catalog: &Catalog) -> Result<Arc<LogView>, MoverError> {
         catalog.log(self.log).ok_or_else(|| MoverError::Unknown(self.name.clone()))
     }
