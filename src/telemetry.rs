@@ -190,6 +190,12 @@ impl LakeCounters {
         self.last_errors.lock().unwrap_or_else(PoisonError::into_inner).remove(what);
     }
 
+    /// Whether it went wrong when it was last tried.
+    #[must_use]
+    pub fn is_failing(&self, what: &str) -> bool {
+        self.last_errors.lock().unwrap_or_else(PoisonError::into_inner).contains_key(what)
+    }
+
     /// What went wrong last of all that is wrong now, and when it was tried.
     #[must_use]
     pub fn last_error(&self) -> Option<(SystemTime, String)> {

@@ -14,7 +14,6 @@ use super::recall;
 use super::shared::{Shared, blocking};
 use super::stream::Moved;
 use crate::journal::remove_for_good;
-use crate::lake::catalog::Trash;
 use crate::lake::columns::UNFINISHED_SUFFIX;
 use crate::lake::life::{LifeError, Passed, cutting_pass, deletion_pass, retention};
 use crate::lake::store::StoreError;
@@ -24,26 +23,40 @@ use crate::telemetry::now_us;
 /// Files that are deleted in one pass, at most.
 const MAX_TRASH: usize = 500;
 
-/// How long a file whose disk is not mounted is left alone.
-const AWAY_PAUSE: Duration = Duration::from_secs(60);
+/// How long a file that cannot be deleted is left alone.
+const REFUSED_PAUSE: Duration = Duration::from_secs(60);
 
 /// Files younger than this are not taken for left-overs: they may be in the making.
 pub(super) const SAFETY_AGE: Duration = Duration::from_secs(3600);
 
-/// Deletes files that are due, unless the task of another stream is at it.
-pub(super) async fn empty_trash(shared: &Arc<Shared>) -> Result<usize, MoverError> {
-    let Ok(_turn) = shared.emptying.try_acquire() else { return Ok(0) };
-    let due = shared.catalog.due_trash(MAX_TRASH)?;
-    for trash @ Trash { uri, .. } in &due {
-        match shared.store.delete(uri).await {
-            // Its own stream tells of that; the files of others come first meanwhile.
-            Err(StoreError::Away { .. } | StoreError::Replaced { .. }) => {
-                shared.catalog.discard(trash, due_us(AWAY_PAUSE))?
-            }
-            deleted => deleted.map(|()| shared.catalog.forget_trash(uri))??,
+/// What came of emptying the trash.
+#[derive(Debug, Default)]
+pub(super) struct Emptied {
+    /// Files that are gone.
+    pub deleted: usize,
+    /// Why the first of those stays that could not be deleted although their disk is there.
+    pub refusal: Option<StoreError>,
+}
+
+/// Deletes files that are due, unless the task of another stream is at it. They are those of all streams: one that cannot be
+/// deleted has its turn again later, and is no failure of the caller's.
+pub(super) async fn empty_trash(shared: &Arc<Shared>) -> Result<Emptied, MoverError> {
+    let mut emptied = Emptied::default();
+    let Ok(_turn) = shared.emptying.try_acquire() else { return Ok(emptied) };
+    for trash in shared.catalog.due_trash(MAX_TRASH)? {
+        let Err(error) = shared.store.delete(&trash.uri).await else {
+            shared.catalog.forget_trash(&trash.uri)?;
+            emptied.deleted += 1;
+            continue;
+        };
+        shared.catalog.discard(&trash, due_us(REFUSED_PAUSE))?;
+        // Of a disk that is away its own stream tells.
+        if emptied.refusal.is_none() && !matches!(error, StoreError::Away { .. } | StoreError::Replaced { .. }) {
+            tracing::warn!(%error, "files that nobody needs cannot be deleted; it is tried again in a minute");
+            emptied.refusal = Some(error);
         }
     }
-    Ok(due.len())
+    Ok(emptied)
 }
 
 /// Lets go of states of the table that were superseded too long ago.

@@ -35,8 +35,6 @@ pub(super) async fn compact(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result
         return Ok(false);
     };
     let inputs = view.files[range].to_vec();
-    // panics: never, the semaphore is not closed
-    let _permit = shared.merges.acquire().await.expect("the semaphore is open");
     if inputs[0].published {
         merge_published(shared, stream, &view, &inputs).await?;
     } else {
@@ -65,10 +63,10 @@ async fn merge_published(
 ) -> Result<(), MoverError> {
     // What is somebody else's is not merged here.
     open(shared, stream, &mut *stream.table.lock().await).await?.check_owner(stream.owner.as_ref())?;
-    let new = write(shared, stream, view, inputs).await?;
+    let new = shared.merging(write(shared, stream, view, inputs)).await?;
     let Some(path) = new.path.as_deref() else { return Ok(()) };
-    if !stream.is_local() {
-        shared.store.upload(path, &new.file.uri).await?;
+    if let Some(bucket) = stream.bucket() {
+        shared.upload_merged(bucket, path, &new.file.uri).await?;
         step("compact: the file is uploaded");
     }
     let mut slot = stream.table.lock().await;
@@ -104,7 +102,7 @@ async fn merge_unpublished(
     if !inputs.iter().all(still) {
         return Ok(());
     }
-    let new = write(shared, stream, view, inputs).await?;
+    let new = shared.merging(write(shared, stream, view, inputs)).await?;
     let range = (new.file.start, new.file.end);
     let view = shared.catalog.replace(stream.log, range, &[new], due_us(LOCAL_GRACE))?;
     step("compact: the catalog has the file");

@@ -335,7 +335,9 @@ impl Lake {
         let stream = self.shared.named(stream)?;
         self.block_on(async {
             evict::evict_by_policy(&self.shared, &stream).await?;
-            clean::empty_trash(&self.shared).await?;
+            if let Some(refusal) = clean::empty_trash(&self.shared).await?.refusal {
+                return Err(refusal.into());
+            }
             clean::expire(&self.shared, &stream).await?;
             remains::clear(&self.shared, &stream).await;
             Ok(())

@@ -134,13 +134,9 @@ async fn next_with_holes(
 
 /// Exchanges a file for one without the rows in holes, or for none.
 async fn rewrite(shared: &Arc<Shared>, stream: &Arc<Moved>, file: &Arc<SealedFile>) -> Result<(), MoverError> {
-    // panics: never, the semaphore is not closed
-    let _permit = shared.merges.acquire().await.expect("the semaphore is open");
-    let rest = write_rest(shared, stream, file).await?;
-    if let Some((data, path)) = &rest
-        && !stream.is_local()
-    {
-        shared.store.upload(path, &data.uri).await?;
+    let rest = shared.merging(write_rest(shared, stream, file)).await?;
+    if let Some(((data, path), bucket)) = rest.as_ref().zip(stream.bucket()) {
+        shared.upload_merged(bucket, path, &data.uri).await?;
         step("purge: the rest is uploaded");
     }
     let range = (file.start, file.end);

@@ -15,6 +15,7 @@ use super::clean::remove;
 use super::error::MoverError;
 use super::shared::{Shared, blocking};
 use super::stream::Moved;
+use super::tasks::SEALING;
 use crate::journal::BURST;
 use crate::lake::catalog::{NewFile, Tier};
 use crate::lake::columns::{FileName, Sealer};
@@ -108,7 +109,7 @@ async fn seal_one(
     check_place(shared, stream).await?;
     let (shared, stream) = (Arc::clone(shared), Arc::clone(stream));
     blocking(move || {
-        let overdue_bytes = overdue_bytes(&shared);
+        let overdue_bytes = overdue_bytes(&shared, &stream);
         let _slowed = shared.telemetry.get().map(|telemetry| Slowed::begin(telemetry, &shared.slowing, overdue_bytes));
         // Not before its turn: with many streams most of the time goes into waiting for that.
         let awaited = awaited_from.is_none_or(|from| Instant::now() >= from);
@@ -129,11 +130,13 @@ async fn check_place(shared: &Shared, stream: &Moved) -> Result<(), MoverError> 
     Ok(table.map_or(Ok(()), |table| table.check_owner(stream.owner.as_ref()))?)
 }
 
-/// Bytes of frames that are unsealed, of what is to be sealed, beyond [`PATIENT_BYTES`]; negative as long as they are not.
-pub(super) fn overdue_bytes(shared: &Shared) -> i64 {
+/// Bytes of frames that are unsealed, of what is to be sealed, beyond [`PATIENT_BYTES`]; negative as long as they are not. Other
+/// streams than the one that is `sealed` now do not count while their seals fail: no haste here would help them.
+pub(super) fn overdue_bytes(shared: &Shared, sealed: &Moved) -> i64 {
     let streams = shared.streams.read().unwrap_or_else(PoisonError::into_inner);
     let maintained = streams.values().filter(|stream| stream.settings.maintain);
-    maintained.map(|stream| unsealed_bytes(stream)).sum::<i64>() - PATIENT_BYTES
+    let helped = maintained.filter(|stream| stream.id == sealed.id || !stream.counters.lake.is_failing(SEALING));
+    helped.map(|stream| unsealed_bytes(stream)).sum::<i64>() - PATIENT_BYTES
 }
 
 /// Whoever publishes comes first, until too much is unsealed.

@@ -34,7 +34,9 @@ pub(super) struct Shared {
     pub jobs: OnceLock<JobSender>,
     pub telemetry: OnceLock<Arc<Telemetry>>,
     /// Merges one at a time: each may take all the memory that is meant for it.
-    pub merges: Semaphore,
+    merges: Semaphore,
+    /// Merged files go to a bucket one at a time, for parts of each are in memory. By the bucket's name.
+    uploads: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
     /// Gatherings one at a time: they do not wait for merges, which take longer, and have a bound of their own.
     pub gathers: Semaphore,
     pub seals: Semaphore,
@@ -61,6 +63,7 @@ impl Shared {
             jobs: OnceLock::new(),
             telemetry: OnceLock::new(),
             merges: Semaphore::new(1),
+            uploads: Mutex::default(),
             gathers: Semaphore::new(1),
             seals: Semaphore::new(MAX_SEALS),
             emptying: Semaphore::new(1),
@@ -77,6 +80,22 @@ impl Shared {
     /// and that may begin again meanwhile.
     pub(super) fn sealing(&self, log: LogId) -> Arc<Mutex<()>> {
         Arc::clone(self.sealing.lock().unwrap_or_else(PoisonError::into_inner).entry(log).or_default())
+    }
+
+    /// Writes a file anew when no other is. That is all it may do: who waited for a table here would hold up every other stream.
+    pub(super) async fn merging<T>(&self, write: impl Future<Output = T>) -> T {
+        // panics: never, the semaphore is not closed
+        let _permit = self.merges.acquire().await.expect("the semaphore is open");
+        write.await
+    }
+
+    /// Uploads a file that was written anew to `uri`, which is in `bucket`.
+    pub(super) async fn upload_merged(&self, bucket: &str, path: &Path, uri: &str) -> Result<(), MoverError> {
+        let turn = Arc::clone(
+            self.uploads.lock().unwrap_or_else(PoisonError::into_inner).entry(bucket.to_owned()).or_default(),
+        );
+        let _turn = turn.lock().await;
+        Ok(self.store.upload(path, uri).await.map(drop)?)
     }
 
     /// What the steps of a stream's life work on.

@@ -40,6 +40,9 @@ const PURGE_LOOK_EVERY: Duration = Duration::from_secs(60);
 /// How often files that nothing refers to are looked for.
 const SWEEP_EVERY: Duration = Duration::from_secs(4 * 3600);
 
+/// The task that seals.
+pub(super) const SEALING: &str = "sealing";
+
 /// The task that is told when there is something to do.
 const PURGING: &str = "purging";
 
@@ -55,7 +58,7 @@ pub(super) fn start(shared: &Arc<Shared>, stream: &Arc<Moved>, stop: &watch::Rec
     let every = &stream.settings;
     let mut slots = Slots::new(every.flush_every);
     let mut flushes = false;
-    let sealing = run_when(shared, stream, stop, "sealing", every.seal_every, move |shared, stream, again| {
+    let sealing = run_when(shared, stream, stop, SEALING, every.seal_every, move |shared, stream, again| {
         flushes = slots.begun() || (flushes && again);
         (stream.has_unsealed() && (flushes || seal::is_enough(&stream))).then_some(async move {
             if flushes {

@@ -20,6 +20,7 @@ use crate::wire::RowBatch;
 
 mod faults;
 mod hints;
+mod neighbours;
 mod over;
 mod purge;
 mod retention;
@@ -440,7 +441,7 @@ fn rows_that_come_wait_for_those_that_go_only_when_very_many_are_left() {
     append(dir.path(), &[], 1..11);
     let here = rig(dir.path(), &[], None, false);
     let (shared, stream) = (here.lake.shared(), here.lake.moved("t"));
-    let manners = || [false, true].map(|awaited| seal::manner(seal::overdue_bytes(&shared), awaited));
+    let manners = || [false, true].map(|awaited| seal::manner(seal::overdue_bytes(&shared, &stream), awaited));
     assert_eq!(manners(), [Manner::Patient, Manner::Brisk]);
     stream.counters.frame_bytes_total.fetch_add(2 << 30, Relaxed);
     assert_eq!(manners(), [Manner::Hurried; 2]);
@@ -449,7 +450,10 @@ fn rows_that_come_wait_for_those_that_go_only_when_very_many_are_left() {
     drop(here);
     let here = rig_with(dir.path(), &[], None, false, MoverSettings { maintain: false, ..settings() });
     here.lake.moved("t").counters.frame_bytes_total.fetch_add(2 << 30, Relaxed);
-    assert!(seal::overdue_bytes(&here.lake.shared()) < 0, "what stays in the journal does not count");
+    assert!(
+        seal::overdue_bytes(&here.lake.shared(), &here.lake.moved("t")) < 0,
+        "what stays in the journal does not count"
+    );
 }
 
 #[test]
@@ -503,7 +507,7 @@ fn the_trash_is_emptied_once_however_many_streams_look() {
         shared.catalog.discard(&Trash { uri: format!("file://{}", path.display()), log }, 0).expect("noted");
     }
     let all = futures_util::future::try_join_all((0..8).map(|_| clean::empty_trash(&shared)));
-    assert_eq!(here.lake.block_on(all).expect("deleted").iter().sum::<usize>(), 50);
+    assert_eq!(here.lake.block_on(all).expect("deleted").iter().map(|one| one.deleted).sum::<usize>(), 50);
     assert!(!dir.path().join("49.parquet").exists());
 }
 

@@ -1,0 +1,60 @@
+//! What is wrong with one stream does not hold up the others.
+
+use futures_util::FutureExt as _;
+
+use super::*;
+
+#[test]
+fn a_file_that_cannot_be_deleted_keeps_no_other_in_the_trash() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let here = rig(dir.path(), &[], None, false);
+    let (shared, log) = (here.lake.shared(), here.lake.moved("t").log);
+    let (stuck, other) = (dir.path().join("stuck.parquet"), dir.path().join("other.parquet"));
+    std::fs::create_dir(&stuck).and_then(|()| std::fs::write(&other, "")).expect("made");
+    let trash = |path: &Path| Trash { uri: format!("file://{}", path.display()), log };
+    for (due_us, path) in [(1, &stuck), (2, &other)] {
+        shared.catalog.discard(&trash(path), due_us).expect("noted");
+    }
+    let emptied = here.lake.block_on(clean::empty_trash(&shared)).expect("no failure of this stream");
+    assert!(emptied.deleted == 1 && emptied.refusal.is_some() && !other.exists());
+    assert_eq!(shared.catalog.trash_of(log).expect("read").len(), 1, "it is not forgotten");
+    assert!(shared.catalog.due_trash(10).expect("read").is_empty());
+    // A command tells.
+    shared.catalog.discard(&trash(&stuck), 1).expect("noted");
+    assert!(here.lake.clean("t").expect_err("it stays").to_string().contains("stuck.parquet"));
+}
+
+#[test]
+fn a_merge_that_waits_for_its_table_lets_others_merge() {
+    let dir = tempfile::tempdir().expect("a directory");
+    for start in [1, 101, 201, 301] {
+        append(dir.path(), &[], start..start + 100);
+        rig(dir.path(), &[], None, true).flush();
+    }
+    let here = rig(dir.path(), &[], None, true);
+    let (shared, stream) = (here.lake.shared(), here.lake.moved("t"));
+    here.lake.block_on(async {
+        let table = stream.table.lock().await;
+        let mut merge = std::pin::pin!(compact::compact(&shared, &stream));
+        assert!(tokio::time::timeout(std::time::Duration::from_millis(300), &mut merge).await.is_err());
+        assert!(shared.merging(async {}).now_or_never().is_some());
+        drop(table);
+        assert!(merge.await.expect("merged"));
+    });
+}
+
+#[test]
+fn nobody_is_slowed_down_for_rows_of_another_stream_that_cannot_be_sealed() {
+    let dir = tempfile::tempdir().expect("a directory");
+    append(dir.path(), &[], 1..11);
+    let mut here = rig(dir.path(), &[], None, false);
+    let record = here.journal.declare(&spec("u", &[])).expect("declared");
+    let document = documents::ensure(here.journal.root(), &record, &documents::Declared::default()).expect("documents");
+    add(&here.lake, &record, &document.live_log, false, settings()).expect("added");
+    let (shared, streams) = (here.lake.shared(), ["t", "u"].map(|name| here.lake.moved(name)));
+    let is_overdue = || streams.each_ref().map(|sealed| seal::overdue_bytes(&shared, sealed) > 0);
+    streams[0].counters.frame_bytes_total.fetch_add(2 << 30, Relaxed);
+    assert_eq!(is_overdue(), [true, true]);
+    streams[0].counters.lake.failed(tasks::SEALING, "its disk is away".to_owned());
+    assert_eq!(is_overdue(), [true, false], "its own next seal has to catch up");
+}
