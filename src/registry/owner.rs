@@ -137,7 +137,7 @@ impl Registry {
     }
 
     /// Brings every stream back to what it shall be, ends what was under way when the broker ended, and starts the
-    /// worker, whose thread calls `settle` first. Blocks until all of that is done; what had failed in a bucket is left to the
+    /// worker, whose thread calls `settle` first. Blocks until all of that is done; what needs a bucket is left to the
     /// worker. Must be called once.
     ///
     /// # Errors

@@ -3,6 +3,7 @@
 //! Every step can be the last one before the process dies. What is pending is done again from its beginning after the
 //! next start, and all that the broker is asked for may be asked again.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -18,19 +19,23 @@ const WRITE_AGAIN: Duration = Duration::from_millis(500);
 pub(super) fn recover(inner: &Arc<Inner>, runtime: &Arc<dyn StreamRuntime>) {
     let step = Step { inner, runtime: &**runtime, booting: true };
     let pending: Vec<_> = inner.queue().waiting.drain(..).collect();
+    let mut later = HashSet::new();
     for (id, begin) in pending {
-        if let Some(name) = failed_far(inner, &id) {
-            // It may wait for its bucket again, and nobody is let in before this has ended. The worker does it.
-            runtime.hold(std::slice::from_ref(&name));
-            step.observe(&name, State::TransitionFailed, None);
-            inner.queue().waiting.push_back((id, begin));
-        } else {
+        let Some(operation) = step.needing_bucket(&id) else {
             step.operation(&id);
+            continue;
+        };
+        // The bucket may be silent, and nobody is let in before this has ended. The worker does it.
+        runtime.hold(std::slice::from_ref(&operation.name));
+        if operation.status == Status::Failed {
+            step.observe(&operation.name, State::TransitionFailed, None);
         }
+        inner.queue().waiting.push_back((id, begin));
+        later.insert(operation.name);
     }
     let records: Vec<Record> = inner.book().records.values().cloned().collect();
     for mut record in records {
-        if inner.book().state(&record.name) != State::Unknown {
+        if later.contains(&record.name) || inner.book().state(&record.name) != State::Unknown {
             continue;
         }
         if let Err(error) = step.reconcile(&mut record) {
@@ -40,14 +45,6 @@ pub(super) fn recover(inner: &Arc<Inner>, runtime: &Arc<dyn StreamRuntime>) {
         runtime.release_unless_served(&record.name);
     }
     inner.queue().open = true;
-}
-
-/// The stream of an operation, if that has failed before and its tables are in a bucket.
-fn failed_far(inner: &Inner, id: &str) -> Option<String> {
-    let book = inner.book();
-    let operation = book.pending.get(id).filter(|operation| operation.status == Status::Failed)?;
-    let profile = inner.profile(book.records.get(&operation.name)?).ok()?;
-    profile.published.as_ref()?.starts_with("s3://").then(|| operation.name.clone())
 }
 
 /// Starts the thread, which calls `settle` first.
@@ -124,18 +121,29 @@ struct Step<'a> {
 }
 
 impl Step<'_> {
+    /// A pending operation and its stream.
+    fn pending(&self, id: &str) -> Option<(Operation, Record)> {
+        let book = self.inner.book();
+        let operation = book.pending.get(id)?;
+        Some((operation.clone(), book.records.get(&operation.name)?.clone()))
+    }
+
+    /// A pending operation, if it may have to wait for a bucket.
+    fn needing_bucket(&self, id: &str) -> Option<Operation> {
+        let (operation, record) = self.pending(id)?;
+        let is_far = self.inner.profile(&record).ok()?.published.as_ref()?.starts_with("s3://");
+        let is_done_here = record.desired == Desired::Retired && self.runtime.is_retired(&record.name);
+        (is_far && !is_done_here).then_some(operation)
+    }
+
     fn operation(&self, id: &str) {
-        let found = {
-            let book = self.inner.book();
-            book.pending.get(id).cloned().and_then(|operation| {
-                let record = book.records.get(&operation.name)?.clone();
-                Some((operation, record))
-            })
-        };
-        let Some((mut operation, mut record)) = found else { return };
+        // Not while a call is judged, which may be replacing one that has failed.
+        let judging = self.inner.store();
+        let Some((mut operation, mut record)) = self.pending(id) else { return };
         // Nothing on the disk tells an operation that has begun from one that has not: both are done after a crash.
         operation.status = Status::Running;
         self.inner.book().update(record.clone(), Some(operation.clone()));
+        drop(judging);
         self.runtime.hold(std::slice::from_ref(&record.name));
         let outcome = match operation.kind {
             Kind::Migration => self.migrate(&mut record, &operation),

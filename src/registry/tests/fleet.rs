@@ -172,6 +172,10 @@ impl StreamRuntime for Fleet {
         })
     }
 
+    fn is_retired(&self, name: &str) -> bool {
+        self.state().stored.get(name).is_some_and(|stored| stored.retired)
+    }
+
     fn admission(&self, name: &str) -> Option<Admission> {
         let state = self.state();
         let retired = state.stored.get(name).is_some_and(|stored| stored.retired);

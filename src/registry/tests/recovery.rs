@@ -3,9 +3,11 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
+use std::time::Duration;
 
+use super::super::record::Status;
 use super::super::{Profile, Registry, StreamRuntime, worker};
-use super::fleet::settings;
+use super::fleet::{settings, work};
 use super::judged::Rig;
 
 const NEW_SCHEMA: &str = r#"{"type":"object","properties":{"id":{"type":"number"}},"required":["id"]}"#;
@@ -82,27 +84,48 @@ fn what_cannot_be_brought_back_says_so_and_does_not_stop_the_others() {
 }
 
 #[test]
-fn a_start_does_not_wait_for_what_has_failed_in_a_bucket() {
+fn a_start_does_not_wait_for_operations_that_need_a_bucket() {
     let mut rig = Rig::new();
-    for name in ["failed", "waiting"] {
+    for name in ["failed", "retired", "settled", "waiting"] {
         rig.create(name, "").expect("accepted");
+        rig.work();
     }
-    rig.work();
     rig.fleet.state().failing.push("failed".to_owned());
-    rig.desire("failed", "serving", 1).expect("accepted");
-    rig.work();
-    rig.desire("waiting", "serving", 1).expect("accepted");
+    for name in ["failed", "retired", "settled"] {
+        rig.desire(name, "serving", 1).expect("accepted");
+        rig.work();
+    }
     rig.fleet.state().failing.clear();
+    rig.desire("waiting", "serving", 1).expect("accepted");
+    // The data root has it so already.
+    rig.desire("retired", "retired", 2).expect("accepted");
+    rig.fleet.state().stored.get_mut("retired").expect("there").retired = true;
     rig.fleet.reboot();
     let mut far = settings();
     let profile = Profile { published: Some("s3://bucket/prefix".to_owned()), ..Profile::new("1") };
     far.rules.profiles.insert("local".to_owned(), profile);
     rig.registry = Registry::open(rig.root.path(), far).expect("a registry");
     worker::recover(&rig.registry.0, &(Arc::new(rig.fleet.clone()) as Arc<dyn StreamRuntime>));
-    assert_eq!(rig.fleet.state().running.keys().collect::<Vec<_>>(), ["waiting"]);
-    assert_eq!(rig.fleet.state().held, ["failed"], "its clients are to come back");
+    assert_eq!(rig.fleet.state().running.keys().collect::<Vec<_>>(), ["retired", "settled"]);
+    assert_eq!(rig.fleet.state().held, ["failed", "waiting"], "their clients are to come back");
     assert!(rig.view("failed").ends_with(r#""error":"transition_failed"}}"#), "{}", rig.view("failed"));
-    assert_eq!(rig.settled("failed"), ("serving".to_owned(), "serving".to_owned()));
+    for name in ["failed", "waiting"] {
+        assert_eq!(rig.settled(name), ("serving".to_owned(), "serving".to_owned()));
+    }
+}
+
+#[test]
+fn no_operation_begins_while_a_call_is_judged() {
+    let rig = Rig::new();
+    let id = rig.create("a", "").expect("accepted").operation_id;
+    let (registry, fleet) = (&rig.registry, &rig.fleet);
+    std::thread::scope(|scope| {
+        let _judging = registry.0.store();
+        scope.spawn(|| work(registry, fleet));
+        std::thread::sleep(Duration::from_millis(100));
+        assert_eq!(registry.0.book().pending[&id].status, Status::Accepted);
+    });
+    assert_eq!(rig.settled("a").1, "stopped");
 }
 
 #[test]
