@@ -1,7 +1,7 @@
 //! Deleting what nobody reads any more: states of the table that are too old, files that were merged or have left the
 //! local tier, and what crashes have left.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,6 +14,7 @@ use super::recall;
 use super::shared::{Shared, blocking};
 use super::stream::Moved;
 use crate::journal::remove_for_good;
+use crate::lake::catalog::LogId;
 use crate::lake::columns::UNFINISHED_SUFFIX;
 use crate::lake::life::{LifeError, Passed, cutting_pass, deletion_pass, retention};
 use crate::lake::store::StoreError;
@@ -25,6 +26,9 @@ const MAX_TRASH: usize = 500;
 
 /// How long a file that cannot be deleted is left alone.
 const REFUSED_PAUSE: Duration = Duration::from_secs(60);
+
+/// The kind of work that fails then, for the stream whose file it is.
+const DELETING: &str = "deleting";
 
 /// Files younger than this are not taken for left-overs: they may be in the making.
 pub(super) const SAFETY_AGE: Duration = Duration::from_secs(3600);
@@ -43,17 +47,30 @@ pub(super) struct Emptied {
 pub(super) async fn empty_trash(shared: &Arc<Shared>) -> Result<Emptied, MoverError> {
     let mut emptied = Emptied::default();
     let Ok(_turn) = shared.emptying.try_acquire() else { return Ok(emptied) };
+    // For each log that had its turn, what went wrong.
+    let mut refusals: HashMap<LogId, Option<String>> = HashMap::new();
     for trash in shared.catalog.due_trash(MAX_TRASH)? {
         let Err(error) = shared.store.delete(&trash.uri).await else {
             shared.catalog.forget_trash(&trash.uri)?;
             emptied.deleted += 1;
+            refusals.entry(trash.log).or_default();
             continue;
         };
         shared.catalog.discard(&trash, due_us(REFUSED_PAUSE))?;
         // Of a disk that is away its own stream tells.
-        if emptied.refusal.is_none() && !matches!(error, StoreError::Away { .. } | StoreError::Replaced { .. }) {
-            tracing::warn!(%error, "files that nobody needs cannot be deleted; it is tried again in a minute");
-            emptied.refusal = Some(error);
+        if !matches!(error, StoreError::Away { .. } | StoreError::Replaced { .. }) {
+            refusals.insert(trash.log, Some(error.to_string()));
+            emptied.refusal.get_or_insert(error);
+        }
+    }
+    if let Some(error) = &emptied.refusal {
+        tracing::warn!(%error, "files that nobody needs cannot be deleted; it is tried again in a minute");
+    }
+    for stream in if refusals.is_empty() { Vec::new() } else { shared.all() } {
+        match refusals.remove(&stream.log) {
+            Some(Some(error)) => stream.counters.lake.failed(DELETING, error),
+            Some(None) => stream.counters.lake.went_well(DELETING),
+            None => {}
         }
     }
     Ok(emptied)
