@@ -2,11 +2,10 @@
 //! a root that nobody serves.
 
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering::{Acquire, Relaxed, SeqCst};
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use futures_util::StreamExt as _;
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -16,26 +15,19 @@ use super::repair::Asks;
 use super::replay::LakeArchive;
 use super::settings::LakeSettings;
 use super::shared::Shared;
+use super::stop::{self, TASK_GRACE, Unfinished};
 use super::stream::{LakeStream, Moved};
 use super::{
     acknowledge, background, clean, compact, evict, find, holes, in_step, publish, purge, recall, remains, repair,
     seal, tasks,
 };
 use crate::journal::{Archive, JobSender, RowReader, StreamRecord};
+use crate::lake::UNKNOWN_STAMPS;
 use crate::lake::catalog::{Catalog, LogView};
 use crate::lake::store::Store;
 use crate::lake::table::{Swept, Table};
 use crate::schema::Predicate;
 use crate::telemetry::Telemetry;
-
-/// How long a task that works when it is told to stop may go on, beyond the deadline of the stop.
-const TASK_GRACE: Duration = Duration::from_millis(500);
-
-/// Time for what is left of all streams when there is none any more.
-const LAST_WORK: Duration = Duration::from_secs(1);
-
-/// Streams whose tables are finished at the same time when the lake stops: most of that is waiting for a disk or a bucket.
-const FINISHING_STREAMS: usize = 16;
 
 /// The lake of a data root. Its calls wait, so they belong on threads that may; none may come from its own tasks.
 pub struct Lake {
@@ -61,19 +53,6 @@ pub struct Flushed {
     pub published_end: i64,
     /// Rows that were sealed now.
     pub rows: u64,
-}
-
-/// What a stop could not finish.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Unfinished {
-    /// The stream.
-    pub stream: String,
-    /// Rows that are in no file.
-    pub unsealed_rows: u64,
-    /// Rows that are not in the table.
-    pub unpublished_rows: u64,
-    /// Why, if something failed.
-    pub error: Option<String>,
 }
 
 impl Lake {
@@ -140,7 +119,9 @@ impl Lake {
         let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
         ending.extend(tasks.extract_if(.., |(id, _)| *id == stream).flat_map(|(_, tasks)| tasks));
         drop(tasks);
-        self.end(ending, Instant::now() + Duration::from_secs(10));
+        if !ending.is_empty() {
+            self.block_on(stop::end(ending, Instant::now() + Duration::from_secs(10)));
+        }
         self.shared.cursors.close(stream);
     }
 
@@ -150,7 +131,7 @@ impl Lake {
         // First, for no log is purged by two at once.
         self.remove(stream);
         if let Some(moved) = moved.filter(|moved| moved.settings.purge) {
-            self.finish_purging(&moved, deadline);
+            self.block_on(stop::finish_purging(&self.shared, &moved, deadline));
         }
     }
 
@@ -180,7 +161,7 @@ impl Lake {
         let view = self.shared.catalog.find(&record.name, &record.log).ok();
         let own = view.as_ref().filter(|view| view.is_of(&record.stream_id));
         if let Some(first) = own.and_then(|view| view.files.first()) {
-            return Some(first.ts_us.0);
+            return (first.ts_us != UNKNOWN_STAMPS).then_some(first.ts_us.0);
         }
         let from = record.floor.unwrap_or(record.first_offset);
         if from >= record.end_offset {
@@ -442,71 +423,10 @@ impl Lake {
             stream.stopped.store(true, Relaxed);
         }
         self.stop.send_replace(true);
-        let tasks: Vec<_> = {
-            let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
-            tasks.drain(..).flat_map(|(_, tasks)| tasks).collect()
-        };
-        self.end(tasks, deadline);
-        let mut unfinished = Vec::new();
-        // One short time for all of them if there is none left: what is on this machine is done in it.
-        let last = deadline.max(Instant::now() + LAST_WORK);
-        let mut streams = self.shared.all();
-        // A bucket that does not answer keeps its streams' turns to the end.
-        streams.sort_by_key(|stream| !stream.is_local());
-        let maintained = streams.iter().filter(|stream| stream.settings.maintain);
-        let finishing =
-            futures_util::stream::iter(maintained).map(async |stream| (self.finish(stream, last).await, stream));
-        for (outcome, stream) in self.block_on(finishing.buffer_unordered(FINISHING_STREAMS).collect::<Vec<_>>()) {
-            let error = outcome.err().map(|error| error.to_string());
-            let end_offset = stream.counters.rows_end(stream.counters.end_offset.load(Acquire));
-            let Ok(view) = stream.view(&self.shared.catalog) else { continue };
-            let left = |end: i64| u64::try_from(end_offset - end).unwrap_or(0);
-            let (unsealed_rows, unpublished_rows) = (left(view.sealed_end), left(view.published_end));
-            if error.is_some() {
-                unfinished.push(Unfinished { stream: stream.name.clone(), unsealed_rows, unpublished_rows, error });
-            }
-        }
-        for stream in streams.iter().filter(|stream| stream.settings.purge) {
-            self.finish_purging(stream, deadline);
-        }
+        let tasks = std::mem::take(&mut *self.tasks.lock().unwrap_or_else(PoisonError::into_inner));
+        let unfinished = self.block_on(stop::finish_all(&self.shared, tasks, deadline));
         self.shared.close_readers();
         unfinished
-    }
-
-    /// Purges what was erased since the last pass, if there is time. What is not done is for the next start.
-    fn finish_purging(&self, stream: &Arc<Moved>, deadline: Instant) {
-        let left = deadline.saturating_duration_since(Instant::now());
-        if left.is_zero() {
-            return;
-        }
-        let work = async {
-            holes::publish_holes(&self.shared, stream).await?;
-            purge::purge(&self.shared, stream, false).await
-        };
-        match self.block_on(async { tokio::time::timeout(left, work).await }) {
-            Ok(Ok(_)) => {}
-            Ok(Err(error)) => {
-                tracing::warn!(stream = stream.name, %error, "erased rows are purged after the next start")
-            }
-            Err(_) => tracing::warn!(stream = stream.name, "erased rows are purged after the next start: time was up"),
-        }
-    }
-
-    async fn finish(&self, stream: &Arc<Moved>, deadline: Instant) -> Result<(), MoverError> {
-        let left = deadline.saturating_duration_since(Instant::now());
-        // Without `flush_every` rows are only ever sealed when there are enough.
-        let flush = stream.settings.flush_every.is_some();
-        let work = async {
-            if flush {
-                seal::seal_all(&self.shared, stream, i64::MAX, true).await?;
-            }
-            publish::publish(&self.shared, stream).await?;
-            holes::publish_holes(&self.shared, stream).await
-        };
-        match tokio::time::timeout(left, work).await {
-            Ok(outcome) => outcome,
-            Err(_) => Err(MoverError::Broken("the time for stopping was up".to_owned())),
-        }
     }
 
     fn start_tasks(&self, stream: &Arc<Moved>) {
@@ -526,23 +446,6 @@ impl Lake {
             vec![tasks::start_purging(&self.shared, stream, &stop)]
         };
         self.tasks.lock().unwrap_or_else(PoisonError::into_inner).push((stream.id, started));
-    }
-
-    /// Waits until tasks have ended, and breaks off those that have not in time.
-    fn end(&self, tasks: Vec<JoinHandle<()>>, deadline: Instant) {
-        if tasks.is_empty() {
-            return;
-        }
-        self.block_on(async {
-            let until = tokio::time::Instant::from_std(deadline + TASK_GRACE);
-            for mut task in tasks {
-                if tokio::time::timeout_at(until, &mut task).await.is_err() {
-                    task.abort();
-                    // It is dropped where it waits. Until then it may go on.
-                    let _broken_off = task.await;
-                }
-            }
-        });
     }
 }
 

@@ -25,12 +25,14 @@ mod seal;
 mod settings;
 mod shared;
 mod source;
+mod stop;
 mod stream;
 mod tasks;
 
 pub use error::MoverError;
-pub use lake::{Flushed, Lake, Unfinished};
+pub use lake::{Flushed, Lake};
 pub use settings::{LakeSettings, MoverSettings};
+pub use stop::Unfinished;
 pub use stream::LakeStream;
 
 #[cfg(test)]

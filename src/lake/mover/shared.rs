@@ -82,7 +82,8 @@ impl Shared {
         Arc::clone(self.sealing.lock().unwrap_or_else(PoisonError::into_inner).entry(log).or_default())
     }
 
-    /// Writes a file anew when no other is. That is all it may do: who waited for a table here would hold up every other stream.
+    /// Writes a file anew when no other is. No table is waited for in here, which would hold up every other stream; reading a
+    /// file that is in a bucket alone does, as long as a request may take.
     pub(super) async fn merging<T>(&self, write: impl Future<Output = T>) -> T {
         // panics: never, the semaphore is not closed
         let _permit = self.merges.acquire().await.expect("the semaphore is open");

@@ -1,8 +1,20 @@
 //! What is wrong with one stream does not hold up the others.
 
+use std::time::{Duration, Instant};
+
 use futures_util::FutureExt as _;
 
+use super::purge::{eager, erase};
 use super::*;
+
+/// Takes a second stream, `u`, into the lake, with its table below `published`.
+fn add_neighbour(here: &mut Rig, published: Option<&str>) {
+    let record = here.journal.declare(&spec("u", &[])).expect("declared");
+    let document = documents::ensure(here.journal.root(), &record, &documents::Declared::default()).expect("documents");
+    let mut live = document.live_log;
+    live.published = published.map(str::to_owned).or(live.published);
+    add(&here.lake, &record, &live, false, settings()).expect("added");
+}
 
 #[test]
 fn a_file_that_cannot_be_deleted_keeps_no_other_in_the_trash() {
@@ -22,6 +34,13 @@ fn a_file_that_cannot_be_deleted_keeps_no_other_in_the_trash() {
     // A command tells.
     shared.catalog.discard(&trash(&stuck), 1).expect("noted");
     assert!(here.lake.clean("t").expect_err("it stays").to_string().contains("stuck.parquet"));
+    // So do the figures of its own stream, until it is gone.
+    let told = || here.lake.moved("t").counters.lake.last_error().map(|(_, error)| error.contains("stuck.parquet"));
+    assert_eq!(told(), Some(true));
+    std::fs::remove_dir(&stuck).expect("removed");
+    shared.catalog.discard(&trash(&stuck), 1).expect("noted");
+    here.lake.clean("t").expect("cleaned");
+    assert_eq!(told(), None);
 }
 
 #[test]
@@ -36,7 +55,7 @@ fn a_merge_that_waits_for_its_table_lets_others_merge() {
     here.lake.block_on(async {
         let table = stream.table.lock().await;
         let mut merge = std::pin::pin!(compact::compact(&shared, &stream));
-        assert!(tokio::time::timeout(std::time::Duration::from_millis(300), &mut merge).await.is_err());
+        assert!(tokio::time::timeout(Duration::from_millis(300), &mut merge).await.is_err());
         assert!(shared.merging(async {}).now_or_never().is_some());
         drop(table);
         assert!(merge.await.expect("merged"));
@@ -48,13 +67,42 @@ fn nobody_is_slowed_down_for_rows_of_another_stream_that_cannot_be_sealed() {
     let dir = tempfile::tempdir().expect("a directory");
     append(dir.path(), &[], 1..11);
     let mut here = rig(dir.path(), &[], None, false);
-    let record = here.journal.declare(&spec("u", &[])).expect("declared");
-    let document = documents::ensure(here.journal.root(), &record, &documents::Declared::default()).expect("documents");
-    add(&here.lake, &record, &document.live_log, false, settings()).expect("added");
+    add_neighbour(&mut here, None);
     let (shared, streams) = (here.lake.shared(), ["t", "u"].map(|name| here.lake.moved(name)));
     let is_overdue = || streams.each_ref().map(|sealed| seal::overdue_bytes(&shared, sealed) > 0);
     streams[0].counters.frame_bytes_total.fetch_add(2 << 30, Relaxed);
     assert_eq!(is_overdue(), [true, true]);
     streams[0].counters.lake.failed(tasks::SEALING, "its disk is away".to_owned());
     assert_eq!(is_overdue(), [true, false], "its own next seal has to catch up");
+}
+
+#[test]
+fn a_stop_publishes_and_purges_while_it_waits_for_the_bucket_of_another_stream() {
+    let dir = tempfile::tempdir().expect("a directory");
+    append(dir.path(), &[], 1..11);
+    rig(dir.path(), &[], None, true).flush();
+    erase(dir.path(), &[], vec![3]);
+    append(dir.path(), &[], 11..21);
+    let mut here = rig_with(dir.path(), &[], None, true, eager());
+    add_neighbour(&mut here, Some("s3://silent/u"));
+    let (shared, near, far) = (here.lake.shared(), here.lake.moved("t"), here.lake.moved("u"));
+    let rows = || {
+        near.view(&shared.catalog)
+            .expect("read")
+            .files
+            .iter()
+            .filter(|file| file.published)
+            .map(|file| file.rows)
+            .sum::<u64>()
+    };
+    here.lake.block_on(async {
+        let hanging = vec![(far.id, vec![tokio::spawn(std::future::pending())])];
+        let mut stop = std::pin::pin!(stop::finish_all(&shared, hanging, Instant::now() + Duration::from_secs(3600)));
+        let began = Instant::now();
+        while rows() != 19 {
+            assert!(began.elapsed() < Duration::from_secs(60), "{} rows", rows());
+            assert!(tokio::time::timeout(Duration::from_millis(20), &mut stop).await.is_err());
+        }
+    });
+    assert_eq!(here.table_rows(), 19);
 }

@@ -1,0 +1,132 @@
+//! The end of the work: what is left is sealed, published and purged within the time of a stop.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Acquire;
+use std::time::{Duration, Instant};
+
+use futures_util::StreamExt as _;
+use futures_util::future::join_all;
+use tokio::task::JoinHandle;
+use tokio::time::{timeout, timeout_at};
+
+use super::error::MoverError;
+use super::shared::Shared;
+use super::stream::Moved;
+use super::{holes, publish, purge, seal};
+
+/// How long a task that works when it is told to stop may go on, beyond the deadline of the stop.
+pub(super) const TASK_GRACE: Duration = Duration::from_millis(500);
+
+/// Time for what is left of the streams of a place when there is none any more.
+const LAST_WORK: Duration = Duration::from_secs(1);
+
+/// Streams of one place whose tables are finished at the same time: most of that is waiting for a disk or a bucket.
+const FINISHING_STREAMS: usize = 16;
+
+/// What a stop could not finish.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Unfinished {
+    /// The stream.
+    pub stream: String,
+    /// Rows that are in no file.
+    pub unsealed_rows: u64,
+    /// Rows that are not in the table.
+    pub unpublished_rows: u64,
+    /// Why, if something failed.
+    pub error: Option<String>,
+}
+
+/// The streams whose tables are in one bucket, or on this machine, and their tasks.
+#[derive(Default)]
+struct Place {
+    streams: Vec<Arc<Moved>>,
+    tasks: Vec<JoinHandle<()>>,
+}
+
+/// Finishes all streams, whose `tasks` have been told to end. Each place goes at its own pace: a bucket that does not answer uses up
+/// the time of its own streams and of no others.
+pub(super) async fn finish_all(
+    shared: &Arc<Shared>,
+    tasks: Vec<(u32, Vec<JoinHandle<()>>)>,
+    deadline: Instant,
+) -> Vec<Unfinished> {
+    let bucket = |stream: &Moved| stream.bucket().map(str::to_owned);
+    let mut places: BTreeMap<Option<String>, Place> = BTreeMap::new();
+    for stream in shared.all() {
+        places.entry(bucket(&stream)).or_default().streams.push(stream);
+    }
+    for (id, tasks) in tasks {
+        places.entry(shared.stream(id).and_then(|stream| bucket(&stream))).or_default().tasks.extend(tasks);
+    }
+    join_all(places.into_values().map(|place| finish_place(shared, place, deadline))).await.concat()
+}
+
+async fn finish_place(shared: &Arc<Shared>, Place { streams, tasks }: Place, deadline: Instant) -> Vec<Unfinished> {
+    end(tasks, deadline).await;
+    // One short time for all of them if there is none left: what is on this machine is done in it.
+    let last = deadline.max(Instant::now() + LAST_WORK);
+    let maintained = streams.iter().filter(|stream| stream.settings.maintain);
+    let finishing = futures_util::stream::iter(maintained)
+        .map(async |stream| unfinished(shared, stream, &finish(shared, stream, last).await.err()?));
+    let unfinished: Vec<_> = finishing.buffer_unordered(FINISHING_STREAMS).collect().await;
+    for stream in streams.iter().filter(|stream| stream.settings.purge) {
+        finish_purging(shared, stream, deadline).await;
+    }
+    unfinished.into_iter().flatten().collect()
+}
+
+/// Waits until tasks have ended, and breaks off those that have not in time.
+pub(super) async fn end(tasks: Vec<JoinHandle<()>>, deadline: Instant) {
+    for mut task in tasks {
+        if timeout_at((deadline + TASK_GRACE).into(), &mut task).await.is_err() {
+            task.abort();
+            // It is dropped where it waits. Until then it may go on.
+            let _broken_off = task.await;
+        }
+    }
+}
+
+async fn finish(shared: &Arc<Shared>, stream: &Arc<Moved>, deadline: Instant) -> Result<(), MoverError> {
+    let work = async {
+        // Without `flush_every` rows are only ever sealed when there are enough.
+        if stream.settings.flush_every.is_some() {
+            seal::seal_all(shared, stream, i64::MAX, true).await?;
+        }
+        publish::publish(shared, stream).await?;
+        holes::publish_holes(shared, stream).await
+    };
+    timeout_at(deadline.into(), work).await.unwrap_or_else(|_| Err(time_was_up()))
+}
+
+fn unfinished(shared: &Shared, stream: &Moved, error: &MoverError) -> Option<Unfinished> {
+    let end_offset = stream.counters.rows_end(stream.counters.end_offset.load(Acquire));
+    let view = stream.view(&shared.catalog).ok()?;
+    let left = |end: i64| u64::try_from(end_offset - end).unwrap_or(0);
+    let (unsealed_rows, unpublished_rows) = (left(view.sealed_end), left(view.published_end));
+    Some(Unfinished { stream: stream.name.clone(), unsealed_rows, unpublished_rows, error: Some(error.to_string()) })
+}
+
+/// Purges what was erased since the last pass, if there is time. What is not done is for the next start.
+pub(super) async fn finish_purging(shared: &Arc<Shared>, stream: &Arc<Moved>, deadline: Instant) {
+    if let Err(error) = purge_by(shared, stream, deadline).await {
+        tracing::warn!(stream = stream.name, %error, "erased rows are purged after the next start");
+    }
+}
+
+async fn purge_by(shared: &Arc<Shared>, stream: &Arc<Moved>, deadline: Instant) -> Result<(), MoverError> {
+    let left = deadline.saturating_duration_since(Instant::now());
+    if left.is_zero() {
+        let unpurged = shared.read(|reader| Ok(reader.last_unpurged(stream.id)?))?;
+        return unpurged.map_or(Ok(()), |_| Err(time_was_up()));
+    }
+    let work = async {
+        holes::publish_holes(shared, stream).await?;
+        purge::purge(shared, stream, false).await.map(drop)
+    };
+    timeout(left, work).await.unwrap_or_else(|_| Err(time_was_up()))
+}
+
+fn time_was_up() -> MoverError {
+    MoverError::Broken("the time for stopping was up".to_owned())
+}
