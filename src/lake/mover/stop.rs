@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Acquire;
 use std::time::{Duration, Instant};
 
-use futures_util::StreamExt as _;
-use futures_util::future::join_all;
+use futures_util::future::{join, join_all, ready};
+use futures_util::{FutureExt as _, StreamExt as _};
 use tokio::task::JoinHandle;
 use tokio::time::{timeout, timeout_at};
 
@@ -59,10 +59,19 @@ pub(super) async fn finish_all(
     for (id, tasks) in tasks {
         places.entry(shared.stream(id).and_then(|stream| bucket(&stream))).or_default().tasks.extend(tasks);
     }
-    join_all(places.into_values().map(|place| finish_place(shared, place, deadline))).await.concat()
+    let local = finish_place(shared, places.remove(&None).unwrap_or_default(), ready(()), deadline).shared();
+    // Files are purged one at a time, and one in a bucket may keep that turn to the end.
+    let buckets = places.into_values().map(|place| finish_place(shared, place, local.clone().map(drop), deadline));
+    let (local, buckets) = join(local.clone(), join_all(buckets)).await;
+    [local, buckets.concat()].concat()
 }
 
-async fn finish_place(shared: &Arc<Shared>, Place { streams, tasks }: Place, deadline: Instant) -> Vec<Unfinished> {
+async fn finish_place(
+    shared: &Arc<Shared>,
+    Place { streams, tasks }: Place,
+    before_purging: impl Future<Output = ()>,
+    deadline: Instant,
+) -> Vec<Unfinished> {
     end(tasks, deadline).await;
     // One short time for all of them if there is none left: what is on this machine is done in it.
     let last = deadline.max(Instant::now() + LAST_WORK);
@@ -70,6 +79,7 @@ async fn finish_place(shared: &Arc<Shared>, Place { streams, tasks }: Place, dea
     let finishing = futures_util::stream::iter(maintained)
         .map(async |stream| unfinished(shared, stream, &finish(shared, stream, last).await.err()?));
     let unfinished: Vec<_> = finishing.buffer_unordered(FINISHING_STREAMS).collect().await;
+    before_purging.await;
     for stream in streams.iter().filter(|stream| stream.settings.purge) {
         finish_purging(shared, stream, deadline).await;
     }
