@@ -1,7 +1,7 @@
 //! Deleting what nobody reads any more: states of the table that are too old, files that were merged or have left the
 //! local tier, and what crashes have left.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,7 +14,6 @@ use super::recall;
 use super::shared::{Shared, blocking};
 use super::stream::Moved;
 use crate::journal::remove_for_good;
-use crate::lake::catalog::LogId;
 use crate::lake::columns::UNFINISHED_SUFFIX;
 use crate::lake::life::{LifeError, Passed, cutting_pass, deletion_pass, retention};
 use crate::lake::store::StoreError;
@@ -46,32 +45,28 @@ pub(super) struct Emptied {
 /// deleted has its turn again later, and is no failure of the caller's.
 pub(super) async fn empty_trash(shared: &Arc<Shared>) -> Result<Emptied, MoverError> {
     let mut emptied = Emptied::default();
-    let Ok(_turn) = shared.emptying.try_acquire() else { return Ok(emptied) };
-    // For each log that had its turn, what went wrong.
-    let mut refusals: HashMap<LogId, Option<String>> = HashMap::new();
+    let Ok(mut stuck) = shared.emptying.try_lock() else { return Ok(emptied) };
     for trash in shared.catalog.due_trash(MAX_TRASH)? {
+        let owner = || shared.all().into_iter().find(|stream| stream.log == trash.log);
         let Err(error) = shared.store.delete(&trash.uri).await else {
             shared.catalog.forget_trash(&trash.uri)?;
             emptied.deleted += 1;
-            refusals.entry(trash.log).or_default();
+            if stuck.get(&trash.log) == Some(&trash.uri) {
+                stuck.remove(&trash.log);
+                owner().inspect(|stream| stream.counters.lake.went_well(DELETING));
+            }
             continue;
         };
         shared.catalog.discard(&trash, due_us(REFUSED_PAUSE))?;
         // Of a disk that is away its own stream tells.
-        if !matches!(error, StoreError::Away { .. } | StoreError::Replaced { .. }) {
-            refusals.insert(trash.log, Some(error.to_string()));
-            emptied.refusal.get_or_insert(error);
+        if matches!(error, StoreError::Away { .. } | StoreError::Replaced { .. }) {
+            continue;
         }
-    }
-    if let Some(error) = &emptied.refusal {
-        tracing::warn!(%error, "files that nobody needs cannot be deleted; it is tried again in a minute");
-    }
-    for stream in if refusals.is_empty() { Vec::new() } else { shared.all() } {
-        match refusals.remove(&stream.log) {
-            Some(Some(error)) => stream.counters.lake.failed(DELETING, error),
-            Some(None) => stream.counters.lake.went_well(DELETING),
-            None => {}
+        if *stuck.entry(trash.log).or_insert_with(|| trash.uri.clone()) == trash.uri {
+            tracing::warn!(%error, "files that nobody needs cannot be deleted; it is tried again in a minute");
+            owner().inspect(|stream| stream.counters.lake.failed(DELETING, error.to_string()));
         }
+        emptied.refusal.get_or_insert(error);
     }
     Ok(emptied)
 }

@@ -40,8 +40,9 @@ pub(super) struct Shared {
     /// Gatherings one at a time: they do not wait for merges, which take longer, and have a bound of their own.
     pub gathers: Semaphore,
     pub seals: Semaphore,
-    /// The trash is that of all streams, and one empties it for all.
-    pub emptying: Semaphore,
+    /// The trash is that of all streams, and one empties it for all. Has for a log the first file that cannot be deleted, which
+    /// stands for the others.
+    pub emptying: tokio::sync::Mutex<HashMap<LogId, String>>,
     /// Seals that are under way and let the writer know what is overdue.
     pub slowing: AtomicUsize,
     /// How long buckets were waited for to learn whether the data root is an older copy, in microseconds.
@@ -66,7 +67,7 @@ impl Shared {
             uploads: Mutex::default(),
             gathers: Semaphore::new(1),
             seals: Semaphore::new(MAX_SEALS),
-            emptying: Semaphore::new(1),
+            emptying: tokio::sync::Mutex::default(),
             slowing: AtomicUsize::new(0),
             asked_buckets_us: AtomicU64::new(0),
             cursors: Cursors::new(settings.max_replay_file_bytes),

@@ -36,6 +36,8 @@ fn a_file_that_cannot_be_deleted_keeps_no_other_in_the_trash() {
     assert!(here.lake.clean("t").expect_err("it stays").to_string().contains("stuck.parquet"));
     // So do the figures of its own stream, until it is gone.
     let told = || here.lake.moved("t").counters.lake.last_error().map(|(_, error)| error.contains("stuck.parquet"));
+    shared.catalog.discard(&trash(&other), 1).expect("noted");
+    here.lake.clean("t").expect("cleaned");
     assert_eq!(told(), Some(true));
     std::fs::remove_dir(&stuck).expect("removed");
     shared.catalog.discard(&trash(&stuck), 1).expect("noted");
