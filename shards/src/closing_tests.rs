@@ -2,10 +2,10 @@
 
 use std::io::Read as _;
 use std::os::unix::net::UnixStream;
-use std::time::{Duration, Instant};
 
 use crate::conn::{ConnId, Phase};
 use crate::engine::{Engine, FeedId, FeedLimits, Settings};
+use crate::loopback_tests::flush;
 
 const LIMITS: FeedLimits = FeedLimits { max_backlog_frames: 20, max_backlog_bytes: 16 << 20 };
 
@@ -29,10 +29,6 @@ fn append(engine: &mut Engine<()>, feed: FeedId, count: usize) -> Vec<crate::eng
 /// A page of a replay, with one frame that can be told from live ones.
 fn page() -> Vec<u8> {
     vec![b'p'; FRAME_BYTES]
-}
-
-fn flush(engine: &mut Engine<()>) {
-    engine.flush(Instant::now() + Duration::from_secs(60), None).unwrap();
 }
 
 /// Everything that comes, as long as anything does.

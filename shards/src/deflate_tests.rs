@@ -7,6 +7,7 @@ use super::*;
 use crate::conn::Phase;
 use crate::engine::{FeedLimits, Settings};
 use crate::frame::opcode;
+use crate::loopback_tests::flush;
 
 const LIMITS: FeedLimits = FeedLimits { max_backlog_frames: 1_000, max_backlog_bytes: 16 << 20 };
 
@@ -112,10 +113,6 @@ fn append_in_time(engine: &mut Engine<()>, feed: FeedId, numbers: std::ops::Rang
         allow_time(engine);
         append(engine, feed, start..numbers.end.min(start + 50));
     }
-}
-
-fn flush(engine: &mut Engine<()>) {
-    engine.flush(Instant::now() + Duration::from_secs(60), None).unwrap();
 }
 
 fn engine() -> (Engine<()>, FeedId) {

@@ -20,7 +20,7 @@ from pathlib import Path
 import pyarrow.parquet
 import readers
 import served
-from served import EAGER, Served, offsets_of
+from served import EAGER, Served, offsets_of, version_of
 from test_mover import Case, s3_head, until
 
 TESTS = Path(__file__).resolve().parents[1]
@@ -138,8 +138,8 @@ class Purged(Case):
         properties = store.pyiceberg()
         until(lambda: offsets_of("s3://tables/pre/t/t", properties) == left, "PyIceberg finds other rows")
         db = readers.connect({"endpoint": store.endpoint, "access_key": s3.ACCESS_KEY, "secret_key": s3.SECRET_KEY})
-        stem = store.client().get_object(Bucket="tables", Key="pre/t/t/metadata/version-hint.text")["Body"].read().decode()
-        rows = readers.by_duckdb(db, f"s3://tables/pre/t/t/metadata/{stem.strip()}.metadata.json")
+        stem = version_of("s3://tables/pre/t/t", properties)
+        rows = readers.by_duckdb(db, f"s3://tables/pre/t/t/metadata/{stem}.metadata.json")
         self.assertEqual([row["litelink_offset"] for row in rows], left)
 
     def restore(self, broker: Served, left: list[int]) -> None:
