@@ -90,7 +90,6 @@ impl Broker {
         }
         for left in self.lake.stop(deadline) {
             let Unfinished { stream, unsealed_rows, unpublished_rows, error } = left;
-            let error = error.unwrap_or_default();
             tracing::warn!(
                 stream,
                 unsealed_rows,

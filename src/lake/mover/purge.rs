@@ -133,8 +133,17 @@ async fn next_with_holes(
 }
 
 /// Exchanges a file for one without the rows in holes, or for none.
-async fn rewrite(shared: &Arc<Shared>, stream: &Arc<Moved>, file: &Arc<SealedFile>) -> Result<(), MoverError> {
-    let rest = shared.merging(write_rest(shared, stream, file)).await?;
+pub(super) async fn rewrite(
+    shared: &Arc<Shared>,
+    stream: &Arc<Moved>,
+    file: &Arc<SealedFile>,
+) -> Result<(), MoverError> {
+    let rest = if file.path.is_some() {
+        shared.merging(write_rest(shared, stream, file)).await?
+    } else {
+        let _permit = shared.far_purges.acquire().await;
+        write_rest(shared, stream, file).await?
+    };
     if let Some(((data, path), bucket)) = rest.as_ref().zip(stream.bucket()) {
         shared.upload_merged(bucket, path, &data.uri).await?;
         step("purge: the rest is uploaded");

@@ -35,6 +35,8 @@ pub(super) struct Shared {
     pub telemetry: OnceLock<Arc<Telemetry>>,
     /// Merges one at a time: each may take all the memory that is meant for it.
     merges: Semaphore,
+    /// Purges of files that are in a bucket alone, one at a time beside those: they read as long as a request may take.
+    pub far_purges: Semaphore,
     /// Merged files go to a bucket one at a time, for parts of each are in memory. By the bucket's name.
     uploads: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
     /// Gatherings one at a time: they do not wait for merges, which take longer, and have a bound of their own.
@@ -64,6 +66,7 @@ impl Shared {
             jobs: OnceLock::new(),
             telemetry: OnceLock::new(),
             merges: Semaphore::new(1),
+            far_purges: Semaphore::new(1),
             uploads: Mutex::default(),
             gathers: Semaphore::new(1),
             seals: Semaphore::new(MAX_SEALS),
@@ -83,8 +86,7 @@ impl Shared {
         Arc::clone(self.sealing.lock().unwrap_or_else(PoisonError::into_inner).entry(log).or_default())
     }
 
-    /// Writes a file anew when no other is. No table is waited for in here, which would hold up every other stream; reading a
-    /// file that is in a bucket alone does, as long as a request may take.
+    /// Writes a file anew when no other is. No table and no bucket is waited for in here, which would hold up every other stream.
     pub(super) async fn merging<T>(&self, write: impl Future<Output = T>) -> T {
         // panics: never, the semaphore is not closed
         let _permit = self.merges.acquire().await.expect("the semaphore is open");

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Acquire;
 use std::time::{Duration, Instant};
 
-use futures_util::future::{join, join_all, ready};
-use futures_util::{FutureExt as _, StreamExt as _};
+use futures_util::StreamExt as _;
+use futures_util::future::join_all;
 use tokio::task::JoinHandle;
 use tokio::time::{timeout, timeout_at};
 
@@ -33,8 +33,8 @@ pub struct Unfinished {
     pub unsealed_rows: u64,
     /// Rows that are not in the table.
     pub unpublished_rows: u64,
-    /// Why, if something failed.
-    pub error: Option<String>,
+    /// What failed.
+    pub error: String,
 }
 
 /// The streams whose tables are in one bucket, or on this machine, and their tasks.
@@ -59,19 +59,10 @@ pub(super) async fn finish_all(
     for (id, tasks) in tasks {
         places.entry(shared.stream(id).and_then(|stream| bucket(&stream))).or_default().tasks.extend(tasks);
     }
-    let local = finish_place(shared, places.remove(&None).unwrap_or_default(), ready(()), deadline).shared();
-    // Files are purged one at a time, and one in a bucket may keep that turn to the end.
-    let buckets = places.into_values().map(|place| finish_place(shared, place, local.clone().map(drop), deadline));
-    let (local, buckets) = join(local.clone(), join_all(buckets)).await;
-    [local, buckets.concat()].concat()
+    join_all(places.into_values().map(|place| finish_place(shared, place, deadline))).await.concat()
 }
 
-async fn finish_place(
-    shared: &Arc<Shared>,
-    Place { streams, tasks }: Place,
-    before_purging: impl Future<Output = ()>,
-    deadline: Instant,
-) -> Vec<Unfinished> {
+async fn finish_place(shared: &Arc<Shared>, Place { streams, tasks }: Place, deadline: Instant) -> Vec<Unfinished> {
     end(tasks, deadline).await;
     // One short time for all of them if there is none left: what is on this machine is done in it.
     let last = deadline.max(Instant::now() + LAST_WORK);
@@ -79,7 +70,6 @@ async fn finish_place(
     let finishing = futures_util::stream::iter(maintained)
         .map(async |stream| unfinished(shared, stream, &finish(shared, stream, last).await.err()?));
     let unfinished: Vec<_> = finishing.buffer_unordered(FINISHING_STREAMS).collect().await;
-    before_purging.await;
     for stream in streams.iter().filter(|stream| stream.settings.purge) {
         finish_purging(shared, stream, deadline).await;
     }
@@ -114,7 +104,7 @@ fn unfinished(shared: &Shared, stream: &Moved, error: &MoverError) -> Option<Unf
     let view = stream.view(&shared.catalog).ok()?;
     let left = |end: i64| u64::try_from(end_offset - end).unwrap_or(0);
     let (unsealed_rows, unpublished_rows) = (left(view.sealed_end), left(view.published_end));
-    Some(Unfinished { stream: stream.name.clone(), unsealed_rows, unpublished_rows, error: Some(error.to_string()) })
+    Some(Unfinished { stream: stream.name.clone(), unsealed_rows, unpublished_rows, error: error.to_string() })
 }
 
 /// Purges what was erased since the last pass, if there is time. What is not done is for the next start.

@@ -6,6 +6,8 @@ use futures_util::FutureExt as _;
 
 use super::purge::{eager, erase};
 use super::*;
+use crate::lake::catalog::SealedFile;
+use crate::lake::mover::purge::rewrite;
 
 /// Takes a second stream, `u`, into the lake, with its table below `published`.
 fn add_neighbour(here: &mut Rig, published: Option<&str>) {
@@ -62,6 +64,24 @@ fn a_merge_that_waits_for_its_table_lets_others_merge() {
         drop(table);
         assert!(merge.await.expect("merged"));
     });
+}
+
+#[test]
+fn a_file_that_is_far_is_purged_while_another_is_merged() {
+    let dir = tempfile::tempdir().expect("a directory");
+    append(dir.path(), &[], 1..11);
+    rig(dir.path(), &[], None, true).flush();
+    erase(dir.path(), &[], vec![3]);
+    let here = rig(dir.path(), &[], None, true);
+    let (shared, stream) = (here.lake.shared(), here.lake.moved("t"));
+    let near = Arc::clone(&stream.view(&shared.catalog).expect("read").files[0]);
+    let far = Arc::new(SealedFile { path: None, ..SealedFile::clone(&near) });
+    let purged = async |file, patience| tokio::time::timeout(patience, rewrite(&shared, &stream, file)).await;
+    here.lake.block_on(shared.merging(async {
+        assert!(purged(&near, Duration::from_millis(300)).await.is_err(), "one that is here waits for its turn");
+        purged(&far, Duration::from_secs(60)).await.expect("it has a turn of its own").expect("purged");
+    }));
+    assert_eq!(here.table_rows(), 9);
 }
 
 #[test]
