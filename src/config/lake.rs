@@ -6,7 +6,7 @@ use toml::de::DeValue;
 
 use super::error::ConfigError;
 use super::table::{At, Table, describe, short};
-use crate::stream::place::{check_bucket, check_key};
+use crate::stream::place::{bucket_and_key, check_bucket, check_key};
 
 /// When rows are moved, how large files get, and how long they are kept (docs/storage.md, "Moving rows").
 #[derive(Debug, Clone, PartialEq)]
@@ -169,11 +169,8 @@ pub(super) fn published(table: &mut Table<'_>) -> Result<Option<String>, ConfigE
         _ => false,
     };
     if good {
-        let checked = match trimmed.strip_prefix("s3://") {
-            Some(path) => {
-                let (bucket, key) = path.split_once('/').unwrap_or((path, ""));
-                check_bucket(bucket).and_then(|()| check_key(key))
-            }
+        let checked = match bucket_and_key(trimmed) {
+            Some((bucket, key)) => check_bucket(bucket).and_then(|()| check_key(key)),
             None if trimmed.split('/').any(|part| part == "..") => Err("the path goes up (`..`)"),
             None => Ok(()),
         };

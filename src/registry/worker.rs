@@ -11,6 +11,7 @@ use super::error::RegistryError;
 use super::owner::Inner;
 use super::record::{Desired, Kind, Operation, Record, State, Status};
 use super::runtime::{RuntimeError, Serve, StreamRuntime};
+use crate::stream::place::is_in_bucket;
 
 /// How long after a failed write of the registry it is tried again.
 const WRITE_AGAIN: Duration = Duration::from_millis(500);
@@ -131,7 +132,7 @@ impl Step<'_> {
     /// A pending operation, if it may have to wait for a bucket.
     fn needing_bucket(&self, id: &str) -> Option<Operation> {
         let (operation, record) = self.pending(id)?;
-        let is_far = self.inner.profile(&record).ok()?.published.as_ref()?.starts_with("s3://");
+        let is_far = is_in_bucket(self.inner.profile(&record).ok()?.published.as_ref()?);
         let is_done_here = record.desired == Desired::Retired && self.runtime.is_retired(&record.name);
         (is_far && !is_done_here).then_some(operation)
     }

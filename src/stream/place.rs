@@ -1,5 +1,17 @@
 //! Which places tables may be published to: names in a URI that no client of S3 takes for something else.
 
+/// The bucket that `s3://bucket/key` names and the key, which may be empty; both unchecked. `None` of any other URI.
+#[must_use]
+pub fn bucket_and_key(uri: &str) -> Option<(&str, &str)> {
+    uri.strip_prefix("s3://").map(|rest| rest.split_once('/').unwrap_or((rest, "")))
+}
+
+/// Whether a URI points into a bucket, and not to this machine.
+#[must_use]
+pub fn is_in_bucket(uri: &str) -> bool {
+    bucket_and_key(uri).is_some()
+}
+
 /// Checks the name of a bucket.
 ///
 /// # Errors

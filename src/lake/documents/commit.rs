@@ -15,6 +15,7 @@ use super::remote::{Disk, Objects};
 use crate::lake::error::LakeError;
 use crate::lake::owner::Owner;
 use crate::lake::steps::step;
+use crate::stream::place::is_in_bucket;
 
 /// Versions that are kept.
 const KEPT_VERSIONS: usize = 10;
@@ -154,7 +155,7 @@ impl Documents {
         if order == Order::BucketFirst {
             shelves.reverse();
         }
-        let source = shelves.iter().find(|shelf| !is_remote(&shelf.places.versions));
+        let source = shelves.iter().find(|shelf| !is_in_bucket(&shelf.places.versions));
         let source = source.map(|shelf| shelf.places.beside_hint(&version)).unwrap_or_default();
         for shelf in &shelves {
             shelf.write(&version, &document, bytes.as_deref()).await?;
@@ -206,7 +207,7 @@ impl Documents {
     /// # Errors
     /// When a place cannot be read or written.
     pub async fn take_over(&self, current: &Current) -> Result<(), LakeError> {
-        let Some(prefix) = current.document.live_log.published.as_deref().filter(|prefix| is_remote(prefix)) else {
+        let Some(prefix) = current.document.live_log.published.as_deref().filter(|prefix| is_in_bucket(prefix)) else {
             return Ok(());
         };
         let Some(version) = &current.version else { return Ok(()) };
@@ -217,7 +218,7 @@ impl Documents {
     async fn complete_locked(&self, home: &Shelf<'_>, current: &Current) -> Result<(), LakeError> {
         let manifest = self.manifest(current).await?;
         home.complete(&current.document, manifest.as_deref()).await?;
-        let Some(prefix) = current.document.live_log.published.as_deref().filter(|prefix| is_remote(prefix)) else {
+        let Some(prefix) = current.document.live_log.published.as_deref().filter(|prefix| is_in_bucket(prefix)) else {
             return Ok(());
         };
         let bucket = self.shelf_below(prefix)?;
@@ -237,7 +238,7 @@ impl Documents {
     /// The places with the stream's documents: the data root, and the bucket if its tables are in one.
     pub(super) fn shelves(&self, document: &Document) -> Result<Vec<Shelf<'_>>, LakeError> {
         let mut shelves = vec![self.shelf_at_home()?];
-        if let Some(prefix) = document.live_log.published.as_deref().filter(|prefix| is_remote(prefix)) {
+        if let Some(prefix) = document.live_log.published.as_deref().filter(|prefix| is_in_bucket(prefix)) {
             shelves.push(self.shelf_below(prefix)?);
         }
         Ok(shelves)
@@ -264,7 +265,7 @@ impl Documents {
 
     pub(super) fn shelf_below(&self, prefix: &str) -> Result<Shelf<'_>, LakeError> {
         let prefix = prefix.trim_end_matches('/');
-        if is_remote(prefix) {
+        if is_in_bucket(prefix) {
             return Ok(Shelf { objects: self.bucket()?, places: Places::new(prefix, &self.stream) });
         }
         let path = prefix.strip_prefix("file://").unwrap_or(prefix);
@@ -290,11 +291,6 @@ fn check_owner(there: Option<&Current>, document: &Document) -> Result<(), LakeE
         }
         _ => Ok(()),
     }
-}
-
-/// Whether a prefix is in a bucket.
-pub(super) fn is_remote(prefix: &str) -> bool {
-    prefix.starts_with("s3://")
 }
 
 impl Shelf<'_> {

@@ -18,6 +18,7 @@ use super::uri::local_path;
 use crate::journal;
 use crate::lake::error::LakeError;
 use crate::lake::store::StoreError;
+use crate::stream::place::is_in_bucket;
 use crate::stream::record::StreamRecord;
 
 /// How long the bucket of a stream that the data root knows nothing of may take to answer all that is asked.
@@ -58,7 +59,7 @@ fn ensure_within(
     if stream.end_offset > stream.first_offset && is_empty(root, &stream.name) {
         return Err(LakeError::Empty { stream: stream.name.clone(), path: root.join(&stream.name) });
     }
-    match declared.published.filter(|prefix| home.is_none() && prefix.starts_with("s3://")) {
+    match declared.published.filter(|prefix| home.is_none() && is_in_bucket(prefix)) {
         Some(prefix) => wait(root, &below(prefix, &stream.name), patience, work),
         None => at_home(work).map_err(|source| LakeError::Io {
             action: "wait for the documents below",
@@ -105,7 +106,7 @@ async fn ensure_there(root: &Path, stream: &StreamRecord, declared: &Declared<'_
     let prefix = declared.published.map(|prefix| below(prefix, &stream.name));
     let mut found = documents.current().await?;
     if found.is_none()
-        && let Some(prefix) = prefix.as_deref().filter(|prefix| prefix.starts_with("s3://"))
+        && let Some(prefix) = prefix.as_deref().filter(|prefix| is_in_bucket(prefix))
     {
         found = documents.current_below(prefix).await?;
         if let Some(there) = &found {
@@ -298,7 +299,7 @@ fn check_prefix(prefix: &str) -> Result<String, LakeError> {
     let why = match local {
         Some(path) if !path.starts_with('/') => "has no absolute path after file://",
         Some(path) if path.contains('%') => "contains a percent sign; write the path as it is, not percent-encoded",
-        None if !prefix.starts_with("s3://") => "is neither file:///path nor s3://bucket/prefix",
+        None if !is_in_bucket(prefix) => "is neither file:///path nor s3://bucket/prefix",
         // Streams that were made before this was known stay as they are.
         _ if prefix.contains(['#', '?']) => {
             "has a `#` or `?` in it, where readers take the URI to end; call the stream, or the directory, something else"

@@ -1,12 +1,13 @@
 //! Deleting the documents of a stream that is no more from the bucket that has a copy of them.
 
-use super::commit::{Current, Documents, is_remote};
+use super::commit::{Current, Documents};
 use super::files;
 use super::holes;
 use super::model::Document;
 use crate::lake::error::LakeError;
 use crate::lake::owner::Owner;
 use crate::lake::steps::step;
+use crate::stream::place::is_in_bucket;
 
 impl Documents {
     /// Deletes the stream's documents below `prefix`, if that is in a bucket: what names the current version goes after
@@ -16,7 +17,7 @@ impl Documents {
     /// # Errors
     /// When the bucket cannot be read or written.
     pub async fn remove_below(&self, prefix: &str, document: &Document) -> Result<(), LakeError> {
-        if !is_remote(prefix) || !self.is_owned_below(prefix, document).await? {
+        if !is_in_bucket(prefix) || !self.is_owned_below(prefix, document).await? {
             return Ok(());
         }
         let shelf = self.shelf_below(prefix)?;

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use super::files::Places;
 use super::model::Document;
+use crate::stream::place::is_in_bucket;
 
 /// The URIs of the plain copy and of the version hint of a stream: what the greeting calls `metadata` and
 /// `metadata_hint` (wire.md section 2.1). They are beside the published tables if these are in a bucket, else below
@@ -13,7 +14,7 @@ use super::model::Document;
 #[must_use]
 pub fn uris(root: &Path, document: &Document) -> (String, String) {
     match document.live_log.published.as_deref() {
-        Some(prefix) if prefix.starts_with("s3://") => {
+        Some(prefix) if is_in_bucket(prefix) => {
             let places = Places::new(prefix.trim_end_matches('/'), &document.stream);
             (places.plain, places.hint)
         }

@@ -21,6 +21,7 @@ use crate::lake::catalog::CATALOG_FILE;
 use crate::lake::documents::{Current, Declared, Documents, LiveLog, Retirement, check_same, ensure};
 use crate::lake::mover::{Lake, LakeSettings, MoverSettings};
 use crate::schema::Schema;
+use crate::stream::place::is_in_bucket;
 use crate::stream::record::StreamRecord;
 use crate::telemetry::now_us;
 
@@ -173,11 +174,7 @@ impl Root {
             return Ok(Outstanding::NewLog);
         }
         let published = current.document.live_log.published.as_deref();
-        Ok(if published.is_some_and(|prefix| prefix.starts_with("s3://")) {
-            Outstanding::Nothing
-        } else {
-            Outstanding::Completion
-        })
+        Ok(if published.is_some_and(is_in_bucket) { Outstanding::Nothing } else { Outstanding::Completion })
     }
 
     /// As [`retire`].

@@ -17,6 +17,7 @@ use crate::lake::columns::{Layout, WriteOptions};
 use crate::lake::documents::{Documents, below};
 use crate::lake::table::{Table, TableSpec};
 use crate::schema::Schema;
+use crate::stream::place::{bucket_and_key, is_in_bucket};
 use crate::stream::record::StreamRecord;
 use crate::telemetry::StreamCounters;
 
@@ -101,7 +102,7 @@ impl Moved {
         let location = below(stream.published, log_name);
         let data = match location.strip_prefix("file://") {
             Some(path) if path.starts_with('/') => PathBuf::from(path).join("data"),
-            None if location.starts_with("s3://") => root.join(&record.name).join(log_name).join("data"),
+            None if is_in_bucket(&location) => root.join(&record.name).join(log_name).join("data"),
             _ => {
                 let why = "is neither file:///… nor s3://…";
                 return Err(MoverError::Location { stream: record.name.clone(), location, why });
@@ -150,7 +151,7 @@ impl Moved {
             purged_through: AtomicI64::new(i64::MIN),
             cleared: Mutex::default(),
             erased: tokio::sync::Notify::new(),
-            documents_due: Due::new(stream.published.starts_with("s3://")),
+            documents_due: Due::new(is_in_bucket(stream.published)),
             holes_published: tokio::sync::Mutex::new(i64::MIN),
             holes_due: Due::new(false),
             stopped: AtomicBool::new(false),
@@ -204,7 +205,7 @@ impl Moved {
 
     /// The bucket of its table, unless that is on this machine.
     pub(super) fn bucket(&self) -> Option<&str> {
-        self.location.strip_prefix("s3://")?.split('/').next()
+        bucket_and_key(&self.location).map(|(bucket, _)| bucket)
     }
 
     pub(super) fn view(&self, catalog: &Catalog) -> Result<Arc<LogView>, MoverError> {

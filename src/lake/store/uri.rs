@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use super::error::StoreError;
-use crate::stream::place::{check_bucket, check_key};
+use crate::stream::place::{bucket_and_key, check_bucket, check_key};
 
 /// Where a URI points.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,8 +20,7 @@ pub(super) fn parse(uri: &str) -> Result<Place, StoreError> {
     if uri.contains('\0') {
         return refuse("it has a zero byte in it");
     }
-    if let Some(rest) = uri.strip_prefix("s3://") {
-        let (bucket, key) = rest.split_once('/').unwrap_or((rest, ""));
+    if let Some((bucket, key)) = bucket_and_key(uri) {
         let key = key.trim_end_matches('/');
         return match check_bucket(bucket).and_then(|()| check_key(key)) {
             Ok(()) => Ok(Place::S3 { bucket: bucket.to_owned(), key: key.to_owned() }),
