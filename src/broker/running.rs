@@ -86,6 +86,7 @@ impl Broker {
     /// Everything that keeps a broker from serving; nothing is left running then but threads that end with
     /// their channels. Where an address is taken, or the configuration is wrong, the data root is as it was.
     pub fn start(config: &Config) -> Result<Self, BrokerError> {
+        memory::keep_arenas_apart();
         clock::check(SystemTime::now())?;
         let allowed = cores::allowed_cores();
         let plan = cores::plan(&config.cores, &allowed)?;

@@ -19,6 +19,9 @@ from test_causes import comes_to
 
 PTRACE_DETACH, PTRACE_SYSCALL, PTRACE_SEIZE, PTRACE_INTERRUPT = 17, 24, 0x4206, 0x4207
 ANY_CHILD = 0x40000000  # __WALL
+#: For a broker of which a thread goes step by step. glibc grows and shrinks the arena of a thread under a lock, for which anybody
+#: waits who frees something of it. So each arena has its whole size at once.
+CALM_ALLOCATOR = ["env", f"MALLOC_TOP_PAD_={64 << 20}", f"MALLOC_MMAP_THRESHOLD_={32 << 20}"]
 QUEUED_ROWS = 'streamcast_stream_queued_rows{stream="r"}'
 
 
@@ -26,9 +29,17 @@ def ptrace(request: int, thread: int) -> int:
     return ctypes.CDLL(None).ptrace(*map(ctypes.c_long, (request, thread, 0, 0)))
 
 
+def names_of_threads(broker: Broker) -> dict[int, str]:
+    names = {}
+    for task in Path(f"/proc/{broker.process.pid}/task").iterdir():
+        # Some end when they have been idle for a while.
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            names[int(task.name)] = (task / "comm").read_text().strip()
+    return names
+
+
 def thread_of(broker: Broker, name: str) -> int:
-    tasks = Path(f"/proc/{broker.process.pid}/task").iterdir()
-    return min(int(task.name) for task in tasks if (task / "comm").read_text().strip() == name)
+    return min(thread for thread, found in names_of_threads(broker).items() if found == name)
 
 
 @contextlib.contextmanager
@@ -92,7 +103,7 @@ class LateShard(Late):
             self.assertGreater((await broker.metrics())['streamcast_demoted_subscribers_total{shard="0"}'], 0)
 
     async def test_a_row_that_was_read_before_a_deletion_ends_its_publisher_and_is_in_no_other_stream(self):
-        async with Broker(args=TWO_CORES) as broker:
+        async with Broker(args=TWO_CORES, prefix=CALM_ALLOCATOR) as broker:
             call = self.caller(broker)
             self.assertEqual(call("POST", "/v1/streams", name="old", schema=A), 201)
             publisher, _ = await broker.attach("old", "?publish")

@@ -1,14 +1,45 @@
-"""A limit on threads, which the libraries would meet with a panic."""
+"""A limit on threads, which the libraries would meet with a panic. And what threads do not share."""
 
 import os
 import subprocess
 import unittest
+from pathlib import Path
 
-from broker import A, Broker, Case, StartFailed, eventually, http, rows, stream
+from broker import A, TWO_CORES, Broker, Case, StartFailed, eventually, http, rows, stream
+from test_late_shard import names_of_threads
 from test_places import BRISK
 
 # A user that has no other process, with the files of root and without the rights that lift the limit.
 ALONE = ["setpriv", "--ruid", str(2_000_000 + os.getpid()), "--bounding-set=-sys_resource,-sys_admin"]
+
+#: The size of the place that glibc takes for an arena, which begins at a multiple of it.
+ARENA_BYTES = 64 << 20
+
+
+def arenas(broker: Broker) -> int:
+    """How many the allocator has: the first, and those with a place of their own."""
+    maps = [line.split() for line in Path(f"/proc/{broker.process.pid}/maps").read_text().splitlines()]
+    return 1 + sum(len(it) == 5 and it[1] == "rw-p" and int(it[0].split("-")[0], 16) % ARENA_BYTES == 0 for it in maps)
+
+
+class Arenas(Case):
+    async def counted(self, *environment: str) -> tuple[int, int]:
+        """Threads and arenas, with more threads than glibc would make arenas for on two cores."""
+        prefix = ["env", "-u", "MALLOC_ARENA_MAX", "-u", "GLIBC_TUNABLES", *environment, "taskset", "-c", TWO_CORES[1]]
+        async with Broker(stream("r", A), prefix=prefix, args=TWO_CORES, reader_threads=8) as broker:
+            await broker.publish("r", rows(1, 3))
+            # Those that come and go, and the kernel's, are not counted.
+            lasting = [name for name in names_of_threads(broker).values() if not name.startswith(("sc-lake", "http", "iou-"))]
+            return len(lasting), arenas(broker)
+
+    async def test_no_thread_has_to_share_the_lock_of_its_arena(self):
+        threads, found = await self.counted()
+        self.assertGreater(threads, 16)
+        self.assertGreaterEqual(found, threads)
+
+    async def test_unless_the_operator_says_so(self):
+        for setting in "MALLOC_ARENA_MAX=2", "GLIBC_TUNABLES=glibc.malloc.arena_max=2":
+            self.assertLess((await self.counted(setting))[1], 8, setting)
 
 
 class Threads(Case):
