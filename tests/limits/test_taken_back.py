@@ -1,18 +1,21 @@
 """Rows that lie ready for subscribers who are in the middle of a replay, and are erased: no gap, no duplicate, and little of them."""
 
 import asyncio
+import contextlib
 import json
 import random
 import socket
 import unittest
+from collections.abc import Iterator
+from http.client import HTTPConnection
 from pathlib import Path
 
 import websockets
 
-from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, http, row, stream, tcp_queues
+from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, http, metrics, row, stream, tcp_queues
 from harness.ws import upgrade
 from test_backlog import Stalled, drain
-from test_late_shard import held, thread_of
+from test_late_shard import CALM_ALLOCATOR, held, thread_of
 
 ROWS, ROW_BYTES = 1500, 4000
 #: What may still come of erased rows besides what sockets hold (docs/batches.md).
@@ -21,6 +24,8 @@ ON_ITS_WAY_BYTES = 256 << 10
 STARTS = range(1, ROWS, 50)
 #: The erasure takes an offset.
 LAST = ROWS + 2
+#: Of a reader, for a few pages.
+MOST_STEPS = 10_000
 
 
 def held_bytes(port: int) -> dict[int, int]:
@@ -33,8 +38,15 @@ def held_bytes(port: int) -> dict[int, int]:
     return found
 
 
-async def pages_read(broker: Broker) -> float:
-    return (await broker.metrics())["streamcast_replay_pages_total"]
+def until_pages_are_read(broker: Broker, pages: int) -> Iterator[None]:
+    """A turn for each step of a reader. Bounded by their number: how long so many take depends on what else the machine does."""
+    with contextlib.closing(HTTPConnection("127.0.0.1", broker.port, timeout=PATIENCE_S)) as api:
+        for _ in range(MOST_STEPS):
+            api.request("GET", "/metrics")
+            if metrics(api.getresponse().read().decode())["streamcast_replay_pages_total"] >= pages:
+                return
+            yield
+    raise AssertionError(f"no {pages} pages in {MOST_STEPS} steps")
 
 
 def calls(io: Path) -> list[str]:
@@ -87,7 +99,8 @@ async def received(peer: websockets.ClientConnection, last: int = LAST) -> list[
 
 class TakenBack(Case):
     async def filled(self, **settings) -> Broker:
-        broker = await self.enterAsyncContext(Broker(stream("r", A), args=TWO_CORES, **settings))
+        # Who is not read yet answers no ping.
+        broker = await self.enterAsyncContext(Broker(stream("r", A), args=TWO_CORES, keepalive_ping_s=3600, **settings))
         rows = [{"id": i % 2, "price": i, "name": random.randbytes(ROW_BYTES // 2).hex()} for i in range(1, ROWS + 1)]
         self.ids = [found for first in range(0, ROWS, 100) for found in await inserted(broker, rows[first : first + 100])]
         return broker
@@ -121,12 +134,11 @@ class TakenBack(Case):
 
     async def test_also_while_the_next_one_is_awaited(self):
         """Sockets take the first page and some of the second. The third is queued, and the reader is held before the fourth."""
-        broker = await self.filled(reader_threads=1)
+        broker = await self.filled(reader_threads=1, prefix=CALM_ALLOCATOR)
         with held(broker, "sc-reader-0") as step:
             peer = replaying(broker, 1)
-            async with asyncio.timeout(PATIENCE_S):
-                while await pages_read(broker) < 3:
-                    step()
+            for _ in until_pages_are_read(broker, 3):
+                step()
             # In which it wakes the shard.
             step()
             in_sockets = await self.erase_odd(broker)
@@ -162,24 +174,24 @@ class TakenBack(Case):
 
     async def test_nothing_comes_of_rows_that_are_erased_while_their_page_is_read(self):
         """One after each time that the reader has read from a file, until it has the page."""
+        settings = {"compression": True, "reader_threads": 1, "keepalive_ping_s": 3600}
         for compression in None, "deflate":
             with self.subTest(compression):
-                async with Broker(stream("r", A), args=TWO_CORES, compression=True, reader_threads=1) as broker:
+                async with Broker(stream("r", A), args=TWO_CORES, prefix=CALM_ALLOCATOR, **settings) as broker:
                     ids = await inserted(broker, [{"id": 1, "price": 1, "name": "x" * 200}] * 100)
                     left, doomed = list(range(1, 101)), random.sample(range(2, 101), 99)
                     io = Path(f"/proc/{broker.process.pid}/task/{thread_of(broker, 'sc-reader-0')}/io")
                     with held(broker, "sc-reader-0") as step:
-                        peer = await websockets.connect(broker.uri("r", "?offset=1"), compression=compression)
-                        async with asyncio.timeout(PATIENCE_S):
-                            before = calls(io)
-                            while not await pages_read(broker):
-                                # At other calls it may have a lock that the writer needs.
-                                if before != (before := calls(io)):
-                                    left.remove(offset := doomed.pop())
-                                    self.assertEqual(await erased(broker, entryIds=[ids[offset - 1]]), 1)
-                                    # The shard has heard of the erasure when it answers this.
-                                    left += (await broker.publish("r", row(0)))[0]["ok"]
-                                step()
+                        peer = await websockets.connect(broker.uri("r", "?offset=1"), compression=compression, ping_interval=None)
+                        before = calls(io)
+                        for _ in until_pages_are_read(broker, 1):
+                            # At other calls it may have a lock that the writer needs.
+                            if before != (before := calls(io)):
+                                left.remove(offset := doomed.pop())
+                                self.assertEqual(await erased(broker, entryIds=[ids[offset - 1]]), 1)
+                                # The shard has heard of the erasure when it answers this.
+                                left += (await broker.publish("r", row(0)))[0]["ok"]
+                            step()
                     self.assertLess(len(doomed), 99, "nothing was erased")
                     self.assertEqual(await received(peer, left[-1]), left)
 
