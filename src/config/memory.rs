@@ -103,7 +103,7 @@ impl Memory {
     #[must_use]
     pub fn sum_bytes(&self) -> u64 {
         let shard = self.max_shard_backlog_bytes() + 2 * self.max_shard_buffer_bytes() + self.max_shard_filter_bytes();
-        let files = 3 * self.max_replay_file_bytes() + 2 * self.max_row_group_bytes();
+        let files = 3 * self.max_replay_file_bytes() + 3 * self.max_row_group_bytes();
         shard * self.shards as u64 + self.max_inbound_bytes() + 3 * self.max_http_bytes() + files
     }
 
@@ -149,7 +149,7 @@ mod tests {
     #[test]
     fn bounds_leave_a_part_of_the_limit_unless_there_are_too_many_shards() {
         let sum_mib = |mib: u64, shards| Memory::default().within(Some(mib << 20), shards).sum_bytes() >> 20;
-        assert_eq!([sum_mib(256, 1), sum_mib(1024, 7), sum_mib(256, 7)], [176, 703, 279]);
+        assert_eq!([sum_mib(256, 1), sum_mib(1024, 7), sum_mib(256, 7)], [184, 735, 287]);
     }
 
     #[test]

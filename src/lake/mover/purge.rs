@@ -29,6 +29,7 @@ use crate::lake::data_file::DataFile;
 use crate::lake::steps::step;
 use crate::lake::store::local_uri;
 use crate::lake::table::Table;
+use crate::stream::place::is_in_bucket;
 
 /// Purges every log of a stream as far as it can be done now. With `look`, what waits to be deleted is looked for.
 /// Returns whether anything is left to do.
@@ -138,7 +139,8 @@ pub(super) async fn rewrite(
     stream: &Arc<Moved>,
     file: &Arc<SealedFile>,
 ) -> Result<(), MoverError> {
-    let rest = if file.path.is_some() {
+    // A table on this machine has files without a path, too: those that the catalog knows from the table alone.
+    let rest = if file.path.is_some() || !is_in_bucket(&file.uri) {
         shared.merging(write_rest(shared, stream, file)).await?
     } else {
         let _permit = shared.far_purges.acquire().await;

@@ -67,20 +67,24 @@ fn a_merge_that_waits_for_its_table_lets_others_merge() {
 }
 
 #[test]
-fn a_file_that_is_far_is_purged_while_another_is_merged() {
+fn purges_in_buckets_hold_up_no_merge_and_no_purge_on_this_machine() {
     let dir = tempfile::tempdir().expect("a directory");
     append(dir.path(), &[], 1..11);
     rig(dir.path(), &[], None, true).flush();
     erase(dir.path(), &[], vec![3]);
     let here = rig(dir.path(), &[], None, true);
     let (shared, stream) = (here.lake.shared(), here.lake.moved("t"));
-    let near = Arc::clone(&stream.view(&shared.catalog).expect("read").files[0]);
-    let far = Arc::new(SealedFile { path: None, ..SealedFile::clone(&near) });
-    let purged = async |file, patience| tokio::time::timeout(patience, rewrite(&shared, &stream, file)).await;
-    here.lake.block_on(shared.merging(async {
-        assert!(purged(&near, Duration::from_millis(300)).await.is_err(), "one that is here waits for its turn");
-        purged(&far, Duration::from_secs(60)).await.expect("it has a turn of its own").expect("purged");
-    }));
+    let near =
+        Arc::new(SealedFile { path: None, ..SealedFile::clone(&stream.view(&shared.catalog).expect("read").files[0]) });
+    let far = Arc::new(SealedFile { uri: "s3://silent/t/data/1.parquet".to_owned(), ..SealedFile::clone(&near) });
+    here.lake.block_on(async {
+        let _another = shared.far_purges.acquire().await;
+        let mut waiting = std::pin::pin!(rewrite(&shared, &stream, &far));
+        assert!(tokio::time::timeout(Duration::from_millis(300), &mut waiting).await.is_err());
+        assert!(shared.merging(async {}).now_or_never().is_some());
+        let purged = tokio::time::timeout(Duration::from_secs(60), rewrite(&shared, &stream, &near)).await;
+        purged.expect("it waits for no bucket").expect("purged");
+    });
     assert_eq!(here.table_rows(), 9);
 }
 
