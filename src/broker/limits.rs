@@ -74,13 +74,20 @@ fn connections_within(descriptors: u64, shards: usize) -> usize {
     left.saturating_sub((left / 8).clamp(64, 1_024)).max(left / 8).max(1) as usize
 }
 
-/// Raises a limit as far as it goes; nothing if the system does not tell how far that is.
-fn raise_one(resource: libc::__rlimit_resource_t) -> Option<u64> {
+/// Whether the size of the address space has a limit.
+pub(super) fn are_addresses_limited() -> bool {
+    limit_of(libc::RLIMIT_AS).is_some_and(|limit| limit.rlim_cur != libc::RLIM_INFINITY)
+}
+
+fn limit_of(resource: libc::__rlimit_resource_t) -> Option<libc::rlimit> {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: the call only writes the struct it is given.
-    if unsafe { libc::getrlimit(resource, &mut limit) } != 0 {
-        return None;
-    }
+    (unsafe { libc::getrlimit(resource, &mut limit) } == 0).then_some(limit)
+}
+
+/// Raises a limit as far as it goes; nothing if the system does not tell how far that is.
+fn raise_one(resource: libc::__rlimit_resource_t) -> Option<u64> {
+    let limit = limit_of(resource)?;
     let raised = libc::rlimit { rlim_cur: limit.rlim_max, ..limit };
     // SAFETY: the call only reads the struct it is given.
     let has_more = limit.rlim_cur < limit.rlim_max && unsafe { libc::setrlimit(resource, &raised) } == 0;

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use streamcast_shards::quota::memory_limit;
 
+use super::limits;
 use crate::config::{Config, LEAST_MEMORY_BYTES, Memory};
 
 /// The bounds of a configuration within the limit of the process's control group.
@@ -11,13 +12,14 @@ pub(super) fn bounds(config: &Config, shards: usize) -> Memory {
     config.memory.within(memory_limit(Path::new("/")).map(|limit| limit.bytes), shards)
 }
 
-/// Has glibc give every thread an arena of its own, unless the operator has chosen their number. To be called before there are many.
+/// Has glibc give every thread an arena of its own, unless the operator has chosen their number or limited the addresses, of
+/// which each takes 64 MiB. To be called before there are many.
 ///
 /// Left alone it makes eight a core and then lets threads share them, lock and all: a shard would wait in `malloc` for a reader
 /// that gets a twentieth of its core.
 pub(super) fn keep_arenas_apart() {
     let is_tuned = std::env::var("GLIBC_TUNABLES").is_ok_and(|tunables| tunables.contains("glibc.malloc.arena_max"));
-    if !is_tuned && std::env::var_os("MALLOC_ARENA_MAX").is_none() {
+    if !is_tuned && std::env::var_os("MALLOC_ARENA_MAX").is_none() && !limits::are_addresses_limited() {
         // SAFETY: the call takes no pointers, and sets the number under the allocator's lock.
         unsafe { libc::mallopt(libc::M_ARENA_MAX, libc::c_int::MAX) };
     }

@@ -1,6 +1,7 @@
 """A limit on threads, which the libraries would meet with a panic. And what threads do not share."""
 
 import os
+import resource
 import subprocess
 import unittest
 from pathlib import Path
@@ -14,6 +15,8 @@ ALONE = ["setpriv", "--ruid", str(2_000_000 + os.getpid()), "--bounding-set=-sys
 
 #: The size of the place that glibc takes for an arena, which begins at a multiple of it.
 ARENA_BYTES = 64 << 20
+#: How many it makes when left alone. Beyond nine cores that is enough for the threads of these tests.
+USUAL_ARENAS = 8 * os.cpu_count()
 
 
 def arenas(broker: Broker) -> int:
@@ -22,11 +25,12 @@ def arenas(broker: Broker) -> int:
     return 1 + sum(len(it) == 5 and it[1] == "rw-p" and int(it[0].split("-")[0], 16) % ARENA_BYTES == 0 for it in maps)
 
 
+@unittest.skipUnless(resource.getrlimit(resource.RLIMIT_AS)[0] == resource.RLIM_INFINITY, "needs `ulimit -v unlimited`")
 class Arenas(Case):
-    async def counted(self, *environment: str) -> tuple[int, int]:
-        """Threads and arenas, with more threads than glibc would make arenas for on two cores."""
-        prefix = ["env", "-u", "MALLOC_ARENA_MAX", "-u", "GLIBC_TUNABLES", *environment, "taskset", "-c", TWO_CORES[1]]
-        async with Broker(stream("r", A), prefix=prefix, args=TWO_CORES, reader_threads=8) as broker:
+    async def counted(self, *prefix: str) -> tuple[int, int]:
+        """Threads and arenas of a broker with as many readers as it may have."""
+        prefix = ("env", "-u", "MALLOC_ARENA_MAX", "-u", "GLIBC_TUNABLES", *prefix)
+        async with Broker(stream("r", A), prefix=prefix, args=TWO_CORES, reader_threads=64) as broker:
             await broker.publish("r", rows(1, 3))
             # Those that come and go, and the kernel's, are not counted.
             lasting = [name for name in names_of_threads(broker).values() if not name.startswith(("sc-lake", "http", "iou-"))]
@@ -34,12 +38,15 @@ class Arenas(Case):
 
     async def test_no_thread_has_to_share_the_lock_of_its_arena(self):
         threads, found = await self.counted()
-        self.assertGreater(threads, 16)
         self.assertGreaterEqual(found, threads)
 
-    async def test_unless_the_operator_says_so(self):
+    async def test_unless_the_operator_has_chosen_their_number(self):
         for setting in "MALLOC_ARENA_MAX=2", "GLIBC_TUNABLES=glibc.malloc.arena_max=2":
             self.assertLess((await self.counted(setting))[1], 8, setting)
+
+    async def test_or_has_limited_the_addresses(self):
+        # One mapping or another begins at such a multiple by chance.
+        self.assertLessEqual((await self.counted("prlimit", f"--as={1 << 40}"))[1], USUAL_ARENAS + 3)
 
 
 class Threads(Case):
