@@ -93,8 +93,12 @@ impl Inbound {
     /// Gives back the memory of a large message that is over, if no more than `bytes` are kept.
     pub(crate) fn shrink_below(&mut self, bytes: usize) {
         if self.pending.len() + self.fragments.len() <= bytes {
-            self.pending.shrink_to_fit();
-            self.fragments.shrink_to_fit();
+            // Shrunk where it is, the rest would leave a hole behind it that is just too small for the next such message.
+            for kept in [&mut self.pending, &mut self.fragments] {
+                if kept.capacity() > kept.len() {
+                    *kept = Vec::from(kept.as_slice());
+                }
+            }
         }
     }
 

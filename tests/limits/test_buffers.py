@@ -65,7 +65,7 @@ class Buffers(Case):
                 peer.transport.write(LARGE[900_000:] + LARGE)
             for peer in peers * 2:
                 self.assertIn("ok", json.loads(await asyncio.wait_for(peer.first(), PATIENCE_S)))
-            self.assertLess(peak_bytes(broker) - before, 100 << 20)
+            self.assertLess(peak_bytes(broker) - before, 50 << 20)
             self.assertGreater(await figure(broker, "read_waits_total"), 0)
             self.assertEqual(await figure(broker, "incoming_bytes"), 0)
 
