@@ -76,7 +76,10 @@ impl Recorder {
 
     /// `count` events that were due in the window and never happened: the longest latency there is.
     pub fn record_lost(&mut self, count: u64) {
-        self.histogram.saturating_record_n(LONGEST_NS, count);
+        // The histogram takes the value for its maximum even if it is recorded no times.
+        if count > 0 {
+            self.histogram.saturating_record_n(LONGEST_NS, count);
+        }
     }
 
     /// Adds the events of another recorder.
@@ -216,6 +219,8 @@ mod tests {
         for _ in 0..98 {
             recorder.record(0, 1_000);
         }
+        recorder.record_lost(0);
+        assert!(recorder.distribution("none lost").max_us < 2.0);
         recorder.record_lost(2);
         assert!(recorder.quantile_us(0.99) > 1e8);
         assert!(recorder.quantile_us(0.5) < 2.0);

@@ -47,7 +47,7 @@ pub struct Group {
 impl Group {
     /// `count` messages of the window never came.
     pub fn record_lost(&mut self, count: u64) {
-        self.latency.record_lost(count / self.every);
+        self.latency.record_lost(count.div_ceil(self.every));
     }
 
     /// A group whose latency is taken from every `every`-th message.
