@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::action::Action;
 use super::error::AuthError;
 use super::grants::{Grants, Pattern};
+use crate::tls::names_this_machine;
 
 /// Largest policy or key file that is read, in bytes.
 const MAX_FILE_BYTES: u64 = 4 << 20;
@@ -360,12 +361,7 @@ fn is_safe_url(url: &str) -> bool {
         return true;
     }
     let authority = url.strip_prefix("http://").and_then(|rest| rest.split('/').next());
-    let Some(authority) = authority.filter(|authority| !authority.contains('@')) else { return false };
-    let host = match authority.rsplit_once(':') {
-        Some((host, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => host,
-        _ => authority,
-    };
-    matches!(host, "127.0.0.1" | "[::1]" | "localhost")
+    authority.is_some_and(names_this_machine)
 }
 
 #[cfg(test)]

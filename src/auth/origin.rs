@@ -1,8 +1,7 @@
 //! Pages of other sites: a browser sends their calls with the credentials it has for us, and says where they came from.
 
-use std::net::IpAddr;
-
 use super::head::RequestHead;
+use crate::tls::names_this_machine;
 
 /// Whether a request may come from where it says. Only browsers say so, and they do not lie about it.
 #[must_use]
@@ -25,18 +24,9 @@ pub fn is_listed(origin: &[u8], list: &[String]) -> bool {
 /// site, whatever name that site gives to this host.
 #[must_use]
 pub fn is_local(head: &RequestHead<'_>) -> bool {
-    let names_us = |authority: &[u8]| {
-        let host = match authority.iter().rposition(|byte| *byte == b':') {
-            Some(at) if !authority.ends_with(b"]") => &authority[..at],
-            _ => authority,
-        };
-        let address = std::str::from_utf8(host).map(|host| host.trim_start_matches('[').trim_end_matches(']'));
-        let is_loopback = |address: &str| address.parse().is_ok_and(|address: IpAddr| address.is_loopback());
-        host.eq_ignore_ascii_case(b"localhost") || address.is_ok_and(is_loopback)
-    };
     head.peer.is_some_and(|peer| peer.to_canonical().is_loopback())
         && !head.proxied
-        && head.host.is_some_and(names_us)
+        && head.host.is_some_and(|host| str::from_utf8(host).is_ok_and(names_this_machine))
         && is_allowed(head, &[])
 }
 

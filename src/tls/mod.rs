@@ -8,11 +8,13 @@ mod edge;
 mod files;
 mod kernel;
 mod layout;
+mod loopback;
 mod record;
 mod roots;
 
 pub use edge::RecordEdge;
 pub use files::{Certificates, TlsError, TlsFiles};
 pub use kernel::{Handshaken, KernelTls, KernelTlsError};
+pub use loopback::names_this_machine;
 pub use record::Record;
 pub use roots::{authorities, choose_cryptography, client_config};

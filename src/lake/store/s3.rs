@@ -136,15 +136,8 @@ fn check_endpoint(endpoint: &str, allow_http: bool) -> Result<bool, StoreError> 
     }
     match scheme {
         "https" => Ok(false),
-        "http" => {
-            let host = authority.rsplit_once(':').map_or(authority, |(host, _)| host);
-            let own_machine = host == "localhost" || host == "[::1]" || host.starts_with("127.");
-            if allow_http || own_machine {
-                Ok(true)
-            } else {
-                refuse("is http:// and on another machine; use https:// or set allow_http")
-            }
-        }
+        "http" if allow_http || tls::names_this_machine(authority) => Ok(true),
+        "http" => refuse("is http:// and on another machine; use https:// or set allow_http"),
         _ => refuse("is neither http:// nor https://"),
     }
 }
