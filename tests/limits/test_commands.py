@@ -306,6 +306,17 @@ class Check(Commands):
 
 
 class Service(Commands):
+    @unittest.skipIf(os.geteuid() != 0, "only root gives files away")
+    async def test_all_that_root_has_served_belongs_to_the_owner_of_the_data_root(self):
+        root = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        os.chown(root, 12_345, 54_321)
+        async with Broker(stream("r", A), root=root, **{"registry.profiles.local.revision": "1"}) as broker:
+            await broker.publish("r", rows(0, 10))
+            for end in broker.stop, broker.start:
+                await end()
+            broker.kill()
+            self.assertEqual([path.name for path in root.rglob("*") if path.lstat().st_uid != 12_345], [])
+
     @unittest.skipIf(len(os.sched_getaffinity(0)) < 2, "two shards need two cores")
     async def test_two_shards_share_one_socket_of_the_service_manager(self):
         home = self.enterContext(tempfile.TemporaryDirectory())
