@@ -385,9 +385,12 @@ impl Shelf<'_> {
         Ok(())
     }
 
-    /// Deletes all but the newest versions and the manifests that these name, and never `current`.
+    /// Deletes all but the newest versions and the manifests that these name, and never `current`; and what a crash left half written.
     async fn prune(&self, current: &str) -> Result<(), LakeError> {
         let names = self.objects.names(&self.places.versions).await?;
+        for name in names.iter().filter(|name| files::is_half_written(name)) {
+            self.objects.delete(&self.places.beside_hint(name)).await?;
+        }
         let mut versions: Vec<(u64, &str)> =
             names.iter().filter_map(|name| Some((files::version_number(name)?, name.as_str()))).collect();
         versions.sort_unstable();

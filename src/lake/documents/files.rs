@@ -24,6 +24,8 @@ const LOCK_AGAIN: Duration = Duration::from_millis(10);
 pub(super) const VERSION: &str = ".metadata.json";
 /// The end of a manifest's name.
 pub(super) const MANIFEST: &str = ".manifest.parquet";
+/// What is behind the name of a file while it is written.
+const TEMPORARY: &str = ".tmp";
 /// How the name of the directory of versions ends.
 pub(super) const VERSIONS: &str = ".metadata";
 
@@ -73,6 +75,11 @@ pub(super) fn version_number(name: &str) -> Option<u64> {
 /// The same of a manifest.
 pub(super) fn manifest_number(name: &str) -> Option<u64> {
     numbered(name.strip_suffix(MANIFEST)?)
+}
+
+/// Whether it is the name of a version or a manifest that was never written to its end.
+pub(super) fn is_half_written(name: &str) -> bool {
+    name.strip_suffix(TEMPORARY).is_some_and(|name| version_number(name).or(manifest_number(name)).is_some())
 }
 
 fn numbered(stem: &str) -> Option<u64> {
@@ -130,7 +137,7 @@ pub(super) fn write(path: &Path, bytes: &[u8]) -> Result<(), LakeError> {
         make_directory(directory)?;
     }
     let mut temporary = path.as_os_str().to_owned();
-    temporary.push(".tmp");
+    temporary.push(TEMPORARY);
     let temporary = PathBuf::from(temporary);
     let fill = || -> std::io::Result<()> {
         let mut file = no_link().write(true).create(true).truncate(true).open(&temporary)?;
@@ -139,7 +146,11 @@ pub(super) fn write(path: &Path, bytes: &[u8]) -> Result<(), LakeError> {
         file.sync_all()?;
         fs::rename(&temporary, path)
     };
-    fill().map_err(|source| LakeError::Io { action: "write", path: path.to_owned(), source })?;
+    if let Err(source) = fill() {
+        // Why it could not be written is what matters.
+        let _ = fs::remove_file(&temporary);
+        return Err(LakeError::Io { action: "write", path: path.to_owned(), source });
+    }
     path.parent().map_or(Ok(()), sync_directory)
 }
 
@@ -206,6 +217,14 @@ fn sync_directory(path: &Path) -> Result<(), LakeError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_write_that_fails_leaves_no_file() {
+        let directory = tempfile::tempdir().expect("a directory");
+        fs::create_dir(directory.path().join("taken")).expect("made");
+        write(&directory.path().join("taken"), b"1").expect_err("a directory is in the way");
+        assert_eq!(names(directory.path()).expect("listed"), ["taken"]);
+    }
 
     #[test]
     fn only_names_of_versions_have_a_number() {

@@ -391,3 +391,15 @@ fn a_bucket_belongs_to_the_data_root_that_restored_the_stream_last() {
     let there = new.current_below(prefix).now_or_never().expect("no waiting").expect("read").expect("there");
     assert_eq!(there.document, written.document);
 }
+
+#[tokio::test]
+async fn what_a_crash_left_half_written_goes_with_the_next_version() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let document = ensure_local(dir.path()).expect("written");
+    let (version, manifest) = files::version_names(2);
+    let left = [version, manifest, "notes".to_owned()].map(|name| versions(dir.path()).join(name + ".tmp"));
+    left.iter().for_each(|path| fs::write(path, "").expect("written"));
+    let documents = Documents::new(dir.path(), "trades", None);
+    documents.commit_at_home(document, Change::Keep).await.expect("written");
+    assert_eq!(left.map(|path| path.exists()), [false, false, true]);
+}
