@@ -3,6 +3,8 @@
 use std::sync::RwLock;
 use std::thread;
 
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
 use super::error::BrokerError;
 
 /// The limit of locked memory without which the executor of a shard does not start, however little is locked.
@@ -34,8 +36,8 @@ pub fn locked_bytes_needed(shards: usize) -> u64 {
 /// # Errors
 /// When no shard can start with the memory that may be locked. With more than that, the kernel decides.
 pub(super) fn raise(shards: usize) -> Result<(), BrokerError> {
-    raise_one(libc::RLIMIT_NOFILE);
-    match raise_one(libc::RLIMIT_MEMLOCK) {
+    raise_one(Resource::Nofile);
+    match raise_one(Resource::Memlock) {
         Some(limit_bytes) if limit_bytes < LEAST_LOCKED_BYTES => {
             Err(BrokerError::LockedMemory { limit_bytes, needed_bytes: locked_bytes_needed(shards) })
         }
@@ -63,9 +65,9 @@ pub(super) fn try_threads(shards: usize, readers: usize) -> Result<(), BrokerErr
     .map_err(|source| BrokerError::Threads { needed, source })
 }
 
-/// How many connections leave descriptors for the journal, for files and for buckets; nothing if the system does not tell.
+/// How many connections leave descriptors for the journal, for files and for buckets; nothing if there is no limit.
 pub(super) fn connections(shards: usize) -> Option<usize> {
-    raise_one(libc::RLIMIT_NOFILE).map(|descriptors| connections_within(descriptors, shards))
+    raise_one(Resource::Nofile).map(|descriptors| connections_within(descriptors, shards))
 }
 
 fn connections_within(descriptors: u64, shards: usize) -> usize {
@@ -76,22 +78,14 @@ fn connections_within(descriptors: u64, shards: usize) -> usize {
 
 /// Whether the size of the address space has a limit.
 pub(super) fn are_addresses_limited() -> bool {
-    limit_of(libc::RLIMIT_AS).is_some_and(|limit| limit.rlim_cur != libc::RLIM_INFINITY)
+    getrlimit(Resource::As).current.is_some()
 }
 
-fn limit_of(resource: libc::__rlimit_resource_t) -> Option<libc::rlimit> {
-    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: the call only writes the struct it is given.
-    (unsafe { libc::getrlimit(resource, &mut limit) } == 0).then_some(limit)
-}
-
-/// Raises a limit as far as it goes; nothing if the system does not tell how far that is.
-fn raise_one(resource: libc::__rlimit_resource_t) -> Option<u64> {
-    let limit = limit_of(resource)?;
-    let raised = libc::rlimit { rlim_cur: limit.rlim_max, ..limit };
-    // SAFETY: the call only reads the struct it is given.
-    let has_more = limit.rlim_cur < limit.rlim_max && unsafe { libc::setrlimit(resource, &raised) } == 0;
-    Some(if has_more { limit.rlim_max } else { limit.rlim_cur })
+/// Raises a limit as far as it goes; nothing if there is none then.
+fn raise_one(resource: Resource) -> Option<u64> {
+    let Rlimit { current, maximum } = getrlimit(resource);
+    let has_more = current != maximum && setrlimit(resource, Rlimit { current: maximum, maximum }).is_ok();
+    if has_more { maximum } else { current }
 }
 
 #[cfg(test)]

@@ -6,6 +6,8 @@ use std::fs;
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
+use rustix::process::{Resource, getrlimit};
+
 /// A reading of the process's own use of the machine. A figure the kernel would not tell is absent.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct ProcessReading {
@@ -36,7 +38,7 @@ pub fn read() -> ProcessReading {
         reading.started_s = Some(boot_s + after_boot_s);
     }
     reading.open_fds = fs::read_dir("/proc/self/fd").ok().map(|entries| entries.count().saturating_sub(1) as u64);
-    reading.max_fds = max_fds();
+    reading.max_fds = getrlimit(Resource::Nofile).current;
     reading
 }
 
@@ -116,13 +118,6 @@ fn units() -> (f64, u64) {
 fn boot_time_s() -> Option<f64> {
     let stat = fs::read_to_string("/proc/stat").ok()?;
     stat.lines().find_map(|line| line.strip_prefix("btime ")).and_then(|text| text.trim().parse().ok())
-}
-
-fn max_fds() -> Option<u64> {
-    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: the pointer is to a live rlimit.
-    let done = unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &mut limit) } == 0;
-    (done && limit.rlim_cur != libc::RLIM_INFINITY).then_some(limit.rlim_cur)
 }
 
 /// The share of one processor that the process used between two readings.

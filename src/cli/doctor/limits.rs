@@ -1,5 +1,6 @@
 //! Limits of the process.
 
+use rustix::process::{Resource, getrlimit};
 use streamcast_shards::quota::{MemoryLimit, memory_limit};
 
 use super::host::Host;
@@ -13,7 +14,7 @@ const PLENTY_OF_FILES: u64 = 65_536;
 /// The broker raises its own limits to the hard ones.
 pub fn check(host: &Host, shards: usize) -> Vec<Finding> {
     let limit_of_group = memory_limit(host.root());
-    vec![files(limit(libc::RLIMIT_NOFILE).1), locked(limit(libc::RLIMIT_MEMLOCK).1, shards), memory(limit_of_group)]
+    vec![files(hard_limit(Resource::Nofile)), locked(hard_limit(Resource::Memlock), shards), memory(limit_of_group)]
 }
 
 fn memory(limit: Option<MemoryLimit>) -> Finding {
@@ -57,12 +58,8 @@ fn shown(limit: u64) -> String {
     if limit == libc::RLIM_INFINITY { "unlimited".to_owned() } else { limit.to_string() }
 }
 
-/// Soft and hard limit; nothing when the system does not tell.
-fn limit(resource: libc::__rlimit_resource_t) -> (u64, u64) {
-    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: the call only writes the struct it is given.
-    let told = unsafe { libc::getrlimit(resource, &mut limit) };
-    if told == 0 { (limit.rlim_cur, limit.rlim_max) } else { (0, 0) }
+fn hard_limit(resource: Resource) -> u64 {
+    getrlimit(resource).maximum.unwrap_or(libc::RLIM_INFINITY)
 }
 
 #[cfg(test)]
@@ -88,7 +85,7 @@ mod tests {
         for (bytes, level) in [(None, Level::Ok), (Some(256 << 20), Level::Ok), (Some(128 << 20), Level::Warn)] {
             assert_eq!(memory(bytes.map(|bytes| MemoryLimit { bytes, file: "/memory.max".into() })).level, level);
         }
-        let (soft, hard) = limit(libc::RLIMIT_NOFILE);
-        assert!(soft > 0 && soft <= hard);
+        let soft = getrlimit(Resource::Nofile).current.expect("descriptors have a limit");
+        assert!(soft > 0 && soft <= hard_limit(Resource::Nofile));
     }
 }
