@@ -1,12 +1,15 @@
 //! The routes of `/control/v1`. Each asks in the order of wire.md section 11.4: who may, whether the broker is open,
 //! what was sent; then the registry.
 
+use std::sync::Arc;
+
 use axum::Router;
 use axum::body::Body;
-use axum::extract::State;
+use axum::extract::{FromRef, State};
 use axum::http::header::{ETAG, IF_MATCH, IF_NONE_MATCH, LOCATION};
 use axum::http::{HeaderValue, Request, Response, StatusCode, Uri};
 use axum::routing::{get, post, put};
+use tokio::sync::Semaphore;
 
 use super::super::caller::Caller;
 use super::super::coding::only_plain;
@@ -19,8 +22,42 @@ use crate::registry::{Call, Change, Fault, Kind, Receipt, Registry, etag};
 /// Where the control API begins.
 pub const PREFIX: &str = "/control/v1";
 
+/// The registry, and the threads on which calls wait for it.
+#[derive(Clone)]
+pub(super) struct Control {
+    registry: Registry,
+    threads: Arc<Semaphore>,
+}
+
+impl FromRef<Control> for Registry {
+    fn from_ref(control: &Control) -> Self {
+        control.registry.clone()
+    }
+}
+
+impl Control {
+    /// Work that may wait, away from the thread that serves everybody. Once begun it ends, even when the caller goes away.
+    async fn off_thread<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Registry) -> Result<T, Fault> + Send + 'static,
+    ) -> Result<T, Fault> {
+        let thread = Arc::clone(&self.threads).acquire_owned().await.map_err(|_| Fault::ControlEnded)?;
+        let registry = self.registry.clone();
+        let work = move || {
+            let _thread = thread;
+            work(&registry)
+        };
+        tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| {
+            tracing::error!(%error, "a control call ended by a panic");
+            Err(Fault::InternalError)
+        })
+    }
+}
+
 /// The routes, for a router with any state.
 pub fn router<S: Clone + Send + Sync + 'static>(registry: Registry) -> Router<S> {
+    // One more than there may be changes under way: a change that gets it is told that they are too many.
+    let threads = Arc::new(Semaphore::new(registry.settings().max_pending + 1));
     Router::new()
         .route("/control/v1", get(capabilities).head(only_get).fallback(only_get))
         .route("/control/v1/streams", get(list).head(only_get).fallback(only_get))
@@ -28,7 +65,7 @@ pub fn router<S: Clone + Send + Sync + 'static>(registry: Registry) -> Router<S>
         .route("/control/v1/streams/{name}/desired", put(desire).fallback(only_put))
         .route("/control/v1/streams/{name}/migrations", post(migrate).fallback(only_post))
         .route("/control/v1/operations/{id}", get(operation).head(only_get).fallback(only_get))
-        .with_state(registry)
+        .with_state(Control { registry, threads })
 }
 
 /// What can be read can be read with GET, and not with HEAD (wire.md section 11.3).
@@ -127,12 +164,12 @@ pub(super) async fn view(State(registry): State<Registry>, caller: Caller, uri: 
         super::openapi::Followed,
     )
 )]
-pub(super) async fn operation(State(registry): State<Registry>, caller: Caller, uri: Uri) -> Response<Body> {
+pub(super) async fn operation(State(control): State<Control>, caller: Caller, uri: Uri) -> Response<Body> {
     answer(async {
         require(&caller, Action::ControlRead, Resource::Collection)?;
-        registry.check_open()?;
+        control.registry.check_open()?;
         let id = name_in(uri.path());
-        let (name, operation) = off_thread(move || registry.operation(&id)).await?;
+        let (name, operation) = control.off_thread(move |registry| registry.operation(&id)).await?;
         require(&caller, Action::ControlRead, Resource::Stream(&name))?;
         Ok(json(StatusCode::OK, operation.to_text()))
     })
@@ -152,8 +189,8 @@ pub(super) async fn operation(State(registry): State<Registry>, caller: Caller, 
     request_body = super::openapi::Declaration,
     responses(super::openapi::Accepted, super::openapi::Defined)
 )]
-pub(super) async fn define(State(registry): State<Registry>, caller: Caller, request: Request<Body>) -> Response<Body> {
-    mutate(registry, &caller, request, Kind::Definition).await
+pub(super) async fn define(State(control): State<Control>, caller: Caller, request: Request<Body>) -> Response<Body> {
+    mutate(control, &caller, request, Kind::Definition).await
 }
 
 #[utoipa::path(
@@ -169,8 +206,8 @@ pub(super) async fn define(State(registry): State<Registry>, caller: Caller, req
     request_body = super::openapi::DesiredState,
     responses(super::openapi::Accepted, super::openapi::Desired)
 )]
-pub(super) async fn desire(State(registry): State<Registry>, caller: Caller, request: Request<Body>) -> Response<Body> {
-    mutate(registry, &caller, request, Kind::Desired).await
+pub(super) async fn desire(State(control): State<Control>, caller: Caller, request: Request<Body>) -> Response<Body> {
+    mutate(control, &caller, request, Kind::Desired).await
 }
 
 #[utoipa::path(
@@ -186,42 +223,38 @@ pub(super) async fn desire(State(registry): State<Registry>, caller: Caller, req
     request_body = super::openapi::Migration,
     responses(super::openapi::AcceptedMigration, super::openapi::Migrated)
 )]
-pub(super) async fn migrate(
-    State(registry): State<Registry>,
-    caller: Caller,
-    request: Request<Body>,
-) -> Response<Body> {
-    mutate(registry, &caller, request, Kind::Migration).await
+pub(super) async fn migrate(State(control): State<Control>, caller: Caller, request: Request<Body>) -> Response<Body> {
+    mutate(control, &caller, request, Kind::Migration).await
 }
 
-async fn mutate(registry: Registry, caller: &Caller, request: Request<Body>, kind: Kind) -> Response<Body> {
+async fn mutate(control: Control, caller: &Caller, request: Request<Body>, kind: Kind) -> Response<Body> {
     answer(async {
         let name = name_in(request.uri().path());
         let action = if kind == Kind::Migration { Action::ControlMigrate } else { Action::ControlMutate };
         require(caller, action, Resource::Stream(&name))?;
-        registry.check_open()?;
+        control.registry.check_open()?;
         let key = idempotency_key(request.headers())?;
         let if_match = field(request.headers(), IF_MATCH);
         let if_none_match = field(request.headers(), IF_NONE_MATCH);
         let method = request.method().clone();
         let mut lookout = Lookout::new(caller, action);
-        let body = json_body(request, registry.settings().control_max_bytes).await?;
+        let body = json_body(request, control.registry.settings().control_max_bytes).await?;
         if !lookout.holds(&name) {
             return Err(Fault::AuthenticationRequired);
         }
         let principal = caller.name().to_owned();
-        // A thread of its own: it waits for the disk, and it ends its work even when the caller goes away.
-        let receipt = off_thread(move || {
-            let change = Change {
-                name: &name,
-                kind,
-                body: &body,
-                if_match: if_match.as_deref(),
-                if_none_match: if_none_match.as_deref(),
-            };
-            registry.mutate(Call { principal: &principal, key: &key, method: method.as_str(), change })
-        })
-        .await?;
+        let receipt = control
+            .off_thread(move |registry| {
+                let change = Change {
+                    name: &name,
+                    kind,
+                    body: &body,
+                    if_match: if_match.as_deref(),
+                    if_none_match: if_none_match.as_deref(),
+                };
+                registry.mutate(Call { principal: &principal, key: &key, method: method.as_str(), change })
+            })
+            .await?;
         Ok(accepted(&receipt))
     })
     .await
@@ -251,17 +284,6 @@ fn require(caller: &Caller, action: Action, resource: Resource<'_>) -> Result<()
         // It has shown nothing yet, and could.
         false if caller.principal().is_anonymous() => Err(Fault::AuthenticationRequired),
         false => Err(Fault::Forbidden),
-    }
-}
-
-/// Work that may wait, away from the thread that serves everybody.
-async fn off_thread<T: Send + 'static>(work: impl FnOnce() -> Result<T, Fault> + Send + 'static) -> Result<T, Fault> {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(outcome) => outcome,
-        Err(error) => {
-            tracing::error!(%error, "a control call ended by a panic");
-            Err(Fault::InternalError)
-        }
     }
 }
 

@@ -6,13 +6,14 @@ use std::sync::Arc;
 use axum::Router;
 use axum::body::Body;
 use axum::http::{Request, Response};
+use futures_util::FutureExt as _;
 use http_body_util::BodyExt as _;
 use tower::ServiceExt as _;
 
 use super::super::caller::Caller;
 use super::router;
 use crate::auth::{ANONYMOUS, Action, Grants, Pattern};
-use crate::registry::tests::fleet::{Fleet, declaration, settings};
+use crate::registry::tests::fleet::{Fleet, declaration, settings, stall};
 use crate::registry::{Registry, StreamRuntime};
 
 struct Api {
@@ -273,4 +274,22 @@ async fn names_are_taken_as_they_are_decoded() {
         let answer = api.send(&admin(), change("PUT", &path, path.as_str()).header("if-none-match", "*"), body()).await;
         assert_eq!(answer.code().1, code, "{path}");
     }
+}
+
+#[test]
+fn calls_that_wait_for_the_database_leave_threads_for_others() {
+    let (api, admin) = (api(), admin());
+    let most = api.registry.settings().max_pending + 1;
+    let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(most + 1).build();
+    let runtime = runtime.expect("a runtime");
+    let _entered = runtime.enter();
+    let stalled = stall(&api.registry);
+    for _ in 0..2 * most {
+        assert!(api.get(&admin, "/control/v1/operations/x").now_or_never().is_none());
+    }
+    let (done, is_done) = std::sync::mpsc::channel();
+    runtime.spawn_blocking(move || done.send(()));
+    assert_eq!(is_done.recv_timeout(std::time::Duration::from_secs(60)), Ok(()));
+    drop(stalled);
+    assert_eq!(runtime.block_on(api.get(&admin, "/control/v1/operations/x")).status, 404);
 }

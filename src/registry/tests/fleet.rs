@@ -201,6 +201,11 @@ pub fn settings() -> RegistrySettings {
     settings
 }
 
+/// Keeps everybody waiting who needs the database, as a disk does that stalls, until what is returned is dropped.
+pub fn stall(registry: &Registry) -> impl Sized {
+    registry.0.store()
+}
+
 /// A registry on `root` whose streams are brought back; its worker is not started.
 pub fn open(root: &std::path::Path, fleet: &Fleet) -> Registry {
     fleet.reboot();
