@@ -11,6 +11,7 @@ mod error;
 pub mod life;
 pub mod mover;
 mod owner;
+mod remote;
 pub mod steps;
 pub mod store;
 pub mod table;

@@ -1,15 +1,12 @@
 //! The first row that came after a moment.
 
-use std::io;
-
-use bytes::Bytes;
-
 use super::error::LifeError;
 use super::estate::Grounds;
 use super::finish::layout;
+use super::read::read_file;
 use crate::lake::DataFile;
-use crate::lake::columns::{Layout, ReadRange, Source, first_offset_after};
-use crate::lake::documents::{Document, LiveLog, local_path};
+use crate::lake::columns::{Layout, first_offset_after};
+use crate::lake::documents::{Document, LiveLog};
 use crate::lake::store::Store;
 use crate::lake::table::Table;
 
@@ -26,9 +23,8 @@ pub(super) async fn first_newer(
         if file.ts_us.0 > cutoff_us {
             return Ok(Some(file.start));
         }
-        let (source, layout) = (open(store, file)?, layout.clone());
-        let found = tokio::task::spawn_blocking(move || first_offset_after(source, &layout, cutoff_us)).await;
-        let found = found.map_err(|error| LifeError::Moving { stream: file.uri.clone(), why: error.to_string() })??;
+        let layout = layout.clone();
+        let found = read_file(store, file, move |source| first_offset_after(source, &layout, cutoff_us)).await?;
         if found.is_some() {
             return Ok(found);
         }
@@ -58,27 +54,4 @@ pub(super) async fn first_newer_in_live(
     let lacking = sealed.find(|file| file.end > end && file.ts_us.1 > cutoff_us).map(|file| file.start);
     let floor = [first, lacking, known.as_ref().map(|known| known.published_end)].into_iter().flatten().min();
     Ok(floor.map_or(live.start_offset, |floor| floor.max(live.start_offset)))
-}
-
-/// Opens a file for threads that may wait.
-pub(super) fn open(store: &Store, file: &DataFile) -> Result<Source, LifeError> {
-    if let Some(path) = local_path(&file.uri) {
-        return Ok(Source::file(&path)?);
-    }
-    let ranges = Ranges { store: store.clone(), uri: file.uri.clone(), runtime: tokio::runtime::Handle::current() };
-    Ok(Source::ranges(&file.uri, file.size_bytes, Box::new(ranges)))
-}
-
-/// Ranges of an object, read from a thread that may wait.
-struct Ranges {
-    store: Store,
-    uri: String,
-    runtime: tokio::runtime::Handle,
-}
-
-impl ReadRange for Ranges {
-    fn read_range(&self, start: u64, length: usize) -> io::Result<Bytes> {
-        let range = start..start + length as u64;
-        self.runtime.block_on(self.store.get_range(&self.uri, range)).map_err(io::Error::other)
-    }
 }

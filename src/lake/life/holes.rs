@@ -2,7 +2,7 @@
 //! them for rows that are lost.
 
 use super::error::LifeError;
-use super::first_newer::open;
+use super::read::read_file;
 use crate::lake::DataFile;
 use crate::lake::columns::{Layout, offset_runs};
 use crate::lake::store::Store;
@@ -42,9 +42,8 @@ async fn runs_of(
     file: &DataFile,
     is_checked: bool,
 ) -> Result<Vec<(i64, i64)>, LifeError> {
-    let (source, layout) = (open(store, file)?, layout.clone());
-    let runs = tokio::task::spawn_blocking(move || offset_runs(source, &layout, is_checked)).await;
-    Ok(runs.map_err(|error| LifeError::Moving { stream: file.uri.clone(), why: error.to_string() })??)
+    let layout = layout.clone();
+    read_file(store, file, move |source| offset_runs(source, &layout, is_checked)).await
 }
 
 /// The known holes below `until`, and between them those offsets from `from` on that are not in `rows` either.

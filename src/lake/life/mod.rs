@@ -17,6 +17,7 @@ mod loss;
 mod migrate;
 mod moving;
 mod plan;
+mod read;
 mod reconcile;
 mod recount;
 mod report;
