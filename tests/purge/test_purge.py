@@ -13,6 +13,7 @@ import signal
 import sqlite3
 import sys
 import tempfile
+import time
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -344,6 +345,14 @@ class FailingBucket(unittest.TestCase):
         self.proxy.heal()
         self.offline("flush", "t")
         self.assertIn("pre/t/t.metadata/holes.json", self.store.keys("tables", "pre/t/"))
+
+    def test_the_files_of_purges_that_fail_do_not_pile_up(self):
+        self.proxy.fail("deny", method="PUT", path="/data/compacted/")
+        self.erase()
+        until(lambda: len(set(self.proxy.struck)) >= 3, "the purge is not tried three times")
+        # The fourth attempt is due after two seconds.
+        time.sleep(5)
+        self.assertEqual((len(set(self.proxy.struck)), len(list(self.broker.root.rglob("compacted/*.parquet")))), (3, 3))
 
     def test_what_a_failed_purge_of_a_finished_log_has_written_is_deleted(self):
         self.broker.stop()

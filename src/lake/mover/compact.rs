@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use super::error::MoverError;
 use super::evict::{LOCAL_GRACE, due_us};
 use super::plan::{Kind, Part, next_merge};
-use super::publish::{commit, open};
+use super::publish::{check_owner, commit, open};
 use super::repair::{Asks, repair};
 use super::seal::view_numbers;
 use super::shared::{Shared, blocking};
@@ -61,8 +61,7 @@ async fn merge_published(
     view: &LogView,
     inputs: &[Arc<SealedFile>],
 ) -> Result<(), MoverError> {
-    // What is somebody else's is not merged here.
-    open(shared, stream, &mut *stream.table.lock().await).await?.check_owner(stream.owner.as_ref())?;
+    check_owner(shared, stream).await?;
     let new = shared.merging(write(shared, stream, view, inputs)).await?;
     let Some(path) = new.path.as_deref() else { return Ok(()) };
     if let Some(bucket) = stream.bucket() {

@@ -85,6 +85,17 @@ pub enum MoverError {
         /// One of the files.
         uri: String,
     },
+    /// Attempts to purge have failed, and their files cannot be given up yet.
+    #[error(
+        "{attempts} files that were written anew have not got into the table {location}, and the log tells why; the next attempt \
+         is made when the first is two minutes old"
+    )]
+    Unsettled {
+        /// The table.
+        location: String,
+        /// How many have failed.
+        attempts: usize,
+    },
     /// The data root is older than the table.
     #[error(
         "the table {location} knows of offsets up to {issued}, and the next row here gets {end}: this data root was put back from \
@@ -192,6 +203,7 @@ impl MoverError {
         match self {
             Self::Table(error) => error.is_transient(),
             Self::Store(error) => error.is_transient(),
+            Self::Unsettled { .. } => true,
             _ => false,
         }
     }

@@ -108,6 +108,11 @@ pub(super) async fn open<'a>(
     Ok(slot.insert(table))
 }
 
+/// Makes sure that the table is not somebody else's, before a file is written for it.
+pub(super) async fn check_owner(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), MoverError> {
+    Ok(open(shared, stream, &mut *stream.table.lock().await).await?.check_owner(stream.owner.as_ref())?)
+}
+
 /// What goes with every change of the table.
 pub(super) fn commit(shared: &Shared, stream: &Moved) -> Commit {
     let end_offset = stream.counters.end_offset.load(Relaxed);

@@ -17,8 +17,8 @@ use tokio::runtime::Handle;
 use super::clean::{claimed, empty_trash, expire, list, sweep_here};
 use super::error::MoverError;
 use super::finished::{self, Finished};
-use super::publish::{commit, open, publish};
-use super::repair::{Asks, conclude, repair};
+use super::publish::{check_owner, commit, open, publish};
+use super::repair::{Asks, conclude, left, repair};
 use super::seal::{delete_failed, view_numbers};
 use super::shared::{Shared, blocking};
 use super::source::source_of;
@@ -30,6 +30,9 @@ use crate::lake::steps::step;
 use crate::lake::store::local_uri;
 use crate::lake::table::Table;
 use crate::stream::place::is_in_bucket;
+
+/// Files of failed attempts that may wait to be given up. Each is as large as the one that is purged.
+const MAX_UNSETTLED: usize = 3;
 
 /// Purges every log of a stream as far as it can be done now. With `look`, what waits to be deleted is looked for.
 /// Returns whether anything is left to do.
@@ -103,6 +106,9 @@ async fn rewrite_all(shared: &Arc<Shared>, stream: &Arc<Moved>, is_over: bool) -
         let _rewriting = stream.rewriting.lock().await;
         repair(shared, stream, Asks::Table).await?;
         let Some(file) = next_with_holes(shared, stream, from).await? else { return Ok(changed) };
+        if left(shared, stream)?.len() >= MAX_UNSETTLED {
+            return Err(MoverError::Unsettled { location: stream.location.clone(), attempts: MAX_UNSETTLED });
+        }
         if is_over && !changed {
             finished::before(shared, stream).await?;
         }
@@ -139,6 +145,7 @@ pub(super) async fn rewrite(
     stream: &Arc<Moved>,
     file: &Arc<SealedFile>,
 ) -> Result<(), MoverError> {
+    check_owner(shared, stream).await?;
     // A table on this machine has files without a path, too: those that the catalog knows from the table alone.
     let rest = if file.path.is_some() || !is_in_bucket(&file.uri) {
         shared.merging(write_rest(shared, stream, file)).await?

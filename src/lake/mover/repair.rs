@@ -48,7 +48,7 @@ pub(super) async fn repair(shared: &Arc<Shared>, stream: &Arc<Moved>, asks: Asks
 }
 
 /// What is noted and may be a leftover: rows are sealed at any time, and only an earlier process can have left that half.
-fn left(shared: &Shared, stream: &Moved) -> Result<Vec<Intent>, MoverError> {
+pub(super) fn left(shared: &Shared, stream: &Moved) -> Result<Vec<Intent>, MoverError> {
     let mut intents = shared.catalog.intents()?;
     intents.retain(|intent| intent.log == stream.log && (intent.is_inherited || intent.tier == Tier::Compacted));
     Ok(intents)

@@ -78,6 +78,8 @@ fn purges_in_buckets_hold_up_no_merge_and_no_purge_on_this_machine() {
         Arc::new(SealedFile { path: None, ..SealedFile::clone(&stream.view(&shared.catalog).expect("read").files[0]) });
     let far = Arc::new(SealedFile { uri: "s3://silent/t/data/1.parquet".to_owned(), ..SealedFile::clone(&near) });
     here.lake.block_on(async {
+        // The table is open from here on, so whoever waits does so for a turn.
+        publish::check_owner(&shared, &stream).await.expect("its own");
         let _another = shared.far_purges.acquire().await;
         let mut waiting = std::pin::pin!(rewrite(&shared, &stream, &far));
         assert!(tokio::time::timeout(Duration::from_millis(300), &mut waiting).await.is_err());

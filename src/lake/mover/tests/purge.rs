@@ -10,6 +10,7 @@ use super::*;
 use crate::journal::{Erased, Errand};
 use crate::lake::columns::{FileRows, Layout, Source};
 use crate::lake::life::{Passed, Root, Wanted, retention_pass};
+use crate::lake::table::TableError;
 use crate::telemetry::now_us;
 
 /// How often a purge that waits for files to be deleted is tried.
@@ -233,6 +234,20 @@ fn a_restore_before_the_purge_gives_no_erased_row_and_purges_it() {
     purge(&there.lake);
     assert_eq!(there.table_rows(), 199);
     assert_eq!(there.replay(1, 4_096), want);
+}
+
+#[test]
+fn nothing_is_written_anew_for_a_table_that_another_data_root_has_restored() {
+    let dir = tempfile::tempdir().expect("a directory");
+    append(dir.path(), &[], 1..11);
+    rig(dir.path(), &[], None, true).flush();
+    let _copy = restored(&dir.path().canonicalize().expect("there"));
+    let before = data_files(dir.path());
+    erase(dir.path(), &[], vec![3]);
+    let here = rig(dir.path(), &[], None, true);
+    let refused = here.lake.purge("t").expect_err("it is not its table");
+    assert!(matches!(refused, MoverError::Table(TableError::Owned { .. })), "{refused}");
+    assert_eq!(data_files(dir.path()), before);
 }
 
 #[test]
