@@ -163,9 +163,9 @@ pub(super) fn published(table: &mut Table<'_>) -> Result<Option<String>, ConfigE
     let Some(At { value, span }) = table.text("published")? else { return Ok(None) };
     let trimmed = value.trim_end_matches('/');
     let plain = |rest: &str| !rest.contains(['%', '?', '#', '@', '"']) && !rest.chars().any(char::is_control);
-    let good = match (trimmed.strip_prefix("file://"), trimmed.strip_prefix("s3://")) {
+    let good = match (trimmed.strip_prefix("file://"), bucket_and_key(trimmed)) {
         (Some(path), _) => path.starts_with('/') && plain(path),
-        (_, Some(path)) => !path.is_empty() && !path.starts_with('/') && plain(path),
+        (_, Some((bucket, _))) => !bucket.is_empty() && plain(trimmed),
         _ => false,
     };
     if good {
