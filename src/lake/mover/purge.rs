@@ -199,40 +199,37 @@ async fn write_rest(
     file: &Arc<SealedFile>,
 ) -> Result<Option<(DataFile, PathBuf)>, MoverError> {
     shared.store.check_there(&stream.location)?;
-    let (shared, stream, file, handle) = (Arc::clone(shared), Arc::clone(stream), Arc::clone(file), Handle::current());
-    blocking(move || {
-        let source = source_of(&shared.store, Some(&handle), &file)?;
-        let directory = stream.directory(Tier::Compacted);
-        let rest = shared.read(|reader| {
-            let mut in_hole = reader.in_hole(stream.id);
+    let directory = stream.directory(Tier::Compacted);
+    let source = source_of(&shared.store, Some(&Handle::current()), file)?;
+    let (lake, log, into) = (Arc::clone(shared), Arc::clone(stream), directory.clone());
+    let rest = blocking(move || {
+        lake.read(|reader| {
+            let mut in_hole = reader.in_hole(log.id);
             let mut is_erased = |offset| in_hole(offset).map_err(|error| error.to_string());
-            Ok(omit(&source, &stream.layout, &directory, &stream.options, &mut is_erased)?)
-        })?;
-        if rest.omitted == 0 {
-            let what = format!("{} has more rows than the stream has offsets there", file.uri);
-            return Err(MoverError::Broken(what));
-        }
-        let found = rest.omitted + rest.file.as_ref().map_or(0, |rest| rest.file().rows);
-        if found != file.rows {
-            return Err(MoverError::Broken(format!(
-                "{} has {found} rows and was written with {}",
-                file.uri, file.rows
-            )));
-        }
-        step("purge: the rest is written");
-        let Some(unnamed) = rest.file else { return Ok(None) };
-        let name = FileName::Start.new_name(unnamed.file().start, unnamed.file().end);
-        let path = directory.join(&name);
-        shared.catalog.intend(stream.log, Tier::Compacted, &path, (file.start, file.end))?;
-        step("purge: the rest is noted");
-        let mut data = unnamed.place(&name)?;
-        data.uri = stream.uri(Tier::Compacted, &path);
-        step("purge: the rest has its name");
-        shared.catalog.describe_intent(&path, &data)?;
-        step("purge: the rest is described");
-        Ok(Some((data, path)))
+            Ok(omit(&source, &log.layout, &into, &log.options, &mut is_erased)?)
+        })
     })
-    .await
+    .await?;
+    if rest.omitted == 0 {
+        return Err(MoverError::Broken(format!("{} has more rows than the stream has offsets there", file.uri)));
+    }
+    let found = rest.omitted + rest.file.as_ref().map_or(0, |rest| rest.file().rows);
+    if found != file.rows {
+        return Err(MoverError::Broken(format!("{} has {found} rows and was written with {}", file.uri, file.rows)));
+    }
+    step("purge: the rest is written");
+    let Some(unnamed) = rest.file else { return Ok(None) };
+    // Named from here, as a merged file is: a thread goes on when its task was broken off.
+    let name = FileName::Start.new_name(unnamed.file().start, unnamed.file().end);
+    let path = directory.join(&name);
+    shared.catalog.intend(stream.log, Tier::Compacted, &path, (file.start, file.end))?;
+    step("purge: the rest is noted");
+    let mut data = blocking(move || Ok(unnamed.place(&name)?)).await?;
+    data.uri = stream.uri(Tier::Compacted, &path);
+    step("purge: the rest has its name");
+    shared.catalog.describe_intent(&path, &data)?;
+    step("purge: the rest is described");
+    Ok(Some((data, path)))
 }
 
 /// Notes which files may hold rows that erasures up to `newest` took: all that are not the log's any more.
