@@ -116,12 +116,9 @@ async fn ensure_there(root: &Path, stream: &StreamRecord, declared: &Declared<'_
         }
     }
     let Some(found) = found else {
-        let published = match prefix {
-            Some(prefix) => check_prefix(&prefix)?,
-            None => default_prefix(root, &stream.name, &stream.log)?,
-        };
+        let mut document = first_document(root, stream, declared)?;
         if stream.end_offset == stream.first_offset {
-            check_no_table(&stream.name, &published)?;
+            check_no_table(&stream.name, document.live_log.published.as_deref().unwrap_or_default())?;
         } else {
             tracing::warn!(
                 stream = stream.name,
@@ -129,9 +126,6 @@ async fn ensure_there(root: &Path, stream: &StreamRecord, declared: &Declared<'_
                  erased from such a log: stop the broker and put the documents back if there were any"
             );
         }
-        let live = live_log(stream, published, declared.first_ts_us)?;
-        let mut document = Document::new(&stream.name, &stream.stream_id, live);
-        document.data_root = root.to_str().map(str::to_owned);
         if let Some(directory) = document.chosen_directory() {
             directory.parent().map_or(Ok(()), |prefix| check_neighbours(root, prefix))?;
             make_for_tables(&directory)?;
@@ -163,6 +157,21 @@ async fn ensure_there(root: &Path, stream: &StreamRecord, declared: &Declared<'_
         }
         outcome => outcome,
     }
+}
+
+/// The document that a stream without one is going to get. Nothing is written.
+pub(in crate::lake) fn first_document(
+    root: &Path,
+    stream: &StreamRecord,
+    declared: &Declared<'_>,
+) -> Result<Document, LakeError> {
+    let published = match declared.published {
+        Some(prefix) => check_prefix(&below(prefix, &stream.name))?,
+        None => default_prefix(root, &stream.name, &stream.log)?,
+    };
+    let live = live_log(stream, published, declared.first_ts_us)?;
+    let data_root = root.to_str().map(str::to_owned);
+    Ok(Document { data_root, ..Document::new(&stream.name, &stream.stream_id, live) })
 }
 
 /// Fills in what older documents lack, and follows a data root that was moved.

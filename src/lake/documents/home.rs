@@ -87,7 +87,7 @@ pub(super) fn is_empty(root: &Path, stream: &str) -> bool {
 }
 
 /// A file that a new stream would take for part of a log of its own.
-pub(super) fn in_the_way(root: &Path, stream: &str) -> Option<PathBuf> {
+pub(in crate::lake) fn in_the_way(root: &Path, stream: &str) -> Option<PathBuf> {
     entries(root, stream).ok()?.into_iter().filter(|(kind, _)| *kind == Kind::Log).find_map(|(_, log)| any_file(&log))
 }
 

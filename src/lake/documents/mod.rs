@@ -17,11 +17,12 @@ mod remove;
 mod uri;
 
 pub use commit::{Change, Current, Documents, Order};
-pub(in crate::lake) use ensure::check_same;
 pub use ensure::{Declared, check_new, check_published, ensure, prepare_new};
 pub(crate) use ensure::{below, default_prefix};
+pub(in crate::lake) use ensure::{check_same, first_document};
 pub(in crate::lake) use files::at_home;
 pub use holes::Holes;
+pub(in crate::lake) use home::in_the_way;
 pub use home::vacate;
 pub use model::{Document, Dropped, LiveLog, Pending, Retirement, SealedLog, system_schema};
 pub(in crate::lake) use place::{has_stream, lies_in, lies_in_log};

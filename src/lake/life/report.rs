@@ -90,8 +90,10 @@ impl Root {
     /// # Errors
     /// When there is no such stream, or its document cannot be read.
     pub fn report(&self, stream: &str) -> Result<StreamReport, LifeError> {
-        let (record, current) = self.find(stream)?;
-        let document = current.document;
+        let (record, document) = match self.untouched(stream)? {
+            Some(untouched) => untouched,
+            None => self.find(stream).map(|(record, current)| (record, current.document))?,
+        };
         let files = |log: &str| self.lake.catalog().find(stream, log).ok().map(|view| files_report(&view));
         let mut logs: Vec<LogReport> = document
             .sealed_logs
@@ -141,6 +143,9 @@ impl Root {
     /// # Errors
     /// When the stream is not there, or something could not be done.
     pub fn maintain(&mut self, stream: &str, dry_run: bool) -> Result<Vec<String>, LifeError> {
+        if dry_run && self.untouched(stream)?.is_some() {
+            return Ok(Vec::new());
+        }
         let (record, current) = self.add(stream)?;
         let retired = current.document.retirement.is_some();
         let mut told = Vec::new();

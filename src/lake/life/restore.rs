@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use super::buffer::check_buffer;
 use super::error::LifeError;
-use super::estate::Estate;
+use super::estate::{Estate, Grounds};
 use super::finish::{layout, table_spec};
 use super::holes::holes;
 use super::retire::revived;
@@ -19,12 +19,12 @@ use crate::journal::{Adopted, RootLock};
 use crate::lake::catalog::NewLog;
 use crate::lake::columns::Layout;
 use crate::lake::documents::{
-    Change, Current, Document, Documents, LiveLog, below, has_stream, lies_in, local_path, system_schema,
+    Change, Current, Document, Documents, LiveLog, below, has_stream, in_the_way, lies_in, local_path, system_schema,
 };
 use crate::lake::steps::step;
 use crate::lake::store::{Store, is_same};
 use crate::lake::table::{Commit, Table};
-use crate::lake::{DataFile, Owner, UNKNOWN_STAMPS};
+use crate::lake::{DataFile, LakeError, Owner, UNKNOWN_STAMPS};
 use crate::schema::Schema;
 use crate::stream::holes::Erasure;
 use crate::telemetry::now_us;
@@ -94,11 +94,8 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     let former = former(estate.grounds.root, wanted, &found.document)?;
     check_place(estate.grounds.store, wanted, &found.document).await?;
     found.document.require_directory(estate.grounds.store);
-    // A stream of that name that never had a row was created by mistake, before it was known to be lost.
-    if estate.ledger.record(stream)?.is_some_and(|record| record.end_offset > record.first_offset) {
-        return Err(LifeError::Exists { stream: stream.to_owned() });
-    }
     let there = documents.current().await?;
+    check_vacant(estate, stream, there.as_ref(), &found.document)?;
     let is_begun = there
         .as_ref()
         .is_some_and(|there| there.document.owner.is_some() && there.document.owner == found.document.owner);
@@ -210,6 +207,35 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     let needs_former =
         former.as_ref().is_some_and(|root| document.tables().any(|(prefix, _)| lies_in(prefix, root, "")));
     Ok(Restored { log: live.name.clone(), rows, published_end, next_offset, former, needs_former, is_of_table_alone })
+}
+
+/// Makes sure that what the data root has under the stream's name, the document that is `there` included, is of the `found` stream or
+/// of one without rows: it is going to be replaced, or swept away.
+fn check_vacant(
+    estate: &mut Estate<'_>,
+    stream: &str,
+    there: Option<&Current>,
+    found: &Document,
+) -> Result<(), LifeError> {
+    // A stream of that name that never had a row was created by mistake, before it was known to be lost.
+    let record = estate.ledger.record(stream)?;
+    if record.as_ref().is_some_and(|record| record.end_offset > record.first_offset) {
+        return Err(LifeError::Exists { stream: stream.to_owned() });
+    }
+    let Grounds { root, catalog, .. } = estate.grounds;
+    if let Some(there) = there {
+        let id = &there.document.stream_id;
+        if *id == found.stream_id || record.is_some_and(|record| record.stream_id == *id) {
+            return Ok(());
+        }
+        return Err(LakeError::Unrecorded { stream: stream.to_owned(), path: there.source.clone().into() }.into());
+    }
+    let is_begun = catalog.logs(stream).iter().any(|log| log.is_of(&found.stream_id));
+    let has_tables = found.tables().any(|(prefix, _)| lies_in(prefix, root, stream));
+    match in_the_way(root, stream).filter(|_| !is_begun && !has_tables) {
+        Some(path) => Err(LakeError::Occupied { stream: stream.to_owned(), path }.into()),
+        None => Ok(()),
+    }
 }
 
 /// The latest stamp that is known of a stream whose last log has these `files`, which may be none. Later rows get no earlier one,

@@ -18,7 +18,9 @@ use super::retire::{retire, revive};
 use super::{finish, plan, reconcile};
 use crate::journal::{self, JOURNAL_FILE, Journal, JournalSettings, LOCK_FILE};
 use crate::lake::catalog::CATALOG_FILE;
-use crate::lake::documents::{Current, Declared, Documents, LiveLog, Retirement, check_same, ensure};
+use crate::lake::documents::{
+    Current, Declared, Document, Documents, LiveLog, Retirement, check_same, ensure, first_document,
+};
 use crate::lake::mover::{Lake, LakeSettings, MoverSettings};
 use crate::schema::Schema;
 use crate::stream::place::is_in_bucket;
@@ -244,6 +246,9 @@ impl Root {
     /// # Errors
     /// As [`retention_pass`], and when there is no such stream.
     pub fn preview_retention(&mut self, stream: &str, window_us: Option<Option<i64>>) -> Result<Passed, LifeError> {
+        if self.untouched(stream)?.is_some() {
+            return Ok(Passed::Nothing);
+        }
         self.with(async |estate| preview(estate.grounds, stream, window_us, now_us()).await)
     }
 
@@ -320,20 +325,33 @@ impl Root {
     /// A stream's record and document. A stream that was made and never served gets its first document now.
     pub(super) fn find(&self, stream: &str) -> Result<(StreamRecord, Current), LifeError> {
         let missing = || LifeError::NoStream { stream: stream.to_owned() };
-        let record = self.journal.streams().into_iter().find(|record| record.name == stream).ok_or_else(missing)?;
+        let record = self.journal.record(stream).cloned().ok_or_else(missing)?;
         let mut current = self.document(stream)?;
         if current.is_none() {
-            let declared = Declared {
-                published: self.streams.get(stream).and_then(|chosen| chosen.published.as_deref()),
-                first_ts_us: self.journal.last_ts_us(record.id).filter(|_| record.end_offset > record.first_offset),
-                bucket: Some(Arc::new(self.lake.store().clone())),
-            };
-            ensure(&self.root, &record, &declared)?;
+            ensure(&self.root, &record, &self.declared(&record))?;
             current = self.document(stream)?;
         }
         let current = current.ok_or_else(missing)?;
         check_same(&current, &record)?;
         Ok((record, current))
+    }
+
+    /// The same of a stream that has neither a row nor a document yet, without writing one: that would settle where its tables are.
+    pub(super) fn untouched(&self, stream: &str) -> Result<Option<(StreamRecord, Document)>, LifeError> {
+        match self.journal.record(stream).filter(|record| record.end_offset == record.first_offset) {
+            Some(record) if self.document(stream)?.is_none() => {
+                Ok(Some((record.clone(), first_document(&self.root, record, &self.declared(record))?)))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    fn declared(&self, record: &StreamRecord) -> Declared<'_> {
+        Declared {
+            published: self.streams.get(&record.name).and_then(|chosen| chosen.published.as_deref()),
+            first_ts_us: self.journal.last_ts_us(record.id).filter(|_| record.end_offset > record.first_offset),
+            bucket: Some(Arc::new(self.lake.store().clone())),
+        }
     }
 
     /// The document of a stream, if it has one.
