@@ -179,6 +179,17 @@ pub enum LakeError {
         /// Who writes it.
         owner: Box<Owner>,
     },
+    /// The bucket knows of a migration or a retirement, and the data root does not.
+    #[error(
+        "in its bucket the log {log:?} of stream {stream:?} is over, and here it is not: this data root was put back from an older \
+         copy. With the broker stopped, move the data root away, `restore` the stream from the bucket, and publish again what came since"
+    )]
+    Outdated {
+        /// The stream.
+        stream: String,
+        /// The log that the data root takes for the last.
+        log: String,
+    },
     /// A bucket cannot be read or written.
     #[error(transparent)]
     Store(#[from] StoreError),

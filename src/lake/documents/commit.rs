@@ -134,7 +134,7 @@ impl Documents {
         let mut highest = current.as_ref().and_then(Current::number).unwrap_or(0);
         for shelf in &shelves[1..] {
             let there = shelf.current(&self.stream).await?;
-            check_owner(there.as_ref(), &document)?;
+            check_may_replace(there.as_ref(), current.as_ref().map_or(&document, |current| &current.document))?;
             highest = highest.max(there.as_ref().and_then(Current::number).unwrap_or(0));
         }
         let (version, manifest_name) = files::version_names(highest + 1);
@@ -223,7 +223,7 @@ impl Documents {
         };
         let bucket = self.shelf_below(prefix)?;
         let there = bucket.current(&self.stream).await?;
-        check_owner(there.as_ref(), &current.document)?;
+        check_may_replace(there.as_ref(), &current.document)?;
         match there {
             Some(there) if there.document == current.document && there.version.is_some() => {
                 bucket.complete(&current.document, manifest.as_deref()).await
@@ -283,20 +283,25 @@ impl Current {
     }
 }
 
-/// Whether `document` may take the place of what is `there`.
-fn check_owner(there: Option<&Current>, document: &Document) -> Result<(), LakeError> {
-    match there.and_then(|there| there.document.owner.as_ref()) {
-        Some(owner) if !Owner::admits(Some(owner), document.owner.as_ref()) => {
-            Err(LakeError::Owned { stream: document.stream.clone(), owner: Box::new(owner.clone()) })
-        }
-        _ => Ok(()),
+/// Whether a data root that has `ours` may replace what is `there`: that is no other's, and knows of no later log or retirement.
+/// These always come to the data root first.
+fn check_may_replace(there: Option<&Current>, ours: &Document) -> Result<(), LakeError> {
+    let Some(Current { document: there, .. }) = there else { return Ok(()) };
+    if let Some(owner) = there.owner.as_ref().filter(|owner| !Owner::admits(Some(owner), ours.owner.as_ref())) {
+        return Err(LakeError::Owned { stream: ours.stream.clone(), owner: Box::new(owner.clone()) });
     }
+    let log = &ours.live_log.name;
+    let has_ended = there.live_log.name == *log && there.retirement.is_some() && ours.retirement.is_none();
+    if there.stream_id == ours.stream_id && (has_ended || ours.is_older_than(&there.live_log.name)) {
+        return Err(LakeError::Outdated { stream: ours.stream.clone(), log: log.clone() });
+    }
+    Ok(())
 }
 
 impl Shelf<'_> {
     /// Whether what is here may be changed for the stream that `document` describes.
     pub(super) async fn check_owner(&self, document: &Document) -> Result<(), LakeError> {
-        check_owner(self.current(&document.stream).await?.as_ref(), document)
+        check_may_replace(self.current(&document.stream).await?.as_ref(), document)
     }
 
     /// A file beside the versions.

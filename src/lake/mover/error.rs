@@ -110,6 +110,16 @@ pub enum MoverError {
         /// The offset of the next row.
         end: i64,
     },
+    /// The table is finished, and the data root does not know.
+    #[error(
+        "the table {location} is marked as finished, and here its log still takes rows: this data root, or the stream's documents in it, \
+         was put back from an older copy, from before a migration or a retirement. With the broker stopped, move the data root away, \
+         `restore` the stream, and publish again what came since"
+    )]
+    Ended {
+        /// The table.
+        location: String,
+    },
     /// Nobody knows whether the data root is older than the table.
     #[error(
         "this data root may be a copy, and only the table {location} can tell whether it is an old one; mount its disk, then start \

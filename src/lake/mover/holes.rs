@@ -20,6 +20,7 @@ pub(super) async fn complete_documents(shared: &Arc<Shared>, stream: &Arc<Moved>
     let begun = stream.documents_due.begin();
     // Retention, which commits documents, holds it as well.
     let _rewriting = stream.rewriting.lock().await;
+    super::in_step::check_bucket(shared, stream).await?;
     let documents = Documents::new(&shared.root, &stream.name, Some(Arc::new(shared.store.clone())));
     documents.complete_current().await.map_err(MoverError::documents)?;
     repair(shared, stream, Asks::Table).await?;

@@ -12,6 +12,7 @@ use super::shared::Shared;
 use super::stream::Moved;
 use crate::journal::{self, StreamRecord};
 use crate::lake::catalog::LogView;
+use crate::lake::documents::{Current, Documents};
 use crate::lake::store::StoreError;
 use crate::lake::table::Table;
 
@@ -67,24 +68,48 @@ pub(super) fn tell_missing(shared: &Shared, stream: &Moved, view: &LogView) {
     }
 }
 
-/// The table knows of no offset that is still to be given out.
-pub(super) fn check_table(stream: &Moved, table: &Table) -> Result<(), MoverError> {
+/// The table knows of no offset that is still to be given out, and of no end that the data root does not know of: a later log has
+/// the offsets behind that. One that is somebody else's by now is for publishing to tell of.
+pub(super) fn check_table(shared: &Shared, stream: &Moved, table: &Table) -> Result<(), MoverError> {
+    if table.check_owner(stream.owner.as_ref()).is_err() {
+        return Ok(());
+    }
     let (issued, end) = (table.issued_through().unwrap_or(i64::MIN), stream.counters.end_offset.load(Relaxed));
-    if issued >= end { Err(MoverError::Behind { location: stream.location.clone(), issued, end }) } else { Ok(()) }
+    if issued >= end {
+        return Err(MoverError::Behind { location: stream.location.clone(), issued, end });
+    }
+    if table.retired().is_none() {
+        return Ok(());
+    }
+    // A table is marked only after the document has said that its log is over.
+    match Documents::read_home(&shared.root, &stream.name).map_err(MoverError::documents)? {
+        Some(Current { document, .. })
+            if document.retirement.is_none() && document.live_log.name == stream.log_name =>
+        {
+            Err(MoverError::Ended { location: stream.location.clone() })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The same before a bucket gets documents of this data root. A table that is damaged is for publishing to tell of.
+pub(super) async fn check_bucket(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {
+    match Table::look(&shared.store, &stream.location).await {
+        Ok(Some(table)) => check_table(shared, stream, &table),
+        Err(error) if error.is_transient() => Err(error.into()),
+        _ => Ok(()),
+    }
 }
 
 /// The same before the first row is taken. A bucket is asked only where the data root may be a copy, so that no other start waits
-/// for one; and only such a root needs the disk of its tables to be mounted. A table that cannot be read, or is somebody else's by
-/// now, is for publishing to tell of.
+/// for one; and only such a root needs the disk of its tables to be mounted. A table that cannot be read is for publishing to
+/// tell of.
 pub(super) async fn check_table_first(
     shared: &Shared,
     stream: &Moved,
     record: &StreamRecord,
 ) -> Result<(), MoverError> {
-    let check = |table: Option<Table>| {
-        let ours = table.filter(|table| table.check_owner(stream.owner.as_ref()).is_ok());
-        ours.map_or(Ok(()), |table| check_table(stream, &table))
-    };
+    let check = |table: Option<Table>| table.map_or(Ok(()), |table| check_table(shared, stream, &table));
     let settle = |table| check(table).map(|()| journal::note_original(&shared.root, record));
     let open = || Table::look(&shared.store, &stream.location);
     if stream.is_local() {

@@ -56,7 +56,7 @@ async fn publish_all(shared: &Arc<Shared>, stream: &Arc<Moved>, slot: &mut Optio
         // Nothing is uploaded to somebody else's table.
         if let Some(table) = slot.as_ref() {
             table.check_owner(stream.owner.as_ref())?;
-            super::in_step::check_table(stream, table)?;
+            super::in_step::check_table(shared, stream, table)?;
         }
         for file in &waiting {
             // A table that names a file which is not there, or whose footer is damaged, cannot be read at all.
