@@ -14,6 +14,7 @@ use crate::lake::documents::{self, Declared, Documents, Objects};
 use crate::lake::life::{Chosen, GivenUp, LifeError, Outstanding, Root};
 use crate::lake::mover::{Lake, LakeSettings, LakeStream, MoverSettings};
 use crate::lake::store::{S3Config, StoreConfig};
+use crate::registry::{self, Record};
 use crate::schema::Schema;
 use crate::telemetry::StreamCounters;
 
@@ -129,7 +130,22 @@ fn configured(root: Root, config: &Config) -> Root {
         let moving = mover_settings(stream.lake.as_ref().unwrap_or(&config.lake));
         (stream.name.clone(), Chosen { published: stream.published.clone(), moving })
     });
-    root.choosing(chosen.collect(), mover_settings(&config.lake))
+    let managed = by_profiles(root.journal().root(), config);
+    root.choosing(managed.into_iter().chain(chosen).collect(), mover_settings(&config.lake))
+}
+
+/// What their profiles choose for the streams that are declared over the control API.
+fn by_profiles(root: &Path, config: &Config) -> Vec<(String, Chosen)> {
+    let Some(registry) = &config.registry else { return Vec::new() };
+    let records = registry::declarations(root).unwrap_or_else(|error| {
+        tracing::warn!(%error, "the profiles of declared streams are not known: one without a document yet gets its table in the data root");
+        Vec::new()
+    });
+    let chosen = |record: Record| {
+        let profile = registry.profiles.iter().find(|profile| profile.name == record.definition.storage_profile)?;
+        Some((record.name, Chosen { published: profile.published.clone(), moving: mover_settings(&config.lake) }))
+    };
+    records.into_iter().filter_map(chosen).collect()
 }
 
 /// What is chosen for moving rows.

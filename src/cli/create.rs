@@ -1,6 +1,8 @@
 //! `create`: a durable stream on the data root of a broker that does not run.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+
+use serde_json::Value;
 
 use super::exit::Exit;
 use super::place::PlaceArgs;
@@ -10,6 +12,7 @@ use crate::config::load_schema;
 use crate::journal::{self, JournalError, JournalSettings, StreamSpec};
 use crate::lake::columns::Layout;
 use crate::lake::documents::{Declared, prepare_new};
+use crate::registry;
 use crate::schema::Schema;
 use crate::stream::name::check_durable_name;
 
@@ -71,6 +74,9 @@ pub fn run(args: Args) -> Exit {
         Err(error) => return Exit::File.because(error),
     };
     let known = journal.record(&spec.name).is_some();
+    if !known && let Err(exit) = check_declared(&args.place, &root, &spec) {
+        return exit;
+    }
     if !known && let Err(error) = clear_name(&journal, &spec.name) {
         return Exit::File.because(error);
     }
@@ -87,5 +93,36 @@ pub fn run(args: Args) -> Exit {
         }
         Err(error @ (JournalError::Name(_) | JournalError::Differs { .. })) => Exit::Usage.because(error),
         Err(error) => Exit::File.because(error),
+    }
+}
+
+/// Refuses to make a stream that could not be served as the configuration or the control API has declared it.
+fn check_declared(place: &PlaceArgs, root: &Path, spec: &StreamSpec) -> Result<(), Exit> {
+    let name = &spec.name;
+    let refuse = |by: &str, how: &str| {
+        Err(Exit::Usage.because(format_args!(
+            "stream {name:?} is declared {by} {how}; make it as it is declared, or under another name"
+        )))
+    };
+    let check = |by: &str, schema: Option<&Value>, sort_by: &[String]| {
+        let columns = schema.and_then(|schema| Schema::compile(schema, true).ok());
+        if columns.is_some_and(|columns| columns.canonical() != spec.schema_canonical) {
+            refuse(by, "with other columns")
+        } else if !sort_by.is_empty() && sort_by != spec.sort_by {
+            refuse(by, &format!("with --sort-by {}", sort_by.join(",")))
+        } else {
+            Ok(())
+        }
+    };
+    if let Some(record) = registry::declared(root, name).map_err(|error| Exit::File.because(error))? {
+        check("over the control API", Some(&record.definition.schema_value()), &record.definition.sort_by)?;
+    }
+    let config = place.config_if_meant()?;
+    match config.iter().flat_map(|config| &config.streams).find(|declared| declared.name == *name) {
+        Some(declared) if !declared.durable && !declared.open => refuse("in the configuration", "without a log"),
+        Some(declared) if !declared.may_migrate() => {
+            check("in the configuration", declared.schema.as_ref(), &declared.sort_by)
+        }
+        _ => Ok(()),
     }
 }

@@ -29,13 +29,14 @@ impl RootArgs {
 
     /// What a stream of the data root shall be, if it was declared over the control API.
     pub fn declared(&self, stream: &str) -> Result<Option<Desired>, Exit> {
-        registry::declared(&self.path()?, stream).map_err(|error| Exit::File.because(error))
+        let record = registry::declared(&self.path()?, stream).map_err(|error| Exit::File.because(error))?;
+        Ok(record.map(|record| record.desired))
     }
 
-    /// Refuses a stream that was declared over the control API, which does to it what its `verb` says.
+    /// Refuses a stream that was declared over the control API, which does to it what its `verb` says, and one whose history is guarded.
     pub fn refuse_declared(&self, stream: &str, verb: &str) -> Result<(), Exit> {
         match self.declared(stream)? {
-            None => Ok(()),
+            None => refuse_guarded(&self.place.config()?, stream),
             Some(_) => Err(Exit::Usage.because(format_args!(
                 "stream {stream:?} is declared over the control API, and its declaration would not know of it: start the \
                  broker and use `streamcast-uring remote {verb}`"
@@ -69,6 +70,16 @@ impl RootArgs {
         self.log.clone().apply(&mut log);
         start_logging(log).map_err(|error| Exit::Usage.because(error))
     }
+}
+
+/// Refuses a stream whose history is guarded: it has to stay one log, with all of its rows.
+pub fn refuse_guarded(config: &Config, stream: &str) -> Result<(), Exit> {
+    if !config.guards(stream) {
+        return Ok(());
+    }
+    Err(Exit::Usage.because(format_args!(
+        "the whole history of {stream:?} is guarded; take [registry.history_guards.{stream}] out of the configuration first"
+    )))
 }
 
 /// Opens the data root of a configuration.

@@ -34,6 +34,11 @@ impl PlaceArgs {
         Ok(config)
     }
 
+    /// The same, unless the command line names a data root and no file.
+    pub fn config_if_meant(&self) -> Result<Option<Config>, Exit> {
+        (self.root.is_none() || self.config.is_some()).then(|| self.config()).transpose()
+    }
+
     /// The data root alone. Nothing is read if the command line names it.
     pub fn root(&self) -> Result<PathBuf, Exit> {
         match &self.root {

@@ -1,7 +1,7 @@
 //! `retain`: how long the rows of a stream are kept.
 
 use super::exit::Exit;
-use super::life::{Kept, RootArgs, failed, opened, span_or_none};
+use super::life::{Kept, RootArgs, failed, opened, refuse_guarded, span_or_none};
 use super::tell::{note, tell};
 use super::times::span;
 use crate::lake::life::Passed;
@@ -38,11 +38,10 @@ pub fn run(args: Args) -> Exit {
             Err(error) => failed(&error),
         };
     }
-    if window_us.flatten().is_some() && config.guards(&args.name) {
-        let stream = &args.name;
-        return Exit::Usage.because(format_args!(
-            "the whole history of {stream:?} is guarded; take [registry.history_guards.{stream}] out of the configuration first"
-        ));
+    if window_us.flatten().is_some()
+        && let Err(exit) = refuse_guarded(&config, &args.name)
+    {
+        return exit;
     }
     if let Err(error) = root.retain(&args.name, window_us.flatten()) {
         return failed(&error);

@@ -166,13 +166,7 @@ impl Store {
 
     fn load(&self) -> Result<Loaded, RegistryError> {
         let fail = |source| RegistryError::Sql { action: "read the streams", path: self.path.clone(), source };
-        let mut statement = self
-            .connection
-            .prepare(
-                "SELECT name, definition, desired, revision, stream_id, pending, profile_revision
-                 FROM streams ORDER BY name",
-            )
-            .map_err(fail)?;
+        let mut statement = self.connection.prepare(RECORDS).map_err(fail)?;
         let rows = statement.query_map([], |row| Ok((row.get::<_, String>(0)?, read_record(row)?))).map_err(fail)?;
         let mut records = Vec::new();
         for row in rows {
@@ -323,25 +317,30 @@ impl Store {
     }
 }
 
-/// What a stream of the data root `root` shall be, if it is declared there. A registry that is not there declares nothing.
+/// The streams that are declared in the data root `root`, as far as they can be read. A registry that is not there declares nothing.
 ///
 /// # Errors
 /// When SQLite refuses.
-pub fn declared(root: &Path, stream: &str) -> Result<Option<Desired>, RegistryError> {
+pub fn declarations(root: &Path) -> Result<Vec<Record>, RegistryError> {
     let path = root.join(REGISTRY_FILE);
     if !path.exists() {
-        return Ok(None);
+        return Ok(Vec::new());
     }
     let read = || {
         let connection = Connection::open(&path)?;
         connection.busy_timeout(Duration::from_secs(2))?;
-        let sql = "SELECT desired FROM streams WHERE name = ?1";
-        connection.query_row(sql, [stream], |row| row.get::<_, String>(0)).optional()
+        let mut statement = connection.prepare(RECORDS)?;
+        statement.query_map([], read_record)?.filter_map(Result::transpose).collect::<rusqlite::Result<_>>()
     };
-    match read() {
-        Ok(word) => Ok(word.and_then(|word| Desired::parse(&word))),
-        Err(source) => Err(RegistryError::Sql { action: "read a stream", path, source }),
-    }
+    read().map_err(|source| RegistryError::Sql { action: "read the streams", path: path.clone(), source })
+}
+
+/// How a stream is declared there, if it is.
+///
+/// # Errors
+/// As [`declarations`].
+pub fn declared(root: &Path, stream: &str) -> Result<Option<Record>, RegistryError> {
+    Ok(declarations(root)?.into_iter().find(|record| record.name == stream))
 }
 
 /// Binds a declared stream of the data root `root` to the id that it has after a restore. One that was never served stays unbound.
@@ -377,6 +376,10 @@ fn put_record(transaction: &Transaction<'_>, record: &Record) -> rusqlite::Resul
         ],
     )
 }
+
+/// What [`read_record`] reads.
+const RECORDS: &str =
+    "SELECT name, definition, desired, revision, stream_id, pending, profile_revision FROM streams ORDER BY name";
 
 fn read_record(row: &Row<'_>) -> rusqlite::Result<Option<Record>> {
     let definition = parse(&row.get::<_, String>(1)?).as_ref().and_then(Definition::read_kept);

@@ -20,6 +20,7 @@ use crate::batches::{ApiError, Stream};
 use crate::http::audit::Created;
 use crate::http::errors;
 use crate::http::lookout::Lookout;
+use crate::schema::json::parse_unique;
 
 /// Bytes of a body that declares or changes a stream.
 const MAX_SMALL_BYTES: usize = 1 << 20;
@@ -48,6 +49,8 @@ pub async fn create(call: Call, body: Body) -> Answer {
     let mut lookout = Lookout::new(&call.caller, Action::ControlMutate);
     let body = collect(&call, body, MAX_SMALL_BYTES).await?;
     let mut members = object(&body)?;
+    // Of two columns with one name, the first would be dropped without a word.
+    parse_unique(&body).map_err(|error| ApiError::invalid(error.to_string()))?;
     let name = match members.shift_remove("name") {
         Some(Value::String(name)) => name,
         None => {

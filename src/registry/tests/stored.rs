@@ -46,11 +46,11 @@ fn whoever_works_on_the_data_root_can_ask_what_is_declared() {
     assert!(!empty.path().join(super::super::REGISTRY_FILE).exists());
     let rig = Rig::new();
     rig.create("a", "").expect("created");
-    assert_eq!(declared(rig.root.path(), "a").expect("read"), Some(Desired::Stopped));
+    assert_eq!(declared(rig.root.path(), "a").expect("read").map(|record| record.desired), Some(Desired::Stopped));
     let path = rig.root.path().join(super::super::REGISTRY_FILE);
     let connection = rusqlite::Connection::open(path).expect("opened");
     connection.execute("UPDATE streams SET desired = 'retired'", []).expect("retired");
-    assert_eq!(declared(rig.root.path(), "a").expect("read"), Some(Desired::Retired));
+    assert_eq!(declared(rig.root.path(), "a").expect("read").map(|record| record.desired), Some(Desired::Retired));
     assert_eq!(declared(rig.root.path(), "b").expect("read"), None);
 }
 

@@ -1,0 +1,68 @@
+"""Commands on a data root and what is declared for its streams, in the configuration or over the control API."""
+
+import json
+import unittest
+
+from broker import A, Broker, http, row, stream
+from test_commands import Commands, lines
+from test_places import WIDER, ids, publishing, schema_file
+
+
+class Declared(Commands):
+    def offline(self, broker: Broker, *words, **how):
+        return self.command(*words, "--config", broker.home / "streamcast.toml", "--root", broker.root, **how)
+
+    def remote(self, broker: Broker, *words, **how):
+        return self.command("remote", "--broker", f"http://127.0.0.1:{broker.port}", *words, **how)
+
+    async def test_looking_at_a_new_stream_does_not_settle_where_its_table_is(self):
+        broker = publishing()
+        self.addAsyncCleanup(broker.__aexit__)
+        await self.command("create", "r", "--schema", schema_file(broker, A), "--root", broker.root)
+        for words in ("show", "r"), ("maintain", "--dry-run"), ("retain", "r", "--dry-run", "--max-age", "1d"):
+            await self.command(*words, "--root", broker.root)
+        await broker.start()
+        self.assertEqual(await broker.publish("r", row(0)), [{"ok": [1]}])
+
+    async def test_rows_are_loaded_where_the_profile_of_a_stream_says(self):
+        broker = Broker(**{"registry.profiles.far.revision": "1"})
+        broker.adapter.settings["registry.profiles.far.published"] = f"file://{broker.home}/tables"
+        async with broker:
+            await self.remote(broker, "create", "r", "--schema", schema_file(broker, A), "--profile", "far", "--stopped")
+            await broker.stop()
+            await self.offline(broker, "create", "r", "--schema", schema_file(broker, A))
+            (broker.home / "rows.ndjson").write_bytes(lines(2))
+            await self.offline(broker, "ingest", "r", broker.home / "rows.ndjson")
+            self.assertTrue((broker.home / "tables/r/r/metadata").is_dir())
+            await broker.start()
+            await self.remote(broker, "serve", "r")
+            self.assertEqual(await ids(broker), [0, 1])
+
+    async def test_no_stream_is_made_that_could_not_be_served_as_it_is_declared(self):
+        async with Broker(stream("live", A, durable=False), registry={}) as broker:
+            await self.remote(broker, "create", "r", "--schema", schema_file(broker, A), "--sort-by", "id", "--stopped")
+            await broker.stop()
+            for name, schema, why in ("r", WIDER, "with other columns"), ("r", A, "with --sort-by id"), ("live", A, "without a log"):
+                self.assertIn(why, await self.offline(broker, "create", name, "--schema", schema_file(broker, schema), code=2))
+            await broker.start()
+            await self.remote(broker, "serve", "r")
+
+    async def test_a_guarded_history_is_not_ended_before_its_stream_is_declared(self):
+        async with Broker(registry={}) as broker:
+            await broker.stop()
+            await self.offline(broker, "create", "g", "--schema", schema_file(broker, A))
+            guard = '[registry.history_guards.g]\nstream_id = "x"\nknown_offset = 1\nknown_row = { id = 0 }\n'
+            (broker.home / "streamcast.toml").write_text(guard)
+            for words in ("migrate", "g", "--schema", schema_file(broker, WIDER)), ("retire", "g"):
+                self.assertIn("is guarded", await self.offline(broker, *words, code=2))
+
+    async def test_no_column_is_dropped_for_another_of_its_name(self):
+        async with Broker() as broker:
+            body = b'{"name":"s","schema":{"properties":{"a":{"type":"integer"},"a":{"type":"string"}},"required":["a"]}}'
+            answer = await http(broker.port, "POST", "/v1/streams", body=body)
+            self.assertEqual((answer.code, "a key twice" in answer.text), (400, True))
+            self.assertEqual(json.loads((await http(broker.port, "GET", "/v1/streams")).text)["streams"], [])
+
+
+if __name__ == "__main__":
+    unittest.main()
