@@ -12,15 +12,12 @@ use super::super::conform;
 use super::super::layout::{ENCODING_KEY, Layout};
 use super::check::Checker;
 use super::lines::append_until_newline;
-use super::source::{CHUNK_BYTES, Counted, OpenError, ReadRows, Refused, Rows};
+use super::source::{CHUNK_BYTES, Counted, MARK, OpenError, ReadRows, Refused, Rows};
 use crate::schema::Encoding;
 
 /// Bytes and records that are parsed at a time.
 const BATCH_BYTES: usize = 4 << 20;
 const BATCH_RECORDS: usize = 16 << 10;
-
-/// The byte order mark that some programs write first.
-const MARK: &[u8] = b"\xef\xbb\xbf";
 
 const _: () = assert!((BATCH_BYTES as u64) < CHUNK_BYTES, "a batch is a chunk");
 

@@ -7,7 +7,7 @@ use arrow::array::ArrayRef;
 use super::super::error::ColumnsError;
 use super::super::layout::Layout;
 use super::super::rows;
-use super::source::{CHUNK_BYTES, CHUNK_ROWS, Counted, ReadRows, Refused, Rows};
+use super::source::{CHUNK_BYTES, CHUNK_ROWS, Counted, MARK, ReadRows, Refused, Rows};
 use crate::wire::{FrameParser, Numbering};
 
 /// The longest line, in bytes.
@@ -20,6 +20,7 @@ pub(super) fn open(file: Counted, layout: &Layout) -> Box<dyn ReadRows> {
         parser: FrameParser::new(),
         rows: rows::Rows::new(layout.clone()),
         line: Vec::new(),
+        is_first: true,
     })
 }
 
@@ -29,6 +30,7 @@ struct Lines {
     parser: FrameParser,
     rows: rows::Rows,
     line: Vec<u8>,
+    is_first: bool,
 }
 
 impl ReadRows for Lines {
@@ -36,6 +38,9 @@ impl ReadRows for Lines {
         loop {
             let row = self.rows.len() as u64;
             let more = read_until_newline(&mut self.input, &mut self.line).map_err(|why| Refused::Row(row, why))?;
+            if std::mem::take(&mut self.is_first) && self.line.starts_with(MARK) {
+                self.line.drain(..MARK.len());
+            }
             if more && !self.line.trim_ascii().is_empty() {
                 self.take(row)?;
             }

@@ -242,6 +242,9 @@ fn read_start(file: &mut File, start: &mut [u8]) -> std::io::Result<usize> {
     Ok(length)
 }
 
+/// The byte order mark that some programs write first.
+pub(super) const MARK: &[u8] = b"\xef\xbb\xbf";
+
 fn recognise(path: &Path, start: &[u8]) -> Option<Format> {
     if start.starts_with(b"PAR1") {
         return Some(Format::Parquet);
@@ -255,7 +258,7 @@ fn recognise(path: &Path, start: &[u8]) -> Option<Format> {
     match path.extension().and_then(std::ffi::OsStr::to_str).map(str::to_ascii_lowercase).as_deref() {
         Some("csv") => Some(Format::Csv),
         Some("ndjson" | "jsonl" | "json") => Some(Format::Ndjson),
-        _ => start.trim_ascii_start().starts_with(b"{").then_some(Format::Ndjson),
+        _ => start.strip_prefix(MARK).unwrap_or(start).trim_ascii_start().starts_with(b"{").then_some(Format::Ndjson),
     }
 }
 

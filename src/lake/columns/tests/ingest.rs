@@ -110,6 +110,15 @@ fn every_format_is_recognised_and_cast() {
 }
 
 #[test]
+fn lines_may_begin_with_a_byte_order_mark() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let (layout, path) = (layout(r#"{"v":{"type":["integer","null"]}}"#), directory.path().join("rows"));
+    fs::write(&path, "\u{feff}{\"v\":1}\n").expect("written");
+    let file = load(&layout, &path, directory.path()).expect("loaded");
+    assert_same(&read_file(&layout, &file, i64::MIN, i64::MAX), &[(101, 77, "{\"v\":1}".to_owned())]);
+}
+
+#[test]
 fn a_line_without_anything_is_a_null_of_a_single_column() {
     let directory = tempfile::tempdir().expect("a directory");
     let layout = layout(r#"{"v":{"type":["integer","null"]}}"#);
