@@ -6,6 +6,8 @@ use std::time::{Duration, Instant};
 const MOST: Duration = Duration::from_secs(10);
 /// First pause.
 const FIRST: Duration = Duration::from_millis(100);
+/// A connection that has lasted this long was one, with or without rows.
+const SETTLED: Duration = Duration::from_secs(10);
 
 /// Pauses after failures, until `give_up` has passed since the last success.
 #[derive(Debug)]
@@ -39,8 +41,12 @@ impl Backoff {
         Some(pause)
     }
 
-    /// It seemed to work for so long, which is no time of failing.
+    /// A connection has ended after `time` in which nothing told whether it works. A broker that greets and closes at once works no
+    /// better than one that cannot be reached, but the time with it is none of failing.
     pub fn held(&mut self, time: Duration) {
+        if time >= SETTLED {
+            return self.succeeded();
+        }
         self.failing_since = self.failing_since.map(|since| since + time);
     }
 

@@ -87,6 +87,8 @@ struct Feeder<'f, F> {
     window: Window,
     backoff: Backoff,
     begun: bool,
+    /// When the connection was made, if no row waited for it.
+    idle_since: Option<Instant>,
     /// No more input is taken.
     ended: bool,
     /// Why, if the input has more: what comes before that is settled still.
@@ -104,7 +106,8 @@ where
 {
     let window = Window::new(feed.publisher.is_some(), feed.window_frames);
     let backoff = Backoff::new(Some(feed.wait), seed());
-    let mut feeder = Feeder { feed, batches, window, backoff, begun: false, ended: false, stopped: None, report };
+    let mut feeder =
+        Feeder { feed, batches, window, backoff, begun: false, idle_since: None, ended: false, stopped: None, report };
     loop {
         let error = match feeder.connect().await {
             Ok(mut publisher) => match feeder.run(&mut publisher).await {
@@ -151,9 +154,8 @@ where
         if !self.begun {
             self.begun = true;
             self.backoff = Backoff::new(self.feed.retry, seed());
-        } else if self.window.is_settled() {
-            self.backoff.succeeded();
         }
+        self.idle_since = self.window.is_settled().then(Instant::now);
         Ok(publisher)
     }
 
@@ -200,6 +202,10 @@ where
 
     /// Takes what a reply came to; the time until which nothing may be sent, if there is one.
     fn settle(&mut self, outcome: Outcome) -> Result<Option<Instant>, ClientError> {
+        // From here on replies tell whether it works.
+        if self.idle_since.take().is_some() {
+            self.backoff.succeeded();
+        }
         match outcome {
             Outcome::Stored { rows, dup } => {
                 self.backoff.succeeded();
@@ -235,6 +241,9 @@ where
 
     /// After a lost connection: waits until it is time to try again, or gives up. Break if there is nothing more to store.
     async fn recover(&mut self, error: ClientError) -> Result<ControlFlow<()>, FeedError> {
+        if let Some(since) = self.idle_since.take() {
+            self.backoff.held(since.elapsed());
+        }
         let unsure = self.window.disconnected();
         let is_settled = self.begun && self.window.is_settled();
         if is_settled && (self.ended || self.batches.exhausted().now_or_never().is_some()) {

@@ -12,9 +12,6 @@ use super::pages::Pages;
 use super::row::Row;
 use super::subscription::Subscription;
 
-/// A connection that has lasted this long was one, with or without rows.
-const SETTLED: Duration = Duration::from_secs(10);
-
 /// What to follow.
 #[derive(Debug, Clone)]
 pub struct Follow {
@@ -259,11 +256,8 @@ impl Follower {
     }
 
     fn failed(&mut self, error: ClientError) -> Result<Event, ClientError> {
-        // A broker that greets and closes at once works no better than one that cannot be reached.
-        match self.connected_at.take().map(|at| at.elapsed()) {
-            Some(time) if time >= SETTLED => self.backoff.succeeded(),
-            Some(time) => self.backoff.held(time),
-            None => {}
+        if let Some(at) = self.connected_at.take() {
+            self.backoff.held(at.elapsed());
         }
         if !(error.is_retryable() || self.started && error.is_retryable_later()) {
             return Err(error);

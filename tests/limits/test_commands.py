@@ -154,6 +154,18 @@ class Publish(Commands):
         await self.command(*command, self.input)
         self.assertEqual(await ids(self.broker), list(range(1000)))
 
+    async def test_a_broker_that_greets_and_closes_is_given_up_when_the_time_is_over(self):
+        async with Broker(stream("r", A)) as broker:
+            greeting = json.dumps((await broker.attach("r", "?publish"))[1])
+
+        async def send_home(socket):
+            await socket.send(greeting)
+            await socket.close(1001)
+
+        async with serve(send_home, "127.0.0.1", 0) as server:
+            process = await self.begin("publish", f"ws://127.0.0.1:{server.sockets[0].getsockname()[1]}/r", "--retry", 1)
+            self.assertEqual(await asyncio.wait_for(process.wait(), PATIENCE_S), 3)
+
     async def test_on_a_terminal_the_summary_takes_the_place_of_the_progress(self):
         screen, terminal = os.openpty()
         self.addCleanup(os.close, screen)
