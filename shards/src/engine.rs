@@ -272,6 +272,12 @@ impl<S> Engine<S> {
         self.conns.iter().filter_map(open).collect()
     }
 
+    /// The sessions of the connections that are closing.
+    pub fn closing_sessions(&mut self) -> impl Iterator<Item = &mut S> {
+        let closing = self.conns.iter_mut().filter(|(_, conn)| conn.phase == Phase::Closing);
+        closing.filter_map(|(_, conn)| conn.session.as_mut())
+    }
+
     /// Bounds the messages this connection may send, in bytes over all fragments.
     pub fn limit_messages(&mut self, id: ConnId, limit_bytes: usize) {
         if let Some(conn) = self.conn_mut(id) {

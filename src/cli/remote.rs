@@ -36,7 +36,7 @@ pub struct Args {
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:8765", global = true)]
     broker: String,
     /// Seconds to wait for an operation to end; 0 only says that it was accepted
-    #[arg(long, value_name = "SECONDS", default_value_t = 60, global = true)]
+    #[arg(long, value_name = "SECONDS", default_value_t = 60, global = true, value_parser = clap::value_parser!(u64).range(..=1_000_000_000))]
     wait: u64,
     #[command(flatten)]
     reach: ReachArgs,

@@ -333,8 +333,7 @@ impl SessionApp {
             let keeps_up = behind.is_some_and(|bytes| bytes <= LAST_BYTES);
             if let Some(session) = engine.session(id)
                 && matches!(session, Session::Subscriber(subscriber) if of(subscriber.stream()))
-                // However long its peer takes to close: the stream need not wait for that.
-                && let Session::Subscriber(subscriber) = std::mem::replace(session, Session::Refused)
+                && let Session::Subscriber(mut subscriber) = std::mem::replace(session, Session::Refused)
             {
                 // Conflated rows that waited for their time have just been sent. Without a log nobody can come back for the rest.
                 if keeps_up || subscriber.conflates() || (reads && !subscriber.stream().durable()) {
@@ -342,14 +341,16 @@ impl SessionApp {
                 } else {
                     self.close(engine, id, &reason);
                 }
-                self.subscriber_gone(*subscriber);
+                subscriber.leaves_stream();
             }
         }
-    }
-
-    fn subscriber_gone(&mut self, mut subscriber: Subscriber) {
-        subscriber.comes_back(&mut self.hubs[subscriber.stream().index as usize]);
-        subscriber.gone();
+        for session in engine.closing_sessions() {
+            match session {
+                Session::Subscriber(subscriber) if of(subscriber.stream()) => subscriber.leaves_stream(),
+                Session::Publisher(publisher) if of(&publisher.stream) => publisher.leaves_stream(),
+                _ => {}
+            }
+        }
     }
 }
 
@@ -440,7 +441,7 @@ impl App for SessionApp {
         }
         match session {
             Session::Publisher(publisher) => self.publisher_gone(engine, id, *publisher),
-            Session::Subscriber(subscriber) => self.subscriber_gone(*subscriber),
+            Session::Subscriber(mut subscriber) => subscriber.leaves_stream(),
             Session::Opening(_) | Session::Refused => {}
         }
     }

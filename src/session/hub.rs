@@ -122,9 +122,9 @@ pub(super) struct Hub {
     pub(super) frontier: Option<i64>,
     /// Subscribers that wait for the interest to be confirmed.
     pub(super) waiting: Vec<ConnId>,
-    /// Subscribers that are in no feed: they read the log, and will join one at the frontier, or were dropped and still get what
-    /// was accepted for them.
-    pub(super) away: usize,
+    /// Every subscriber holds it for as long as it is there, also while it is in no feed. The shard goes on getting the stream's
+    /// blocks: for the frontier at which a reader of the log comes back, and for erasures of what is queued for one that is closed.
+    pub(super) presence: Arc<()>,
     /// Publishers that wait for room in the writer's queue, or for shards that are in arrears.
     pub(super) waiting_publishers: Vec<ConnId>,
     /// Bytes that were appended since the last look for [arrears](super::arrears).
@@ -156,7 +156,7 @@ impl Hub {
             interest: Interest::Off,
             frontier: None,
             waiting: Vec::new(),
-            away: 0,
+            presence: Arc::default(),
             waiting_publishers: Vec::new(),
             unchecked_bytes: 0,
             feed: None,
@@ -313,8 +313,10 @@ impl Hub {
                 room_bytes -= grown_bytes;
             });
         }
+        let mut lag_frames = 0;
         for place in touched.drain(..) {
             let Some(Some(filtered)) = filtered.get_mut(place as usize) else { continue };
+            lag_frames = lag_frames.max(engine.lag_frames(filtered.feed));
             if filtered.part.take().is_some_and(|part| part.is_overrun) {
                 // Who leaves a feed counts on what is in it. Whoever lags by that is overrun as well.
                 filtered.send_conflated(engine, Instant::now());
@@ -330,6 +332,7 @@ impl Hub {
             filtered.bytes.shrink_to(64 * 1024);
             filtered.ends.shrink_to(4 * 1024);
         }
+        self.stream.counters.peak_lag_frames.fetch_max(lag_frames as i64, Relaxed);
         behind
     }
 
@@ -372,7 +375,7 @@ impl Hub {
         if self.feed.is_some_and(|feed| engine.remove_feed(feed)) {
             self.feed = None;
         }
-        let idle = self.feeds().next().is_none() && self.waiting.is_empty() && self.away == 0;
+        let idle = self.feeds().next().is_none() && self.waiting.is_empty() && Arc::strong_count(&self.presence) == 1;
         self.idle_s = if idle { self.idle_s.saturating_add(1) } else { 0 };
         self.interest == Interest::On && self.idle_s > INTEREST_LINGER_S
     }

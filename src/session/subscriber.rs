@@ -10,7 +10,7 @@ use streamcast_shards::{Charge, Command, ConnId, Engine, Lagging, PAGE_BYTES};
 use super::app::{Session, SessionApp};
 use super::conflated::{Conflation, conflate_page};
 use super::greeting::Prepared;
-use super::hub::{Hub, Interest, Wanted};
+use super::hub::{Interest, Wanted};
 use super::remote::Remote;
 use super::served::{ServedStream, end_offset};
 use crate::journal::reader::{Page, PageRequest, RowFilter};
@@ -47,8 +47,8 @@ pub struct Subscriber {
     counted: bool,
     /// Whether it was dropped, and counted as closed then: it may stay for a minute, to take what was accepted for it.
     pub(super) is_dropped: bool,
-    /// Whether the hub counts it among those who are in no feed.
-    away: bool,
+    /// The hub's.
+    _presence: Arc<()>,
     /// When it was last in the middle of a replay of several pages.
     replayed: Option<Instant>,
 }
@@ -111,25 +111,10 @@ impl Subscriber {
         self.conflate.is_some()
     }
 
-    /// The connection is gone.
-    pub(super) fn gone(self) {
-        if self.counted {
+    /// It is gone, or gets nothing new. However long its peer takes to close: a stream that stops need not wait for that.
+    pub(super) fn leaves_stream(&mut self) {
+        if std::mem::take(&mut self.counted) {
             self.stream.counters.subscribers.fetch_sub(1, Relaxed);
-        }
-    }
-
-    /// Is in no feed from here on. The shard goes on getting the stream's blocks: for the frontier at which a reader of the log
-    /// comes back, and for erasures of what was accepted for somebody who was dropped.
-    fn goes_away(&mut self, hub: &mut Hub) {
-        if !std::mem::replace(&mut self.away, true) {
-            hub.away += 1;
-        }
-    }
-
-    /// Is in a feed again, or has no use for one any more.
-    pub(super) fn comes_back(&mut self, hub: &mut Hub) {
-        if std::mem::take(&mut self.away) {
-            hub.away -= 1;
         }
     }
 
@@ -177,7 +162,7 @@ impl SessionApp {
                 phase,
                 counted: false,
                 is_dropped: false,
-                away: false,
+                _presence: Arc::clone(&self.hubs[place as usize].presence),
                 replayed: None,
             };
             *session = Session::Subscriber(Box::new(subscriber));
@@ -204,7 +189,6 @@ impl SessionApp {
         let (Some(journal_id), Some(frontier)) = (stream.journal_id, hub.frontier) else {
             return self.close(engine, id, &CloseReason::NotDurable);
         };
-        session.goes_away(hub);
         let request = ResolveRequest {
             offset: match offset {
                 OffsetParam::At(0) => Requested::Earliest,
@@ -240,9 +224,6 @@ impl SessionApp {
             Resolution::Refuse(refusal) => {
                 let reason = refused(refusal);
                 if let Some(session) = engine.session(id) {
-                    if let Session::Subscriber(session) = session {
-                        session.comes_back(&mut self.hubs[session.stream.index as usize]);
-                    }
                     *session = Session::Refused;
                 }
                 self.close(engine, id, &reason);
@@ -259,7 +240,6 @@ impl SessionApp {
         self.settle_conflated(engine, id);
         let Some(Session::Subscriber(session)) = engine.session(id) else { return };
         let hub = &mut self.hubs[session.stream.index as usize];
-        session.comes_back(hub);
         let frontier = hub.frontier;
         let replay = start.zip(frontier);
         // Whoever counts on a row before the end is to get it: none follows where the last ones were erased.
@@ -391,7 +371,6 @@ impl SessionApp {
         replay.until = frontier;
         replay.attached = behind <= i64::from(session.stream.settings.max_backlog_frames);
         if replay.attached {
-            session.comes_back(hub);
             let wanted = session.wanted.clone();
             if behind <= 0 {
                 session.phase = Phase::Live;
@@ -415,8 +394,6 @@ impl SessionApp {
             self.demote(engine, id, None);
         } else {
             let reason = CloseReason::TooSlow { backlog: u64::from(settings.max_backlog_frames) };
-            // The shard has to hear of erasures as long as it has rows for it.
-            session.goes_away(&mut self.hubs[session.stream.index as usize]);
             if !std::mem::replace(&mut session.is_dropped, true) {
                 self.count_closed(CloseCause::TooSlow);
             }
@@ -500,9 +477,7 @@ impl SessionApp {
         self.settle_conflated(engine, id);
         let Some(Session::Subscriber(session)) = engine.session(id) else { return };
         let replaying = matches!(session.phase, Phase::Replay(_));
-        let hub = &mut self.hubs[session.stream.index as usize];
-        let frontier = hub.frontier.unwrap_or(0);
-        session.goes_away(hub);
+        let frontier = self.hubs[session.stream.index as usize].frontier.unwrap_or(0);
         self.counters().demoted_total.fetch_add(1, Relaxed);
         let frame = engine.leave(id);
         let Some(Session::Subscriber(session)) = engine.session(id) else { return };

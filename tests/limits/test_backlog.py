@@ -92,6 +92,15 @@ class Backlog(Case):
             offsets, end = await drain(peer, 500)
             self.assertEqual((offsets, end), (list(range(1, 501)), None))
 
+    async def test_the_console_tells_the_lag_of_a_subscriber_with_a_filter(self):
+        async with Broker(stream("r", A)) as broker:
+            stalled, _ = await Stalled.open(broker, "r?where=%7B%22id%22:0%7D")
+            self.addCleanup(stalled.abort)
+            console, _ = await broker.attach("_console")
+            async with asyncio.timeout(PATIENCE_S):
+                while not any(told["lag_frames"] for sample in await console.take() for told in json.loads(sample)[2]["streams"]):
+                    await broker.publish("r", *[row(0, WIDE * 10)] * 100)
+
     async def test_rows_that_do_not_match_are_no_backlog(self):
         async with Broker(stream("r", A, max_backlog=4)) as broker:
             peer, _ = await Stalled.open(broker, "r?where=%7B%22name%22:%22y%22%7D")

@@ -16,6 +16,7 @@ from pathlib import Path
 from string import ascii_lowercase
 
 from broker import ADAPTER, PATIENCE_S, A, Broker, Case, http, row, rows, stream
+from test_backlog import Stalled
 from test_places import ids
 from websockets.asyncio.server import serve
 
@@ -275,6 +276,22 @@ class Remote(Commands):
                 while json.loads((await http(broker.port, "GET", f"/control/v1/streams/{name}")).text)["pending"]:
                     pass
                 self.assertEqual(await broker.publish(name, row(0)), [{"ok": [1]}])
+
+    async def test_a_time_that_no_clock_has_is_refused_before_anything_is_sent(self):
+        self.assertIn("--wait", await self.command("remote", "--wait", 2**64 - 1, "stop", "r", code=2))
+
+    async def test_a_stop_does_not_wait_for_a_subscriber_that_was_dropped_before(self):
+        async with Broker(registry={}) as broker:
+            remote = "remote", "--broker", f"http://127.0.0.1:{broker.port}"
+            (broker.home / "schema").write_text(json.dumps(A))
+            await self.command(*remote, "create", "r", "--schema", broker.home / "schema")
+            stalled, _ = await Stalled.open(broker, "r")
+            self.addCleanup(stalled.abort)
+            async with asyncio.timeout(PATIENCE_S):
+                while not any(count for name, count in (await broker.metrics()).items() if "too_slow" in name):
+                    self.assertIn("ok", (await broker.publish("r", rows(0, 200, "x" * 200)))[0])
+            await self.command(*remote, "stop", "r")
+            self.assertNotIn("did not close in time", broker.log_path.read_text())
 
     async def test_a_list_begins_again_when_streams_change_between_its_pages(self):
         names = [f"s{number:03}" for number in range(202)]

@@ -212,6 +212,24 @@ class TakenBack(Case):
             self.assertLessEqual(len(offsets) * ROW_BYTES, in_sockets + ON_ITS_WAY_BYTES)
             self.assertEqual((offsets, end.code), (list(range(1, len(offsets) + 1)), 4429))
 
+    async def test_who_was_closed_in_its_replay_still_hears_of_an_erasure_much_later(self):
+        async with Broker(stream("r", A), args=TWO_CORES) as broker:
+            ids: list[str] = []
+            for _ in range(ROWS // 100):
+                ids += await inserted(broker, [{"id": 1, "price": 1, "name": "x" * ROW_BYTES}] * 100)
+            peer, _ = await Stalled.open(broker, "r?offset=0")
+            await asyncio.sleep(1)
+            peer.transport.write(b"\x83\x80\0\0\0\0")
+            # A shard without subscribers asks for a stream's blocks for six more seconds.
+            await asyncio.sleep(8)
+            self.assertEqual(await erased(broker, entryIds=ids), len(ids))
+            await broker.publish("r", row(0))
+            in_sockets = held_bytes(broker.port)[peer.transport.get_extra_info("sockname")[1]]
+            Stalled.wake(peer)
+            offsets, end = await drain(peer)
+            self.assertLessEqual(len(offsets) * ROW_BYTES, in_sockets + ON_ITS_WAY_BYTES)
+            self.assertEqual((offsets, end.code), (list(range(1, len(offsets) + 1)), 1002))
+
 
 if __name__ == "__main__":
     unittest.main()
