@@ -27,6 +27,9 @@ const MAX_EVERY_MS: u32 = 60_000;
 /// Columns that `conflate` may name: each is looked up in every row.
 const MAX_KEY_COLUMNS: usize = 16;
 
+/// Bytes of their names together. A stream without a schema takes any name, and a subscriber keeps its own.
+const MAX_KEY_NAMES_BYTES: usize = 4_096;
+
 /// What `conflate=` and `every_ms=` ask for (wire.md section 6.4).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Conflate {
@@ -194,6 +197,9 @@ impl Parameters {
         };
         if columns.split(',').nth(MAX_KEY_COLUMNS).is_some() {
             return Err(format!("conflate may name {MAX_KEY_COLUMNS} columns at most"));
+        }
+        if columns.len() > MAX_KEY_NAMES_BYTES {
+            return Err(format!("conflate may have {MAX_KEY_NAMES_BYTES} bytes at most"));
         }
         let columns: Vec<String> = columns.split(',').map(str::to_owned).collect();
         let is_twice = |(at, column): (usize, &String)| columns[..at].contains(column);

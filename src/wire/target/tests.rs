@@ -160,6 +160,7 @@ fn conflation() {
         ("conflate=a,,b", "must name one column"),
         ("conflate=a,b,a", "must name one column"),
         ("conflate=a&every_ms=0", "1 to 60000"),
+        (format!("conflate={}", "a".repeat(4_097)).as_str(), "4096 bytes at most"),
         ("conflate=a&every_ms=60001", "1 to 60000"),
         ("conflate=a&every_ms=1.5", "1 to 60000"),
         ("conflate=a&publish", "publish does not go with conflate"),
