@@ -175,7 +175,11 @@ impl<A: App> Core<A> {
         match opened {
             Ok(false) => {}
             // As in the clear: it may still have its answer, and what it has said before is heard.
-            Ok(true) if self.engine.conn(id).is_some_and(|conn| conn.is_answering_close() || conn.stopped) => {}
+            Ok(true)
+                if self
+                    .engine
+                    .conn(id)
+                    .is_some_and(|conn| conn.is_answering_close() || conn.stopped || conn.paused) => {}
             Ok(true) | Err(_) => self.engine.remove(id, Ended::Peer),
         }
     }
@@ -422,12 +426,6 @@ impl<A: App> Core<A> {
     pub(crate) fn give(&self, shard: usize, fd: OwnedFd) {
         self.peers[shard].connections.fetch_add(1, Ordering::Relaxed);
         self.peers[shard].inbox.send(Command::Connection(fd), 0);
-    }
-
-    /// Registers a socket; the caller watches it.
-    pub(crate) fn register(&mut self, socket: OwnedFd) -> ConnId {
-        self.engine.counts.accepted_total += 1;
-        self.engine.insert(socket)
     }
 }
 

@@ -382,7 +382,9 @@ impl<A: App> Shard<A> {
     /// Registers a socket and watches it.
     fn start(&mut self, (socket, upgraded): Adopted) {
         let fd = socket.as_raw_fd();
-        let id = self.core.register(socket);
+        // One that comes back upgraded was counted when it came first.
+        self.core.engine.counts.accepted_total += u64::from(upgraded.is_none());
+        let id = self.core.engine.insert(socket);
         self.reactor.watch(fd, id);
         if let Some((head, mut bytes, encryption)) = upgraded {
             self.core.engine.encrypt(id, encryption);

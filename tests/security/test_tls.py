@@ -132,8 +132,8 @@ class Tls(Secured):
         await asyncio.wait_for(reader.readuntil(b'{"ok":[1]}'), PATIENCE_S)
         writer.close()
 
-    async def test_what_comes_together_with_the_end_of_the_records_is_answered(self):
-        """Although the broker turns to others after a refused frame."""
+    async def publish_and_end(self, frames: bytes, last: bytes) -> bytes:
+        """Sends frames together with the end of the records; what is answered until `last`."""
         reader, writer = await asyncio.open_connection("127.0.0.1", self.port)
         self.addCleanup(writer.close)
         incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -157,10 +157,35 @@ class Tls(Secured):
         await step(records.do_handshake)
         records.write(upgrade("/r?publish", basic("ops")))
         await until(b'"stream_id"')
-        records.write(frame(TEXT, b"{}") + frame(TEXT, row(1).encode()) + frame(CLOSE, b"\x03\xe8"))
+        records.write(frames)
         with contextlib.suppress(ssl.SSLWantReadError):
             records.unwrap()
-        self.assertIn(b'{"ok":[1]}', await until(b"\x88\x02\x03\xe8"))
+        writer.write(outgoing.read())
+        return await until(last)
+
+    async def test_what_comes_together_with_the_end_of_the_records_is_answered(self):
+        """Although the broker turns to others after a refused frame."""
+        frames = frame(TEXT, b"{}") + frame(TEXT, row(1).encode()) + frame(CLOSE, b"\x03\xe8")
+        self.assertIn(b'{"ok":[1]}', await self.publish_and_end(frames, b"\x88\x02\x03\xe8"))
+
+    async def test_a_frame_that_waits_for_the_window_at_the_end_of_the_records_is_stored(self):
+        count = 64 + 1
+        await self.publish_and_end(b"".join(frame(TEXT, row(i).encode()) for i in range(count)), b"")
+        async with self.connect("r?offset=0") as socket, asyncio.timeout(PATIENCE_S):
+            await socket.recv()
+            self.assertEqual([json.loads(await socket.recv())[2]["id"] for _ in range(count)], list(range(count)))
+
+    async def test_a_websocket_counts_as_one_accepted_connection(self):
+        for _ in range(20):
+            async with self.connect("r") as socket:
+                await socket.recv()
+        # One has looked whether the broker listens.
+        made, counted = 21, 0
+        while counted < 21:
+            await asyncio.sleep(0.5)
+            found = metrics((await self.secret(request("GET", "/metrics", basic("ops")), until=b"streamcast_turns_total")).decode())
+            made, counted = made + 1, sum(v for k, v in found.items() if k.startswith("streamcast_connections_accepted_total{"))
+        self.assertLessEqual(counted, made)
 
     async def test_a_close_under_encryption_says_that_it_is_one(self):
         async with self.connect("nope") as socket:
