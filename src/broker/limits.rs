@@ -6,6 +6,7 @@ use std::thread;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::error::BrokerError;
+use crate::config::Config;
 
 /// The limit of locked memory without which the executor of a shard does not start, however little is locked.
 const LEAST_LOCKED_BYTES: u64 = 512 << 10;
@@ -65,9 +66,10 @@ pub(super) fn try_threads(shards: usize, readers: usize) -> Result<(), BrokerErr
     .map_err(|source| BrokerError::Threads { needed, source })
 }
 
-/// How many connections leave descriptors for the journal, for files and for buckets; nothing if there is no limit.
-pub(super) fn connections(shards: usize) -> Option<usize> {
-    raise_one(Resource::Nofile).map(|descriptors| connections_within(descriptors, shards))
+/// How many connections may be open: `max_connections`, or as many as leave descriptors for the journal, for files and for buckets.
+pub(super) fn connections(config: &Config, shards: usize) -> usize {
+    let within = raise_one(Resource::Nofile).map(|descriptors| connections_within(descriptors, shards));
+    within.unwrap_or(usize::MAX).min(config.max_connections as usize)
 }
 
 fn connections_within(descriptors: u64, shards: usize) -> usize {

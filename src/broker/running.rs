@@ -106,7 +106,8 @@ impl Broker {
             .reader_threads
             .map_or_else(|| plan.background.len().clamp(1, MOST_READERS), |threads| threads as usize);
         limits::try_threads(shards, reader_threads)?;
-        if let Some(most) = limits::connections(shards).filter(|most| *most < config.max_connections as usize) {
+        let most = limits::connections(config, shards);
+        if most < config.max_connections as usize {
             tracing::info!(most, "the limit of open files leaves room for fewer connections than max_connections");
         }
         probe::probe_io_uring()?;
@@ -275,7 +276,6 @@ impl Broker {
             max_shard_filter_bytes: config.memory.max_shard_filter_bytes(),
             telemetry: Arc::clone(&self.telemetry),
         };
-        let most = limits::connections(self.plan.shards.len()).unwrap_or(usize::MAX);
         let http = self.http.clone();
         let setup = shard::Setup {
             index,
@@ -286,7 +286,7 @@ impl Broker {
             settings: Settings {
                 ping_s: seconds(config.keepalive.ping),
                 pong_timeout_s: seconds(config.keepalive.timeout),
-                max_connections: most.min(config.max_connections as usize),
+                max_connections: limits::connections(config, self.plan.shards.len()),
                 max_shard_backlog_bytes: config.memory.max_shard_backlog_bytes(),
                 max_shard_buffer_bytes: config.memory.max_shard_buffer_bytes(),
                 secure: self.certificates.is_some(),
@@ -430,6 +430,9 @@ fn channels(shards: usize) -> std::io::Result<(Vec<Peer<Remote>>, Inboxes)> {
         .collect()
 }
 
+/// WebSockets that the control address takes beyond `max_connections`, so that the console shows a broker that is full.
+const CONTROL_WEBSOCKETS: usize = 16;
+
 fn start_http(
     config: &Config,
     registry: &Registry,
@@ -439,6 +442,9 @@ fn start_http(
     (gate, certificates, kernel): (&Gate, &Option<Certificates>, Option<KernelTls>),
     batches: Arc<Service>,
 ) -> Result<HttpHandle, BrokerError> {
+    let counts: Vec<_> = peers.iter().map(|peer| Arc::clone(&peer.connections)).collect();
+    let most = limits::connections(config, peers.len()) + CONTROL_WEBSOCKETS;
+    let has_room = move || counts.iter().map(|count| count.load(Relaxed)).sum::<isize>() < most as isize;
     let (peers, keeps) = (peers.to_vec(), gate.has_policy());
     let on_upgrade = move |stream: TcpStream,
                            head: http::UpgradeHead,
@@ -470,6 +476,7 @@ fn start_http(
         gate: gate.clone(),
         certificates: certificates.clone(),
         compression: config.compression,
+        has_room: Box::new(has_room),
         ..HttpSettings::new(Arc::new(on_upgrade))
     };
     let plan = plan.clone();

@@ -50,6 +50,8 @@ pub struct HttpSettings {
     pub certificates: Option<Certificates>,
     /// Whether subscribers get compressed frames if they offer to take them.
     pub compression: bool,
+    /// Whether the shards can take another upgraded connection.
+    pub has_room: Box<dyn Fn() -> bool + Send + Sync>,
     /// Where upgraded connections go.
     pub on_upgrade: OnUpgrade,
 }
@@ -68,6 +70,7 @@ impl HttpSettings {
             batches: None,
             certificates: None,
             compression: false,
+            has_room: Box::new(|| true),
             on_upgrade,
         }
     }

@@ -9,6 +9,7 @@ import time
 import unittest
 
 from broker import A, PATIENCE_S, Broker, Case, Closed, Conn, Peer, Refused, eventually, http, row, rows, stream
+from harness.server import free_port
 from peer import CLOSE, PING, frame, upgrade
 
 
@@ -41,6 +42,16 @@ class Connections(Case):
                         break
                     except (Closed, Refused, OSError):
                         await asyncio.sleep(0.05)
+
+    async def test_the_control_address_takes_few_websockets_beyond_them(self):
+        control = free_port()
+        async with Broker(stream("r", A), max_connections=20, control_listen=f"127.0.0.1:{control}") as broker:
+            for port in [broker.port] + [control] * (20 + 16 - 1):
+                peer = await Peer.open(port, "/r")
+                self.addCleanup(peer.abort)
+                await peer.first()
+            with self.assertRaisesRegex(Refused, "503"):
+                await Peer.open(control, "/r")
 
     async def test_a_connection_waits_while_the_process_gets_no_descriptor(self):
         async with Broker(stream("r", A)) as broker:
