@@ -229,11 +229,12 @@ impl Run {
         outcome.problems.iter().map(String::as_str).chain(behind)
     }
 
-    /// Whether there is any in a repeat of a case on a peer.
+    /// Whether there is any in a repeat of a case on a peer, or one of them came to no outcome.
     #[must_use]
     pub fn is_in_doubt(&self, case: &str, peer: &str) -> bool {
         let mut outcomes = self.outcomes.iter().filter(|outcome| outcome.case == case && outcome.peer == peer);
         outcomes.any(|outcome| self.doubts(outcome).next().is_some())
+            || self.skipped.iter().any(|skipped| skipped.case == case && skipped.peer == peer)
     }
 
     /// A figure divided by another, each told by its case, peer and name, for every repeat that has both.

@@ -93,8 +93,9 @@ pub(super) fn measure(bench: &Bench<'_>, case: &Disturb, peer: &str) -> Result<O
     let wanted = case.rate * bench.seconds(case.window_s) * f64::from(case.pairs) * case.subscribers as f64;
     for (name, recorder) in KINDS.iter().zip(&sums) {
         let late = 1.0 - recorder.count() as f64 / wanted;
-        if late > 0.01 {
-            outcome.problems.push(format!("{:.0} % of the {name} messages were over {GAP_S} s late", late * 100.0));
+        // They are the tail that is judged. The edges of a window may cost it one row.
+        if late > 0.001 + 1.0 / (case.rate * bench.seconds(case.window_s)) {
+            outcome.problems.push(format!("{:.1} % of the {name} messages were over {GAP_S} s late", late * 100.0));
         }
     }
     let live = &load.groups[LIVE];

@@ -116,6 +116,7 @@ pub(super) fn run(
     };
     load.run_until(end + clock::seconds_ns(timing.drain_s), all)?;
     load.publishing.pace = Pace::Stopped;
+    load.publishing.record_unanswered();
 
     let wanted = expected(load.publishing.next_index - index);
     let group_of = &mut load.groups[group];

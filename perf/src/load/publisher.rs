@@ -120,6 +120,13 @@ impl Publishing {
         self.acked_rows_in_window = 0;
     }
 
+    /// Counts the frames of the window that have no answer by now as later than all that have.
+    pub fn record_unanswered(&mut self) {
+        for flight in self.members.iter().flat_map(|member| &member.flights) {
+            self.acks.record(flight.due_ns, u64::MAX);
+        }
+    }
+
     /// Frames sent and not answered yet.
     #[must_use]
     pub fn in_flight(&self) -> usize {
@@ -380,6 +387,9 @@ mod tests {
 
         let sent = publishing.members[0].out.bytes.len();
         assert!(!publishing.refill(&*wire, 0), "the window is full");
+        publishing.acks.open(0..u64::MAX);
+        publishing.record_unanswered();
+        assert!(publishing.acks.count() == 3 && publishing.acks.quantile_us(0.0) > 1e8);
         publishing.members[0].flights.drain(..2);
         assert!(publishing.refill(&*wire, 0));
         assert_eq!((publishing.next_index, publishing.in_flight()), (120, 3), "these were there");

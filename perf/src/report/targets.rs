@@ -165,6 +165,14 @@ mod tests {
     }
 
     #[test]
+    fn nothing_is_met_by_the_repeats_that_are_left_of_some() {
+        let mut run = run(&[(1.0, 4.0)]);
+        let (case, peer) = (run.outcomes[0].case.clone(), run.outcomes[0].peer.clone());
+        run.skipped.push(crate::results::Skipped { case, peer, why: "it did not greet".to_owned() });
+        assert_eq!(verdicts(&run)[0].standing, Standing::InDoubt);
+    }
+
+    #[test]
     fn a_floor_that_falls_behind_is_no_yardstick() {
         let mut run = run(&[]);
         run.scenario = Scenario::parse(include_str!("../../scenarios/a.toml"), "a".to_owned()).unwrap();
