@@ -26,6 +26,7 @@ mod retain;
 mod retire;
 mod returned;
 mod root;
+mod successors;
 mod time;
 
 pub use delete::{Gone, check_own_directory, delete_published};

@@ -10,16 +10,17 @@ use std::path::{Path, PathBuf};
 use super::buffer::check_buffer;
 use super::error::LifeError;
 use super::estate::{Estate, Grounds};
-use super::finish::{layout, table_spec};
+use super::finish::{self, layout, table_spec};
 use super::holes::holes;
 use super::retire::revived;
 use super::returned::returned;
+use super::successors::{as_table_has_it, follow_tables};
 use super::time;
 use crate::journal::{Adopted, RootLock};
 use crate::lake::catalog::NewLog;
 use crate::lake::columns::Layout;
 use crate::lake::documents::{
-    Change, Current, Document, Documents, LiveLog, below, has_stream, in_the_way, lies_in, local_path, system_schema,
+    Change, Current, Document, Documents, LiveLog, below, has_stream, in_the_way, lies_in, local_path,
 };
 use crate::lake::steps::step;
 use crate::lake::store::{Store, is_same};
@@ -105,6 +106,8 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
         (None, true) if !is_begun => return Err(LifeError::NotRetired { stream: stream.to_owned() }),
         (None, _) => (found.document.clone(), false),
     };
+    let mut recorded = documents.holes(&found).await?.unwrap_or_default();
+    let finished = follow_tables(estate.grounds.store, &mut document, &mut recorded.holes).await?;
     document.data_root = estate.grounds.root.to_str().map(str::to_owned);
     let owner = Owner::new(estate.grounds.root, time::iso(now_us()));
     document.owner = Some(owner.clone());
@@ -113,7 +116,6 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     let schema = Schema::compile(&live.schema, true).map_err(|error| refused(error.to_string()))?;
     let mut table = Table::open_unknown(estate.grounds.store, &live.table()).await?;
     check_replica(estate.grounds.store, wanted, live).await?;
-    let recorded = documents.holes(&found).await?.unwrap_or_default();
     let mut issued = recorded.holes.last().map_or(0, |last| last.end - 1).max(live.start_offset - 1);
     let mut last = 0;
     if let Some(table) = &mut table {
@@ -131,7 +133,7 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     }
     let exhausted = || LifeError::Exhausted { stream: stream.to_owned() };
     // A log that begins now was never written by anybody else.
-    let begins = resumes && table.is_none();
+    let begins = resumes && finished.is_empty() && table.is_none();
     let next_offset = if begins { issued + 1 } else { (issued + 1).checked_add(FENCE).ok_or_else(exhausted)? };
     let layout = layout(stream, live)?;
     let mut table = match table {
@@ -177,7 +179,11 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     step("files copied back");
     estate.grounds.catalog.append(log.id, &new)?;
     step("files in the catalog");
-    let manifest = documents.manifest(&found).await?.map_or(Change::Clear, Change::Replace);
+    let manifest = if finished.is_empty() {
+        documents.manifest(&found).await?.map_or(Change::Clear, Change::Replace)
+    } else {
+        finish::written(&document, [finish::manifest_rows(&documents, &found).await?, finished].concat())?
+    };
     let written = documents.commit_at_home(document.clone(), manifest).await?;
     step("document written");
     documents.take_over(&written).await?;
@@ -288,21 +294,8 @@ async fn of_table(store: &Store, wanted: &Wanted<'_>) -> Result<Current, LifeErr
         let Some(published) = recorded.strip_suffix(&format!("/{stream}")).filter(is_here) else {
             return Err(LifeError::TableMoved { found: table.location().to_owned(), recorded });
         };
-        let layout = match table.arrow_schema() {
-            Some(hex) => Layout::from_arrow_schema_hex(hex)?,
-            None => Layout::from_iceberg_schema(table.schema())?,
-        };
-        let refused =
-            |error: serde_json::Error| LifeError::Schema { stream: stream.to_owned(), why: error.to_string() };
-        let live = LiveLog {
-            name: stream.to_owned(),
-            published: Some(published.to_owned()),
-            start_offset: table.extent().await?.map_or(1, |(start, _)| start),
-            start_ts: None,
-            schema: serde_json::from_str(layout.schema().canonical()).map_err(refused)?,
-            system_schema: system_schema(),
-            sort_by: Some(table.sort_by().unwrap_or_else(|| table.sort_order())),
-        };
+        let start_offset = table.extent().await?.map_or(1, |(start, _)| start);
+        let live = as_table_has_it(stream, stream.to_owned(), Some(published.to_owned()), start_offset, &table)?;
         let (document, source) = (Document::new(stream, &table.uuid(), live), format!("{directory}/{stream}"));
         return Ok(Current { version: None, document, source });
     }

@@ -1,0 +1,68 @@
+//! Logs that a document does not know of. Tables on disk have no document beside them, and that of a backup may be from before a
+//! migration: the tables tell the rest.
+
+use super::error::LifeError;
+use super::finish::{layout, stamps};
+use super::holes::holes;
+use crate::lake::columns::{Layout, LogStatistics, log_statistics};
+use crate::lake::documents::{Document, LiveLog, local_path, system_schema};
+use crate::lake::store::Store;
+use crate::lake::table::Table;
+use crate::stream::holes::Hole;
+
+/// Ends the last log of `document` for as long as its table is marked as finished, and goes on with the next. One that has no table
+/// gets the columns of the log before it: it may have had rows, so the stream does not count as retired. Adds the holes of these logs
+/// to `known`, and returns what the manifest has to say of them.
+///
+/// Only for documents of this program: another may mark a table first, and be about to write its document.
+pub(super) async fn follow_tables(
+    store: &Store,
+    document: &mut Document,
+    known: &mut Vec<Hole>,
+) -> Result<Vec<LogStatistics>, LifeError> {
+    let mut finished = Vec::new();
+    if document.data_root.is_none() || local_path(&document.live_log.table()).is_none() {
+        return Ok(finished);
+    }
+    while let Some(mut table) = Table::open_unknown(store, &document.live_log.table()).await?
+        && let Some(mark) = table.retired()
+    {
+        let (old, name) = (document.live_log.clone(), document.next_log_name());
+        let end = mark.through.max(table.issued_through()).map_or(1, |last| last + 1).max(old.start_offset);
+        let (layout, files) = (layout(&document.stream, &old)?, table.files_with_columns().await?);
+        *known = holes(store, &layout, std::mem::take(known), &files, (old.start_offset, end)).await?;
+        finished.push(log_statistics(&layout, &old.name, old.start_offset, Some(end), &files));
+        let next = LiveLog { name, start_offset: end, start_ts: None, system_schema: system_schema(), ..old.clone() };
+        document.live_log = match Table::open_unknown(store, &next.table()).await? {
+            Some(table) => as_table_has_it(&document.stream, next.name, next.published, end, &table)?,
+            None => next,
+        };
+        let ts_us = stamps(&files);
+        document.sealed_logs.push(old.seal(end, ts_us.map(|ts| ts.0), ts_us.map(|ts| ts.1)));
+    }
+    Ok(finished)
+}
+
+/// A log with the columns and the order of its table.
+pub(super) fn as_table_has_it(
+    stream: &str,
+    name: String,
+    published: Option<String>,
+    start_offset: i64,
+    table: &Table,
+) -> Result<LiveLog, LifeError> {
+    let layout = match table.arrow_schema() {
+        Some(hex) => Layout::from_arrow_schema_hex(hex)?,
+        None => Layout::from_iceberg_schema(table.schema())?,
+    };
+    let refused = |error: serde_json::Error| LifeError::Schema { stream: stream.to_owned(), why: error.to_string() };
+    Ok(LiveLog {
+        name,
+        published,
+        start_offset,
+        start_ts: None,
+        schema: serde_json::from_str(layout.schema().canonical()).map_err(refused)?,
+        system_schema: system_schema(),
+        sort_by: Some(table.sort_by().unwrap_or_else(|| table.sort_order())),
+    })
+}
