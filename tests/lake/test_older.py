@@ -1,13 +1,17 @@
 """A data root that was put back from a backup gives out no offset again, and takes nothing from the tables' readers."""
 
 import json
+import re
 import shutil
 import subprocess
 import tempfile
 import unittest
+from contextlib import closing
 
 import s3
-from served import BINARY, PATIENCE, Served
+import streamcast
+from api import Api
+from served import BINARY, PATIENCE, Served, offsets_of
 from test_mover import Case, s3_env, s3_head, until
 
 OLDER = "put back from an older copy"
@@ -36,6 +40,28 @@ def put_back(broker: Served) -> None:
     (broker.home / "backup").rename(broker.root)
 
 
+async def made_again(broker: Served) -> None:
+    """Puts back a copy whose stream was deleted since. Another of its name has as many rows."""
+    await backed_up(broker)
+    declared = broker.config.read_text()
+    broker.config.write_text(declared.partition("[[stream]]")[0])
+    broker.start()
+    with closing(Api(broker.port)) as api:
+        gone = api.call("DELETE", "/v1/streams/t", None, {}).json["id"]
+        until(lambda: api.get(f"/v1/streams/{gone}").json["error"].get("details", {}).get("state") == "deleted", "it is not deleted")
+    broker.stop()
+    broker.config.write_text(declared)
+    broker.start()
+    await broker.publish(100, 3)
+    broker.stop()
+    put_back(broker)
+
+
+def call(broker: Served, method: str, path: str, body: dict) -> int:
+    with closing(Api(broker.port)) as api:
+        return api.call(method, path, body, {}).status
+
+
 class Ended(Case):
     def done(self, broker: Served, *words, **how) -> None:
         done = command(broker, *words, **how)
@@ -47,14 +73,44 @@ class Ended(Case):
 
 
 class OnDisk(Ended):
-    async def test_it_is_refused_if_its_log_has_ended_since(self):
-        for way in "migrate", "retire":
-            with self.subTest(way), tempfile.TemporaryDirectory() as tables, Served(stream=f'published = "file://{tables}"') as broker:
+    async def test_it_is_refused_if_its_log_has_ended_since_and_a_restore_finds_the_next(self):
+        for way, later in ("migrate", 2), ("migrate", 0), ("retire", 0):
+            with (self.subTest(way, later=later), tempfile.TemporaryDirectory() as tables,
+                  Served(stream=f'published = "file://{tables}"') as broker):
+                broker.config.write_text(re.sub("schema = .*", "durable = true", broker.config.read_text()))
                 await backed_up(broker)
                 self.done(broker, *ways_to_end(broker)[way])
+                if later:
+                    broker.start()
+                    await broker.publish(3, later)
+                    broker.stop()
                 put_back(broker)
                 with self.assertRaisesRegex(AssertionError, OLDER):
                     broker.start()
+                away = broker.root.rename(broker.home / "away")
+                self.done(broker, "restore", "t", "--published", f"file://{away}")
+                broker.start()
+                await broker.publish(3 + later, 1)
+                broker.stop()
+                self.assertEqual(offsets_of(f"{tables}/t/t"), [1, 2, 3])
+                self.assertEqual(offsets_of(f"{tables}/t/t-v2"), [*range(4, 4 + later), 4 + later + 2**40])
+                async with await streamcast.Stream.snapshot(f"file://{broker.root}/t/t.metadata/version-hint.text") as snapshot:
+                    self.assertEqual((await snapshot.scan().read_all()).column("id").to_pylist(), list(range(4 + later)))
+
+    async def test_it_takes_nothing_from_a_stream_that_was_made_again(self):
+        with tempfile.TemporaryDirectory() as tables, Served(stream=f'published = "file://{tables}"') as broker:
+            await made_again(broker)
+            with self.assertRaisesRegex(AssertionError, "another stream of the same name"):
+                broker.start()
+            self.assertEqual(offsets_of(f"{tables}/t/t"), [1, 2, 3])
+
+    async def test_a_stream_whose_documents_are_lost_can_be_retired_again(self):
+        with Served() as broker:
+            await backed_up(broker)
+            self.done(broker, "retire", "t")
+            shutil.rmtree(broker.root / "t/t.metadata")
+            (broker.root / "t/t.metadata.json").unlink()
+            self.done(broker, "retire", "t")
 
 
 class InBucket(Ended):
@@ -65,8 +121,8 @@ class InBucket(Ended):
     def served(self, prefix: str, endpoint: str | None = None) -> Served:
         return Served(head=s3_head(endpoint or self.store.endpoint), stream=f'published = "s3://tables/{prefix}"', env=s3_env())
 
-    def hint(self, prefix: str) -> bytes:
-        return self.store.client().get_object(Bucket="tables", Key=f"{prefix}/t/t.metadata/version-hint.text")["Body"].read()
+    def hint(self, prefix: str, name: str = "version-hint.text") -> bytes:
+        return self.store.client().get_object(Bucket="tables", Key=f"{prefix}/t/t.metadata/{name}")["Body"].read()
 
     async def test_it_is_refused_if_its_log_has_ended_since_and_changes_no_document(self):
         for way in "migrate", "retire":
@@ -96,6 +152,38 @@ class InBucket(Ended):
             broker.process.wait(2 * PATIENCE)
             self.assertIn(OLDER, broker.log())
             self.assertEqual(self.hint("late"), hint)
+
+    async def test_it_takes_nothing_from_a_stream_that_was_made_again(self):
+        with self.served("again") as broker:
+            await made_again(broker)
+            hint = self.hint("again")
+            with self.assertRaisesRegex(AssertionError, "another stream of the same name"):
+                broker.start()
+            self.refused(broker, "flush", "t")
+            self.assertEqual(self.hint("again"), hint)
+
+    async def test_it_brings_back_no_erased_row_and_no_retention_however_many_rows_it_takes(self):
+        with s3.FaultProxy(self.store.endpoint) as proxy, self.served("erased", proxy.endpoint) as broker:
+            await broker.publish(10, 1)
+            self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": 10}}), 200)
+            self.assertEqual(call(broker, "PUT", "/v1/streams/t/retention", {"maxAgeS": 3600}), 200)
+            await backed_up(broker)
+            broker.start()
+            self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": 2}}), 200)
+            broker.stop()
+            before = self.hint("erased"), self.hint("erased", "holes.json"), self.store.keys("tables", "erased/")
+            put_back(broker)
+            for words in ("flush", "t"), ("retain", "t", "--max-age", "1s"):
+                self.refused(broker, *words)
+            proxy.fail("deny")
+            broker.start()
+            await broker.publish(3, 10)
+            proxy.heal()
+            self.assertEqual(call(broker, "PUT", "/v1/streams/t/retention", {"maxAgeS": 1}), 503)
+            broker.process.terminate()
+            broker.process.wait(2 * PATIENCE)
+            self.assertIn(OLDER, broker.log())
+            self.assertEqual((self.hint("erased"), self.hint("erased", "holes.json"), self.store.keys("tables", "erased/")), before)
 
     async def test_no_command_goes_on_from_its_end_if_the_table_has_more_rows(self):
         with self.served("more") as broker:

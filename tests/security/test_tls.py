@@ -182,6 +182,7 @@ class Tls(Secured):
         # One has looked whether the broker listens.
         made, counted = 21, 0
         while counted < 21:
+            self.assertLess(made, 21 + 2 * PATIENCE_S, "they are not counted")
             await asyncio.sleep(0.5)
             found = metrics((await self.secret(request("GET", "/metrics", basic("ops")), until=b"streamcast_turns_total")).decode())
             made, counted = made + 1, sum(v for k, v in found.items() if k.startswith("streamcast_connections_accepted_total{"))

@@ -49,15 +49,25 @@ impl Document {
     /// # Errors
     /// [`LakeError::Claimed`], or when the claim cannot be read or written.
     pub(in crate::lake) fn claim_directory(&self, root: &Path) -> Result<(), LakeError> {
-        // Within the stream's own directory the documents tell.
-        let is_at_home = self.tables().all(|(prefix, _)| lies_in(prefix, root, &self.stream));
-        let Some(directory) = self.chosen_directory().filter(|_| !is_at_home) else { return Ok(()) };
+        let Some(directory) = self.directory_to_claim(root) else { return Ok(()) };
         let path = directory.join(FILE);
         if !path.exists() {
             let claim = serde_json::json!({"stream_id": self.stream_id, "host": host_name(), "data_root": root.to_string_lossy()});
             put_file_if_absent(&path, claim.to_string().as_bytes())?;
         }
         check_claim(&directory, &self.stream, Some(&self.stream_id))
+    }
+
+    /// Whether another stream has claimed it.
+    pub(in crate::lake) fn has_lost_directory(&self, root: &Path) -> bool {
+        let check = |directory: PathBuf| check_claim(&directory, &self.stream, Some(&self.stream_id));
+        matches!(self.directory_to_claim(root).map(check), Some(Err(LakeError::Claimed { .. })))
+    }
+
+    /// Within the stream's own directory the documents tell.
+    fn directory_to_claim(&self, root: &Path) -> Option<PathBuf> {
+        let is_at_home = self.tables().all(|(prefix, _)| lies_in(prefix, root, &self.stream));
+        self.chosen_directory().filter(|_| !is_at_home)
     }
 
     /// Takes the claim from the directory of the stream's tables, if `gives_up` the UUID that it has.

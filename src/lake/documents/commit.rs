@@ -283,7 +283,7 @@ impl Current {
     }
 }
 
-/// Whether a data root that has `ours` may replace what is `there`: that is no other's, and knows of no later log or retirement.
+/// Whether a data root that has `ours` may replace what is `there`: that is no other's, and knows of no later log, retirement or stream.
 /// These always come to the data root first.
 fn check_may_replace(there: Option<&Current>, ours: &Document) -> Result<(), LakeError> {
     let Some(Current { document: there, .. }) = there else { return Ok(()) };
@@ -292,7 +292,7 @@ fn check_may_replace(there: Option<&Current>, ours: &Document) -> Result<(), Lak
     }
     let log = &ours.live_log.name;
     let has_ended = there.live_log.name == *log && there.retirement.is_some() && ours.retirement.is_none();
-    if there.stream_id == ours.stream_id && (has_ended || ours.is_older_than(&there.live_log.name)) {
+    if there.stream_id != ours.stream_id || has_ended || ours.is_older_than(&there.live_log.name) {
         return Err(LakeError::Outdated { stream: ours.stream.clone(), log: log.clone() });
     }
     Ok(())

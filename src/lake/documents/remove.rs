@@ -1,5 +1,7 @@
 //! Deleting the documents of a stream that is no more from the bucket that has a copy of them.
 
+use std::path::Path;
+
 use super::commit::{Current, Documents};
 use super::files;
 use super::holes;
@@ -38,6 +40,17 @@ impl Documents {
             shelf.delete_beside(&version).await?;
         }
         Ok(())
+    }
+
+    /// Whether the place of the stream's tables is known to be that of another stream than the one that `root` has.
+    pub async fn is_replaced(&self, root: &Path) -> bool {
+        let Ok(Some(Current { document, .. })) = self.current().await else { return false };
+        match document.live_log.published.as_deref().filter(|prefix| is_in_bucket(prefix)) {
+            Some(prefix) => {
+                matches!(self.current_below(prefix).await, Ok(Some(there)) if there.document.stream_id != document.stream_id)
+            }
+            None => document.has_lost_directory(root),
+        }
     }
 
     /// Whether what is below `prefix` is the stream's that `document` describes, and was not restored by another data root

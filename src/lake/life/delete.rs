@@ -62,7 +62,7 @@ pub async fn delete_published(store: &Store, gone: &Gone<'_>) -> Result<(), Life
         let is_missing = || local_path(prefix).is_some_and(|path| !path.exists());
         let moved = lies_in_log(&format!("{prefix}/{log}"), gone.root, gone.stream)
             || lies_in(prefix, gone.root, gone.stream) && is_missing();
-        let anothers = document.is_anothers(prefix, gone.root);
+        let anothers = document.is_anothers(prefix, gone.root) || document.has_lost_directory(gone.root);
         if !moved && !anothers && documents.is_owned_below(prefix, document).await? {
             is_whole &= delete_table(store, prefix, log, document.owner.as_ref()).await?;
             step("delete: a table is deleted");

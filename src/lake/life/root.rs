@@ -238,6 +238,7 @@ impl Root {
     /// As there.
     pub fn retain(&mut self, stream: &str, window_us: Option<i64>) -> Result<(), LifeError> {
         self.add(stream)?;
+        self.lake.check_bucket(stream)?;
         self.with(async |estate| retain(&estate.grounds.documents(stream), stream, window_us).await)
     }
 

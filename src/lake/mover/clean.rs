@@ -8,8 +8,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, SystemTime};
 
+use tokio::time::timeout;
+
 use super::error::MoverError;
 use super::evict::due_us;
+use super::in_step::check_bucket;
 use super::recall;
 use super::shared::{Shared, blocking};
 use super::stream::Moved;
@@ -94,16 +97,32 @@ pub(super) async fn expire(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<
     Ok(())
 }
 
+/// How long retention in a bucket waits for its turn, before it is left to the next cleaning.
+const TURN_PATIENCE: Duration = Duration::from_secs(2);
+
 /// Cuts off rows that are kept no longer. What fails is tried again at the next such look. Their files are deleted by the task
 /// that purges, so that no log is cut while its rows are counted after an erasure.
 pub(super) async fn retain(shared: &Arc<Shared>, stream: &Arc<Moved>) {
+    let window_us = retention(shared.grounds(), &stream.name).await;
+    if let Ok(window_us) = window_us {
+        stream.retained_us.store(window_us.unwrap_or(0), Relaxed);
+    }
+    let mut _turn = None;
+    if !stream.is_local() && matches!(window_us, Ok(Some(_))) {
+        // Waited for without the stream's locks, and not for long: its other work goes on.
+        let Ok(turn) = timeout(TURN_PATIENCE, shared.far_retentions.acquire()).await else {
+            return stream.retain_due.store(true, Relaxed);
+        };
+        _turn = Some(turn);
+        // The retention of an older copy may be one that was given up.
+        if let Err(error) = check_bucket(shared, stream).await {
+            return tell(stream, Err(error.into()));
+        }
+    }
     // Nobody else takes files out of the log meanwhile, or changes its table.
     let _rewriting = stream.rewriting.lock().await;
     let _table = stream.table.lock().await;
     tell(stream, cutting_pass(shared.grounds(), &stream.name, now_us()).await);
-    if let Ok(window_us) = retention(shared.grounds(), &stream.name).await {
-        stream.retained_us.store(window_us.unwrap_or(0), Relaxed);
-    }
 }
 
 /// Deletes what was cut off an hour ago, also of a stream that was retired since. What fails is tried again as well.

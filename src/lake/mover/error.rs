@@ -120,6 +120,15 @@ pub enum MoverError {
         /// The table.
         location: String,
     },
+    /// The stream was deleted, another was made under its name, and the data root knows of neither.
+    #[error(
+        "the place of the table {location} is that of another stream of the same name: this data root was put back from an older copy, \
+         from before its stream was deleted. With the broker stopped, move the data root away, and `restore` the stream that is there now"
+    )]
+    Replaced {
+        /// The table.
+        location: String,
+    },
     /// Nobody knows whether the data root is older than the table.
     #[error(
         "this data root may be a copy, and only the table {location} can tell whether it is an old one; mount its disk, then start \
@@ -200,6 +209,11 @@ pub enum MoverError {
 }
 
 impl MoverError {
+    /// Whether it says that the data root is of an earlier time than the table.
+    pub(super) fn is_of_older_copy(&self) -> bool {
+        matches!(self, Self::Behind { .. } | Self::Ended { .. } | Self::Replaced { .. })
+    }
+
     /// What went wrong with the stream's documents, or with what they say.
     pub(super) fn documents(error: impl std::fmt::Display) -> Self {
         Self::Documents(error.to_string())

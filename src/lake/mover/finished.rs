@@ -96,6 +96,8 @@ pub(super) async fn finished(
             counters: Arc::new(StreamCounters::new(&stream.name, true, Some(log.end_offset))),
         },
     )?);
+    // It takes no rows, and the table of the last log tells of an older copy.
+    moved.note_compared();
     moved.stopped.store(stream.stopped.load(Relaxed), Relaxed);
     let known = moved.view(&shared.catalog)?;
     let files = files.into_iter().filter(|file| file.start >= known.sealed_end);

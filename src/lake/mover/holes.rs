@@ -40,6 +40,7 @@ pub(super) async fn publish_holes(shared: &Arc<Shared>, stream: &Arc<Moved>) -> 
         return Ok(());
     }
     let begun = stream.holes_due.begin();
+    super::in_step::check_bucket(shared, stream).await?;
     let documents = Documents::new(&shared.root, &stream.name, Some(Arc::new(shared.store.clone())));
     let Some(current) = documents.current().await.map_err(MoverError::documents)? else { return Ok(()) };
     let worker = Arc::clone(shared);

@@ -1,6 +1,7 @@
 //! Whether the journal, the catalog and the table of a stream are of the same time. Whoever has put one of them back from a copy,
 //! or deleted it, is told before an offset is given out again or a file is taken for nobody's.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
@@ -12,9 +13,9 @@ use super::shared::Shared;
 use super::stream::Moved;
 use crate::journal::{self, StreamRecord};
 use crate::lake::catalog::LogView;
-use crate::lake::documents::{Current, Documents};
+use crate::lake::documents::{Current, Documents, lies_in};
 use crate::lake::store::StoreError;
-use crate::lake::table::Table;
+use crate::lake::table::{Table, TableError};
 
 /// How long the start of a data root that may be a copy waits for buckets, over all streams.
 const BUCKET_PATIENCE: Duration = Duration::from_secs(10);
@@ -68,17 +69,15 @@ pub(super) fn tell_missing(shared: &Shared, stream: &Moved, view: &LogView) {
     }
 }
 
-/// The table knows of no offset that is still to be given out, and of no end that the data root does not know of: a later log has
-/// the offsets behind that. One that is somebody else's by now is for publishing to tell of.
+/// The table knows of no offset that is still to be given out, and of no end that the data root does not
+/// know of: a later log has the offsets behind that.
 pub(super) fn check_table(shared: &Shared, stream: &Moved, table: &Table) -> Result<(), MoverError> {
-    if table.check_owner(stream.owner.as_ref()).is_err() {
-        return Ok(());
-    }
-    let (issued, end) = (table.issued_through().unwrap_or(i64::MIN), stream.counters.end_offset.load(Relaxed));
+    let (issued, end) = (table.issued_through().unwrap_or(i64::MIN), stream.undisputed_end());
     if issued >= end {
         return Err(MoverError::Behind { location: stream.location.clone(), issued, end });
     }
-    if table.retired().is_none() {
+    // One in the data root is put back together with it: there it is the documents that were lost, and `retire` mends them.
+    if table.retired().is_none() || lies_in(&stream.location, &shared.root, &stream.name) {
         return Ok(());
     }
     // A table is marked only after the document has said that its log is over.
@@ -92,12 +91,33 @@ pub(super) fn check_table(shared: &Shared, stream: &Moved, table: &Table) -> Res
     }
 }
 
+/// The same of whatever is at the place of the table, unless that has been compared; and no later stream of the name has the place. A
+/// table that is somebody else's by now is for publishing to tell of.
+pub(super) async fn compare(shared: &Shared, stream: &Moved, table: Option<&Table>) -> Result<(), MoverError> {
+    if stream.is_compared() || table.is_some_and(|table| table.check_owner(stream.owner.as_ref()).is_err()) {
+        return Ok(());
+    }
+    table.map_or(Ok(()), |table| check_table(shared, stream, table))?;
+    if Documents::new(&shared.root, &stream.name, Some(Arc::new(shared.store.clone()))).is_replaced(&shared.root).await
+    {
+        return Err(MoverError::Replaced { location: stream.location.clone() });
+    }
+    stream.note_compared();
+    Ok(())
+}
+
+async fn look_and_compare(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {
+    compare(shared, stream, Table::look(&shared.store, &stream.location).await?.as_ref()).await
+}
+
 /// The same before a bucket gets documents of this data root. A table that is damaged is for publishing to tell of.
 pub(super) async fn check_bucket(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {
-    match Table::look(&shared.store, &stream.location).await {
-        Ok(Some(table)) => check_table(shared, stream, &table),
-        Err(error) if error.is_transient() => Err(error.into()),
-        _ => Ok(()),
+    if stream.is_local() || stream.is_compared() {
+        return Ok(());
+    }
+    match look_and_compare(shared, stream).await {
+        Err(MoverError::Table(error)) if !matches!(error, TableError::Store(_)) => Ok(()),
+        outcome => outcome,
     }
 }
 
@@ -109,36 +129,35 @@ pub(super) async fn check_table_first(
     stream: &Moved,
     record: &StreamRecord,
 ) -> Result<(), MoverError> {
-    let check = |table: Option<Table>| table.map_or(Ok(()), |table| check_table(shared, stream, &table));
-    let settle = |table| check(table).map(|()| journal::note_original(&shared.root, record));
-    let open = || Table::look(&shared.store, &stream.location);
-    if stream.is_local() {
-        if !journal::may_be_copied(&shared.root, record) {
-            return check(open().await.ok().flatten());
-        }
-        if let Err(StoreError::Away { directory }) = shared.store.check_there(&stream.location) {
+    let may_be_copied = journal::may_be_copied(&shared.root, record);
+    let outcome = if stream.is_local() {
+        if may_be_copied && let Err(StoreError::Away { directory }) = shared.store.check_there(&stream.location) {
             return Err(MoverError::MayBeBehind { directory, location: stream.location.clone() });
         }
-        return open().await.map_or(Ok(()), settle);
-    }
-    if !stream.has_tasks() || !journal::may_be_copied(&shared.root, record) {
-        return Ok(());
-    }
-    let (began, waited) = (Instant::now(), Duration::from_micros(shared.asked_buckets_us.load(Relaxed)));
-    let answer = timeout(BUCKET_PATIENCE.saturating_sub(waited), open()).await;
-    // Streams that come into service later use up the time only where they get no answer.
-    if shared.jobs.get().is_none() || !matches!(answer, Ok(Ok(_))) {
-        shared.asked_buckets_us.fetch_add(began.elapsed().as_micros() as u64, Relaxed);
-    }
-    match answer {
-        Ok(Ok(table)) => settle(table),
-        _ => {
+        Some(look_and_compare(shared, stream).await)
+    } else if may_be_copied && stream.has_tasks() {
+        let (began, waited) = (Instant::now(), Duration::from_micros(shared.asked_buckets_us.load(Relaxed)));
+        let outcome = timeout(BUCKET_PATIENCE.saturating_sub(waited), look_and_compare(shared, stream)).await.ok();
+        let is_answered = outcome.as_ref().is_some_and(|it| it.as_ref().err().is_none_or(MoverError::is_of_older_copy));
+        // Streams that come into service later use up the time only where they get no answer.
+        if shared.jobs.get().is_none() || !is_answered {
+            shared.asked_buckets_us.fetch_add(began.elapsed().as_micros() as u64, Relaxed);
+        }
+        if !is_answered {
             tracing::warn!(
                 stream = stream.name,
                 table = stream.location,
                 "the table cannot be asked whether it is ahead; if this data root is an older copy, offsets are given out again"
             );
-            Ok(())
         }
+        outcome
+    } else {
+        None
+    };
+    match outcome {
+        Some(Ok(())) if may_be_copied => journal::note_original(&shared.root, record),
+        Some(Err(error)) if error.is_of_older_copy() => return Err(error),
+        _ => {}
     }
+    Ok(())
 }

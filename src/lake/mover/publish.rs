@@ -115,9 +115,8 @@ pub(super) async fn check_owner(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Re
 
 /// What goes with every change of the table.
 pub(super) fn commit(shared: &Shared, stream: &Moved) -> Commit {
-    let end_offset = stream.counters.end_offset.load(Relaxed);
     Commit {
-        issued_through: Some(end_offset - 1).filter(|issued| *issued >= 0),
+        issued_through: Some(stream.undisputed_end() - 1).filter(|issued| *issued >= 0),
         writer_epoch: Some(shared.catalog.writer_epoch()),
         owner: stream.owner.clone(),
         ..Commit::default()

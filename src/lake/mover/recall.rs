@@ -15,7 +15,7 @@ use crate::lake::table::{Table, TableError};
 /// wait to be published again.
 ///
 /// # Errors
-/// [`MoverError::Lost`] when some of them are not here either, or when something cannot be read.
+/// [`MoverError::Lost`] when some of them are not here either; when the data root is an older copy, or something cannot be read.
 pub(super) async fn find(
     shared: &Arc<Shared>,
     stream: &Arc<Moved>,
@@ -23,6 +23,7 @@ pub(super) async fn find(
 ) -> Result<(), MoverError> {
     if slot.is_none() {
         let mut table = Table::open_own(&shared.store, &stream.location, stream.owner.as_ref()).await?;
+        super::in_step::compare(shared, stream, table.as_ref()).await?;
         recall(shared, stream, table.as_mut()).await?;
         *slot = table;
     }
@@ -33,7 +34,7 @@ pub(super) async fn find(
 /// only ones. An object that is missing or of another size is uploaded again. The caller keeps others from rewriting files.
 ///
 /// # Errors
-/// As [`find`], and when the table is somebody else's, is ahead of the data root, or lacks an object that is not here.
+/// As [`find`], and when the table is somebody else's or lacks an object that is not here.
 pub(super) async fn confirm(shared: &Arc<Shared>, stream: &Arc<Moved>, through: i64) -> Result<(), MoverError> {
     if stream.is_local() {
         return Ok(());
@@ -48,7 +49,6 @@ pub(super) async fn confirm(shared: &Arc<Shared>, stream: &Arc<Moved>, through: 
         find(shared, stream, &mut slot).await?;
         let Some(table) = slot.as_mut() else { return Ok(()) };
         table.check_owner(stream.owner.as_ref())?;
-        super::in_step::check_table(shared, stream, table)?;
         table.files().await?
     };
     let view = stream.view(&shared.catalog)?;

@@ -24,6 +24,10 @@ const MAX_IDLE_READERS: usize = 4;
 /// Files that are sealed at the same time, over all streams.
 const MAX_SEALS: usize = 2;
 
+/// Streams whose retention waits for a bucket at the same time, each with a thread. With four for the searches of erasures and one for a
+/// purge, one of the lake's eight is left for the disk.
+const MAX_FAR_RETENTIONS: usize = 2;
+
 pub(super) struct Shared {
     pub root: PathBuf,
     pub journal: PathBuf,
@@ -37,6 +41,7 @@ pub(super) struct Shared {
     merges: Semaphore,
     /// Purges of files that are in a bucket alone, one at a time beside those: they read as long as a request may take.
     pub far_purges: Semaphore,
+    pub far_retentions: Semaphore,
     /// Merged files go to a bucket one at a time, for parts of each are in memory. By the bucket's name.
     uploads: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
     /// Gatherings one at a time: they do not wait for merges, which take longer, and have a bound of their own.
@@ -67,6 +72,7 @@ impl Shared {
             telemetry: OnceLock::new(),
             merges: Semaphore::new(1),
             far_purges: Semaphore::new(1),
+            far_retentions: Semaphore::new(MAX_FAR_RETENTIONS),
             uploads: Mutex::default(),
             gathers: Semaphore::new(1),
             seals: Semaphore::new(MAX_SEALS),

@@ -2,7 +2,10 @@
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::Acquire};
+use std::sync::atomic::{
+    AtomicBool, AtomicI64,
+    Ordering::{Acquire, Relaxed},
+};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::task::JoinHandle;
@@ -71,6 +74,8 @@ pub(super) struct Moved {
     /// The table may have been told of files before this offset, whether or not an answer came: until the catalog has
     /// them as published, they stay as they are. Files that an earlier process left count as told.
     pub told_end: AtomicI64,
+    /// The offset of the next row when it came into the lake; `i64::MAX` once its table was found not to be ahead of that.
+    opened_end: AtomicI64,
     /// Whether the table could be reached when it was last tried.
     pub reachable: AtomicBool,
     /// Whether rows that are too old are to be looked for at the next turn.
@@ -145,6 +150,7 @@ impl Moved {
             rewriting: tokio::sync::Mutex::new(()),
             table: tokio::sync::Mutex::new(None),
             told_end: AtomicI64::new(view.sealed_end),
+            opened_end: AtomicI64::new(record.end_offset),
             reachable: AtomicBool::new(true),
             retain_due: AtomicBool::new(false),
             retained_us: AtomicI64::new(0),
@@ -157,6 +163,21 @@ impl Moved {
             stopped: AtomicBool::new(false),
             left: tokio::sync::Notify::new(),
         })
+    }
+
+    /// Whether its table was found to be of no later time than the data root.
+    pub(super) fn is_compared(&self) -> bool {
+        self.opened_end.load(Relaxed) == i64::MAX
+    }
+
+    pub(super) fn note_compared(&self) {
+        self.opened_end.store(i64::MAX, Relaxed);
+    }
+
+    /// The offset of its next row. Until its table is compared, the rows of this process do not count: an older copy of a data root
+    /// does not catch up by giving out offsets again.
+    pub(super) fn undisputed_end(&self) -> i64 {
+        self.counters.end_offset.load(Relaxed).min(self.opened_end.load(Relaxed))
     }
 
     /// Whether anything is done for it by itself.

@@ -18,7 +18,5 @@ pub use listing::Listing;
 pub(in crate::lake) use local::put_if_absent as put_file_if_absent;
 pub use mounts::check_mounted;
 pub(in crate::lake) use mounts::is_same;
-#[cfg(test)]
-pub(in crate::lake) use objects::MAX_TURNS;
 pub use objects::{Lock, Object, Placed, Store};
 pub use uri::local_uri;

@@ -9,7 +9,6 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::ambient::Ambient;
 use super::config::StoreConfig;
@@ -22,10 +21,6 @@ use super::{local, s3};
 
 /// The largest object that is read as a whole, in bytes.
 pub(super) const MAX_WHOLE_BYTES: u64 = 512 << 20;
-
-/// Threads that retention and restoring may keep waiting for buckets. With four for the searches of erasures and one for a purge,
-/// one of the lake's eight is left for the disk.
-pub(in crate::lake) const MAX_TURNS: usize = 2;
 
 /// What is known of an object without reading it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,7 +59,6 @@ struct Inner {
     ambient: Ambient,
     buckets: Mutex<HashMap<String, Bucket>>,
     required: Required,
-    turns: Arc<Semaphore>,
 }
 
 impl fmt::Debug for Store {
@@ -87,14 +81,7 @@ impl Store {
     }
 
     pub(super) fn with_ambient(config: StoreConfig, ambient: Ambient) -> Self {
-        let (buckets, required, turns) = (Mutex::default(), Required::default(), Arc::new(Semaphore::new(MAX_TURNS)));
-        Self { inner: Arc::new(Inner { config, ambient, buckets, required, turns }) }
-    }
-
-    /// One of the [`MAX_TURNS`] turns for keeping a thread waiting for a bucket.
-    pub(in crate::lake) async fn turn(&self) -> OwnedSemaphorePermit {
-        // panics: never, the semaphore is not closed
-        Arc::clone(&self.inner.turns).acquire_owned().await.expect("the semaphore is open")
+        Self { inner: Arc::new(Inner { config, ambient, buckets: Mutex::default(), required: Required::default() }) }
     }
 
     /// The whole of an object, `None` if it is not there.

@@ -67,6 +67,24 @@ fn a_merge_that_waits_for_its_table_lets_others_merge() {
 }
 
 #[test]
+fn retention_in_a_bucket_waits_for_its_turn_without_holding_up_its_stream() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut here = rig(dir.path(), &[], None, true);
+    add_neighbour(&mut here, Some("s3://far/u"));
+    let (shared, stream) = (here.lake.shared(), here.lake.moved("u"));
+    here.lake.block_on(async {
+        let documents = documents::Documents::new(&shared.root, "u", None);
+        crate::lake::life::retain(&documents, "u", Some(1)).await.expect("set");
+        let _others = shared.far_retentions.acquire_many(2).await;
+        let mut waiting = std::pin::pin!(clean::retain(&shared, &stream));
+        assert!((&mut waiting).now_or_never().is_none());
+        assert!(stream.table.try_lock().is_ok() && stream.rewriting.try_lock().is_ok());
+        waiting.await;
+    });
+    assert!(stream.retain_due.load(std::sync::atomic::Ordering::Relaxed));
+}
+
+#[test]
 fn purges_in_buckets_hold_up_no_merge_and_no_purge_on_this_machine() {
     let dir = tempfile::tempdir().expect("a directory");
     append(dir.path(), &[], 1..11);
