@@ -5,6 +5,9 @@ pub mod auth;
 pub mod batches;
 #[path = "../../src/schema/mod.rs"]
 pub mod schema;
+/// Of the room `tls`, what a policy is read with.
+#[path = "../../src/tls/loopback.rs"]
+pub mod tls;
 #[path = "../../src/wire/mod.rs"]
 pub mod wire;
 
