@@ -102,7 +102,21 @@ class OnDisk(Ended):
             await made_again(broker)
             with self.assertRaisesRegex(AssertionError, "another stream of the same name"):
                 broker.start()
+            away = broker.root.rename(broker.home / "away")
+            self.refused(broker, "restore", "t", "--published", f"file://{away}", why="--table-alone")
+            self.done(broker, "restore", "t", "--published", f"file://{tables}", "--table-alone")
             self.assertEqual(offsets_of(f"{tables}/t/t"), [1, 2, 3])
+
+    async def test_a_restore_from_it_finds_later_logs_in_the_data_root(self):
+        with Served() as broker:
+            broker.config.write_text(re.sub("schema = .*", "durable = true", broker.config.read_text()))
+            await backed_up(broker)
+            self.done(broker, *ways_to_end(broker)["migrate"])
+            broker.start()
+            await broker.publish(3, 2)
+            broker.stop()
+            done = command(broker, "restore", "t", "--published", f"file://{broker.home}/backup", root=broker.home / "new")
+            self.assertIn("t-v2 has 2 rows", done.stdout, done)
 
     async def test_a_stream_whose_documents_are_lost_can_be_retired_again(self):
         with Served() as broker:
@@ -154,9 +168,14 @@ class InBucket(Ended):
             self.assertEqual(self.hint("late"), hint)
 
     async def test_it_takes_nothing_from_a_stream_that_was_made_again(self):
-        with self.served("again") as broker:
+        with s3.FaultProxy(self.store.endpoint) as proxy, self.served("again", proxy.endpoint) as broker:
             await made_again(broker)
             hint = self.hint("again")
+            # A start that cannot tell leaves the question to the next.
+            proxy.fail("deny", path="/t.metadata/")
+            broker.start()
+            broker.kill()
+            proxy.heal()
             with self.assertRaisesRegex(AssertionError, "another stream of the same name"):
                 broker.start()
             self.refused(broker, "flush", "t")

@@ -9,6 +9,7 @@ use super::model::Document;
 use crate::lake::error::LakeError;
 use crate::lake::owner::Owner;
 use crate::lake::steps::step;
+use crate::lake::store::StoreError;
 use crate::stream::place::is_in_bucket;
 
 impl Documents {
@@ -43,13 +44,18 @@ impl Documents {
     }
 
     /// Whether the place of the stream's tables is known to be that of another stream than the one that `root` has.
-    pub async fn is_replaced(&self, root: &Path) -> bool {
-        let Ok(Some(Current { document, .. })) = self.current().await else { return false };
-        match document.live_log.published.as_deref().filter(|prefix| is_in_bucket(prefix)) {
-            Some(prefix) => {
-                matches!(self.current_below(prefix).await, Ok(Some(there)) if there.document.stream_id != document.stream_id)
-            }
-            None => document.has_lost_directory(root),
+    ///
+    /// # Errors
+    /// When its bucket cannot be read. Documents that make no sense are nobody else's.
+    pub async fn is_replaced(&self, root: &Path) -> Result<bool, StoreError> {
+        let Ok(Some(Current { document, .. })) = self.current().await else { return Ok(false) };
+        let Some(prefix) = document.live_log.published.as_deref().filter(|prefix| is_in_bucket(prefix)) else {
+            return Ok(document.has_lost_directory(root));
+        };
+        match self.current_below(prefix).await {
+            Ok(Some(there)) => Ok(there.document.stream_id != document.stream_id),
+            Err(LakeError::Store(error)) => Err(error),
+            _ => Ok(false),
         }
     }
 

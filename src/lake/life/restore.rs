@@ -106,6 +106,10 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
         (None, true) if !is_begun => return Err(LifeError::NotRetired { stream: stream.to_owned() }),
         (None, _) => (found.document.clone(), false),
     };
+    if !is_of_table_alone && found.document.has_lost_directory(estate.grounds.root) {
+        let why = "another stream of that name has its directory by now; take that one with --table-alone".to_owned();
+        return Err(LifeError::TableMisfit { location: found.document.live_log.table(), why });
+    }
     let mut recorded = documents.holes(&found).await?.unwrap_or_default();
     let finished = follow_tables(estate.grounds.store, &mut document, &mut recorded.holes).await?;
     document.data_root = estate.grounds.root.to_str().map(str::to_owned);

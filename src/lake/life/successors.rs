@@ -1,6 +1,8 @@
 //! Logs that a document does not know of. Tables on disk have no document beside them, and that of a backup may be from before a
 //! migration: the tables tell the rest.
 
+use std::path::PathBuf;
+
 use super::error::LifeError;
 use super::finish::{layout, stamps};
 use super::holes::holes;
@@ -21,9 +23,8 @@ pub(super) async fn follow_tables(
     known: &mut Vec<Hole>,
 ) -> Result<Vec<LogStatistics>, LifeError> {
     let mut finished = Vec::new();
-    if document.data_root.is_none() || local_path(&document.live_log.table()).is_none() {
-        return Ok(finished);
-    }
+    let is_on_disk = local_path(&document.live_log.table()).is_some();
+    let Some(root) = document.data_root.as_ref().filter(|_| is_on_disk).map(PathBuf::from) else { return Ok(finished) };
     while let Some(mut table) = Table::open_unknown(store, &document.live_log.table()).await?
         && let Some(mark) = table.retired()
     {
@@ -32,7 +33,15 @@ pub(super) async fn follow_tables(
         let (layout, files) = (layout(&document.stream, &old)?, table.files_with_columns().await?);
         *known = holes(store, &layout, std::mem::take(known), &files, (old.start_offset, end)).await?;
         finished.push(log_statistics(&layout, &old.name, old.start_offset, Some(end), &files));
-        let next = LiveLog { name, start_offset: end, start_ts: None, system_schema: system_schema(), ..old.clone() };
+        let published = Some(document.next_prefix(&root, &name)?);
+        let next = LiveLog {
+            name,
+            published,
+            start_offset: end,
+            start_ts: None,
+            system_schema: system_schema(),
+            ..old.clone()
+        };
         document.live_log = match Table::open_unknown(store, &next.table()).await? {
             Some(table) => as_table_has_it(&document.stream, next.name, next.published, end, &table)?,
             None => next,

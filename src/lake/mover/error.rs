@@ -123,7 +123,8 @@ pub enum MoverError {
     /// The stream was deleted, another was made under its name, and the data root knows of neither.
     #[error(
         "the place of the table {location} is that of another stream of the same name: this data root was put back from an older copy, \
-         from before its stream was deleted. With the broker stopped, move the data root away, and `restore` the stream that is there now"
+         from before its stream was deleted. With the broker stopped, move the data root away, and `restore` the stream that is there now: \
+         from the bucket, or with --table-alone"
     )]
     Replaced {
         /// The table.

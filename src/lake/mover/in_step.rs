@@ -98,8 +98,8 @@ pub(super) async fn compare(shared: &Shared, stream: &Moved, table: Option<&Tabl
         return Ok(());
     }
     table.map_or(Ok(()), |table| check_table(shared, stream, table))?;
-    if Documents::new(&shared.root, &stream.name, Some(Arc::new(shared.store.clone()))).is_replaced(&shared.root).await
-    {
+    let documents = Documents::new(&shared.root, &stream.name, Some(Arc::new(shared.store.clone())));
+    if documents.is_replaced(&shared.root).await? {
         return Err(MoverError::Replaced { location: stream.location.clone() });
     }
     stream.note_compared();
