@@ -73,7 +73,7 @@ pub struct Overrides {
     /// Address to listen on, ADDRESS:PORT; port 0 takes a free one [default: 127.0.0.1:8765]
     #[arg(long, value_name = "ADDRESS:PORT", value_parser = config::parse_listen)]
     pub listen: Option<SocketAddr>,
-    /// A second address, for HTTP alone; the control API is answered there only then [default: none]
+    /// A second address; the control API is answered there only then [default: none]
     #[arg(long, value_name = "ADDRESS:PORT", value_parser = config::parse_listen)]
     pub control_listen: Option<SocketAddr>,
     /// Serve an address other than loopback although nobody is asked for a password
