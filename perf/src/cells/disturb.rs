@@ -94,7 +94,7 @@ pub(super) fn measure(bench: &Bench<'_>, case: &Disturb, peer: &str) -> Result<O
     for (name, recorder) in KINDS.iter().zip(&sums) {
         let late = 1.0 - recorder.count() as f64 / wanted;
         // They are the tail that is judged. The edges of a window may cost it one row.
-        if late > 0.001 + 1.0 / (case.rate * bench.seconds(case.window_s)) {
+        if late > (0.001 + 1.0 / (case.rate * bench.seconds(case.window_s))).min(0.01) {
             outcome.problems.push(format!("{:.1} % of the {name} messages were over {GAP_S} s late", late * 100.0));
         }
     }
