@@ -8,6 +8,7 @@
 use std::collections::VecDeque;
 
 use crate::conn::{Conn, ConnId};
+use crate::deflate::Deflated;
 use crate::engine::{BLOCKED, Engine, FeedId, HELD, Lagging, OWN_BYTES, Slot};
 use crate::pace::Feed;
 
@@ -33,16 +34,29 @@ impl Feed {
         if ends.len() > limits.max_backlog_frames {
             self.large.0.push_back((start, self.ring.end()));
         }
-        if waiting + ends.len() <= limits.max_backlog_frames && self.ring.retained_bytes() <= limits.max_backlog_bytes {
+        let frames = waiting + ends.len();
+        let kept_bytes =
+            self.ring.retained_bytes() + self.deflated.as_ref().map_or(0, |_| Deflated::bytes_beside(frames));
+        if frames <= limits.max_backlog_frames && kept_bytes <= limits.max_backlog_bytes {
             return Vec::new();
         }
         let too_far = self.slots.iter().filter(|slot| self.is_too_far(slot, offered));
         too_far.map(|slot| slot.lagging(limits.max_backlog_frames)).collect()
     }
 
-    /// How many bytes the slowest subscriber is behind.
+    /// How many bytes are kept for a subscriber at `position`.
+    pub(crate) fn kept_bytes(&self, position: u64) -> u64 {
+        let beside = self.deflated.as_ref().map_or(0, |_| Deflated::bytes_beside(self.ring.lag_frames(position)));
+        self.ring.end() - position + beside
+    }
+
+    /// The same for the slowest.
     pub(crate) fn farthest_bytes(&self) -> u64 {
-        self.slots.iter().map(|slot| self.ring.end() - slot.position).max().unwrap_or(0)
+        self.kept_bytes(self.lowest())
+    }
+
+    fn lowest(&self) -> u64 {
+        self.slots.iter().map(|slot| slot.position).min().unwrap_or(self.ring.end())
     }
 
     fn is_too_far(&self, slot: &Slot, offered: u64) -> bool {
@@ -59,7 +73,7 @@ impl Feed {
         } else {
             0
         };
-        frames > self.limits.max_backlog_frames || self.ring.end() - slot.position > self.limits.max_backlog_bytes
+        frames > self.limits.max_backlog_frames || self.kept_bytes(slot.position) > self.limits.max_backlog_bytes
     }
 
     /// Bytes that wait for the shard alone: `None` if the subscriber could not take them now.
@@ -69,7 +83,7 @@ impl Feed {
 
     /// Frees what no subscriber needs any more.
     pub(crate) fn trim(&mut self) {
-        let lowest = self.ring.end() - self.farthest_bytes();
+        let lowest = self.lowest();
         self.ring.trim(lowest);
         if let Some(deflated) = &mut self.deflated {
             deflated.retain_last(self.ring.retained_frames());

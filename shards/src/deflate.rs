@@ -17,6 +17,7 @@ use crate::engine::{Engine, FeedId, HELD, INFLATES, Lagging, Slot};
 use crate::extension::WINDOW_BITS;
 use crate::frame;
 use crate::manner::give_way;
+use crate::meter::Charge;
 use crate::pace::Feed;
 
 /// Frames after which a compressor forgets, so that others can join. Trades come out at 3.8 times less than they were, and at 3.9
@@ -150,9 +151,16 @@ pub(crate) struct Deflated {
     compressor: Compressor,
     /// How each of its frames began before it was compressed.
     beginnings: VecDeque<[u8; BEGINNING_BYTES]>,
+    /// The bytes of these, which may be several times those of the frames.
+    charge: Charge,
 }
 
 impl Deflated {
+    /// Bytes that are kept besides so many frames.
+    pub(crate) fn bytes_beside(frames: usize) -> u64 {
+        (frames * BEGINNING_BYTES) as u64
+    }
+
     /// Calls `read` with the beginning of what the frame was before which there are `behind` frames to the end.
     pub(crate) fn with_beginning<R>(&self, behind: usize, read: impl FnOnce(&[u8]) -> R) -> Option<R> {
         let at = self.beginnings.len().checked_sub(behind)?;
@@ -162,6 +170,7 @@ impl Deflated {
     /// Forgets the beginnings of all but the last `frames`.
     pub(crate) fn retain_last(&mut self, frames: usize) {
         self.beginnings.drain(..self.beginnings.len().saturating_sub(frames));
+        self.charge.set(self.beginnings.len() * BEGINNING_BYTES);
         if self.beginnings.is_empty() && self.beginnings.capacity() > 1024 {
             self.beginnings.shrink_to(64);
         }
@@ -233,7 +242,11 @@ impl<S> Engine<S> {
             Some(beside) => beside,
             None if self.deflating.feeds >= MAX_DEFLATED_FEEDS => return None,
             None => {
-                let deflated = Deflated { compressor: Compressor::new(now), beginnings: VecDeque::new() };
+                let deflated = Deflated {
+                    compressor: Compressor::new(now),
+                    beginnings: VecDeque::new(),
+                    charge: self.meter.charge(0),
+                };
                 let mut made = Feed::new(found.limits, self.meter.clone());
                 made.deflated = Some(Box::new(deflated));
                 let beside = self.feeds.insert(made) as u32;
@@ -292,6 +305,7 @@ impl<S> Engine<S> {
             packed_ends.push(frames.len() as u32);
             start = end;
         }
+        deflated.charge.add(ends.len() * BEGINNING_BYTES);
         self.counts.deflate_read_bytes_total += bytes.len() as u64;
         self.counts.deflate_made_bytes_total += frames.len() as u64;
         let (mut frames, mut ends) = (std::mem::take(frames), std::mem::take(packed_ends));

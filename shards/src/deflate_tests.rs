@@ -382,3 +382,21 @@ fn frames_that_cannot_be_compressed_arrive_all_the_same() {
         assert_eq!(Inflater::new().messages(&out), messages);
     }
 }
+
+#[test]
+fn what_is_kept_besides_compressed_frames_counts_as_backlog() {
+    let mut engine = Engine::new(Settings::default()).unwrap();
+    let feed = engine.create_feed(FeedLimits { max_backlog_bytes: 10_000, ..LIMITS });
+    let mut peer = Peer::subscribed(&mut engine, feed, true);
+    let (bytes, ends) = frames(&[row(0)]);
+    let mut append = |_: &usize| {
+        allow_time(&mut engine);
+        !engine.append(feed, &bytes, &ends).is_empty()
+    };
+    let count = (1..1_000).find(&mut append).expect("it is too far behind before its frames are");
+    assert!(count * BEGINNING_BYTES <= 10_000, "{count} frames");
+    assert!(engine.backlog_bytes() > 10_000);
+    flush(&mut engine);
+    peer.read(&mut engine);
+    assert!(engine.backlog_bytes() < 10_000 - (count * BEGINNING_BYTES / 2) as u64);
+}

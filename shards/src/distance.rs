@@ -49,7 +49,7 @@ impl<S> Engine<S> {
         let Some((feed, slot)) = self.conn(lagging.conn).and_then(|conn| conn.sub) else { return false };
         let feed = &self.feeds[feed as usize];
         let (position, end) = (feed.slots[slot as usize].position, feed.ring.end());
-        if lagging.held || end - position > feed.limits.max_backlog_bytes {
+        if lagging.held || feed.kept_bytes(position) > feed.limits.max_backlog_bytes {
             return false;
         }
         let Some(conn) = self.conn_mut(lagging.conn) else { return false };

@@ -61,7 +61,7 @@ impl<S> Engine<S> {
         dropped.for_each(Conn::take_back_accepted);
         let mut lagging = Vec::new();
         for (_, feed) in &self.feeds {
-            let far = feed.slots.iter().filter(|slot| feed.ring.end() - slot.position > allowed_bytes);
+            let far = feed.slots.iter().filter(|slot| feed.kept_bytes(slot.position) > allowed_bytes);
             lagging.extend(far.map(|slot| slot.lagging(0)));
         }
         Some(lagging)
