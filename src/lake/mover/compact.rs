@@ -17,6 +17,7 @@ use super::shared::{Shared, blocking};
 use super::stream::Moved;
 use crate::lake::catalog::{LogView, NewFile, SealedFile, Tier};
 use crate::lake::columns::{FileName, Source, Unnamed, merge};
+use crate::lake::data_file::DataFile;
 use crate::lake::steps::step;
 
 /// Merges once, if there is something to merge. Returns whether there was.
@@ -127,19 +128,32 @@ pub(super) async fn write(
     .await?;
     step("compact: the file is written");
     let unnamed = checked(view, inputs, merged)?;
-    // Named from here: a thread goes on when its task was broken off, and would bring back rows that were erased meanwhile.
     let range = (unnamed.file().start, unnamed.file().end);
-    let name = FileName::Start.new_name(range.0, range.1);
+    let (file, path) = name(shared, stream, unnamed, range, "compact").await?;
+    Ok(NewFile { file, path: Some(path), tier: Tier::Compacted, local: true, published: false })
+}
+
+/// Names a file that is to replace those of the offsets in `range`, and notes it in the catalog. Not done by the thread that wrote it:
+/// that goes on when its task was broken off, and would bring back rows that were erased meanwhile.
+pub(super) async fn name(
+    shared: &Shared,
+    stream: &Moved,
+    unnamed: Unnamed,
+    range: (i64, i64),
+    work: &str,
+) -> Result<(DataFile, PathBuf), MoverError> {
+    let name = FileName::Start.new_name(unnamed.file().start, unnamed.file().end);
     let path = stream.directory(Tier::Compacted).join(&name);
     shared.catalog.intend(stream.log, Tier::Compacted, &path, range)?;
+    step(&format!("{work}: the file is noted"));
     let mut file = blocking(move || Ok(unnamed.place(&name)?)).await?;
-    step("compact: the file has its name");
-    // Its parts are deleted for it, so it has to be where they are.
+    step(&format!("{work}: the file has its name"));
+    // What it replaces is deleted for it, so it has to be where that is.
     shared.store.check_there(&stream.location)?;
     file.uri = stream.uri(Tier::Compacted, &path);
     shared.catalog.describe_intent(&path, &file)?;
-    step("compact: the file is noted");
-    Ok(NewFile { file, path: Some(path), tier: Tier::Compacted, local: true, published: false })
+    step(&format!("{work}: the file is described"));
+    Ok((file, path))
 }
 
 /// Whether one file has all the rows of its parts.

@@ -15,6 +15,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 
 use super::clean::{claimed, empty_trash, expire, list, sweep_here};
+use super::compact;
 use super::error::MoverError;
 use super::finished::{self, Finished};
 use super::publish::{check_owner, commit, open, publish};
@@ -24,7 +25,7 @@ use super::shared::{Shared, blocking};
 use super::source::source_of;
 use super::stream::Moved;
 use crate::lake::catalog::{Intent, SealedFile, Tier};
-use crate::lake::columns::{FileName, omit};
+use crate::lake::columns::omit;
 use crate::lake::data_file::DataFile;
 use crate::lake::steps::step;
 use crate::lake::store::local_uri;
@@ -199,9 +200,8 @@ async fn write_rest(
     file: &Arc<SealedFile>,
 ) -> Result<Option<(DataFile, PathBuf)>, MoverError> {
     shared.store.check_there(&stream.location)?;
-    let directory = stream.directory(Tier::Compacted);
     let source = source_of(&shared.store, Some(&Handle::current()), file)?;
-    let (lake, log, into) = (Arc::clone(shared), Arc::clone(stream), directory.clone());
+    let (lake, log, into) = (Arc::clone(shared), Arc::clone(stream), stream.directory(Tier::Compacted));
     let rest = blocking(move || {
         lake.read(|reader| {
             let mut in_hole = reader.in_hole(log.id);
@@ -219,17 +219,7 @@ async fn write_rest(
     }
     step("purge: the rest is written");
     let Some(unnamed) = rest.file else { return Ok(None) };
-    // Named from here, as a merged file is: a thread goes on when its task was broken off.
-    let name = FileName::Start.new_name(unnamed.file().start, unnamed.file().end);
-    let path = directory.join(&name);
-    shared.catalog.intend(stream.log, Tier::Compacted, &path, (file.start, file.end))?;
-    step("purge: the rest is noted");
-    let mut data = blocking(move || Ok(unnamed.place(&name)?)).await?;
-    data.uri = stream.uri(Tier::Compacted, &path);
-    step("purge: the rest has its name");
-    shared.catalog.describe_intent(&path, &data)?;
-    step("purge: the rest is described");
-    Ok(Some((data, path)))
+    compact::name(shared, stream, unnamed, (file.start, file.end), "purge").await.map(Some)
 }
 
 /// Notes which files may hold rows that erasures up to `newest` took: all that are not the log's any more.
