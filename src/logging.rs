@@ -16,7 +16,7 @@ use crate::telemetry::LOST_LOG_LINES_TOTAL;
 pub const FILTER_VARIABLE: &str = "STREAMCAST_LOG";
 
 /// How long a line waits for whoever reads standard error. The next ones do not wait, until there is room again.
-const PATIENCE_MS: i32 = 500;
+pub const PATIENCE_MS: i32 = 500;
 
 /// Whether a short line can be written to an output within the time that the log would wait for it.
 #[must_use]
@@ -24,10 +24,18 @@ pub fn has_room(output: &impl AsRawFd) -> bool {
     !stays_full(output, PATIENCE_MS)
 }
 
-fn stays_full(output: &impl AsRawFd, for_ms: i32) -> bool {
+/// Whether an output takes nothing for so long.
+#[must_use]
+pub fn stays_full(output: &impl AsRawFd, for_ms: i32) -> bool {
     let mut wanted = libc::pollfd { fd: output.as_raw_fd(), events: libc::POLLOUT, revents: 0 };
     // SAFETY: the one entry is valid for the call.
-    unsafe { libc::poll(&raw mut wanted, 1, for_ms) == 0 }
+    let mut look = || unsafe { libc::poll(&raw mut wanted, 1, for_ms) };
+    loop {
+        match look() {
+            -1 if io::Error::last_os_error().kind() == io::ErrorKind::Interrupted => {}
+            ready => return ready == 0,
+        }
+    }
 }
 
 /// Standard error, whose reader cannot stop the process by not reading. There is no queue: what was logged survives a kill.

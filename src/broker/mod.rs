@@ -33,7 +33,7 @@ pub use directories::nearest_directory;
 pub use error::BrokerError;
 pub use limits::locked_bytes_needed;
 pub use remains::clear_name;
-pub use running::{Broker, run};
+pub use running::{Broker, announce, run};
 pub use signals::{ignores_hangups, survive_file_limit};
 pub use streams::Streams;
 pub use tables::{accept_loss, mover_settings, open_root};

@@ -363,6 +363,13 @@ impl Broker {
     }
 }
 
+/// Writes a few lines to standard output, if that takes them. Whoever started a broker may not care to read, and serving goes on.
+pub fn announce(text: &str) {
+    if crate::logging::has_room(&std::io::stdout()) {
+        let _ = std::io::stdout().write_all(text.as_bytes());
+    }
+}
+
 /// Serves until SIGTERM or SIGINT. SIGHUP reads the policy again; where there is none, it ends the broker as well, but not
 /// under `nohup`.
 ///
@@ -374,12 +381,9 @@ pub fn run(config: &Config) -> Result<(), BrokerError> {
     let mut broker = Broker::start(config)?;
     serves.store(true, SeqCst);
     let scheme = if broker.certificates.is_some() { "https" } else { "http" };
-    // Whoever started it may not care to read this, and serving goes on.
     let lines = broker.addresses.iter().map(|address| format!("streamcast-uring listens on {scheme}://{address}\n"));
     let control = broker.control_address().map(|address| format!("control API on {scheme}://{address}\n"));
-    if crate::logging::has_room(&std::io::stdout()) {
-        let _ = std::io::stdout().write_all(lines.chain(control).collect::<String>().as_bytes());
-    }
+    announce(&lines.chain(control).collect::<String>());
     notify::notify("READY=1");
     while broker.dead_part().is_none() {
         broker = broker.while_on_its_disk().inspect_err(|_| notify::notify("STOPPING=1"))?;

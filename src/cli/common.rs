@@ -216,14 +216,22 @@ impl Signals {
     /// Listens from now on. A signal that cannot be listened to ends the process as it always did.
     pub fn listen() -> Self {
         let kinds = [SignalKind::interrupt(), SignalKind::terminate()];
-        Self { signals: kinds.into_iter().filter_map(|kind| signal(kind).ok()).collect(), last: None }
+        Self { signals: kinds.into_iter().filter_map(Self::taken).collect(), last: None }
+    }
+
+    fn taken(kind: SignalKind) -> Option<Signal> {
+        let taken = signal(kind).ok()?;
+        // The thread that would learn of it may be the one that waits for a reader.
+        // SAFETY: the action stores to an atomic and does nothing else, which a signal handler may.
+        let _ = unsafe { signal_hook_registry::register(kind.as_raw_value(), super::tell::lose_patience) };
+        Some(taken)
     }
 
     /// The end of the terminal is such a request as well, but not under `nohup`.
     #[must_use]
     pub fn with_hangup(mut self) -> Self {
         if !crate::broker::ignores_hangups() {
-            self.signals.extend(signal(SignalKind::hangup()));
+            self.signals.extend(Self::taken(SignalKind::hangup()));
         }
         self
     }

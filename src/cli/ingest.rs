@@ -101,7 +101,15 @@ pub fn run(args: Args) -> Exit {
     bar.clear();
     match outcome {
         Ok(Ok(_)) if args.quiet => Exit::Done,
-        Ok(Ok(loaded)) => tell(format_args!("{}: {}", args.name, loaded_text(loaded.start, loaded.end, bar.seconds()))),
+        Ok(Ok(loaded)) => {
+            let text = format!("{}: {}", args.name, loaded_text(loaded.start, loaded.end, bar.seconds()));
+            let exit = tell(&text);
+            if exit != Exit::Done {
+                // Whoever takes it for a load that failed would make it again.
+                note(text);
+            }
+            exit
+        }
         Ok(Err(error)) => {
             match (&*error.cause, error.loaded) {
                 (LifeError::Catalog(CatalogError::Unsure { .. }), Some(Loaded { start, .. })) => note(format_args!(
@@ -129,7 +137,7 @@ fn asked() -> io::Result<Arc<AtomicBool>> {
     let asked = Arc::new(AtomicBool::new(false));
     let told = Arc::clone(&asked);
     let runtime = runtime()?;
-    let mut signals = runtime.block_on(async { Signals::listen() });
+    let mut signals = runtime.block_on(async { Signals::listen().with_hangup() });
     std::thread::Builder::new().name("signals".to_owned()).spawn(move || {
         runtime.block_on(async {
             signals.next().await;

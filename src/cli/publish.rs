@@ -117,7 +117,7 @@ pub fn run(args: Args) -> Exit {
     let mut progress = Progress::new(args.quiet);
     let mut trouble = None;
     let result = runtime.block_on(async {
-        let mut signals = Signals::listen();
+        let mut signals = Signals::listen().with_hangup();
         let report = |event: FeedEvent<'_>| tell(event, &plan, &mut aside, &mut progress, &mut trouble);
         tokio::select! {
             result = feed(&plan, &mut batches, report) => Some(result),

@@ -3,8 +3,21 @@
 
 use std::fmt::Display;
 use std::io::{self, Write as _};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use super::exit::Exit;
+use crate::logging::{PATIENCE_MS, stays_full};
+
+/// Whether the command was asked to end.
+static IS_IMPATIENT: AtomicBool = AtomicBool::new(false);
+
+/// Whether standard error was waited for in vain since.
+static IS_GIVEN_UP: AtomicBool = AtomicBool::new(false);
+
+/// From now on what standard error does not take is lost. Safe in a signal handler.
+pub fn lose_patience() {
+    IS_IMPATIENT.store(true, Relaxed);
+}
 
 /// Writes lines to standard output, and ends the last one. That nobody reads them any more is no failure of a command.
 #[must_use]
@@ -25,7 +38,16 @@ pub fn note(text: impl Display) {
 
 /// Writes to standard error what does not end its line: progress, which is written over, and questions.
 pub fn show(text: impl Display) {
-    let _ = io::stderr().write_all(text.to_string().as_bytes());
+    let mut out = io::stderr();
+    // A pipe that has room takes so much without waiting.
+    for piece in text.to_string().as_bytes().chunks(libc::PIPE_BUF) {
+        while stays_full(&out, if IS_GIVEN_UP.load(Relaxed) { 0 } else { PATIENCE_MS }) {
+            if IS_IMPATIENT.load(Relaxed) {
+                return IS_GIVEN_UP.store(true, Relaxed);
+            }
+        }
+        let _ = out.write_all(piece);
+    }
 }
 
 /// A number with what it counts.

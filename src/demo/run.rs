@@ -1,6 +1,5 @@
 //! The demo as a whole: a folder, a broker in it, and the two feeds.
 
-use std::io::Write;
 use std::net::SocketAddr;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -55,8 +54,7 @@ where
     let config = config(options, root.path().to_owned());
     let (told, shown) = (options.clone(), banner_for(options, &root));
     let ready = move |serving: Serving| {
-        // Nobody may be reading; the demo runs all the same.
-        let _ = std::io::stdout().lock().write_all(shown(serving.address).as_bytes());
+        crate::broker::announce(&shown(serving.address));
         if let Err(error) = start_feeds(&told, &serving) {
             tracing::error!(%error, "the demo's feeds did not start");
         }
