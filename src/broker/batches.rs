@@ -66,6 +66,8 @@ impl Directory for Streams {
             self.unfinished().remove(name);
             return if first == asked { Ok(served) } else { Err(taken()) };
         }
+        // It would stand in for the one with the history.
+        self.check_unguarded(name)?;
         let started = self.start_claimed(&asked.declared, validator);
         if started.is_err() && !matches!(self.record(name), Ok(None)) {
             self.unfinished().insert(name.to_owned(), asked);

@@ -137,13 +137,16 @@ impl StreamRuntime for Managed {
 
     fn fits(&self, name: &str, definition: &Definition, profile: &Profile) -> Result<(), Fault> {
         let wanted = Schema::compile(&definition.schema_value(), true).map_err(|_| Fault::InvalidDeclaration)?;
-        let served = self.streams.find(name);
-        let has = served.as_ref().and_then(|served| served.schema.as_ref());
-        let is_other = has.is_none_or(|has| has.canonical() != wanted.canonical());
+        // The columns of the stream that has the name, if one has. One that is declared already is not served.
+        let has = match self.streams.find(name) {
+            Some(served) => Some(served.schema.as_ref().map(|has| has.canonical().to_owned())),
+            None => self.streams.record(name).ok().flatten().map(|record| Some(record.schema_canonical)),
+        };
+        let is_other = has.as_ref().and_then(Option::as_deref) != Some(wanted.canonical());
         if is_other && Layout::of_new_log(&wanted).is_err() {
             return Err(Fault::InvalidDeclaration);
         }
-        if served.is_none() {
+        if has.is_none() {
             return Ok(());
         }
         if is_other {
@@ -183,7 +186,7 @@ impl StreamRuntime for Managed {
             None if !stream.create => {
                 return Err(RuntimeError(format!(
                     "there is no stream {:?} to open, and its declaration does not say create_if_absent; stop the broker, \
-                     `create` or `restore` the stream, then ask for it to be served again",
+                     `restore` the stream or, unless it is guarded, `create` it, then ask for it to be served again",
                     stream.name
                 )));
             }

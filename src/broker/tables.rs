@@ -8,7 +8,7 @@ use streamcast_shards::cores::CorePlan;
 use super::declared::{Migrations, admit_all};
 use super::error::BrokerError;
 use super::{build, remains};
-use crate::config::{self, Config, StreamConfig};
+use crate::config::{self, Config, Refusal, Setting, StreamConfig};
 use crate::journal::{JOURNAL_FILE, StreamRecord};
 use crate::lake::documents::{self, Declared, Documents, Objects};
 use crate::lake::life::{Chosen, GivenUp, LifeError, Outstanding, Root};
@@ -90,6 +90,13 @@ pub(super) fn migrate_declared(config: &Config) -> Result<(), BrokerError> {
         match root.outstanding(&declared.name, &schema, declared.order())? {
             Outstanding::Nothing => continue,
             Outstanding::Completion => {}
+            Outstanding::NewLog if config.guards(&declared.name) => {
+                let message = format!(
+                    "the whole history of {:?} is guarded, so it is not migrated; declare it as it is, or take its guard out",
+                    declared.name
+                );
+                return Err(Refusal { setting: Setting::stream(&declared.name, "migrate"), message }.into());
+            }
             Outstanding::NewLog => begins_log = true,
         }
         due.push((declared, schema));

@@ -118,6 +118,7 @@ fn check_declared(place: &PlaceArgs, root: &Path, spec: &StreamSpec) -> Result<(
         check("over the control API", Some(&record.definition.schema_value()), &record.definition.sort_by)?;
     }
     let config = place.config_if_meant()?;
+    config.as_ref().map_or(Ok(()), |config| super::life::refuse_guarded(config, name))?;
     match config.iter().flat_map(|config| &config.streams).find(|declared| declared.name == *name) {
         Some(declared) if !declared.durable && !declared.open => refuse("in the configuration", "without a log"),
         Some(declared) if !declared.may_migrate() => {

@@ -307,7 +307,7 @@ impl Registry {
         }
         let id = uuid::Uuid::new_v4().simple().to_string();
         let closing = inner.queue().closing;
-        let (accepted, is_new) = {
+        let accepted = {
             let book = inner.book();
             let record = book.records.get(name);
             let known = Known {
@@ -320,9 +320,9 @@ impl Registry {
                 max_pending: inner.settings.max_pending,
                 closing,
             };
-            (judge(call.change, known, id)?, record.is_none())
+            judge(call.change, known, id)?
         };
-        inner.check(is_new, &accepted)?;
+        inner.check(&accepted)?;
         let key = ReceiptKey { principal: call.principal, key: call.key, digest };
         if let Err(error) = store.accept(&accepted.record, &accepted.operation, key, accepted.no_op) {
             if !store.void() {
@@ -349,14 +349,14 @@ impl Registry {
 
 impl Inner {
     /// Refuses what would be accepted and could never succeed. It may read the disk.
-    fn check(&self, is_new: bool, accepted: &Accepted) -> Result<(), Fault> {
+    fn check(&self, accepted: &Accepted) -> Result<(), Fault> {
         let Accepted { record, operation, .. } = accepted;
         if operation.kind != Kind::Definition {
             // It has to be declared again first.
             self.profile(record)?;
         }
         let Some(runtime) = self.runtime.get() else { return Ok(()) };
-        if is_new {
+        if operation.kind == Kind::Definition && record.stream_id.is_none() {
             return runtime.fits(&record.name, &record.definition, self.profile(record)?);
         }
         if operation.kind == Kind::Migration

@@ -322,6 +322,11 @@ impl Store {
 /// # Errors
 /// When SQLite refuses.
 pub fn declarations(root: &Path) -> Result<Vec<Record>, RegistryError> {
+    Ok(rows(root)?.into_iter().filter_map(|(_, record)| record).collect())
+}
+
+/// The name of every declared stream, with its record if that makes sense.
+fn rows(root: &Path) -> Result<Vec<(String, Option<Record>)>, RegistryError> {
     let path = root.join(REGISTRY_FILE);
     if !path.exists() {
         return Ok(Vec::new());
@@ -330,7 +335,7 @@ pub fn declarations(root: &Path) -> Result<Vec<Record>, RegistryError> {
         let connection = Connection::open(&path)?;
         connection.busy_timeout(Duration::from_secs(2))?;
         let mut statement = connection.prepare(RECORDS)?;
-        statement.query_map([], read_record)?.filter_map(Result::transpose).collect::<rusqlite::Result<_>>()
+        statement.query_map([], |row| Ok((row.get(0)?, read_record(row)?)))?.collect::<rusqlite::Result<_>>()
     };
     read().map_err(|source| RegistryError::Sql { action: "read the streams", path: path.clone(), source })
 }
@@ -338,9 +343,11 @@ pub fn declarations(root: &Path) -> Result<Vec<Record>, RegistryError> {
 /// How a stream is declared there, if it is.
 ///
 /// # Errors
-/// As [`declarations`].
+/// As [`declarations`], and when its declaration makes no sense.
 pub fn declared(root: &Path, stream: &str) -> Result<Option<Record>, RegistryError> {
-    Ok(declarations(root)?.into_iter().find(|record| record.name == stream))
+    let Some((_, record)) = rows(root)?.into_iter().find(|(name, _)| name == stream) else { return Ok(None) };
+    let what = format!("the declaration of stream {stream:?} cannot be read");
+    record.map(Some).ok_or_else(|| RegistryError::Damaged { path: root.join(REGISTRY_FILE), what })
 }
 
 /// Binds a declared stream of the data root `root` to the id that it has after a restore. One that was never served stays unbound.
