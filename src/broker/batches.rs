@@ -215,7 +215,7 @@ impl Directory for Streams {
     fn retain(&self, stream: &ServedStream, max_age_us: Option<i64>) -> Result<(), ApiError> {
         self.check_unguarded(&stream.name)?;
         let _claim = self.claim_of(stream)?;
-        self.lake().check_bucket(&stream.name).map_err(|error| ApiError::unavailable(error.to_string()))?;
+        self.lake().check_copy(&stream.name).map_err(|error| ApiError::unavailable(error.to_string()))?;
         let documents = self.documents(&stream.name);
         let outcome = self.lake().block_on(life::retain(&documents, &stream.name, max_age_us));
         match stream.journal_id {

@@ -10,7 +10,7 @@ use crate::broker::open_root;
 use crate::config::{Config, Log, LogLevel};
 use crate::journal::JournalError;
 use crate::lake::life::{LifeError, Root};
-use crate::registry::{self, Desired};
+use crate::registry::{self, Desired, Record};
 
 /// The data root of a broker that does not run.
 #[derive(Debug, clap::Args)]
@@ -27,10 +27,20 @@ impl RootArgs {
         self.place.root()
     }
 
-    /// What a stream of the data root shall be, if it was declared over the control API.
-    pub fn declared(&self, stream: &str) -> Result<Option<Desired>, Exit> {
-        let record = registry::declared(&self.path()?, stream).map_err(|error| Exit::File.because(error))?;
-        Ok(record.map(|record| record.desired))
+    /// How a stream of the data root is declared over the control API, if it is.
+    pub fn declared(&self, stream: &str) -> Result<Option<Record>, Exit> {
+        registry::declared(&self.path()?, stream).map_err(|error| Exit::File.because(error))
+    }
+
+    /// Refuses to revive a stream that the broker would retire again.
+    pub fn refuse_retired(&self, stream: &str) -> Result<(), Exit> {
+        if self.declared(stream)?.is_none_or(|record| record.desired != Desired::Retired) {
+            return Ok(());
+        }
+        Err(Exit::Usage.because(format_args!(
+            "stream {stream:?} was retired over the control API, which is for ever: the broker would retire it again; \
+             declare a new one"
+        )))
     }
 
     /// Refuses a stream that was declared over the control API, which does to it what its `verb` says, and one whose history is guarded.
@@ -100,6 +110,7 @@ pub fn failed(error: &LifeError) -> Exit {
         | LifeError::TypeChange { .. }
         | LifeError::Exists { .. }
         | LifeError::Deleting { .. }
+        | LifeError::NotAsDeclared { .. }
         | LifeError::Replica { .. }
         | LifeError::Buffered { .. }
         | LifeError::SkipsAll { .. }

@@ -3,8 +3,9 @@
 use super::exit::Exit;
 use super::life::{RootArgs, failed};
 use super::tell::{counted, note, tell};
-use crate::lake::life::Wanted;
-use crate::registry;
+use crate::lake::life::{Shape, Wanted};
+use crate::registry::{self, Record};
+use crate::schema::Schema;
 
 /// Take up a stream from its published tables, on a data root that has nothing of it
 ///
@@ -16,8 +17,8 @@ use crate::registry;
 pub struct Args {
     /// Name of the stream
     name: String,
-    /// Where its metadata documents are, with the stream's name at the end or without: s3://BUCKET/PREFIX where it was
-    /// published, or file:///DIR for those on disk, which are in the old data root and not beside the tables
+    /// Where its metadata documents are, with the stream's name at the end or without: s3://BUCKET/PREFIX or file:///DIR
+    /// where it was published, or file:///DIR of the old data root or of a backup of that
     #[arg(long, value_name = "URI", required = true)]
     published: String,
     /// Take up a stream that was retired, at exactly the offset where it ended
@@ -29,7 +30,7 @@ pub struct Args {
     /// Give up the rows that are only in the buffer of a server of the Python package, or in a replica of that
     #[arg(long)]
     ignore_replica: bool,
-    /// Where the old data root is lost, take the table on disk that --published names without a document: the stream gets
+    /// Where no document is left, take the table on disk that --published names without one: the stream gets
     /// another stream_id, and rows that were erased and not purged yet come back. Be sure that the old broker has ended
     #[arg(long)]
     table_alone: bool,
@@ -37,10 +38,28 @@ pub struct Args {
     root: RootArgs,
 }
 
+/// What the control API has declared of the stream, which could not be declared anew if the stream turned out to be otherwise.
+fn declared(args: &Args) -> Result<Option<Shape>, Exit> {
+    if args.revive {
+        args.root.refuse_retired(&args.name)?;
+    }
+    // An operation that has not ended may be a migration, which has reached the tables.
+    let record =
+        args.root.declared(&args.name)?.filter(|record| record.stream_id.is_none() || record.pending.is_none());
+    Ok(record.and_then(|Record { definition, .. }| {
+        let schema = Schema::compile(&definition.schema_value(), true).ok()?;
+        Some(Shape { schema_canonical: schema.canonical().to_owned(), sort_by: definition.sort_by })
+    }))
+}
+
 /// Runs the command.
 pub fn run(args: Args) -> Exit {
     let (mut root, is_made) = match args.root.open_or_make() {
         Ok(opened) => opened,
+        Err(exit) => return exit,
+    };
+    let declared = match declared(&args) {
+        Ok(declared) => declared,
         Err(exit) => return exit,
     };
     let wanted = Wanted {
@@ -50,6 +69,7 @@ pub fn run(args: Args) -> Exit {
         exactly_once: args.exactly_once,
         ignore_replica: args.ignore_replica,
         table_alone: args.table_alone,
+        declared: declared.as_ref(),
     };
     let outcome = root.restore(&wanted);
     // Also if a restore that was cut off has left only this to do.

@@ -3,7 +3,6 @@
 use super::exit::Exit;
 use super::life::{RootArgs, failed};
 use super::tell::tell;
-use crate::registry::Desired;
 
 /// End a stream: its rows are finished as a table, subscribers read them from there, and nobody publishes any more
 #[derive(Debug, clap::Args)]
@@ -48,16 +47,8 @@ pub fn revive(args: ReviveArgs) -> Exit {
         Ok(root) => root,
         Err(exit) => return exit,
     };
-    match args.root.declared(&args.name) {
-        Ok(Some(Desired::Retired)) => {
-            return Exit::Usage.because(format_args!(
-                "stream {:?} was retired over the control API, which is for ever: the broker would retire it again; \
-                 declare a new one",
-                args.name
-            ));
-        }
-        Ok(_) => {}
-        Err(exit) => return exit,
+    if let Err(exit) = args.root.refuse_retired(&args.name) {
+        return exit;
     }
     match root.revive(&args.name) {
         Ok(log) => {

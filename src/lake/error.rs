@@ -179,10 +179,10 @@ pub enum LakeError {
         /// Who writes it.
         owner: Box<Owner>,
     },
-    /// The bucket knows of a migration, a retirement or a later stream of the name, and the data root does not.
+    /// The copy of the documents knows of a migration, a retirement or a later stream of the name, and the data root does not.
     #[error(
-        "in its bucket the log {log:?} of stream {stream:?} is over, and here it is not: this data root was put back from an older \
-         copy. With the broker stopped, move the data root away, `restore` the stream from the bucket, and publish again what came since"
+        "beside its tables the log {log:?} of stream {stream:?} is over, and here it is not: this data root was put back from an older \
+         copy. With the broker stopped, move the data root away, `restore` the stream from there, and publish again what came since"
     )]
     Outdated {
         /// The stream.

@@ -88,12 +88,12 @@ class OnDisk(Ended):
                 with self.assertRaisesRegex(AssertionError, OLDER):
                     broker.start()
                 away = broker.root.rename(broker.home / "away")
-                self.done(broker, "restore", "t", "--published", f"file://{away}")
+                self.done(broker, "restore", "t", "--published", f"file://{away}", *["--revive"] * (way == "retire"))
                 broker.start()
                 await broker.publish(3 + later, 1)
                 broker.stop()
                 self.assertEqual(offsets_of(f"{tables}/t/t"), [1, 2, 3])
-                self.assertEqual(offsets_of(f"{tables}/t/t-v2"), [*range(4, 4 + later), 4 + later + 2**40])
+                self.assertEqual(offsets_of(f"{tables}/t/t-v2"), [*range(4, 4 + later), 4 + later + 2**40 * (way == "migrate")])
                 async with await streamcast.Stream.snapshot(f"file://{broker.root}/t/t.metadata/version-hint.text") as snapshot:
                     self.assertEqual((await snapshot.scan().read_all()).column("id").to_pylist(), list(range(4 + later)))
 
@@ -103,8 +103,8 @@ class OnDisk(Ended):
             with self.assertRaisesRegex(AssertionError, "another stream of the same name"):
                 broker.start()
             away = broker.root.rename(broker.home / "away")
-            self.refused(broker, "restore", "t", "--published", f"file://{away}", why="--table-alone")
-            self.done(broker, "restore", "t", "--published", f"file://{tables}", "--table-alone")
+            self.refused(broker, "restore", "t", "--published", f"file://{away}", why=f"--published file://{tables}/t")
+            self.done(broker, "restore", "t", "--published", f"file://{tables}/t")
             self.assertEqual(offsets_of(f"{tables}/t/t"), [1, 2, 3])
 
     async def test_a_restore_from_it_finds_later_logs_in_the_data_root(self):

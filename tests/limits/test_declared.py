@@ -1,7 +1,11 @@
 """Commands on a data root and what is declared for its streams, in the configuration or over the control API."""
 
 import json
+import re
+import shutil
+import sqlite3
 import unittest
+from contextlib import closing
 
 from broker import A, Broker, http, row, stream
 from test_commands import Commands, lines
@@ -23,6 +27,14 @@ class Declared(Commands):
             await self.command(*words, "--root", broker.root)
         await broker.start()
         self.assertEqual(await broker.publish("r", row(0)), [{"ok": [1]}])
+
+    async def test_a_declaration_that_cannot_be_read_is_not_taken_for_none(self):
+        async with Broker(registry={}) as broker:
+            await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
+            await broker.stop()
+            with closing(sqlite3.connect(broker.root / "registry.db")) as registry, registry:
+                registry.execute("UPDATE streams SET definition = '{'")
+            self.assertIn('declaration of stream "r" cannot be read', await self.offline(broker, "retire", "r", code=4))
 
     async def test_rows_are_loaded_where_the_profile_of_a_stream_says(self):
         broker = Broker(**{"registry.profiles.far.revision": "1"})
@@ -55,6 +67,53 @@ class Declared(Commands):
             (broker.home / "streamcast.toml").write_text(guard)
             for words in ("migrate", "g", "--schema", schema_file(broker, WIDER)), ("retire", "g"):
                 self.assertIn("is guarded", await self.offline(broker, *words, code=2))
+
+    async def test_a_guarded_name_is_not_given_to_a_new_stream_and_a_start_migrates_none(self):
+        guards = {f"registry.history_guards.{name}.{key}": value for name in ("g", "r")
+                  for key, value in (("stream_id", "x"), ("known_offset", 1), ("known_row.id", 0))}
+        async with Broker(stream("r", A), **guards) as broker:
+            answer = await http(broker.port, "POST", "/v1/streams", body=b'{"name":"g"}')
+            self.assertEqual((answer.code, "history_is_guarded" in answer.text), (409, True))
+            await broker.stop()
+            self.assertIn("is guarded", await self.offline(broker, "create", "g", "--schema", schema_file(broker, A), code=2))
+            config = broker.home / "streamcast.toml"
+            before = config.read_text()
+            wider = f"schema = {json.dumps(json.dumps(WIDER))}\nmigrate = true"
+            config.write_text(re.sub("(?m)^schema(_file)? = .*$", lambda _: wider, before))
+            self.assertIn("is guarded", await self.offline(broker, "serve", "--listen", "127.0.0.1:0", code=2))
+
+    async def test_a_second_declaration_is_checked_as_the_first(self):
+        broker = Broker(**{"registry.profiles.far.revision": "1", "registry.profiles.local.revision": "1"})
+        broker.adapter.settings["registry.profiles.far.published"] = f"file://{broker.home}/tables"
+        async with broker:
+            await http(broker.port, "POST", "/v1/streams", body=json.dumps({"name": "r", "schema": A}).encode())
+            for profile, headers, code in ("local", {"If-None-Match": "*"}, 202), ("far", {"If-Match": '"1"'}, 409):
+                body = json.dumps({"schema": A, "storage_profile": profile, "initialization": "open_existing"})
+                headers |= {"Idempotency-Key": profile, "Content-Type": "application/json"}
+                answer = await http(broker.port, "PUT", "/control/v1/streams/r", headers=headers, body=body.encode())
+                self.assertEqual(answer.code, code, answer.text)
+            self.assertIn("immutable_storage", answer.text)
+
+    async def test_no_stream_is_restored_that_could_not_be_served_as_it_is_declared(self):
+        async with publishing() as old, Broker(registry={}) as new:
+            await old.publish("r", row(0))
+            await old.stop()
+            await self.remote(new, "create", "r", "--schema", schema_file(new, WIDER), "--stopped")
+            await new.stop()
+            told = await self.offline(new, "restore", "r", "--published", f"file://{old.home}/tables", code=2)
+            self.assertIn("with other columns", told)
+            await self.offline(old, "flush", "r")
+
+    async def test_a_restore_revives_no_stream_that_the_broker_would_retire_again(self):
+        async with Broker(registry={}) as broker:
+            await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
+            await self.remote(broker, "retire", "r")
+            await broker.stop()
+            old, broker.root = broker.root, broker.home / "new"
+            broker.root.mkdir()
+            for file in old.glob("registry.db*"):
+                shutil.copy(file, broker.root)
+            self.assertIn("for ever", await self.offline(broker, "restore", "r", "--published", f"file://{old}", "--revive", code=2))
 
     async def test_no_column_is_dropped_for_another_of_its_name(self):
         async with Broker() as broker:

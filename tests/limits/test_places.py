@@ -136,8 +136,7 @@ class Unmounted(Case):
             await broker.stop()
             with document_of(broker.root) as document:
                 del document["has_directory"]
-            (broker.home / "tables/r/.claim").unlink()
-            (broker.home / "tables/r").rmdir()
+            shutil.rmtree(broker.home / "tables/r")
             broker.tool("flush", "r")
             await broker.start()
             await broker.stop()
@@ -287,6 +286,10 @@ class TakenOver(Case):
             await broker.stop()
             broker.tool("migrate", "r", "--schema", schema_file(broker, WIDER))
             self.restore(broker)
+            self.assertIn("which restored it", on(broker.root, "retain", "r", "--max-age", "1ms").stderr)
+            # The tables tell as well.
+            shutil.rmtree(*broker.home.glob("tables/r/.documents-*"))
+            (broker.home / "tables/r/.claim").write_text("of no stream")
             before = files(broker)
             broker.tool("retain", "r", "--max-age", "1ms")
             broker.config |= {"streams": [], "maintenance": BRISK}

@@ -1,6 +1,7 @@
-//! Whose a directory for tables is. In a bucket the documents lie beside the tables and tell; on disk they are in a data root that
-//! others know nothing of, and a stream has no table until it has rows.
+//! Whose a directory for tables is, and where in it that stream has a copy of its documents. The copy is not under the names that it has
+//! in a bucket: the directory may be that of a data root, which has its own documents there.
 
+use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
@@ -8,9 +9,10 @@ use serde::Deserialize;
 use super::files;
 use super::model::Document;
 use super::place::lies_in;
+use crate::journal::remove_for_good;
 use crate::lake::error::LakeError;
 use crate::lake::owner::host_name;
-use crate::lake::store::put_file_if_absent;
+use crate::lake::store::{check_mounted, put_file_if_absent};
 
 /// The file in `PREFIX/NAME`. No log is called like it.
 const FILE: &str = ".claim";
@@ -30,6 +32,19 @@ fn read(path: &Path) -> Result<Option<Claim>, LakeError> {
         what: format!("it names no stream, and can be deleted if none publishes here ({error})"),
     };
     files::read(path)?.map(|bytes| serde_json::from_slice(&bytes).map_err(damaged)).transpose()
+}
+
+/// Where the stream with `stream_id` has the copy of its documents. What a stream that was given up has left is never taken for it.
+pub(super) fn copy_in(directory: &Path, stream_id: &str) -> PathBuf {
+    directory.join(format!("{}{}", files::COPY, stream_id.replace('/', "-")))
+}
+
+/// The same of the stream that has claimed `directory`, if one has.
+pub(super) fn claimants_copy(directory: &Path) -> Result<Option<PathBuf>, LakeError> {
+    match read(&directory.join(FILE)) {
+        Err(LakeError::Damaged { .. }) => Ok(None),
+        claim => Ok(claim?.map(|claim| copy_in(directory, &claim.stream_id))),
+    }
 }
 
 /// Refuses the `directory` of a stream if another one than that with `stream_id` has claimed it.
@@ -52,10 +67,45 @@ impl Document {
         let Some(directory) = self.directory_to_claim(root) else { return Ok(()) };
         let path = directory.join(FILE);
         if !path.exists() {
-            let claim = serde_json::json!({"stream_id": self.stream_id, "host": host_name(), "data_root": root.to_string_lossy()});
-            put_file_if_absent(&path, claim.to_string().as_bytes())?;
+            put_file_if_absent(&path, self.claim(root).as_bytes())?;
         }
         check_claim(&directory, &self.stream, Some(&self.stream_id))
+    }
+
+    /// Claims it whoever has it, with no moment in which nobody has.
+    ///
+    /// # Errors
+    /// When the claim cannot be written.
+    pub(in crate::lake) fn take_directory(&self, root: &Path) -> Result<(), LakeError> {
+        let write = |directory: PathBuf| files::write(&directory.join(FILE), self.claim(root).as_bytes());
+        self.directory_to_claim(root).map_or(Ok(()), write)
+    }
+
+    fn claim(&self, root: &Path) -> String {
+        serde_json::json!({"stream_id": self.stream_id, "host": host_name(), "data_root": root.to_string_lossy()})
+            .to_string()
+    }
+
+    /// Where the data root `root` is to write the copy of the documents, if that is on disk. Nobody would find one without the claim.
+    ///
+    /// # Errors
+    /// When the disk is away, or the directory another stream's.
+    pub(super) fn copy_on_disk(&self, root: &Path) -> Result<Option<PathBuf>, LakeError> {
+        let Some(directory) = self.directory_to_claim(root) else { return Ok(None) };
+        if self.has_directory {
+            check_mounted(&directory)?;
+        }
+        let copy = claimants_copy(&directory)?;
+        if copy.as_ref().is_some_and(|copy| *copy != copy_in(&directory, &self.stream_id)) {
+            check_claim(&directory, &self.stream, Some(&self.stream_id))?;
+        }
+        Ok(copy)
+    }
+
+    /// Whether it has a copy beside its tables: these are in a bucket, or in a directory that is none of the data root `root`'s own.
+    #[must_use]
+    pub fn has_copy(&self, root: &Path) -> bool {
+        self.bucket_prefix().is_some() || self.directory_to_claim(root).is_some()
     }
 
     /// Whether another stream has claimed it.
@@ -70,12 +120,18 @@ impl Document {
         self.chosen_directory().filter(|_| !is_at_home)
     }
 
-    /// Takes the claim from the directory of the stream's tables, if `gives_up` the UUID that it has.
+    /// Takes the copy of the documents from the directory of the stream's tables, and then the claim, if `gives_up` the UUID that it has.
     ///
     /// # Errors
-    /// When the claim cannot be deleted. One that cannot be read stays.
+    /// When they cannot be deleted. A claim that cannot be read stays.
     pub(in crate::lake) fn release_directory(&self, gives_up: impl FnOnce(&str) -> bool) -> Result<(), LakeError> {
-        let Some(path) = self.chosen_directory().map(|directory| directory.join(FILE)) else { return Ok(()) };
+        let Some(directory) = self.chosen_directory() else { return Ok(()) };
+        let (copy, path) = (copy_in(&directory, &self.stream_id), directory.join(FILE));
+        remove_for_good(&copy, fs::remove_dir_all).map_err(|source| LakeError::Io {
+            action: "delete",
+            path: copy.clone(),
+            source,
+        })?;
         match read(&path) {
             Ok(Some(found)) if gives_up(&found.stream_id) => files::delete(&path),
             _ => Ok(()),

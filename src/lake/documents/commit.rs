@@ -2,13 +2,14 @@
 //!
 //! In each place: the manifest if there is a new one, the version under a name that was never used, the hint, the
 //! plain copies, and then what is too old goes. A crash leaves the hint on a complete version. A stream whose tables
-//! are in a bucket has its documents there as well, under the same names.
+//! are not in the data root has a copy of its documents beside them.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures_util::future::FutureExt as _;
 
+use super::copy::unless_damaged;
 use super::files::{self, Places};
 use super::model::Document;
 use super::remote::{Disk, Objects};
@@ -23,10 +24,11 @@ const KEPT_VERSIONS: usize = 10;
 /// Which place is written first: what a document promises must not be shown before the place that matters has it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Order {
-    /// The data root, then the bucket.
+    /// The data root, then the copy beside the tables.
     HomeFirst,
-    /// The bucket, then the data root: for what takes rows away from readers.
-    BucketFirst,
+    /// The copy, then the data root: for what takes rows away from readers. A copy on disk has no readers: where it cannot be
+    /// written it is left to [`Documents::complete_current`], for it is by such changes that a full disk gets room.
+    CopyFirst,
 }
 
 /// What a commit does with the statistics of finished logs.
@@ -54,8 +56,8 @@ pub struct Current {
 /// The documents of one stream.
 #[derive(Debug, Clone)]
 pub struct Documents {
-    stream: String,
-    home: PathBuf,
+    pub(super) stream: String,
+    pub(super) root: PathBuf,
     bucket: Option<Arc<dyn Objects>>,
 }
 
@@ -70,7 +72,7 @@ impl Documents {
     /// The documents of `stream` below the absolute path `root`. `bucket` is used if its tables are in one.
     #[must_use]
     pub fn new(root: &Path, stream: &str, bucket: Option<Arc<dyn Objects>>) -> Self {
-        Self { stream: stream.to_owned(), home: root.join(stream), bucket }
+        Self { stream: stream.to_owned(), root: root.to_owned(), bucket }
     }
 
     /// The current document of the data root.
@@ -130,13 +132,15 @@ impl Documents {
         {
             return Err(LakeError::Changed { stream: self.stream.clone() });
         }
-        let mut shelves = self.shelves(&document)?;
-        let mut highest = current.as_ref().and_then(Current::number).unwrap_or(0);
-        for shelf in &shelves[1..] {
-            let there = shelf.current(&self.stream).await?;
-            check_may_replace(there.as_ref(), current.as_ref().map_or(&document, |current| &current.document))?;
-            highest = highest.max(there.as_ref().and_then(Current::number).unwrap_or(0));
-        }
+        let may_lag = order == Order::CopyFirst && document.bucket_prefix().is_none();
+        let copy = self.copy_to_replace(current.as_ref().map_or(&document, |current| &current.document)).await;
+        let (copy, there) = self.unless_lagging(may_lag, copy)?.unzip();
+        let highest = [current.as_ref(), there.flatten().as_ref()]
+            .into_iter()
+            .flatten()
+            .filter_map(Current::number)
+            .max()
+            .unwrap_or(0);
         let (version, manifest_name) = files::version_names(highest + 1);
         let mut bytes = None;
         match manifest {
@@ -152,18 +156,56 @@ impl Documents {
                 }
             }
         }
-        if order == Order::BucketFirst {
-            shelves.reverse();
+        if order == Order::HomeFirst {
+            home.write(&version, &document, bytes.as_deref()).await?;
         }
-        let source = shelves.iter().find(|shelf| !is_in_bucket(&shelf.places.versions));
-        let source = source.map(|shelf| shelf.places.beside_hint(&version)).unwrap_or_default();
-        for shelf in &shelves {
-            shelf.write(&version, &document, bytes.as_deref()).await?;
+        if let Some(copy) = copy {
+            self.unless_lagging(may_lag, copy.write(&version, &document, bytes.as_deref()).await)?;
         }
-        Ok(Current { version: Some(version), document, source })
+        if order == Order::CopyFirst {
+            home.write(&version, &document, bytes.as_deref()).await?;
+        }
+        Ok(Current { source: home.places.beside_hint(&version), version: Some(version), document })
     }
 
-    /// Writes `document` as the next version of the data root alone: its bucket is not asked.
+    /// Passes over a disk that is full or away, if the copy `may_lag`.
+    fn unless_lagging<T: Default>(&self, may_lag: bool, outcome: Result<T, LakeError>) -> Result<T, LakeError> {
+        match outcome {
+            Err(error @ (LakeError::Io { .. } | LakeError::Store(_))) if may_lag => {
+                tracing::warn!(stream = self.stream, %error, "the copy of the documents beside the tables follows later");
+                Ok(T::default())
+            }
+            outcome => outcome,
+        }
+    }
+
+    /// Where the copy is to be written and what is there, if a data root that has `ours` may replace that.
+    pub(super) async fn copy_to_replace(
+        &self,
+        ours: &Document,
+    ) -> Result<Option<(Shelf<'_>, Option<Current>)>, LakeError> {
+        let Some(copy) = self.shelf_of_copy(ours)? else { return Ok(None) };
+        let there = copy.current(&self.stream).await;
+        // On disk the claim and the tables say whose it is.
+        let there = if ours.bucket_prefix().is_some() { there? } else { unless_damaged(there)? };
+        check_may_replace(there.as_ref(), ours)?;
+        Ok(Some((copy, there)))
+    }
+
+    /// Has the data root keep rows as long as its copy says already.
+    ///
+    /// # Errors
+    /// When the data root cannot be read or written.
+    pub async fn take_retention(&self, retention: Option<i64>) -> Result<(), LakeError> {
+        let home = self.shelf_at_home()?;
+        let _lock = files::lock(Path::new(&home.places.versions)).await?;
+        let Some(current) = home.current(&self.stream).await? else { return Ok(()) };
+        let (version, _) = files::version_names(current.number().unwrap_or(0) + 1);
+        let manifest = self.manifest(&current).await?;
+        home.write(&version, &Document { retention, ..current.document }, manifest.as_deref()).await
+    }
+
+    /// Writes `document` as the next version of the data root alone: nothing beside its tables is asked.
     ///
     /// # Errors
     /// When the data root cannot be written.
@@ -189,7 +231,7 @@ impl Documents {
     }
 
     /// Makes what lies beside the current version of each place complete: plain copies that a crash left old, and
-    /// the bucket's copy of a version that only the data root has.
+    /// the copy of a version that only the data root has.
     ///
     /// # Errors
     /// When a place cannot be read or written.
@@ -202,46 +244,39 @@ impl Documents {
         }
     }
 
-    /// Makes the current version of the data root that of its bucket, whoever wrote what is there.
+    /// Makes the current version of the data root that beside its tables, whoever wrote what is there.
     ///
     /// # Errors
     /// When a place cannot be read or written.
     pub async fn take_over(&self, current: &Current) -> Result<(), LakeError> {
-        let Some(prefix) = current.document.live_log.published.as_deref().filter(|prefix| is_in_bucket(prefix)) else {
+        let (Some(copy), Some(version)) = (self.shelf_of_copy(&current.document)?, &current.version) else {
             return Ok(());
         };
-        let Some(version) = &current.version else { return Ok(()) };
         let manifest = self.manifest(current).await?;
-        self.shelf_below(prefix)?.write(version, &current.document, manifest.as_deref()).await
+        copy.write(version, &current.document, manifest.as_deref()).await
     }
 
     async fn complete_locked(&self, home: &Shelf<'_>, current: &Current) -> Result<(), LakeError> {
         let manifest = self.manifest(current).await?;
         home.complete(&current.document, manifest.as_deref()).await?;
-        let Some(prefix) = current.document.live_log.published.as_deref().filter(|prefix| is_in_bucket(prefix)) else {
-            return Ok(());
-        };
-        let bucket = self.shelf_below(prefix)?;
-        let there = bucket.current(&self.stream).await?;
-        check_may_replace(there.as_ref(), &current.document)?;
-        match there {
-            Some(there) if there.document == current.document && there.version.is_some() => {
-                bucket.complete(&current.document, manifest.as_deref()).await
-            }
-            _ => {
-                let Some(version) = &current.version else { return Ok(()) };
-                bucket.write(version, &current.document, manifest.as_deref()).await
-            }
+        let Some((copy, there)) = self.copy_to_replace(&current.document).await? else { return Ok(()) };
+        if there.is_some_and(|there| there.document == current.document && there.version.is_some()) {
+            copy.complete(&current.document, manifest.as_deref()).await?;
+        } else if let Some(version) = &current.version {
+            copy.write(version, &current.document, manifest.as_deref()).await?;
+        }
+        match current.document.bucket_prefix() {
+            Some(_) => Ok(()),
+            None => home.copy_holes(&copy).await,
         }
     }
 
-    /// The places with the stream's documents: the data root, and the bucket if its tables are in one.
-    pub(super) fn shelves(&self, document: &Document) -> Result<Vec<Shelf<'_>>, LakeError> {
-        let mut shelves = vec![self.shelf_at_home()?];
-        if let Some(prefix) = document.live_log.published.as_deref().filter(|prefix| is_in_bucket(prefix)) {
-            shelves.push(self.shelf_below(prefix)?);
+    /// Where the copy is to be written.
+    fn shelf_of_copy(&self, document: &Document) -> Result<Option<Shelf<'_>>, LakeError> {
+        match document.bucket_prefix() {
+            Some(prefix) => self.shelf_below(prefix).map(Some),
+            None => document.copy_on_disk(&self.root)?.map(|directory| self.shelf_in(&directory)).transpose(),
         }
-        Ok(shelves)
     }
 
     /// A file beside the versions of the place that `current` was read from: where it is, and its bytes if it is there.
@@ -256,11 +291,14 @@ impl Documents {
         Ok((uri, bytes))
     }
 
-    /// The shelf on the disk of this machine.
-    fn shelf_at_home(&self) -> Result<Shelf<'static>, LakeError> {
-        let home =
-            self.home.to_str().ok_or_else(|| LakeError::Root { root: self.home.clone(), why: "is not UTF-8" })?;
-        Ok(Shelf { objects: &Disk, places: Places::new(home, &self.stream) })
+    pub(super) fn shelf_at_home(&self) -> Result<Shelf<'static>, LakeError> {
+        self.shelf_in(&self.root.join(&self.stream))
+    }
+
+    pub(super) fn shelf_in(&self, directory: &Path) -> Result<Shelf<'static>, LakeError> {
+        let text =
+            directory.to_str().ok_or_else(|| LakeError::Root { root: directory.to_owned(), why: "is not UTF-8" })?;
+        Ok(Shelf { objects: &Disk, places: Places::new(text, &self.stream) })
     }
 
     pub(super) fn shelf_below(&self, prefix: &str) -> Result<Shelf<'_>, LakeError> {
@@ -278,7 +316,7 @@ impl Documents {
 }
 
 impl Current {
-    fn number(&self) -> Option<u64> {
+    pub(super) fn number(&self) -> Option<u64> {
         files::version_number(self.version.as_deref()?)
     }
 }
@@ -290,10 +328,8 @@ fn check_may_replace(there: Option<&Current>, ours: &Document) -> Result<(), Lak
     if let Some(owner) = there.owner.as_ref().filter(|owner| !Owner::admits(Some(owner), ours.owner.as_ref())) {
         return Err(LakeError::Owned { stream: ours.stream.clone(), owner: Box::new(owner.clone()) });
     }
-    let log = &ours.live_log.name;
-    let has_ended = there.live_log.name == *log && there.retirement.is_some() && ours.retirement.is_none();
-    if there.stream_id != ours.stream_id || has_ended || ours.is_older_than(&there.live_log.name) {
-        return Err(LakeError::Outdated { stream: ours.stream.clone(), log: log.clone() });
+    if there.stream_id != ours.stream_id || ours.has_ended_in(there) {
+        return Err(LakeError::Outdated { stream: ours.stream.clone(), log: ours.live_log.name.clone() });
     }
     Ok(())
 }
@@ -330,7 +366,7 @@ impl Shelf<'_> {
         self.objects.delete(&self.places.plain).await
     }
 
-    async fn current(&self, stream: &str) -> Result<Option<Current>, LakeError> {
+    pub(super) async fn current(&self, stream: &str) -> Result<Option<Current>, LakeError> {
         let parse = |source: &str, bytes: Vec<u8>| {
             let damaged = |what| LakeError::Damaged { path: PathBuf::from(source), what };
             let text = String::from_utf8(bytes).map_err(|_| damaged("it is not UTF-8".to_owned()))?;

@@ -37,7 +37,7 @@ pub struct Declared<'a> {
 }
 
 /// Makes sure that the documents of a stream below `root` (an absolute path) are there and complete: writes them if
-/// the stream is new, takes those of its bucket if the data root has none, and repairs what a crash left behind.
+/// the stream is new, takes the copy beside its tables if the data root has none, and repairs what a crash left behind.
 /// Returns what they say. The bucket of a stream that the data root has documents of is not asked: its copy follows when the
 /// stream is served ([`Documents::complete_current`]).
 ///
@@ -103,12 +103,12 @@ fn wait<T: Send>(
 /// The same, for those who can wait for a bucket.
 async fn ensure_there(root: &Path, stream: &StreamRecord, declared: &Declared<'_>) -> Result<Document, LakeError> {
     let documents = Documents::new(root, &stream.name, declared.bucket.clone());
-    let prefix = declared.published.map(|prefix| below(prefix, &stream.name));
     let mut found = documents.current().await?;
     if found.is_none()
-        && let Some(prefix) = prefix.as_deref().filter(|prefix| is_in_bucket(prefix))
+        && let Some(prefix) = declared.published
     {
-        found = documents.current_below(prefix).await?;
+        let live = live_log(stream, below(prefix, &stream.name), None)?;
+        found = documents.copy_of(&Document::new(&stream.name, &stream.stream_id, live)).await?;
         if let Some(there) = &found {
             check_same(there, stream)?;
             let manifest = documents.manifest(there).await?.map_or(Change::Clear, Change::Replace);
@@ -140,7 +140,11 @@ async fn ensure_there(root: &Path, stream: &StreamRecord, declared: &Declared<'_
     check_published(&document, declared.published)?;
     // For streams that are older than claims. Of a disk that is away, or a table that was taken over, publishing tells.
     if let Err(error) = document.claim_directory(root) {
-        tracing::debug!(stream = stream.name, %error, "the directory of its tables is not claimed");
+        if matches!(error, LakeError::Damaged { .. }) {
+            tracing::warn!(stream = stream.name, %error, "the documents have no copy beside the tables until the claim is written anew");
+        } else {
+            tracing::debug!(stream = stream.name, %error, "the directory of its tables is not claimed");
+        }
     }
     let is_at_its_place = document.live_log.published == found.document.live_log.published;
     let outcome = if document != found.document || found.version.is_none() {
@@ -278,7 +282,7 @@ pub fn check_published(document: &Document, declared: Option<&str>) -> Result<()
     }
 }
 
-/// In a bucket the documents tell whose a table is. On disk they are in the data root that wrote it, so none is a new stream's; nor
+/// In a bucket the documents tell whose a table is. On disk a table may have none beside it, and is no new stream's all the same; nor
 /// is a file in its place, which the sweep would delete.
 fn check_no_table(stream: &str, published: &str) -> Result<(), LakeError> {
     if published.starts_with("file://") && has_table(published, stream) {

@@ -1,5 +1,6 @@
 //! The files of a stream's metadata: their places and names, and writing one so that a crash leaves old or new.
 
+use std::ffi::OsStr;
 use std::fs::{self, File, TryLockError};
 use std::future::poll_fn;
 use std::io::{ErrorKind, Write as _};
@@ -25,7 +26,9 @@ pub(super) const VERSION: &str = ".metadata.json";
 /// The end of a manifest's name.
 pub(super) const MANIFEST: &str = ".manifest.parquet";
 /// What is behind the name of a file while it is written.
-const TEMPORARY: &str = ".tmp";
+pub(super) const TEMPORARY: &str = ".tmp";
+/// How the name of the directory with a copy on disk begins.
+pub(super) const COPY: &str = ".documents-";
 /// How the name of the directory of versions ends.
 pub(super) const VERSIONS: &str = ".metadata";
 
@@ -129,12 +132,16 @@ pub(super) fn read(path: &Path) -> Result<Option<Vec<u8>>, LakeError> {
     }
 }
 
-/// Replaces a file as a whole, and makes its directory: after a crash it has the old bytes or the new.
+/// Replaces a file as a whole, and makes its directory: after a crash it has the old bytes or the new. The directory that a copy is in is
+/// never made: its disk may go at any moment, and it would hide that.
 pub(super) fn write(path: &Path, bytes: &[u8]) -> Result<(), LakeError> {
     if let Some(directory) = path.parent()
         && !directory.is_dir()
     {
-        make_directory(directory)?;
+        let is_copy =
+            |above: &&Path| above.file_name().and_then(OsStr::to_str).is_some_and(|name| name.starts_with(COPY));
+        journal::make_directory_below(directory.ancestors().find(is_copy).and_then(Path::parent), directory)
+            .map_err(|source| LakeError::Io { action: "create", path: directory.to_owned(), source })?;
     }
     let mut temporary = path.as_os_str().to_owned();
     temporary.push(TEMPORARY);
@@ -261,6 +268,15 @@ mod tests {
         assert!(!other.is_finished(), "it has a lock that another has");
         drop(held);
         other.join().expect("no panic").expect("locked");
+    }
+
+    #[test]
+    fn a_copy_does_not_bring_back_the_directory_that_it_is_in() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let (tables, path) = (dir.path().join("t"), dir.path().join("t/.documents-id/t.metadata/file"));
+        write(&path, b"1").expect_err("its disk is away");
+        fs::create_dir(tables).expect("nobody has made it");
+        write(&path, b"1").expect("written");
     }
 
     #[test]

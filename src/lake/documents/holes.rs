@@ -4,7 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::commit::{Current, Documents};
+use super::commit::{Current, Documents, Shelf};
 use super::model::Document;
 use crate::lake::error::LakeError;
 use crate::lake::steps::step;
@@ -36,6 +36,12 @@ struct Written {
 }
 
 impl Holes {
+    /// The offset after the last hole. Every erasure and every loss adds one behind all others, so the later document has the higher.
+    #[must_use]
+    pub fn end(&self) -> Option<i64> {
+        self.holes.last().map(|last| last.end)
+    }
+
     /// The document as it is written.
     #[must_use]
     pub fn text(&self) -> String {
@@ -76,14 +82,15 @@ impl Holes {
 }
 
 impl Documents {
-    /// Writes the holes of the stream whose document is `document` to each place where it has one, if they are not
-    /// there.
+    /// Writes the holes of the stream whose document is `document` to the data root and its bucket, if they are not
+    /// there. A copy on disk gets them from [`Documents::complete_current`].
     ///
     /// # Errors
     /// When a place cannot be written, or belongs to another data root that restored the stream.
     pub async fn write_holes(&self, document: &Document, holes: &Holes) -> Result<(), LakeError> {
         let bytes = holes.text().into_bytes();
-        for shelf in self.shelves(document)? {
+        let bucket = document.bucket_prefix().map(|prefix| self.shelf_below(prefix)).transpose()?;
+        for shelf in [self.shelf_at_home()?].into_iter().chain(bucket) {
             if shelf.beside(NAME).await?.as_ref() != Some(&bytes) {
                 shelf.check_owner(document).await?;
                 shelf.put_beside(NAME, bytes.clone()).await?;
@@ -108,6 +115,16 @@ impl Documents {
             return Err(LakeError::Foreign { path, what: "stream_id", found, recorded });
         }
         Ok(Some(holes))
+    }
+}
+
+impl Shelf<'_> {
+    /// Gives `copy` the holes that are here.
+    pub(super) async fn copy_holes(&self, copy: &Shelf<'_>) -> Result<(), LakeError> {
+        match self.beside(NAME).await? {
+            Some(bytes) if copy.beside(NAME).await?.as_ref() != Some(&bytes) => copy.put_beside(NAME, bytes).await,
+            _ => Ok(()),
+        }
     }
 }
 

@@ -6,7 +6,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use super::files::{MANIFEST, VERSION, VERSIONS};
+use super::files::{MANIFEST, TEMPORARY, VERSION, VERSIONS};
 use super::model::log_number;
 use crate::journal::{hand_over, make_directory, sync_directory, unless_gone};
 
@@ -24,7 +24,7 @@ enum Kind {
 impl Kind {
     fn of(stream: &str, name: &OsStr) -> Self {
         let name = name.to_str().unwrap_or_default();
-        match name.strip_prefix(stream).map(|rest| rest.trim_end_matches(".tmp")) {
+        match name.strip_prefix(stream).map(|rest| rest.trim_end_matches(TEMPORARY)) {
             Some(VERSIONS | VERSION | MANIFEST) => Self::Documents,
             _ if log_number(stream, name).is_some() => Self::Log,
             _ => Self::Foreign,

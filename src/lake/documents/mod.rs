@@ -6,6 +6,7 @@
 
 mod claim;
 mod commit;
+mod copy;
 mod ensure;
 mod files;
 mod holes;
@@ -17,6 +18,7 @@ mod remove;
 mod uri;
 
 pub use commit::{Change, Current, Documents, Order};
+pub use copy::{Standing, is_later, unless_damaged};
 pub use ensure::{Declared, check_new, check_published, ensure, prepare_new};
 pub(crate) use ensure::{below, default_prefix};
 pub(in crate::lake) use ensure::{check_same, first_document};

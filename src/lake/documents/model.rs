@@ -5,6 +5,7 @@ use serde_json::{Map, Value, json};
 
 use super::ensure::below;
 use crate::lake::owner::Owner;
+use crate::stream::place::is_in_bucket;
 
 /// The format of a document without a retirement.
 const FORMAT: u32 = 2;
@@ -258,6 +259,19 @@ impl Document {
     pub fn is_older_than(&self, log: &str) -> bool {
         let numbers = log_number(&self.stream, &self.live_log.name).zip(log_number(&self.stream, log));
         numbers.is_some_and(|(live, other)| live < other)
+    }
+
+    /// Whether `other` knows of a later log than this one, or of a retirement that this one does not know of.
+    #[must_use]
+    pub fn has_ended_in(&self, other: &Self) -> bool {
+        let is_retired = other.live_log.name == self.live_log.name && other.retirement.is_some();
+        (is_retired && self.retirement.is_none()) || self.is_older_than(&other.live_log.name)
+    }
+
+    /// The prefix of its tables, if they are in a bucket.
+    #[must_use]
+    pub fn bucket_prefix(&self) -> Option<&str> {
+        self.live_log.published.as_deref().filter(|prefix| is_in_bucket(prefix))
     }
 
     /// The lowest offset a replay may start from: where the current log of a stream that was migrated starts

@@ -1,7 +1,5 @@
 //! Deleting the documents of a stream that is no more from the bucket that has a copy of them.
 
-use std::path::Path;
-
 use super::commit::{Current, Documents};
 use super::files;
 use super::holes;
@@ -9,7 +7,6 @@ use super::model::Document;
 use crate::lake::error::LakeError;
 use crate::lake::owner::Owner;
 use crate::lake::steps::step;
-use crate::lake::store::StoreError;
 use crate::stream::place::is_in_bucket;
 
 impl Documents {
@@ -43,29 +40,17 @@ impl Documents {
         Ok(())
     }
 
-    /// Whether the place of the stream's tables is known to be that of another stream than the one that `root` has.
-    ///
-    /// # Errors
-    /// When its bucket cannot be read. Documents that make no sense are nobody else's.
-    pub async fn is_replaced(&self, root: &Path) -> Result<bool, StoreError> {
-        let Ok(Some(Current { document, .. })) = self.current().await else { return Ok(false) };
-        let Some(prefix) = document.live_log.published.as_deref().filter(|prefix| is_in_bucket(prefix)) else {
-            return Ok(document.has_lost_directory(root));
-        };
-        match self.current_below(prefix).await {
-            Ok(Some(there)) => Ok(there.document.stream_id != document.stream_id),
-            Err(LakeError::Store(error)) => Err(error),
-            _ => Ok(false),
-        }
-    }
-
     /// Whether what is below `prefix` is the stream's that `document` describes, and was not restored by another data root
     /// since, as far as documents there tell: nobody else's are there.
     ///
     /// # Errors
     /// When they cannot be read.
     pub async fn is_owned_below(&self, prefix: &str, document: &Document) -> Result<bool, LakeError> {
-        match self.current_below(prefix).await {
+        let there = match self.current_below(prefix).await {
+            Ok(None) if !is_in_bucket(prefix) => self.copy_in_directory(document).await,
+            there => there,
+        };
+        match there {
             Ok(there) => Ok(there.is_none_or(|Current { document: there, .. }| {
                 there.stream_id == document.stream_id && Owner::admits(there.owner.as_ref(), document.owner.as_ref())
             })),

@@ -56,17 +56,19 @@ pub async fn delete_published(store: &Store, gone: &Gone<'_>) -> Result<(), Life
         return Ok(());
     }
     document.require_directory(store);
+    let has_lost_directory = document.has_lost_directory(gone.root);
     let mut is_whole = true;
     for (prefix, log) in document.tables() {
         // What was among its logs has gone with them, and another stream may be there by now.
         let is_missing = || local_path(prefix).is_some_and(|path| !path.exists());
         let moved = lies_in_log(&format!("{prefix}/{log}"), gone.root, gone.stream)
             || lies_in(prefix, gone.root, gone.stream) && is_missing();
-        let anothers = document.is_anothers(prefix, gone.root) || document.has_lost_directory(gone.root);
-        if !moved && !anothers && documents.is_owned_below(prefix, document).await? {
-            is_whole &= delete_table(store, prefix, log, document.owner.as_ref()).await?;
-            step("delete: a table is deleted");
+        if moved || has_lost_directory || document.is_anothers(prefix, gone.root) {
+            continue;
         }
+        is_whole &= documents.is_owned_below(prefix, document).await?
+            && delete_table(store, prefix, log, document.owner.as_ref()).await?;
+        step("delete: a table is deleted");
     }
     for (prefix, _) in document.tables() {
         documents.remove_below(prefix, document).await?;

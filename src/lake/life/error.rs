@@ -130,11 +130,31 @@ pub enum LifeError {
         /// Where it should be.
         location: String,
     },
+    /// It could never be served here.
+    #[error(
+        "stream {stream:?} is declared over the control API with other columns or another order than its tables have; nothing was restored. \
+         Restore it into a data root that does not declare it, and declare it afterwards"
+    )]
+    NotAsDeclared {
+        /// The stream.
+        stream: String,
+    },
+    /// The documents are those of a stream that was deleted since.
+    #[error(
+        "the place of the tables of stream {stream:?} is that of another stream of the same name by now; nothing was restored. That one is \
+         restored with --published {published}"
+    )]
+    Succeeded {
+        /// The stream.
+        stream: String,
+        /// The prefix of its tables.
+        published: String,
+    },
     /// Nothing can be restored from there.
     #[error(
-        "there is no metadata document of stream {stream:?} at {published} or below it; nothing was restored. Those of \
-         tables on disk are in the data root that wrote them: name that one. If it is lost, `--table-alone` does for a stream \
-         that was never migrated or retired"
+        "there is no metadata document of stream {stream:?} at {published} or below it; nothing was restored. Name what the \
+         stream had as `published`, or the data root that wrote it. For a table on disk that has no documents `--table-alone` does, \
+         if its stream was never migrated or retired"
     )]
     NothingThere {
         /// The stream.

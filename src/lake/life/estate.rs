@@ -48,7 +48,7 @@ impl Debug for Estate<'_> {
 
 impl Grounds<'_> {
     /// The documents of a stream.
-    pub(super) fn documents(&self, stream: &str) -> Documents {
+    pub(in crate::lake) fn documents(&self, stream: &str) -> Documents {
         Documents::new(self.root, stream, Some(Arc::new(self.store.clone())))
     }
 }

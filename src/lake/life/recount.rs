@@ -71,6 +71,6 @@ async fn commit(documents: &Documents, current: &Current, rows: Vec<LogStatistic
     let document = current.document.clone();
     // Readers must not be promised rows that are about to go.
     let manifest = written(&document, rows)?;
-    documents.commit(document, manifest, Some(current), Order::BucketFirst).await?;
+    documents.commit(document, manifest, Some(current), Order::CopyFirst).await?;
     Ok(())
 }

@@ -12,16 +12,15 @@ use super::error::LifeError;
 use super::estate::{Estate, Grounds};
 use super::finish::{self, layout, table_spec};
 use super::holes::holes;
+use super::origin::{Origin, check_place, find, places};
 use super::retire::revived;
 use super::returned::returned;
-use super::successors::{as_table_has_it, follow_tables};
+use super::successors::follow_tables;
 use super::time;
 use crate::journal::{Adopted, RootLock};
 use crate::lake::catalog::NewLog;
 use crate::lake::columns::Layout;
-use crate::lake::documents::{
-    Change, Current, Document, Documents, LiveLog, below, has_stream, in_the_way, lies_in, local_path,
-};
+use crate::lake::documents::{Change, Current, Document, LiveLog, below, has_stream, in_the_way, lies_in, local_path};
 use crate::lake::steps::step;
 use crate::lake::store::{Store, is_same};
 use crate::lake::table::{Commit, Table};
@@ -48,13 +47,32 @@ pub struct Wanted<'a> {
     pub ignore_replica: bool,
     /// Whether a table on disk will do where there is no document. Nothing tells then whether its broker still runs.
     pub table_alone: bool,
+    /// What it has to be like.
+    pub declared: Option<&'a Shape>,
+}
+
+/// The columns and the order that are declared of a stream.
+#[derive(Debug, Clone)]
+pub struct Shape {
+    /// Its columns in the canonical form of wire.md section 12.4.
+    pub schema_canonical: String,
+    /// Columns its files are sorted by; any if empty.
+    pub sort_by: Vec<String>,
 }
 
 #[cfg(test)]
 impl<'a> Wanted<'a> {
     /// A restore without any option.
     pub(crate) fn plain(stream: &'a str, published: &'a str) -> Self {
-        Self { stream, published, revive: false, exactly_once: false, ignore_replica: false, table_alone: false }
+        Self {
+            stream,
+            published,
+            revive: false,
+            exactly_once: false,
+            ignore_replica: false,
+            table_alone: false,
+            declared: None,
+        }
     }
 }
 
@@ -88,10 +106,7 @@ pub struct Restored {
 pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Restored, LifeError> {
     let stream = wanted.stream;
     let documents = estate.grounds.documents(stream);
-    let (found, is_of_table_alone) = match find(&documents, wanted).await? {
-        Some(found) => (found, false),
-        None => (of_table(estate.grounds.store, wanted).await?, true),
-    };
+    let Origin { current: found, holes: mut recorded, is_of_table_alone } = find(estate.grounds, wanted).await?;
     let former = former(estate.grounds.root, wanted, &found.document)?;
     check_place(estate.grounds.store, wanted, &found.document).await?;
     found.document.require_directory(estate.grounds.store);
@@ -106,11 +121,6 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
         (None, true) if !is_begun => return Err(LifeError::NotRetired { stream: stream.to_owned() }),
         (None, _) => (found.document.clone(), false),
     };
-    if !is_of_table_alone && found.document.has_lost_directory(estate.grounds.root) {
-        let why = "another stream of that name has its directory by now; take that one with --table-alone".to_owned();
-        return Err(LifeError::TableMisfit { location: found.document.live_log.table(), why });
-    }
-    let mut recorded = documents.holes(&found).await?.unwrap_or_default();
     let finished = follow_tables(estate.grounds.store, &mut document, &mut recorded.holes).await?;
     document.data_root = estate.grounds.root.to_str().map(str::to_owned);
     let owner = Owner::new(estate.grounds.root, time::iso(now_us()));
@@ -118,6 +128,11 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     let live = &document.live_log;
     let refused = |why: String| LifeError::Schema { stream: stream.to_owned(), why };
     let schema = Schema::compile(&live.schema, true).map_err(|error| refused(error.to_string()))?;
+    if let Some(Shape { schema_canonical, sort_by }) = wanted.declared
+        && (schema_canonical != schema.canonical() || !sort_by.is_empty() && live.sort_by.as_ref() != Some(sort_by))
+    {
+        return Err(LifeError::NotAsDeclared { stream: stream.to_owned() });
+    }
     let mut table = Table::open_unknown(estate.grounds.store, &live.table()).await?;
     check_replica(estate.grounds.store, wanted, live).await?;
     let mut issued = recorded.holes.last().map_or(0, |last| last.end - 1).max(live.start_offset - 1);
@@ -153,8 +168,7 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     }
     step("older tables taken over");
     // With the table alone the stream goes on under another UUID.
-    document.release_directory(|_| true)?;
-    document.claim_directory(estate.grounds.root)?;
+    document.take_directory(estate.grounds.root)?;
     // Only now: the other server may have published until this moment.
     let mut files = table.files().await?;
     let published_end = files.last().map_or(live.start_offset, |file| file.end);
@@ -192,6 +206,9 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     step("document written");
     documents.take_over(&written).await?;
     step("document taken over");
+    if !document.has_copy(estate.grounds.root) {
+        document.release_directory(|_| true)?;
+    }
     let first = document.sealed_logs.first().map_or(start_offset, |log| log.start_offset);
     estate.ledger.adopt(&Adopted {
         name: stream.to_owned(),
@@ -266,56 +283,8 @@ fn former(own: &Path, wanted: &Wanted<'_>, document: &Document) -> Result<Option
     if let Some(root) = there.iter().find(|root| RootLock::is_held(root)) {
         return Err(LifeError::Alive { stream: wanted.stream.to_owned(), root: root.to_path_buf() });
     }
-    Ok(there.first().map(|root| root.to_path_buf()))
-}
-
-/// Where the stream may be below the prefix: in its own directory, or right there.
-fn places(wanted: &Wanted<'_>) -> [String; 2] {
-    let prefix = wanted.published.trim_end_matches('/');
-    [format!("{prefix}/{}", wanted.stream), prefix.to_owned()]
-}
-
-async fn find(documents: &Documents, wanted: &Wanted<'_>) -> Result<Option<Current>, LifeError> {
-    for place in places(wanted) {
-        if let Some(found) = documents.current_below(&place).await? {
-            return Ok(Some(found));
-        }
-    }
-    Ok(None)
-}
-
-/// A document for a table on disk, which has none beside it, if that is of a stream's first log and still takes rows. The table's
-/// UUID becomes the stream's: a restore that is made again comes to the same.
-async fn of_table(store: &Store, wanted: &Wanted<'_>) -> Result<Current, LifeError> {
-    let stream = wanted.stream;
-    for place in places(wanted) {
-        let Some(directory) = place.strip_prefix("file://").filter(|_| wanted.table_alone) else { break };
-        let table = Table::open(store, &format!("{place}/{stream}")).await?;
-        let Some(mut table) = table.filter(|table| table.retired().is_none()) else { continue };
-        // A copy of a table names the files of its original, and would delete them in time.
-        let recorded = table.recorded_location().to_owned();
-        let is_here = |made: &&str| local_path(made).is_some_and(|made| is_same(&made, Path::new(directory)));
-        let Some(published) = recorded.strip_suffix(&format!("/{stream}")).filter(is_here) else {
-            return Err(LifeError::TableMoved { found: table.location().to_owned(), recorded });
-        };
-        let start_offset = table.extent().await?.map_or(1, |(start, _)| start);
-        let live = as_table_has_it(stream, stream.to_owned(), Some(published.to_owned()), start_offset, &table)?;
-        let (document, source) = (Document::new(stream, &table.uuid(), live), format!("{directory}/{stream}"));
-        return Ok(Current { version: None, document, source });
-    }
-    Err(LifeError::NothingThere { stream: stream.to_owned(), published: wanted.published.to_owned() })
-}
-
-/// A table that is missing is taken for one that was never made, but not that of a data root whose document was found in another
-/// place: then both were moved, and the stream would begin again without its rows.
-async fn check_place(store: &Store, wanted: &Wanted<'_>, document: &Document) -> Result<(), LifeError> {
-    let table = document.live_log.table();
-    let is_below = |place: &str| table.starts_with(&format!("{}/", place.trim_end_matches('/')));
-    let is_in_root = document.data_root.as_ref().is_some_and(|root| is_below(&format!("file://{root}")));
-    if !is_in_root || is_below(wanted.published) || Table::open(store, &table).await?.is_some() {
-        return Ok(());
-    }
-    Err(LifeError::TableElsewhere { published: wanted.published.to_owned(), table })
+    let has_tables = |root: &&&Path| document.tables().any(|(prefix, _)| lies_in(prefix, root, ""));
+    Ok(there.iter().find(has_tables).or(there.first()).map(|root| root.to_path_buf()))
 }
 
 /// The table has to have the columns that the document says, exactly.

@@ -67,7 +67,7 @@ async fn note(documents: &Documents, stream: &str, change: impl Fn(&mut Document
             return Ok(documents.complete_current().await?);
         }
         // The data root last: where the bucket cannot be written nothing has changed here, and the same may be asked for again.
-        match documents.commit(document, Change::Keep, Some(&current), Order::BucketFirst).await {
+        match documents.commit(document, Change::Keep, Some(&current), Order::CopyFirst).await {
             Err(LakeError::Changed { .. }) if attempt < ATTEMPTS => {}
             done => return Ok(done.map(|_| ())?),
         }
@@ -205,7 +205,7 @@ async fn cut_off(
     }
     document.pending = Some(Pending { floor, at: now_us, dropped });
     let manifest = written(&document, rows)?;
-    documents.commit(document, manifest, Some(current), Order::BucketFirst).await?;
+    documents.commit(document, manifest, Some(current), Order::CopyFirst).await?;
     step("floor committed");
     Ok(Passed::CutOff { floor, dropped: names })
 }
@@ -257,7 +257,7 @@ async fn delete(
     step("table cut");
     document.pending = None;
     let manifest = written(&document, rows)?;
-    documents.commit(document, manifest, Some(current), Order::BucketFirst).await?;
+    documents.commit(document, manifest, Some(current), Order::CopyFirst).await?;
     Ok(Passed::Deleted { floor, dropped: names })
 }
 

@@ -23,7 +23,6 @@ use crate::lake::documents::{
 };
 use crate::lake::mover::{Lake, LakeSettings, MoverSettings};
 use crate::schema::Schema;
-use crate::stream::place::is_in_bucket;
 use crate::stream::record::StreamRecord;
 use crate::telemetry::now_us;
 
@@ -175,8 +174,7 @@ impl Root {
         if plan::migration(&current.document, schema, sort_by, record.end_offset)?.is_some() {
             return Ok(Outstanding::NewLog);
         }
-        let published = current.document.live_log.published.as_deref();
-        Ok(if published.is_some_and(is_in_bucket) { Outstanding::Nothing } else { Outstanding::Completion })
+        Ok(if current.document.has_copy(&self.root) { Outstanding::Nothing } else { Outstanding::Completion })
     }
 
     /// As [`retire`].
@@ -238,7 +236,7 @@ impl Root {
     /// As there.
     pub fn retain(&mut self, stream: &str, window_us: Option<i64>) -> Result<(), LifeError> {
         self.add(stream)?;
-        self.lake.check_bucket(stream)?;
+        self.lake.check_copy(stream)?;
         self.with(async |estate| retain(&estate.grounds.documents(stream), stream, window_us).await)
     }
 

@@ -365,6 +365,7 @@ fn a_stream_comes_back_from_its_table_alone_unless_that_is_finished() {
         }
         drop(root);
         fs::remove_dir_all(&path).expect("lost");
+        fs::remove_file(dir.path().join("tables/r/.claim")).expect("nothing leads to the copy of its documents");
         let wanted = Wanted::plain("r", &published);
         let mut root = open(&path);
         assert!(matches!(root.restore(&wanted), Err(LifeError::NothingThere { .. })), "only where it is asked for");
@@ -389,6 +390,7 @@ fn a_table_alone_is_restored_under_the_path_by_which_it_names_its_files() {
     ensure(&path, &record, &Declared { published: Some(&uri("tables")), ..Declared::default() }).expect("documents");
     load(&mut open(&path), &dir.path().join("rows.ndjson"), 1..6).expect("loaded");
     fs::remove_dir_all(&path).expect("lost");
+    fs::remove_file(dir.path().join("tables/r/.claim")).expect("nothing leads to the copy of its documents");
     fs::rename(dir.path().join("tables"), dir.path().join("disk")).expect("moved");
     let (mut root, published) = (open(&path), uri("disk"));
     let wanted = Wanted { table_alone: true, ..Wanted::plain("r", &published) };

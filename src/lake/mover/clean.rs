@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use super::error::MoverError;
 use super::evict::due_us;
-use super::in_step::check_bucket;
+use super::in_step::check_copy;
 use super::recall;
 use super::shared::{Shared, blocking};
 use super::stream::Moved;
@@ -108,14 +108,16 @@ pub(super) async fn retain(shared: &Arc<Shared>, stream: &Arc<Moved>) {
         stream.retained_us.store(window_us.unwrap_or(0), Relaxed);
     }
     let mut _turn = None;
-    if !stream.is_local() && matches!(window_us, Ok(Some(_))) {
-        // Waited for without the stream's locks, and not for long: its other work goes on.
-        let Ok(turn) = timeout(TURN_PATIENCE, shared.far_retentions.acquire()).await else {
-            return stream.retain_due.store(true, Relaxed);
-        };
-        _turn = Some(turn);
+    if matches!(window_us, Ok(Some(_))) {
+        if !stream.is_local() {
+            // Waited for without the stream's locks, and not for long: its other work goes on.
+            let Ok(turn) = timeout(TURN_PATIENCE, shared.far_retentions.acquire()).await else {
+                return stream.retain_due.store(true, Relaxed);
+            };
+            _turn = Some(turn);
+        }
         // The retention of an older copy may be one that was given up.
-        if let Err(error) = check_bucket(shared, stream).await {
+        if let Err(error) = check_copy(shared, stream).await {
             return tell(stream, Err(error.into()));
         }
     }

@@ -112,7 +112,7 @@ pub enum MoverError {
     },
     /// The table is finished, and the data root does not know.
     #[error(
-        "the table {location} is marked as finished, and here its log still takes rows: this data root, or the stream's documents in it, \
+        "the log of the table {location} is over, and here it still takes rows: this data root, or the stream's documents in it, \
          was put back from an older copy, from before a migration or a retirement. With the broker stopped, move the data root away, \
          `restore` the stream, and publish again what came since"
     )]
@@ -123,8 +123,8 @@ pub enum MoverError {
     /// The stream was deleted, another was made under its name, and the data root knows of neither.
     #[error(
         "the place of the table {location} is that of another stream of the same name: this data root was put back from an older copy, \
-         from before its stream was deleted. With the broker stopped, move the data root away, and `restore` the stream that is there now: \
-         from the bucket, or with --table-alone"
+         from before its stream was deleted. With the broker stopped, move the data root away, and `restore` the stream that is there now \
+         from the place of its tables"
     )]
     Replaced {
         /// The table.

@@ -1,4 +1,4 @@
-//! Documents of a stream in its bucket: those that a start has left to be written there, and that of holes, which follows the
+//! Documents of a stream beside its tables: those that a start has left to be written there, and that of holes, which follows the
 //! journal, so that a stream that is restored knows what was erased.
 
 use std::sync::Arc;
@@ -7,11 +7,11 @@ use super::error::MoverError;
 use super::repair::{Asks, repair};
 use super::shared::{Shared, blocking};
 use super::stream::Moved;
-use crate::lake::documents::{Documents, Holes};
+use crate::lake::documents::Holes;
 use crate::lake::life::mark_finished;
 use crate::telemetry::now_us;
 
-/// Writes what the bucket lacks of the data root's documents, and settles what a crash left there: once after a start, which
+/// Writes what the copy lacks of the data root's documents, and settles what a crash left in a bucket: once after a start, which
 /// does not wait for a bucket.
 pub(super) async fn complete_documents(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), MoverError> {
     if !stream.documents_due.is_due() {
@@ -20,15 +20,26 @@ pub(super) async fn complete_documents(shared: &Arc<Shared>, stream: &Arc<Moved>
     let begun = stream.documents_due.begin();
     // Retention, which commits documents, holds it as well.
     let _rewriting = stream.rewriting.lock().await;
-    super::in_step::check_bucket(shared, stream).await?;
-    let documents = Documents::new(&shared.root, &stream.name, Some(Arc::new(shared.store.clone())));
-    documents.complete_current().await.map_err(MoverError::documents)?;
-    repair(shared, stream, Asks::Table).await?;
-    if let Some(current) = documents.current().await.map_err(MoverError::documents)? {
+    complete_copy(shared, stream).await?;
+    // On disk the start has done it.
+    if !stream.is_local() {
+        repair(shared, stream, Asks::Table).await?;
+    }
+    if let Some(current) = shared.grounds().documents(&stream.name).current().await.map_err(MoverError::documents)? {
         mark_finished(&shared.store, &current.document, now_us()).await.map_err(MoverError::documents)?;
     }
     stream.documents_due.end(&begun);
     Ok(())
+}
+
+async fn complete_copy(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {
+    super::in_step::check_copy(shared, stream).await?;
+    shared.grounds().documents(&stream.name).complete_current().await.map_err(MoverError::documents)
+}
+
+/// Has a copy on disk follow: nothing waits for one that cannot be written, so it may lack any change.
+pub(super) async fn follow_on_disk(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {
+    if stream.has_copy && stream.is_local() { complete_copy(shared, stream).await } else { Ok(()) }
 }
 
 /// Publishes which offsets of a stream hold no rows, if that has changed.
@@ -40,8 +51,8 @@ pub(super) async fn publish_holes(shared: &Arc<Shared>, stream: &Arc<Moved>) -> 
         return Ok(());
     }
     let begun = stream.holes_due.begin();
-    super::in_step::check_bucket(shared, stream).await?;
-    let documents = Documents::new(&shared.root, &stream.name, Some(Arc::new(shared.store.clone())));
+    super::in_step::check_copy(shared, stream).await?;
+    let documents = shared.grounds().documents(&stream.name);
     let Some(current) = documents.current().await.map_err(MoverError::documents)? else { return Ok(()) };
     let worker = Arc::clone(shared);
     let (holes, erasures) = blocking(move || worker.read(|reader| Ok(reader.holes(id)?))).await?;
@@ -49,5 +60,8 @@ pub(super) async fn publish_holes(shared: &Arc<Shared>, stream: &Arc<Moved>) -> 
     documents.write_holes(&current.document, &holes).await.map_err(MoverError::documents)?;
     *published = last;
     stream.holes_due.end(&begun);
+    if let Err(error) = follow_on_disk(shared, stream).await {
+        tracing::warn!(stream = stream.name, %error, "the copy of the documents beside the tables gets the holes later");
+    }
     Ok(())
 }

@@ -1,7 +1,6 @@
 //! Whether the journal, the catalog and the table of a stream are of the same time. Whoever has put one of them back from a copy,
 //! or deleted it, is told before an offset is given out again or a file is taken for nobody's.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
@@ -12,8 +11,9 @@ use super::error::MoverError;
 use super::shared::Shared;
 use super::stream::Moved;
 use crate::journal::{self, StreamRecord};
+use crate::lake::LakeError;
 use crate::lake::catalog::LogView;
-use crate::lake::documents::{Current, Documents, lies_in};
+use crate::lake::documents::{Current, Documents, Standing, lies_in};
 use crate::lake::store::StoreError;
 use crate::lake::table::{Table, TableError};
 
@@ -98,25 +98,54 @@ pub(super) async fn compare(shared: &Shared, stream: &Moved, table: Option<&Tabl
         return Ok(());
     }
     table.map_or(Ok(()), |table| check_table(shared, stream, table))?;
-    let documents = Documents::new(&shared.root, &stream.name, Some(Arc::new(shared.store.clone())));
-    if documents.is_replaced(&shared.root).await? {
-        return Err(MoverError::Replaced { location: stream.location.clone() });
+    if stream.has_copy {
+        compare_documents(shared, stream).await?;
     }
     stream.note_compared();
     Ok(())
+}
+
+/// The table alone does not tell everything: retention may have deleted it since, or have been changed, and an erasure comes to it late.
+async fn compare_documents(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {
+    let (documents, location) = (shared.grounds().documents(&stream.name), stream.location.clone());
+    let Ok(Some(current)) = documents.current().await else { return Ok(()) };
+    let end = stream.undisputed_end();
+    let standing = match documents.standing(&current, end).await {
+        // Rows are published without it, but a data root that may be old learns from nowhere else how long they are to be kept.
+        Err(LakeError::Io { .. }) if !stream.may_be_copied => Standing::Current,
+        standing => standing.map_err(MoverError::documents)?,
+    };
+    match standing {
+        Standing::Erased(issued) => Err(MoverError::Behind { location, issued, end }),
+        Standing::Replaced => Err(MoverError::Replaced { location }),
+        Standing::Ended => Err(MoverError::Ended { location }),
+        // In the data root that wrote it, it is a change that failed, and is taken back.
+        Standing::Retained(window_us) if stream.may_be_copied => {
+            documents.take_retention(window_us).await.map_err(MoverError::documents)?;
+            let (was_us, is_us) = (current.document.retention, window_us);
+            tracing::warn!(
+                stream = stream.name,
+                was_us,
+                is_us,
+                "its retention was changed since this data root was copied; the change holds"
+            );
+            Ok(())
+        }
+        Standing::Retained(_) | Standing::Current => Ok(()),
+    }
 }
 
 async fn look_and_compare(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {
     compare(shared, stream, Table::look(&shared.store, &stream.location).await?.as_ref()).await
 }
 
-/// The same before a bucket gets documents of this data root. A table that is damaged is for publishing to tell of.
-pub(super) async fn check_bucket(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {
-    if stream.is_local() || stream.is_compared() {
+/// The same before the copy gets documents of this data root. A table that is damaged, or a disk that is away, is for publishing to tell of.
+pub(super) async fn check_copy(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {
+    if !stream.has_copy || stream.is_compared() {
         return Ok(());
     }
     match look_and_compare(shared, stream).await {
-        Err(MoverError::Table(error)) if !matches!(error, TableError::Store(_)) => Ok(()),
+        Err(MoverError::Table(error)) if stream.is_local() || !matches!(error, TableError::Store(_)) => Ok(()),
         outcome => outcome,
     }
 }
@@ -129,7 +158,7 @@ pub(super) async fn check_table_first(
     stream: &Moved,
     record: &StreamRecord,
 ) -> Result<(), MoverError> {
-    let may_be_copied = journal::may_be_copied(&shared.root, record);
+    let may_be_copied = stream.may_be_copied;
     let outcome = if stream.is_local() {
         if may_be_copied && let Err(StoreError::Away { directory }) = shared.store.check_there(&stream.location) {
             return Err(MoverError::MayBeBehind { directory, location: stream.location.clone() });

@@ -254,13 +254,13 @@ impl Lake {
         })
     }
 
-    /// Makes sure, before a stream's document is changed, that its bucket is of no later time than the data root.
+    /// Makes sure, before a stream's document is changed, that the place of its tables is of no later time than the data root.
     ///
     /// # Errors
     /// When it is, or cannot be asked.
-    pub fn check_bucket(&self, stream: &str) -> Result<(), MoverError> {
+    pub fn check_copy(&self, stream: &str) -> Result<(), MoverError> {
         let stream = self.shared.named(stream)?;
-        self.block_on(in_step::check_bucket(&self.shared, &stream))
+        self.block_on(in_step::check_copy(&self.shared, &stream))
     }
 
     /// Makes sure that what counts as published is in the table, or waits to be published again.

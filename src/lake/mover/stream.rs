@@ -88,7 +88,11 @@ pub(super) struct Moved {
     cleared: Mutex<HashSet<String>>,
     /// Tells the task that purges that there is something to do.
     pub erased: tokio::sync::Notify,
-    /// Whether the bucket may lack documents that the data root has, and a crash may have left something there.
+    /// Whether its documents have a copy beside its tables.
+    pub has_copy: bool,
+    /// Whether the data root may be another one than that which wrote the stream last.
+    pub may_be_copied: bool,
+    /// Whether the copy may lack documents that the data root has, and a crash may have left something there.
     pub documents_due: Due,
     /// The end of the last hole that the document of holes has, as far as this process knows. Held while it is written.
     pub holes_published: tokio::sync::Mutex<i64>,
@@ -124,6 +128,8 @@ impl Moved {
         if let Some(current) = &document {
             current.document.require_directory(&shared.store);
         }
+        let has_copy =
+            is_in_bucket(stream.published) || document.as_ref().is_some_and(|current| current.document.has_copy(root));
         let layout = Layout::new(stream.schema)?;
         layout.sort_places(&record.sort_by)?;
         Ok(Self {
@@ -157,7 +163,9 @@ impl Moved {
             purged_through: AtomicI64::new(i64::MIN),
             cleared: Mutex::default(),
             erased: tokio::sync::Notify::new(),
-            documents_due: Due::new(is_in_bucket(stream.published)),
+            has_copy,
+            may_be_copied: crate::journal::may_be_copied(root, record),
+            documents_due: Due::new(has_copy),
             holes_published: tokio::sync::Mutex::new(i64::MIN),
             holes_due: Due::new(false),
             stopped: AtomicBool::new(false),
@@ -212,9 +220,9 @@ impl Moved {
         format!("{}/data/{}/{name}", self.location, tier.as_str())
     }
 
-    /// The bucket may have other documents than the data root, and gets these again.
+    /// The copy may have other documents than the data root, and gets these again.
     pub(super) fn documents_may_differ(&self) {
-        if !self.is_local() {
+        if self.has_copy {
             self.documents_due.ask();
         }
     }

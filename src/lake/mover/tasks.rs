@@ -135,7 +135,12 @@ pub(super) fn start_purging(shared: &Arc<Shared>, stream: &Arc<Moved>, stop: &wa
                 shared.tidy();
                 publish::look_at_lag(&shared, &stream)?;
             }
-            holes::complete_documents(&shared, &stream).await?;
+            // Erased rows are purged from a disk, and room is made on it, whatever becomes of the copy there.
+            let completed = match holes::complete_documents(&shared, &stream).await {
+                Err(error) if !stream.is_local() => return Err(error),
+                Ok(()) if look => holes::follow_on_disk(&shared, &stream).await,
+                outcome => outcome,
+            };
             if look && shared.read(|reader| Ok(reader.last_unpurged(stream.id)?))?.is_some() {
                 // Until it is purged, nothing else in the bucket tells of the erasure.
                 stream.holes_due.ask();
@@ -149,7 +154,7 @@ pub(super) fn start_purging(shared: &Arc<Shared>, stream: &Arc<Moved>, stop: &wa
                 // What a crash has left may hold erased rows, too.
                 clean::sweep_all(&shared, &stream, false).await?;
             }
-            Ok(())
+            completed
         }
     })
 }

@@ -379,7 +379,7 @@ fn a_bucket_belongs_to_the_data_root_that_restored_the_stream_last() {
     let holes = Holes { stream_id: first.stream_id.clone(), ..Holes::default() };
     for outcome in [
         lost.complete_current().now_or_never(),
-        lost.commit(first.clone(), Change::Keep, None, Order::BucketFirst).map(|done| done.map(drop)).now_or_never(),
+        lost.commit(first.clone(), Change::Keep, None, Order::CopyFirst).map(|done| done.map(drop)).now_or_never(),
         lost.write_holes(&first, &holes).now_or_never(),
     ] {
         let error = outcome.expect("no waiting").expect_err("it has another owner");

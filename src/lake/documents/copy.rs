@@ -1,0 +1,114 @@
+//! Reading the copy of a stream's documents that lies beside its tables. It outlives the data root, and tells one that was put back
+//! from a backup what has happened since.
+
+use std::path::Path;
+
+use super::claim::{claimants_copy, copy_in};
+use super::commit::{Current, Documents};
+use super::files;
+use super::model::Document;
+use crate::lake::error::LakeError;
+use crate::lake::owner::Owner;
+
+/// What the place of a stream's tables says about the document of a data root.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Standing {
+    /// Nothing against it.
+    Current,
+    /// It is the place of another stream of the name.
+    Replaced,
+    /// The log that takes rows here is over.
+    Ended,
+    /// It knows of an erasure at this offset, which is still to be given out here.
+    Erased(i64),
+    /// Rows are kept for another time: so many microseconds, or for ever.
+    Retained(Option<i64>),
+}
+
+impl Documents {
+    /// The current document beside the tables of `document`. In a bucket it may be another stream's; on disk one that makes no sense is none.
+    ///
+    /// # Errors
+    /// When there is no way to the bucket, or a file cannot be read or makes no sense.
+    pub async fn copy_of(&self, document: &Document) -> Result<Option<Current>, LakeError> {
+        match document.bucket_prefix() {
+            Some(prefix) => self.current_below(prefix).await,
+            None => self.copy_in_directory(document).await,
+        }
+    }
+
+    pub(super) async fn copy_in_directory(&self, document: &Document) -> Result<Option<Current>, LakeError> {
+        let Some(directory) = document.chosen_directory() else { return Ok(None) };
+        unless_damaged(self.shelf_in(&copy_in(&directory, &document.stream_id))?.current(&self.stream).await)
+    }
+
+    /// The current document of the stream that has its tables in `directory` now.
+    ///
+    /// # Errors
+    /// When a file cannot be read or makes no sense.
+    pub async fn of_claimant(&self, directory: &Path) -> Result<Option<Current>, LakeError> {
+        let Some(copy) = claimants_copy(directory)? else { return Ok(None) };
+        self.shelf_in(&copy)?.current(&self.stream).await
+    }
+
+    /// Compares the document of the data root, whose next row gets the offset `end`, with its copy. Of one that makes no sense, or is of a data root that has restored
+    /// the stream, whoever writes there is told.
+    ///
+    /// # Errors
+    /// When the copy or the data root cannot be read.
+    pub async fn standing(&self, ours: &Current, end: i64) -> Result<Standing, LakeError> {
+        if ours.document.has_lost_directory(&self.root) {
+            return Ok(Standing::Replaced);
+        }
+        let copy = match self.copy_of(&ours.document).await {
+            Ok(Some(copy)) => copy,
+            Err(error @ (LakeError::Store(_) | LakeError::Io { .. })) => return Err(error),
+            _ => return Ok(Standing::Current),
+        };
+        let (here, there) = (&ours.document, &copy.document);
+        Ok(if there.stream_id != here.stream_id {
+            Standing::Replaced
+        } else if !Owner::admits(there.owner.as_ref(), here.owner.as_ref()) {
+            Standing::Current
+        } else if here.has_ended_in(there) {
+            Standing::Ended
+        } else if let Some(last) =
+            unless_damaged(self.holes(&copy).await)?.and_then(|holes| holes.end()).filter(|last| *last > end)
+        {
+            Standing::Erased(last - 1)
+        } else if there.retention != here.retention && is_later(&copy, ours)? {
+            Standing::Retained(there.retention)
+        } else {
+            Standing::Current
+        })
+    }
+}
+
+/// For a copy that can be done without.
+///
+/// # Errors
+/// All others of `read`.
+pub fn unless_damaged<T>(read: Result<Option<T>, LakeError>) -> Result<Option<T>, LakeError> {
+    read.or_else(|error| {
+        if matches!(error, LakeError::Damaged { .. } | LakeError::Foreign { .. }) { Ok(None) } else { Err(error) }
+    })
+}
+
+/// Whether `copy` was written after the document `own` of a data root. Either may have been put back from a backup.
+///
+/// # Errors
+/// When the versions of the data root cannot be listed.
+pub fn is_later(copy: &Current, own: &Current) -> Result<bool, LakeError> {
+    let (there, here) = (&copy.document, &own.document);
+    if here.has_ended_in(there) || there.has_ended_in(here) {
+        return Ok(here.has_ended_in(there));
+    }
+    // Versions are counted anew after a restore.
+    if there.owner != here.owner {
+        return Ok(there.owner.as_ref().map(|owner| &owner.at) >= here.owner.as_ref().map(|owner| &owner.at));
+    }
+    // Higher numbers do not tell: a data root has versions that the copy never gets.
+    let names = Path::new(&own.source).parent().map_or(Ok(Vec::new()), files::names)?;
+    let oldest = names.iter().filter_map(|name| files::version_number(name)).min();
+    Ok(copy.version.as_ref().is_some_and(|version| !names.contains(version)) && copy.number() > oldest)
+}
