@@ -31,6 +31,11 @@ impl Owner {
         }
     }
 
+    /// Whether it was on this machine, at the path `data_root`.
+    pub(super) fn was_at(&self, data_root: &Path) -> bool {
+        Path::new(&self.data_root) == data_root && self.host == host_name()
+    }
+
     /// Whether what `found` owns may be written by `ours`.
     pub(super) fn admits(found: Option<&Self>, ours: Option<&Self>) -> bool {
         found.is_none_or(|found| ours.is_some_and(|ours| ours.id == found.id))

@@ -47,6 +47,37 @@ class Anywhere:
             away = broker.root.rename(broker.home / "away")
             self.assertIn("t-v2 has 2 rows", command(broker, "restore", "t", "--published", f"file://{away}").stdout)
 
+    async def test_a_backup_from_before_a_restore_is_refused(self):
+        with self.served() as broker:
+            await backed_up(broker)
+            shutil.rmtree(broker.root)
+            self.done(broker, "restore", "t", "--published", f"file://{broker.home}/backup")
+            put_back(broker)
+            with self.assertRaisesRegex(AssertionError, OLDER):
+                broker.start()
+
+    async def test_a_backup_that_is_revived_brings_back_no_retention(self):
+        with self.served() as broker:
+            await broker.publish(0, 3)
+            broker.stop()
+            self.done(broker, "retain", "t", "--max-age", "1h")
+            self.done(broker, "retire", "t")
+            shutil.copytree(broker.root, broker.home / "backup")
+            self.done(broker, "retain", "t", "--max-age", "none")
+            put_back(broker)
+            self.done(broker, "revive", "t")
+            self.assertNotIn("retention", document(broker))
+
+    async def test_no_loss_is_accepted_over_an_erasure_that_a_backup_lacks(self):
+        with self.served() as broker:
+            await backed_up(broker)
+            broker.start()
+            self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": 1}}), 200)
+            broker.stop()
+            shutil.copy(broker.root / "journal.ends", broker.home / "backup")
+            put_back(broker)
+            self.refused(broker, "accept-loss")
+
     async def test_a_backup_takes_back_no_erasure_that_the_table_does_not_know_of_yet(self):
         with self.served() as broker:
             await backed_up(broker)
@@ -153,6 +184,20 @@ class OnDisk(Anywhere, Ended):
             copy.unlink()
             until((copy / "t.metadata/holes.json").exists, "the copy does not follow")
             self.assertEqual(json.loads((copy / "t.metadata.json").read_text())["retention"], 3600 * 10**6)
+
+    async def test_its_own_erasure_does_not_make_a_data_root_old_whose_table_was_damaged_at_the_start(self):
+        with self.served() as broker:
+            await broker.publish(0, 3)
+            broker.stop()
+            hint = self.tables / "t/t/metadata/version-hint.text"
+            intact = hint.read_text()
+            hint.write_text("99999-nothing")
+            broker.start()
+            self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": 1}}), 200)
+            until((self.copy() / "t.metadata/holes.json").exists, "the copy does not follow")
+            hint.write_text(intact)
+            await broker.publish(3, 1)
+            until(lambda: offsets_of(self.tables / "t/t") == [1, 3, 5], "nothing is published")
 
     async def test_a_copy_that_is_older_than_the_data_root_changes_no_retention(self):
         with self.served() as broker:

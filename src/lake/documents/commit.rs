@@ -260,7 +260,8 @@ impl Documents {
         let manifest = self.manifest(current).await?;
         home.complete(&current.document, manifest.as_deref()).await?;
         let Some((copy, there)) = self.copy_to_replace(&current.document).await? else { return Ok(()) };
-        if there.is_some_and(|there| there.document == current.document && there.version.is_some()) {
+        // By the name of its version a copy is known to be no later than the data root.
+        if there.is_some_and(|there| there.document == current.document && there.version == current.version) {
             copy.complete(&current.document, manifest.as_deref()).await?;
         } else if let Some(version) = &current.version {
             copy.write(version, &current.document, manifest.as_deref()).await?;

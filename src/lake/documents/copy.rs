@@ -26,7 +26,8 @@ pub enum Standing {
 }
 
 impl Documents {
-    /// The current document beside the tables of `document`. In a bucket it may be another stream's; on disk one that makes no sense is none.
+    /// The current document beside the tables of `document`. In a bucket it may be another stream's; on disk one that
+    /// makes no sense is none.
     ///
     /// # Errors
     /// When there is no way to the bucket, or a file cannot be read or makes no sense.
@@ -51,8 +52,8 @@ impl Documents {
         self.shelf_in(&copy)?.current(&self.stream).await
     }
 
-    /// Compares the document of the data root, whose next row gets the offset `end`, with its copy. Of one that makes no sense, or is of a data root that has restored
-    /// the stream, whoever writes there is told.
+    /// Compares the document of the data root, whose next row gets the offset `end`, with its copy. Of one that makes
+    /// no sense, or is of a data root that has restored the stream, whoever writes there is told.
     ///
     /// # Errors
     /// When the copy or the data root cannot be read.

@@ -130,6 +130,15 @@ pub enum LifeError {
         /// Where it should be.
         location: String,
     },
+    /// The data root lacks more than commits of its journal.
+    #[error(
+        "the documents beside the tables of stream {stream:?} are later than those here: this data root was put back from an older copy. \
+         Move it away, and `restore` the stream"
+    )]
+    Backup {
+        /// The stream.
+        stream: String,
+    },
     /// It could never be served here.
     #[error(
         "stream {stream:?} is declared over the control API with other columns or another order than its tables have; nothing was restored. \

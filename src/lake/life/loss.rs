@@ -8,7 +8,7 @@ use super::restore::{FENCE, last_stamp};
 use crate::journal::{Lost, Mended, StreamRecord};
 use crate::lake::DataFile;
 use crate::lake::catalog::SealedFile;
-use crate::lake::documents::Current;
+use crate::lake::documents::{Current, Standing};
 use crate::lake::store::local_uri;
 use crate::lake::table::Table;
 use crate::stream::holes::Hole;
@@ -44,7 +44,13 @@ pub(super) async fn mend(
     let from = record.end_offset.max(live.start_offset);
     let files = log.iter().flat_map(|log| &log.files).filter(|file| file.end > from);
     let files: Vec<DataFile> = files.map(|file| readable(file)).collect();
-    let mut known = grounds.documents(&record.name).holes(current).await?.unwrap_or_default();
+    let documents = grounds.documents(&record.name);
+    let mut known = documents.holes(current).await?.unwrap_or_default();
+    // The offsets that are left out would hide it from every later start.
+    let standing = documents.standing(current, known.end().unwrap_or(0).max(record.end_offset)).await?;
+    if matches!(standing, Standing::Replaced | Standing::Ended | Standing::Erased(_)) {
+        return Err(LifeError::Backup { stream: record.name.clone() });
+    }
     known.holes.retain(|hole| hole.marker.unwrap_or(hole.first) >= record.end_offset);
     known.erasures.retain(|erasure| erasure.marker >= record.end_offset);
     let told_end = known.holes.last().map_or(sealed_end, |last| last.end.max(sealed_end));

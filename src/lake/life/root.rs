@@ -156,7 +156,7 @@ impl Root {
         schema: &Schema,
         sort_by: Option<&[String]>,
     ) -> Result<Migrated, LifeError> {
-        self.add(stream)?;
+        self.add_to_change(stream)?;
         self.with(async |estate| migrate(estate, stream, schema, sort_by).await)
     }
 
@@ -182,7 +182,7 @@ impl Root {
     /// # Errors
     /// As there.
     pub fn retire(&mut self, stream: &str) -> Result<Retirement, LifeError> {
-        self.add(stream)?;
+        self.add_to_change(stream)?;
         let retirement = self.with(async |estate| retire(estate, stream).await)?;
         // The table has everything, and replays read it from there.
         self.lake.evict(stream)?;
@@ -194,7 +194,7 @@ impl Root {
     /// # Errors
     /// As there.
     pub fn revive(&mut self, stream: &str) -> Result<LiveLog, LifeError> {
-        self.add(stream)?;
+        self.add_to_change(stream)?;
         self.with(async |estate| revive(estate, stream).await)
     }
 
@@ -235,8 +235,7 @@ impl Root {
     /// # Errors
     /// As there.
     pub fn retain(&mut self, stream: &str, window_us: Option<i64>) -> Result<(), LifeError> {
-        self.add(stream)?;
-        self.lake.check_copy(stream)?;
+        self.add_to_change(stream)?;
         self.with(async |estate| retain(&estate.grounds.documents(stream), stream, window_us).await)
     }
 
@@ -364,6 +363,12 @@ impl Root {
         let settings = self.streams.get(stream).map_or(&self.others, |chosen| &chosen.moving);
         add(&self.lake, &record, &current.document.live_log, settings, false)?;
         Ok((record, current))
+    }
+
+    /// The same before its document is changed, which replaces the copy beside its tables.
+    fn add_to_change(&self, stream: &str) -> Result<(), LifeError> {
+        self.add(stream)?;
+        Ok(self.lake.check_copy(stream)?)
     }
 
     fn with<T>(&mut self, work: impl AsyncFnOnce(&mut Estate<'_>) -> Result<T, LifeError>) -> Result<T, LifeError> {

@@ -1,5 +1,5 @@
-//! Logs that a document does not know of. Tables in a data root have no copy of the documents beside them, and those of a backup may be from before a
-//! migration: the tables tell the rest.
+//! Logs that a document does not know of. Tables in a data root have no copy of the documents beside them,
+//! and those of a backup may be from before a migration: the tables tell the rest.
 
 use std::path::PathBuf;
 

@@ -120,6 +120,17 @@ pub enum MoverError {
         /// The table.
         location: String,
     },
+    /// The stream was restored into a data root in the place of this one.
+    #[error(
+        "the table {location} was restored at {at} into a data root that had the path of this one: this one was put back from an older \
+         copy. With the broker stopped, put that one back, or move this one away and `restore` the stream again"
+    )]
+    Restored {
+        /// The table.
+        location: String,
+        /// When, in ISO 8601.
+        at: String,
+    },
     /// The stream was deleted, another was made under its name, and the data root knows of neither.
     #[error(
         "the place of the table {location} is that of another stream of the same name: this data root was put back from an older copy, \
@@ -212,7 +223,7 @@ pub enum MoverError {
 impl MoverError {
     /// Whether it says that the data root is of an earlier time than the table.
     pub(super) fn is_of_older_copy(&self) -> bool {
-        matches!(self, Self::Behind { .. } | Self::Ended { .. } | Self::Replaced { .. })
+        matches!(self, Self::Behind { .. } | Self::Ended { .. } | Self::Replaced { .. } | Self::Restored { .. })
     }
 
     /// What went wrong with the stream's documents, or with what they say.

@@ -92,21 +92,27 @@ pub(super) fn check_table(shared: &Shared, stream: &Moved, table: &Table) -> Res
 }
 
 /// The same of whatever is at the place of the table, unless that has been compared; and no later stream of the name has the place. A
-/// table that is somebody else's by now is for publishing to tell of.
+/// table that is somebody else's by now is for publishing to tell of, unless that one was made in the place of this data root.
 pub(super) async fn compare(shared: &Shared, stream: &Moved, table: Option<&Table>) -> Result<(), MoverError> {
-    if stream.is_compared() || table.is_some_and(|table| table.check_owner(stream.owner.as_ref()).is_err()) {
+    if stream.is_compared() {
         return Ok(());
     }
-    table.map_or(Ok(()), |table| check_table(shared, stream, table))?;
-    if stream.has_copy {
-        compare_documents(shared, stream).await?;
+    if let Some(Err(TableError::Owned { location, owner })) =
+        table.map(|table| table.check_owner(stream.owner.as_ref()))
+    {
+        return if owner.was_at(&shared.root) { Err(MoverError::Restored { location, at: owner.at }) } else { Ok(()) };
     }
+    table.map_or(Ok(()), |table| check_table(shared, stream, table))?;
+    compare_documents(shared, stream).await?;
     stream.note_compared();
     Ok(())
 }
 
 /// The table alone does not tell everything: retention may have deleted it since, or have been changed, and an erasure comes to it late.
 async fn compare_documents(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {
+    if stream.is_copy_compared.load(Relaxed) {
+        return Ok(());
+    }
     let (documents, location) = (shared.grounds().documents(&stream.name), stream.location.clone());
     let Ok(Some(current)) = documents.current().await else { return Ok(()) };
     let end = stream.undisputed_end();
@@ -116,9 +122,9 @@ async fn compare_documents(shared: &Shared, stream: &Moved) -> Result<(), MoverE
         standing => standing.map_err(MoverError::documents)?,
     };
     match standing {
-        Standing::Erased(issued) => Err(MoverError::Behind { location, issued, end }),
-        Standing::Replaced => Err(MoverError::Replaced { location }),
-        Standing::Ended => Err(MoverError::Ended { location }),
+        Standing::Erased(issued) => return Err(MoverError::Behind { location, issued, end }),
+        Standing::Replaced => return Err(MoverError::Replaced { location }),
+        Standing::Ended => return Err(MoverError::Ended { location }),
         // In the data root that wrote it, it is a change that failed, and is taken back.
         Standing::Retained(window_us) if stream.may_be_copied => {
             documents.take_retention(window_us).await.map_err(MoverError::documents)?;
@@ -129,14 +135,28 @@ async fn compare_documents(shared: &Shared, stream: &Moved) -> Result<(), MoverE
                 is_us,
                 "its retention was changed since this data root was copied; the change holds"
             );
-            Ok(())
         }
-        Standing::Retained(_) | Standing::Current => Ok(()),
+        Standing::Retained(_) | Standing::Current => {}
     }
+    stream.is_copy_compared.store(true, Relaxed);
+    Ok(())
 }
 
 async fn look_and_compare(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {
-    compare(shared, stream, Table::look(&shared.store, &stream.location).await?.as_ref()).await
+    let error = match Table::look(&shared.store, &stream.location).await {
+        Ok(table) => return compare(shared, stream, table.as_ref()).await,
+        Err(error) => error,
+    };
+    // The documents beside a damaged table tell what they can.
+    let is_in_reach = if stream.is_local() {
+        shared.store.check_there(&stream.location).is_ok()
+    } else {
+        !matches!(error, TableError::Store(_))
+    };
+    if is_in_reach {
+        compare_documents(shared, stream).await?;
+    }
+    Err(error.into())
 }
 
 /// The same before the copy gets documents of this data root. A table that is damaged, or a disk that is away, is for publishing to tell of.

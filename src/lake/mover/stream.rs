@@ -90,6 +90,8 @@ pub(super) struct Moved {
     pub erased: tokio::sync::Notify,
     /// Whether its documents have a copy beside its tables.
     pub has_copy: bool,
+    /// Whether that copy was found not to be later. It has what this process writes from then on.
+    pub is_copy_compared: AtomicBool,
     /// Whether the data root may be another one than that which wrote the stream last.
     pub may_be_copied: bool,
     /// Whether the copy may lack documents that the data root has, and a crash may have left something there.
@@ -164,6 +166,7 @@ impl Moved {
             cleared: Mutex::default(),
             erased: tokio::sync::Notify::new(),
             has_copy,
+            is_copy_compared: AtomicBool::new(!has_copy),
             may_be_copied: crate::journal::may_be_copied(root, record),
             documents_due: Due::new(has_copy),
             holes_published: tokio::sync::Mutex::new(i64::MIN),
