@@ -47,11 +47,15 @@ class Anywhere:
             away = broker.root.rename(broker.home / "away")
             self.assertIn("t-v2 has 2 rows", command(broker, "restore", "t", "--published", f"file://{away}").stdout)
 
-    async def test_a_backup_from_before_a_restore_is_refused(self):
+    async def test_a_backup_from_before_a_restore_is_refused_and_the_original_is_not(self):
         with self.served() as broker:
             await backed_up(broker)
+            original = broker.root.rename(broker.home / "original")
+            self.done(broker, "restore", "t", "--published", f"file://{original}")
             shutil.rmtree(broker.root)
-            self.done(broker, "restore", "t", "--published", f"file://{broker.home}/backup")
+            original.rename(broker.root)
+            broker.start()
+            broker.kill()
             put_back(broker)
             with self.assertRaisesRegex(AssertionError, OLDER):
                 broker.start()

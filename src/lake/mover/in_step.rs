@@ -92,7 +92,7 @@ pub(super) fn check_table(shared: &Shared, stream: &Moved, table: &Table) -> Res
 }
 
 /// The same of whatever is at the place of the table, unless that has been compared; and no later stream of the name has the place. A
-/// table that is somebody else's by now is for publishing to tell of, unless that one was made in the place of this data root.
+/// table that is somebody else's by now is for publishing to tell of, unless this data root is a copy in the place of that one.
 pub(super) async fn compare(shared: &Shared, stream: &Moved, table: Option<&Table>) -> Result<(), MoverError> {
     if stream.is_compared() {
         return Ok(());
@@ -100,7 +100,8 @@ pub(super) async fn compare(shared: &Shared, stream: &Moved, table: Option<&Tabl
     if let Some(Err(TableError::Owned { location, owner })) =
         table.map(|table| table.check_owner(stream.owner.as_ref()))
     {
-        return if owner.was_at(&shared.root) { Err(MoverError::Restored { location, at: owner.at }) } else { Ok(()) };
+        let is_backup = stream.may_be_copied && owner.was_at(&shared.root);
+        return if is_backup { Err(MoverError::Restored { location, at: owner.at }) } else { Ok(()) };
     }
     table.map_or(Ok(()), |table| check_table(shared, stream, table))?;
     compare_documents(shared, stream).await?;
