@@ -55,6 +55,12 @@ impl Host {
         }
     }
 
+    /// Whether the data root is on no disk.
+    #[must_use]
+    pub fn has_data_in_memory(&self) -> bool {
+        matches!(self.filesystem.split(' ').nth(2), Some("tmpfs" | "ramfs"))
+    }
+
     /// Processor and kernel, for a sentence.
     #[must_use]
     pub fn in_short(&self) -> String {
@@ -68,7 +74,9 @@ fn read(path: &str) -> String {
 
 /// The mount that holds `path`: the longest mount point that is a prefix of it.
 fn filesystem(path: &std::path::Path) -> String {
-    let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    // It may be still to be made.
+    let path = std::path::absolute(path).unwrap_or_default();
+    let path = path.ancestors().find_map(|place| place.canonicalize().ok()).unwrap_or_default();
     let mounts = read("/proc/self/mounts");
     let of = |line: &str| {
         let words: Vec<&str> = line.split_ascii_whitespace().take(4).collect();
@@ -87,5 +95,12 @@ mod tests {
         let host = Host::look(std::path::Path::new("."));
         assert!(host.cores >= 1 && host.memory_gib > 0.1);
         assert!(!host.kernel.is_empty() && !host.filesystem.is_empty());
+    }
+
+    #[test]
+    fn data_in_memory_is_known_before_its_folder_is_made() {
+        let look = |path: &str| Host::look(std::path::Path::new(path));
+        assert_eq!(look("not/made").filesystem, look(".").filesystem);
+        assert!(look("/dev/shm/not/made").has_data_in_memory() && !look("/proc").has_data_in_memory());
     }
 }

@@ -87,7 +87,7 @@ pub enum RowError {
 pub struct RowWriter {
     parts: Vec<(Vec<u8>, Column)>,
     close: Vec<u8>,
-    stamp_key: String,
+    stamps: NumberReader,
     columns: Vec<Column>,
 }
 
@@ -117,8 +117,7 @@ impl RowWriter {
             }
         }
         text.push(b'}');
-        let stamp_key = format!("\"{}\":", stamp.name());
-        Ok(Self { parts, close: text, stamp_key, columns: columns.to_vec() })
+        Ok(Self { parts, close: text, stamps: NumberReader::of(stamp.name()), columns: columns.to_vec() })
     }
 
     /// Appends the row with number `index`, due at `stamp_ns`.
@@ -166,8 +165,8 @@ impl RowWriter {
 
     /// A reader of the stamps that this writer writes.
     #[must_use]
-    pub fn stamps(&self) -> StampReader {
-        StampReader { finder: Finder::new(self.stamp_key.as_bytes()).into_owned() }
+    pub fn stamps(&self) -> NumberReader {
+        self.stamps.clone()
     }
 }
 
@@ -202,14 +201,20 @@ fn push_price(out: &mut Vec<u8>, index: u64, digits: &mut itoa::Buffer) {
     out.extend_from_slice(digits.format(tail).as_bytes());
 }
 
-/// Finds the stamp in any message that holds a row's text.
+/// Finds the whole number of one column in any message that holds a row's text.
 #[derive(Debug, Clone)]
-pub struct StampReader {
+pub struct NumberReader {
     finder: Finder<'static>,
 }
 
-impl StampReader {
-    /// The stamp in `message`, in nanoseconds; `None` if there is none.
+impl NumberReader {
+    /// A reader of the column with this name.
+    #[must_use]
+    pub fn of(column: &str) -> Self {
+        Self { finder: Finder::new(&format!("\"{column}\":")).into_owned() }
+    }
+
+    /// The number in `message`; `None` if there is none.
     #[must_use]
     pub fn read(&self, message: &[u8]) -> Option<u64> {
         let at = self.finder.find(message)? + self.finder.needle().len();

@@ -89,6 +89,11 @@ pub fn run(mut scenario: Scenario, request: &RunRequest) -> Result<(PathBuf, boo
                 match measure_near(&bench, case, peer, request.nearness) {
                     Ok(mut outcome) => {
                         outcome.repeat = repeat;
+                        if case.needs_peer() && scenario.stream.durable && host.has_data_in_memory() {
+                            outcome
+                                .problems
+                                .push("its data was in memory, where a sync does nothing; see --data".into());
+                        }
                         failed |= !outcome.problems.is_empty();
                         tell(&outcome);
                         outcomes.push(outcome);

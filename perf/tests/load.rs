@@ -135,15 +135,19 @@ fn replays_windows_and_row_limits() {
 }
 
 #[test]
-fn a_stalled_subscriber_is_not_read_any_more() {
-    let mut load = load(toy::start(Fault::None), false);
-    subscribe(&mut load, 3, None);
-    publisher(&mut load, None);
-    assert!(load.stall_one(0).unwrap());
-    publish(&mut load, 20, 1);
-    assert_eq!((load.groups[0].open, load.groups[0].messages), (2, 40));
-    load.close_stalled();
-    assert_eq!(load.drops(), (0, None));
+fn a_stalled_subscriber_learns_what_has_become_of_it_when_it_reads_again() {
+    for (fault, dropped) in [(Fault::None, 0), (Fault::DropAfter(20), 1)] {
+        let mut load = load(toy::start(fault), false);
+        let (_nobody, stalled) = (subscribe(&mut load, 0, None), subscribe(&mut load, 1, None));
+        publisher(&mut load, None);
+        load.set_stalled(stalled, true).unwrap();
+        publish(&mut load, 20, 1);
+        assert_eq!((load.groups[stalled].messages, load.drops().0), (0, 0));
+        load.set_stalled(stalled, false).unwrap();
+        let is_over = |load: &Load| if dropped > 0 { load.is_broken() } else { load.groups[stalled].messages == 20 };
+        assert!(load.run_until(after(10.0), is_over).unwrap());
+        assert_eq!((load.drops().0, load.groups[stalled].faults), (dropped, 0));
+    }
 }
 
 #[test]
@@ -151,7 +155,7 @@ fn knocking_counts_connections_that_were_greeted() {
     let mut load = load(toy::start(Fault::None), false);
     let ask = Ask::Subscribe { stream: "trades".into(), offset: None, filter: None };
     assert!(load.knock(&ask, 0.2).unwrap() > 10);
-    assert_eq!(load.groups.len(), 0);
+    assert_eq!((load.groups.len(), load.failures().len()), (0, 0));
 }
 
 #[test]

@@ -270,7 +270,7 @@ pub(super) fn note_problems(load: &Load, problems: &mut Vec<String>) {
     }
     let faults: u64 = load.groups.iter().map(|group| group.faults).sum();
     if let Some(first) = load.groups.iter().find_map(|group| group.first_fault.as_ref()) {
-        problems.push(format!("{faults} reads with offsets out of order; the first: {first}"));
+        problems.push(format!("{faults} reads had wrong messages; the first: {first}"));
     }
     let publishing = &load.publishing;
     if let Some(first) = &publishing.first_refusal {

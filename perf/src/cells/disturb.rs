@@ -1,7 +1,7 @@
 //! A fan-out that is quiet, then disturbed: one subscriber stops reading, another connection replays the log, others read
 //! over HTTP and change streams.
 
-use super::bench::{Bench, CellError, OPEN_S, note_if_ended, open_subscribers};
+use super::bench::{Bench, CellError, OPEN_S, note_if_ended, note_problems, open_subscribers};
 use super::pairs::Pairs;
 use super::replay::{from_the_start, store};
 use crate::clock;
@@ -61,14 +61,15 @@ pub(super) fn measure(bench: &Bench<'_>, case: &Disturb, peer: &str) -> Result<O
     let mut windows = Windows::new(bench, case, &server, &mut load);
     let mut replays = Replays { rows: case.stored_rows, ..Replays::default() };
     let mut http = Http::default();
+    let mut replayed = 0;
     for _ in 0..case.pairs {
         if case.stall {
             // The same as before a disturbed window: what the server still has to do with these rows disturbs too.
             flood(&mut load, case.subscribers, schedule_of)?;
         }
         let before = windows.measure(&mut load, None)?;
+        let stalled = case.stall.then(|| Stalled::begin(&mut load)).transpose()?;
         if case.stall {
-            stall(&mut load)?;
             flood(&mut load, case.subscribers, schedule_of)?;
         }
         http.start(bench, case, &server, &mut load)?;
@@ -78,8 +79,9 @@ pub(super) fn measure(bench: &Bench<'_>, case: &Disturb, peer: &str) -> Result<O
             clear.push(before, meanwhile);
         }
         http.stop(&mut load);
+        replayed += load.groups[REPLAYING].messages_in_window;
         replays.end(&mut load)?;
-        load.close_stalled();
+        stalled.map_or(Ok(()), |stalled| stalled.end(&mut load))?;
     }
     load.publishing.pace = Pace::Stopped;
 
@@ -90,7 +92,16 @@ pub(super) fn measure(bench: &Bench<'_>, case: &Disturb, peer: &str) -> Result<O
     outcome.set("memory_mib", Memory::mib(server.memory().resident_bytes));
     http.report(&mut outcome);
     outcome.set("replay_s", median(replays.seconds).unwrap_or(f64::NAN));
-    let wanted = case.rate * bench.seconds(case.window_s) * f64::from(case.pairs) * case.subscribers as f64;
+    let seconds = bench.seconds(case.window_s) * f64::from(case.pairs);
+    if case.replay {
+        let rows_per_s = replayed as f64 / seconds;
+        outcome.set("replayed_rows_per_s", rows_per_s);
+        // One that is not served disturbs nobody.
+        if rows_per_s <= case.rate {
+            outcome.problems.push(format!("replays got {rows_per_s:.0} rows a second, and would never catch up"));
+        }
+    }
+    let wanted = case.rate * seconds * case.subscribers as f64;
     for (name, recorder) in KINDS.iter().zip(&sums) {
         let late = 1.0 - recorder.count() as f64 / wanted;
         // They are the tail that is judged. The edges of a window may cost it one row.
@@ -98,12 +109,7 @@ pub(super) fn measure(bench: &Bench<'_>, case: &Disturb, peer: &str) -> Result<O
             outcome.problems.push(format!("{:.1} % of the {name} messages were over {GAP_S} s late", late * 100.0));
         }
     }
-    let live = &load.groups[LIVE];
-    if live.dropped > 0 {
-        let why = live.first_drop.clone().unwrap_or_default();
-        outcome.problems.push(format!("{} live subscribers were dropped; the first: {why}", live.dropped));
-    }
-    outcome.problems.extend(live.first_fault.clone());
+    note_problems(&load, &mut outcome.problems);
     note_if_ended(&mut server, &mut outcome);
     Ok(outcome)
 }
@@ -235,12 +241,33 @@ fn flood(
     Ok(())
 }
 
-/// Lets one subscriber stop reading.
-fn stall(load: &mut Load) -> Result<(), CellError> {
-    let ask = Ask::Subscribe { stream: STREAM.to_owned(), offset: None, filter: None };
-    load.open([Plan { ask, purpose: Purpose::Subscribe(STALLED) }], OPEN_S)?;
-    load.stall_one(STALLED)?;
-    Ok(())
+/// A subscriber that does not read.
+struct Stalled {
+    /// Messages of its group, and rows that were published, when it stopped.
+    messages: u64,
+    rows: u64,
+}
+
+impl Stalled {
+    fn begin(load: &mut Load) -> Result<Self, CellError> {
+        let messages = load.groups[STALLED].messages;
+        let ask = Ask::Subscribe { stream: STREAM.to_owned(), offset: None, filter: None };
+        load.open([Plan { ask, purpose: Purpose::Subscribe(STALLED) }], OPEN_S)?;
+        load.set_stalled(STALLED, true)?;
+        Ok(Self { messages, rows: load.publishing.next_index })
+    }
+
+    /// Has it read what it has missed, which shows that the server has kept it: a close would wait behind what its socket holds.
+    fn end(self, load: &mut Load) -> Result<(), CellError> {
+        let wanted = self.messages + load.publishing.acked_rows.saturating_sub(self.rows);
+        load.set_stalled(STALLED, false)?;
+        let is_over = |load: &Load| load.groups[STALLED].messages >= wanted || load.groups[STALLED].open == 0;
+        if !load.run_until(clock::now_ns() + clock::seconds_ns(PATIENCE_S), is_over)? {
+            return Err(CellError::Failed(format!("a stalled subscriber did not get its rows within {PATIENCE_S} s")));
+        }
+        load.close_group(STALLED);
+        Ok(())
+    }
 }
 
 /// What the clients over HTTP did in all disturbed windows.

@@ -3,9 +3,9 @@
 use super::bench::{Bench, CellError, OPEN_S, note_if_ended, note_problems, open_subscribers};
 use super::window::{Observed, observe};
 use crate::clock;
-use crate::load::{Group, Load, Order, Pace, Plan, Purpose};
+use crate::load::{Group, Load, Order, Pace, Plan, Predicate, Purpose};
 use crate::results::Outcome;
-use crate::row::Column;
+use crate::row::{Column, NumberReader};
 use crate::scenario::{Fanout, Filter, STREAM};
 use crate::schedule::Schedule;
 use crate::server::{Memory, Server, Usage};
@@ -170,10 +170,17 @@ impl Measured {
 
 /// Opens subscribers whose predicates go round.
 fn open_filtered(load: &mut Load, case: &Fanout, filter: &Filter) -> Result<(), CellError> {
-    load.groups.push(Group::new(case.sample_every, Order::Rising));
+    let distinct = filter.distinct().min(case.subscribers as u64);
+    let predicate = |number| {
+        let (column, values) = filter.of_subscriber(number);
+        Predicate { column: NumberReader::of(column), values }
+    };
+    let mut group = Group::new(case.sample_every, Order::Rising);
+    group.predicates = (0..distinct).map(predicate).collect();
+    load.groups.push(group);
     let plan = |number: usize| Plan {
         ask: Ask::Subscribe { stream: STREAM.to_owned(), offset: None, filter: Some(filter.json(number as u64)) },
-        purpose: Purpose::Subscribe(0),
+        purpose: Purpose::Filter { group: 0, predicate: number % distinct as usize },
     };
     Ok(load.open((0..case.subscribers).map(plan), OPEN_S)?)
 }

@@ -59,6 +59,9 @@ pub(super) fn measure(bench: &Bench<'_>, case: &Idle, peer: &str) -> Result<Outc
     let begin = clock::now_ns();
     let knocks = load.knock(&ask, seconds)?;
     let took = (clock::now_ns() - begin) as f64 / 1e9;
+    if let failures @ [first, ..] = load.failures() {
+        outcome.problems.push(format!("{} connections did not open; the first: {first}", failures.len()));
+    }
     outcome.set("connects_per_s", knocks as f64 / seconds);
     outcome.set("cpu_us_per_connect", server.usage().since(usage).process_ns as f64 / 1e3 / knocks as f64);
     outcome.set("connect_generator_busy_pct", (1.0 - load.idle_ns as f64 / 1e9 / took) * 100.0);

@@ -171,9 +171,10 @@ fn climb(
     if delivered + slack < offered * KEPT_UP {
         why.push(format!("{delivered:.0} deliveries/s of {offered:.0}"));
     }
-    let group = &load.groups[0];
-    if group.faults > 0 {
-        outcome.problems.extend(group.first_fault.clone());
+    // Too much load explains none of these. But the last rows of a step that failed may come to the subscribers of the next.
+    let has_surplus = measured.surplus > 0 && outcome.steps.last().is_none_or(|before| before.sustained);
+    if group.faults > 0 || load.publishing.refused > 0 || has_surplus {
+        outcome.problems.push(format!("at {offered:.0} deliveries/s: {}", why.join("; ")));
     }
     let step = Step {
         offered_per_s: offered,

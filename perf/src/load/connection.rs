@@ -19,6 +19,8 @@ pub struct Plan {
 pub enum Purpose {
     /// A subscriber that is counted in this group.
     Subscribe(usize),
+    /// The same, which is to get only the rows of one of that group's predicates.
+    Filter { group: usize, predicate: usize },
     /// A publisher.
     Publish,
     /// Nothing: it is closed at once, and another takes its place while there is time.
@@ -38,8 +40,8 @@ pub(super) enum Phase {
     },
     Subscriber(Reader),
     Publisher(usize),
-    /// Open and never read again.
-    Stalled,
+    /// Between two of the others.
+    Changing,
 }
 
 /// A subscriber's own numbers.
@@ -48,6 +50,8 @@ pub(super) struct Reader {
     pub group: usize,
     /// Offset the next message must have, or be above, once known.
     pub next_offset: Option<u64>,
+    /// Which of its group's predicates it has.
+    pub predicate: Option<usize>,
 }
 
 pub(super) struct Connection {
@@ -58,6 +62,13 @@ pub(super) struct Connection {
     pub channel: Option<Box<Channel>>,
     /// The start of a message that was cut off.
     pub carry: Vec<u8>,
+}
+
+impl Connection {
+    /// Whether it is a subscriber of `group`.
+    pub fn is_in(&self, group: usize) -> bool {
+        matches!(&self.phase, Phase::Subscriber(reader) if reader.group == group)
+    }
 }
 
 /// Bytes that wait for room in a socket.

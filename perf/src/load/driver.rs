@@ -19,7 +19,7 @@ use crate::net::buffer::{self, ReadBuffer};
 use crate::net::poll::{Interest, Poll};
 use crate::net::socket;
 use crate::net::tls::{Channel, Handshake};
-use crate::row::{RowWriter, StampReader};
+use crate::row::{NumberReader, RowWriter};
 use crate::wire::{Ask, Opened, Opening, Wire, WireError};
 
 /// How a load runs.
@@ -53,7 +53,7 @@ pub struct Load {
     tls: Option<Arc<ClientConfig>>,
     /// Clients of another kind that share the thread.
     beside: Option<Beside>,
-    stamps: StampReader,
+    stamps: NumberReader,
     poll: Poll,
     buffer: ReadBuffer,
     slots: Vec<Option<Connection>>,
@@ -162,6 +162,12 @@ impl Load {
         }
     }
 
+    /// Why connections did not open since the last [`Load::open`] or [`Load::knock`] began.
+    #[must_use]
+    pub fn failures(&self) -> &[String] {
+        &self.failures
+    }
+
     /// Begins a measured window for every group and the publishers.
     pub fn open_window(&mut self, window: Range<u64>) {
         for group in &mut self.groups {
@@ -184,21 +190,18 @@ impl Load {
         Ok(())
     }
 
-    /// Stops reading the last opened subscriber of `group` for good.
+    /// Stops reading the subscribers of `group`, or goes on with it.
     ///
     /// # Errors
     /// When the event loop fails.
-    pub fn stall_one(&mut self, group: usize) -> Result<bool, LoadError> {
-        let found = self.slots.iter_mut().enumerate().rev().find_map(|(slot, connection)| {
-            let connection = connection.as_mut()?;
-            let Phase::Subscriber(reader) = connection.phase else { return None };
-            (reader.group == group).then_some((slot, connection))
-        });
-        let Some((slot, connection)) = found else { return Ok(false) };
-        connection.phase = Phase::Stalled;
-        self.poll.change(connection.socket.as_raw_fd(), slot as u64, Interest::NONE)?;
-        self.groups[group].open -= 1;
-        Ok(true)
+    pub fn set_stalled(&mut self, group: usize, is_stalled: bool) -> Result<(), LoadError> {
+        let interest = if is_stalled { Interest::NONE } else { Interest::READ };
+        for (slot, connection) in self.slots.iter().enumerate() {
+            if let Some(connection) = connection.as_ref().filter(|connection| connection.is_in(group)) {
+                self.poll.change(connection.socket.as_raw_fd(), slot as u64, interest)?;
+            }
+        }
+        Ok(())
     }
 
     /// Starts to open a connection without waiting for it.
@@ -211,20 +214,10 @@ impl Load {
         self.settings.parallel = parallel.max(1);
     }
 
-    /// Closes the connections that were stalled.
-    pub fn close_stalled(&mut self) {
-        for slot in 0..self.slots.len() {
-            if self.slots[slot].as_ref().is_some_and(|connection| matches!(connection.phase, Phase::Stalled)) {
-                self.remove(slot);
-            }
-        }
-    }
-
     /// Closes every subscriber of `group`.
     pub fn close_group(&mut self, group: usize) {
         for slot in 0..self.slots.len() {
-            let member = |connection: &Connection| matches!(&connection.phase, Phase::Subscriber(reader) if reader.group == group);
-            if self.slots[slot].as_ref().is_some_and(member) {
+            if self.slots[slot].as_ref().is_some_and(|connection| connection.is_in(group)) {
                 self.remove(slot);
                 self.groups[group].open -= 1;
             }
@@ -335,7 +328,7 @@ impl Load {
         let result = match self.slots.get(slot).and_then(Option::as_ref).map(|connection| &connection.phase) {
             None => Ok(()),
             Some(Phase::Connecting(_)) => self.connected(slot),
-            Some(Phase::Stalled) => Err(WireError::Ended),
+            Some(Phase::Changing) => Err(WireError::Ended),
             Some(&Phase::Publisher(member)) if writable => {
                 self.flush(member)?;
                 if readable { self.receive(slot) } else { Ok(()) }
@@ -359,7 +352,7 @@ impl Load {
     /// Begins with what a connection that stands is for.
     fn begin(&mut self, slot: usize) -> Result<(), WireError> {
         let Some(connection) = &mut self.slots[slot] else { return Ok(()) };
-        let Phase::Connecting(plan) = std::mem::replace(&mut connection.phase, Phase::Stalled) else { return Ok(()) };
+        let Phase::Connecting(plan) = std::mem::replace(&mut connection.phase, Phase::Changing) else { return Ok(()) };
         match &self.tls {
             None => {
                 connection.phase = Phase::Opening { plan, step: 0 };
@@ -383,7 +376,7 @@ impl Load {
         if !done {
             return Ok(());
         }
-        if let Phase::Securing { plan, handshake } = std::mem::replace(&mut connection.phase, Phase::Stalled) {
+        if let Phase::Securing { plan, handshake } = std::mem::replace(&mut connection.phase, Phase::Changing) {
             connection.channel = Some(Box::new(handshake.finish()?));
             connection.phase = Phase::Opening { plan, step: 0 };
         }
@@ -432,9 +425,11 @@ impl Load {
             done = Some(plan.ask.clone());
             self.opening -= 1;
             match plan.purpose {
-                Purpose::Subscribe(group) => {
+                Purpose::Subscribe(group) | Purpose::Filter { group, .. } => {
                     self.groups[group].open += 1;
-                    connection.phase = Phase::Subscriber(Reader { group, next_offset: next.first_offset });
+                    let predicate =
+                        if let Purpose::Filter { predicate, .. } = plan.purpose { Some(predicate) } else { None };
+                    connection.phase = Phase::Subscriber(Reader { group, next_offset: next.first_offset, predicate });
                 }
                 Purpose::Publish => {
                     let seq = exactly_once_seq(&plan.ask, &next);
@@ -527,7 +522,7 @@ impl Load {
                 self.publishing.dropped += 1;
                 self.publishing.first_drop.get_or_insert_with(|| error.to_string());
             }
-            Phase::Stalled => {}
+            Phase::Changing => {}
         }
         self.remove(slot);
     }

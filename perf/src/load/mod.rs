@@ -13,4 +13,4 @@ pub use connection::{Plan, Purpose};
 pub use driver::{Load, LoadError, LoadSettings};
 pub use publisher::{Pace, Publishing};
 pub use script::{Next, Script};
-pub use subscriber::{Group, Order};
+pub use subscriber::{Group, Order, Predicate};

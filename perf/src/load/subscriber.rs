@@ -4,8 +4,11 @@ use std::ops::Range;
 
 use super::connection::Reader;
 use crate::record::Recorder;
-use crate::row::StampReader;
+use crate::row::NumberReader;
 use crate::wire::{Sink, Wire, WireError};
+
+/// Bytes of a wrong message that are quoted.
+const SHOWN_BYTES: usize = 200;
 
 /// What offsets of one connection must do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -16,10 +19,19 @@ pub enum Order {
     Rising,
 }
 
+/// The rows that a subscriber has asked for: those with one of these values in a column.
+#[derive(Debug)]
+pub struct Predicate {
+    pub column: NumberReader,
+    pub values: Vec<u64>,
+}
+
 /// Subscribers that are counted together, and what they saw.
 #[derive(Debug)]
 pub struct Group {
     pub order: Order,
+    /// Those of its members that have one. The first message of every read is held against it.
+    pub predicates: Vec<Predicate>,
     /// Latency of every n-th message: an unbiased sample.
     pub latency: Recorder,
     /// Latency of the first message of every read, the oldest in it: holds the true maximum.
@@ -37,7 +49,7 @@ pub struct Group {
     /// Connections that the server ended, and why the first one was.
     pub dropped: usize,
     pub first_drop: Option<String>,
-    /// Reads whose offsets broke the order, and how the first one did.
+    /// Reads whose offsets broke the order, or that had something else than a row that was asked for; and what the first one had.
     pub faults: u64,
     pub first_fault: Option<String>,
     /// When the last message came.
@@ -55,6 +67,7 @@ impl Group {
     pub fn new(every: u64, order: Order) -> Self {
         Self {
             order,
+            predicates: Vec::new(),
             latency: Recorder::default(),
             oldest: Recorder::default(),
             every: every.max(1),
@@ -90,7 +103,7 @@ impl Group {
         reader: &mut Reader,
         bytes: &[u8],
         now_ns: u64,
-        stamps: &StampReader,
+        stamps: &NumberReader,
         answer: &mut Vec<u8>,
     ) -> Result<usize, WireError> {
         let latency = &mut self.latency;
@@ -111,10 +124,9 @@ impl Group {
             self.bytes_in_window += found.used as u64;
             self.reads_in_window += 1;
         }
-        if self.every > 1
-            && let Some(stamp) = stamps.read(found.first)
-        {
-            self.oldest.record(stamp, now_ns);
+        // A wire that counts some messages without looking into them names none.
+        if !found.first.is_empty() {
+            self.check_first(reader, found.first, stamps, now_ns);
         }
         if let (Some(first), Some(last)) = (wire.offset(found.first), wire.offset(found.last)) {
             self.check_order(reader, first, last, found.messages);
@@ -130,6 +142,26 @@ impl Group {
         self.latency.quantile_us(1.0).max(self.oldest.quantile_us(1.0))
     }
 
+    fn check_first(&mut self, reader: &Reader, message: &[u8], stamps: &NumberReader, now_ns: u64) {
+        let shown = || String::from_utf8_lossy(&message[..message.len().min(SHOWN_BYTES)]);
+        let Some(stamp) = stamps.read(message) else {
+            return self.fault(|| format!("a message that is no row of this load: {}", shown()));
+        };
+        if self.every > 1 {
+            self.oldest.record(stamp, now_ns);
+        }
+        if let Some(Predicate { column, values }) = reader.predicate.map(|number| &self.predicates[number])
+            && !column.read(message).is_some_and(|value| values.contains(&value))
+        {
+            self.fault(|| format!("a row that its subscriber's filter does not let through: {}", shown()));
+        }
+    }
+
+    fn fault(&mut self, what: impl FnOnce() -> String) {
+        self.faults += 1;
+        self.first_fault.get_or_insert_with(what);
+    }
+
     fn check_order(&mut self, reader: &mut Reader, first: u64, last: u64, messages: u64) {
         let expected = reader.next_offset;
         let sound = match self.order {
@@ -138,10 +170,7 @@ impl Group {
         };
         reader.next_offset = Some(last.wrapping_add(1));
         if !sound {
-            self.faults += 1;
-            self.first_fault.get_or_insert_with(|| {
-                format!("{messages} messages from offset {first} to {last}, expected from {expected:?}")
-            });
+            self.fault(|| format!("{messages} messages from offset {first} to {last}, expected from {expected:?}"));
         }
     }
 }
@@ -174,7 +203,7 @@ mod tests {
     #[test]
     fn counts_and_times_messages_of_the_window() {
         let mut group = Group::new(2, Order::Dense);
-        let mut reader = Reader { group: 0, next_offset: Some(1) };
+        let mut reader = Reader { group: 0, next_offset: Some(1), predicate: None };
         group.open_window(100..200);
         let bytes = frames(&[1, 2, 3], 150);
         assert_eq!(take(&mut group, &mut reader, &bytes, 190), bytes.len());
@@ -185,6 +214,25 @@ mod tests {
         assert_eq!(group.oldest.count(), 2, "the first of each read that was due in the window");
         assert!((group.max_us() - 0.1).abs() < 0.001);
         assert_eq!(group.faults, 0);
+    }
+
+    #[test]
+    fn rows_without_a_stamp_or_of_another_filter_are_faults() {
+        for (row, told) in [
+            (r#"{"event_ts":1,"c":4}"#, None),
+            (r#"{"event_ts":1,"c":41}"#, Some("does not let through")),
+            (r#"{"event_ts":1}"#, Some("does not let through")),
+            (r#"{"c":4}"#, Some("no row of this load")),
+        ] {
+            let mut group = Group::new(1_000, Order::Rising);
+            group.predicates =
+                [1, 3].map(|c| Predicate { column: NumberReader::of("c"), values: vec![c, c + 1] }).into();
+            let text = format!("[1,1,{row}]");
+            let mut reader = Reader { group: 0, next_offset: None, predicate: Some(1) };
+            take(&mut group, &mut reader, &[&[0x81, text.len() as u8], text.as_bytes()].concat(), 1);
+            assert_eq!(group.faults, u64::from(told.is_some()), "{row}");
+            assert!(group.first_fault.unwrap_or_default().contains(told.unwrap_or_default()), "{row}");
+        }
     }
 
     #[test]
@@ -199,7 +247,7 @@ mod tests {
             (vec![vec![1, 30], vec![30]], Order::Rising, 1),
         ] {
             let mut group = Group::new(1, order);
-            let mut reader = Reader { group: 0, next_offset: Some(1) };
+            let mut reader = Reader { group: 0, next_offset: Some(1), predicate: None };
             for read in &reads {
                 take(&mut group, &mut reader, &frames(read, 1), 1);
             }

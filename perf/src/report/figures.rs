@@ -114,6 +114,7 @@ const DISTURB: Figures = &[
     ("quiet_max_ms", "quiet max, ms"),
     ("disturbed_max_ms", "disturbed max, ms"),
     ("replay_s", "replay took, s"),
+    ("replayed_rows_per_s", "rows/s replayed beside it"),
     ("http_pages_per_s", "pages/s over HTTP beside it"),
     ("http_events_per_s", "server-sent events/s beside it"),
     ("http_changes_per_s", "changes of streams/s beside it"),

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::lake::LakeOptions;
-use super::work::Work;
+use super::work::{Fanout, Work};
 use crate::row::{self, Column, RowError, RowWriter};
 
 /// Name of the one stream that loads use.
@@ -178,6 +178,14 @@ impl Scenario {
             if let Some(what) = case.fault() {
                 return Some(format!("case `{}`: {what}", case.name()));
             }
+            let is_cycle = |name: &String| {
+                self.columns.iter().any(|column| matches!(column, Column::Cycle { name: has, .. } if has == name))
+            };
+            if let Work::Fanout(Fanout { name, filter: Some(filter), .. }) = case
+                && let Some(column) = filter.columns.iter().find(|column| !is_cycle(column))
+            {
+                return Some(format!("case `{name}`: its filter needs a column `{column}` with fill = \"cycle\""));
+            }
         }
         let known = |name: &String| self.cases.iter().any(|case| case.name() == name);
         if let Some(highlight) = self.highlights.iter().find(|highlight| !known(&highlight.case)) {
@@ -280,6 +288,7 @@ mod tests {
             (format!("{HEAD}{}", fanout.replace("10.0", "0.0")), "`rate`"),
             (format!("{HEAD}{fanout}[[target]]\ncase = \"g\"\nfigure = \"x\"\nat_most = 1.0\n"), "unknown case `g`"),
             (format!("{HEAD}{fanout}[[target]]\ncase = \"f\"\nfigure = \"x\"\n"), "no bound"),
+            (format!("{HEAD}{fanout}filter = {{ columns = [\"id\"], of = 2 }}\n"), "needs a column `id` with"),
             (format!("name = \"x\"\ntitle = \"\"\n{fanout}"), "needs `peers`"),
             (format!("{HEAD}[[columns]]\nfill = \"price\"\nname = \"p\"\n{fanout}"), "exactly one column"),
         ] {

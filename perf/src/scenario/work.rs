@@ -100,18 +100,19 @@ impl Filter {
         self.columns.len() as u64 * self.of
     }
 
-    /// Column and first value of the `number`-th subscriber's predicate.
+    /// Column and values of the `number`-th subscriber's predicate.
     #[must_use]
-    pub fn of_subscriber(&self, number: u64) -> (&str, u64) {
+    pub fn of_subscriber(&self, number: u64) -> (&str, Vec<u64>) {
         let predicate = number % self.distinct();
-        (&self.columns[(predicate / self.of) as usize], predicate % self.of)
+        let values = (0..self.members).map(|at| (predicate + at) % self.of).collect();
+        (&self.columns[(predicate / self.of) as usize], values)
     }
 
     /// The predicate as JSON (wire.md section 6).
     #[must_use]
     pub fn json(&self, number: u64) -> String {
-        let (column, base) = self.of_subscriber(number);
-        let values: Vec<String> = (0..self.members).map(|at| ((base + at) % self.of).to_string()).collect();
+        let (column, values) = self.of_subscriber(number);
+        let values: Vec<String> = values.iter().map(u64::to_string).collect();
         match &values[..] {
             [only] => format!("{{\"{column}\":{only}}}"),
             many => format!("{{\"{column}\":[{}]}}", many.join(",")),
