@@ -127,6 +127,40 @@ fn the_check_refuses_what_a_start_would() {
 }
 
 #[test]
+fn the_check_warns_of_what_may_be_otherwise_at_the_start() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let stream = |published: &str| format!("[[stream]]\nname = 'r'\ndurable = true\npublished = '{published}'\n");
+    let (bucket, tables) = (stream("s3://b"), format!("file://{}/tables", dir.path().display()));
+    std::os::unix::fs::symlink("unmounted", dir.path().join("link")).expect("a link");
+    std::fs::create_dir_all(dir.path().join("tables/r")).expect("a directory");
+    std::fs::write(dir.path().join("tables/r/.claim"), r#"{"stream_id":"x","host":"h","data_root":"/d"}"#)
+        .expect("a claim");
+    let told = |config: &str| {
+        std::fs::write(dir.path().join("streamcast.toml"), config).expect("a file");
+        let output = run(dir.path(), &["--check", "--insecure"]);
+        assert_eq!(output.status.code(), Some(0), "{config}: {output:?}");
+        text(&output.stderr)
+    };
+    for (config, place, what) in [
+        // An address of no host (RFC 5737).
+        ("listen = '192.0.2.1:80'".to_owned(), "1:10", "cannot listen on 192.0.2.1"),
+        ("control_listen = '192.0.2.1:80'".to_owned(), "1:18", "cannot listen on 192.0.2.1"),
+        ("root = 'link/data'".to_owned(), "1:8", "link is a link to nothing"),
+        (format!("{bucket}[s3]\nendpoint = 'http://192.0.2.1'"), "4:13", "set allow_http"),
+        (format!("{bucket}[s3]\nprofile = 'no such profile'"), "4:13", "has no aws_access_key_id"),
+        (stream(&tables), "4:13", ".claim"),
+    ] {
+        let told = told(&config);
+        assert!(told.starts_with(&format!("warning: streamcast.toml:{place}: ")) && told.contains(what), "{told}");
+    }
+    // Neither the port nor the claim of the broker that runs stands in the way of its next start.
+    let running = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    std::fs::create_dir_all(dir.path().join("data/r")).expect("a directory");
+    assert_eq!(told(&format!("listen = '{}'\n{}", running.local_addr().expect("an address"), stream(&tables))), "");
+    assert_eq!(told(&format!("{bucket}[s3]\nendpoint = 'http://192.0.2.1'\nallow_http = true")), "");
+}
+
+#[test]
 fn a_start_on_cores_that_are_not_there_ends_with_2() {
     check(&[], &["--cores", "8000"], 2, "", "8000");
     check(&[], &["demo", "--cores", "8000"], 2, "", "8000");
@@ -370,6 +404,7 @@ fn a_value_that_cannot_be_used_is_told_with_its_line() {
         ("cores = 'all'\nwriter_core = 8001\n", "2:15: none of the cores 8001 "),
         ("cores = 'all'\nbackground_cores = '8000-8001'\n", "2:20: none of the cores 8000-8001 "),
         ("[[stream]]\nname = 'a'\n[[stream]]\nname = '_console'\n", "4:8: stream \"_console\": the name is"),
+        (&format!("root = '.'\n{}", second("name = 'file'")), "6:8: ./file: the place of the stream's documents is no"),
         (&second("name = 'a#b'"), "5:8: the published location"),
         (
             &second("name = 'b'\npublished = 'file:///dev/null/t'"),

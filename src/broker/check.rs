@@ -3,10 +3,13 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
+use streamcast_shards::listen::{self, ListenError};
+
 use super::error::BrokerError;
-use super::{access, build, directories};
-use crate::config::{Config, Refusal, Setting};
+use super::{access, build, directories, tables};
+use crate::config::{Config, Refusal, Setting, StreamConfig};
 use crate::lake::documents;
+use crate::stream::place::is_in_bucket;
 
 /// Looks at what a configuration names: policy and keys, certificates, addresses, the data root's path, and the columns of
 /// the streams. Nothing is changed.
@@ -34,8 +37,8 @@ pub fn check(config: &Config) -> Result<(), BrokerError> {
     Ok(())
 }
 
-/// What would keep a broker from starting here and now, but not one that a service manager starts: that may pass it sockets, and
-/// run it as another user.
+/// What would keep a broker from starting or publishing here and now, but perhaps not one that a service manager starts: that may pass
+/// it sockets, and run it later, as another user and in another environment.
 pub fn doubts(config: &Config) -> impl Iterator<Item = Refusal> {
     let one_address = config.control_listen.filter(|address| excludes(*address, config.listen)).map(|address| {
         let error = BrokerError::OneAddress { address, listen: config.listen };
@@ -44,7 +47,37 @@ pub fn doubts(config: &Config) -> impl Iterator<Item = Refusal> {
             message: format!("{error}, unless a service manager passes the sockets"),
         }
     });
-    one_address.into_iter().chain(directories::unwritable(config))
+    one_address.into_iter().chain(absent_addresses(config)).chain(directories::unwritable(config)).chain(places(config))
+}
+
+/// Addresses that no interface has. Their ports are not asked for: the broker that is to be replaced may have them.
+fn absent_addresses(config: &Config) -> impl Iterator<Item = Refusal> {
+    let addresses = [(Setting::Listen, Some(config.listen)), (Setting::ControlListen, config.control_listen)];
+    addresses.into_iter().filter_map(|(setting, address)| {
+        let mut address = address?;
+        address.set_port(0);
+        let Err(ListenError::Refused { source, .. }) = listen::bind(address, 1) else { return None };
+        let message = format!("cannot listen on {} here and now: {source}; name an address of this host", address.ip());
+        Some(Refusal { setting, message })
+    })
+}
+
+/// Where streams could not publish: a bucket that there is no way to, or a directory that is in use. Only the journal knows whether
+/// that is by this very stream.
+fn places(config: &Config) -> impl Iterator<Item = Refusal> {
+    let root = resolved(&config.root);
+    config.streams.iter().filter_map(move |StreamConfig { name, published, .. }| {
+        let published = published.as_deref()?;
+        let message = if is_in_bucket(published) {
+            tables::s3(config).check().err()?.to_string()
+        } else if root.join(name).exists() {
+            return None;
+        } else {
+            let error = documents::check_unused(&root, name, published).err()?;
+            format!("unless the journal has this stream already, a start is refused: {error}")
+        };
+        Some(Refusal { setting: Setting::stream(name, "published"), message })
+    })
 }
 
 /// Whether a socket on one address leaves the other to nobody else.

@@ -20,27 +20,35 @@ struct Directory {
     what: &'static str,
 }
 
-/// The data root, and where streams that it does not know yet are to publish on this host. The tables of others may be away for a
-/// while: the broker serves without them.
+/// The data root, what it has under the names of streams, and where streams that it does not know yet are to publish on this host. The
+/// tables of others may be away for a while: the broker serves without them.
 fn directories(config: &Config) -> impl Iterator<Item = Directory> {
     let root = Directory { setting: Setting::Root, path: config.root.clone(), what: "the data root" };
-    let new = config.streams.iter().filter(|stream| !config.root.join(&stream.name).exists());
-    let tables = new.filter_map(|stream| {
-        let path = local_path(stream.published.as_deref()?)?;
-        Some(Directory { setting: Setting::stream(&stream.name, "published"), path, what: "the directory for tables" })
+    let of_streams = config.streams.iter().filter_map(|stream| {
+        let home = config.root.join(&stream.name);
+        let (key, path, what) = if home.exists() {
+            ("name", stream.durable.then_some(home)?, "the place of the stream's documents")
+        } else {
+            ("published", local_path(stream.published.as_deref()?)?, "the directory for tables")
+        };
+        Some(Directory { setting: Setting::stream(&stream.name, key), path, what })
     });
-    std::iter::once(root).chain(tables)
+    std::iter::once(root).chain(of_streams)
 }
 
 /// A directory itself, or the one that it would be made in.
 ///
 /// # Errors
-/// [`io::ErrorKind::NotADirectory`] where something else is in the way, and when the way there cannot be looked at.
+/// [`io::ErrorKind::NotADirectory`] where something else is in the way, and when the way there cannot be looked at or
+/// leads through a link to nothing.
 pub fn nearest_directory(path: &Path) -> io::Result<PathBuf> {
     for place in std::path::absolute(path)?.ancestors() {
         match place.metadata() {
             Ok(found) if found.is_dir() => return Ok(place.to_owned()),
             Ok(_) => return Err(io::ErrorKind::NotADirectory.into()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound && place.is_symlink() => {
+                return Err(io::Error::new(error.kind(), format!("{} is a link to nothing", place.display())));
+            }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
         }

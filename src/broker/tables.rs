@@ -176,16 +176,20 @@ pub fn mover_settings(lake: &config::Lake) -> MoverSettings {
     }
 }
 
+/// The way to buckets.
+pub(super) fn s3(config: &Config) -> S3Config {
+    let config::S3 { endpoint, region, profile, path_style, allow_http, conditional_put } = config.s3.clone();
+    S3Config { endpoint, region, profile, path_style, allow_http, conditional_put, ..S3Config::default() }
+}
+
 /// What is chosen for the lake as a whole. Without a plan nobody else needs the cores.
 pub(super) fn lake_settings(config: &Config, plan: Option<&CorePlan>) -> LakeSettings {
-    let config::S3 { endpoint, region, profile, path_style, allow_http, conditional_put } = config.s3.clone();
-    let s3 = S3Config { endpoint, region, profile, path_style, allow_http, conditional_put, ..S3Config::default() };
     let (cores, shares_cores) =
         plan.map_or_else(Default::default, |plan| (plan.background.clone(), plan.shares_background()));
     // A broker has fitted them already.
     let memory = plan.map_or_else(|| super::memory::bounds(config, 1), |_| config.memory.clone());
     LakeSettings {
-        store: StoreConfig { s3 },
+        store: StoreConfig { s3: s3(config) },
         cores,
         shares_cores,
         max_replay_file_bytes: Some(memory.max_replay_file_bytes() as usize),

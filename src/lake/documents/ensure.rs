@@ -258,9 +258,7 @@ pub fn prepare_new(root: &Path, stream: &str, declared: &Declared<'_>) -> Result
     let Some(published) = declared.published else { return Ok(()) };
     let prefix = below(published, stream);
     if let Some(directory) = local_path(published) {
-        check_neighbours(root, &directory)?;
-        check_no_table(stream, &prefix)?;
-        check_claim(&directory.join(stream), stream, None)?;
+        check_unused(root, stream, published)?;
         return make_for_tables(&directory);
     }
     let documents = Documents::new(root, stream, declared.bucket.clone());
@@ -268,6 +266,17 @@ pub fn prepare_new(root: &Path, stream: &str, declared: &Declared<'_>) -> Result
         Some(_) => Err(LakeError::Taken { stream: stream.to_owned(), published: prefix }),
         None => Ok(()),
     }
+}
+
+/// Refuses for the tables of a new stream a directory that is another stream's, or another data root's. A bucket is not asked.
+///
+/// # Errors
+/// [`LakeError::Taken`], [`LakeError::Claimed`], [`LakeError::Occupied`], and when `published` lies in the directory of a stream.
+pub fn check_unused(root: &Path, stream: &str, published: &str) -> Result<(), LakeError> {
+    let Some(directory) = local_path(published) else { return Ok(()) };
+    check_neighbours(root, &directory)?;
+    check_no_table(stream, &below(published, stream))?;
+    check_claim(&directory.join(stream), stream, None)
 }
 
 /// Refuses to declare for the stream of a document another place than the one that its tables have.

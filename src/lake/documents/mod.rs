@@ -19,7 +19,7 @@ mod uri;
 
 pub use commit::{Change, Current, Documents, Order};
 pub use copy::{Standing, is_later, unless_damaged};
-pub use ensure::{Declared, check_new, check_published, ensure, prepare_new};
+pub use ensure::{Declared, check_new, check_published, check_unused, ensure, prepare_new};
 pub(crate) use ensure::{below, default_prefix};
 pub(in crate::lake) use ensure::{check_same, first_document};
 pub(in crate::lake) use files::at_home;

@@ -142,6 +142,17 @@ fn check_endpoint(endpoint: &str, allow_http: bool) -> Result<bool, StoreError> 
     }
 }
 
+impl S3Config {
+    /// Looks at what these settings and the surroundings of this process come to. No request is made.
+    ///
+    /// # Errors
+    /// [`StoreError::Config`], as every request would end.
+    pub fn check(&self) -> Result<(), StoreError> {
+        let endpoint = settle(self, &Ambient::of_process())?.endpoint;
+        endpoint.map_or(Ok(()), |it| check_endpoint(&it, self.allow_http).map(drop))
+    }
+}
+
 pub(super) fn connect(name: &str, config: &S3Config, ambient: &Ambient) -> Result<Bucket, StoreError> {
     let settled = settle(config, ambient)?;
     let unencrypted = settled.endpoint.as_deref().map_or(Ok(false), |it| check_endpoint(it, config.allow_http))?;
