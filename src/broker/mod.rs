@@ -34,6 +34,6 @@ pub use error::BrokerError;
 pub use limits::locked_bytes_needed;
 pub use remains::clear_name;
 pub use running::{Broker, announce, run};
-pub use signals::{ignores_hangups, survive_file_limit};
+pub use signals::{ignores_hangups, survive_file_limit, uninterrupted};
 pub use streams::Streams;
 pub use tables::{accept_loss, mover_settings, open_root};

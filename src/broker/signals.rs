@@ -21,18 +21,7 @@ const START_PATIENCE: Duration = Duration::from_secs(3);
 /// called before other threads start, because they inherit that the signals are this one's to take. Until `serves` is set
 /// nobody may be there to receive anything, and the process is ended after a while.
 pub(super) fn listen(serves: &Arc<AtomicBool>) -> std::io::Result<mpsc::Receiver<&'static str>> {
-    // SAFETY: the set is initialised by sigemptyset before it is used; no pointer outlives its call.
-    let set = unsafe {
-        let mut set: libc::sigset_t = std::mem::zeroed();
-        libc::sigemptyset(&mut set);
-        libc::sigaddset(&mut set, libc::SIGTERM);
-        libc::sigaddset(&mut set, libc::SIGINT);
-        libc::sigaddset(&mut set, libc::SIGHUP);
-        match libc::pthread_sigmask(libc::SIG_BLOCK, &set, std::ptr::null_mut()) {
-            0 => set,
-            error => return Err(std::io::Error::from_raw_os_error(error)),
-        }
-    };
+    let (set, _) = block()?;
     let (sender, receiver) = mpsc::channel();
     let serves = Arc::clone(serves);
     std::thread::Builder::new().name("signals".to_owned()).spawn(move || {
@@ -66,6 +55,34 @@ pub(super) fn listen(serves: &Arc<AtomicBool>) -> std::io::Result<mpsc::Receiver
         }
     })?;
     Ok(receiver)
+}
+
+/// Keeps the three signals from this thread. Returns them, and those that were kept from it before.
+fn block() -> std::io::Result<(libc::sigset_t, libc::sigset_t)> {
+    // SAFETY: the sets are plain data, initialised by sigemptyset and pthread_sigmask; no pointer outlives its call.
+    unsafe {
+        let (mut set, mut before) = (std::mem::zeroed(), std::mem::zeroed());
+        libc::sigemptyset(&mut set);
+        libc::sigaddset(&mut set, libc::SIGTERM);
+        libc::sigaddset(&mut set, libc::SIGINT);
+        libc::sigaddset(&mut set, libc::SIGHUP);
+        match libc::pthread_sigmask(libc::SIG_BLOCK, &set, &mut before) {
+            0 => Ok((set, before)),
+            error => Err(std::io::Error::from_raw_os_error(error)),
+        }
+    }
+}
+
+/// Has SIGTERM, SIGINT and SIGHUP wait until `work` is done, in a process that has no other thread.
+///
+/// # Errors
+/// Those of `work`, and when the signals cannot be kept waiting.
+pub fn uninterrupted<T>(work: impl FnOnce() -> std::io::Result<T>) -> std::io::Result<T> {
+    let (_, before) = block()?;
+    let outcome = work();
+    // SAFETY: the set is the one that the same call has filled.
+    unsafe { libc::pthread_sigmask(libc::SIG_SETMASK, &before, std::ptr::null_mut()) };
+    outcome
 }
 
 /// Has a write beyond `ulimit -f` fail as one to a full disk does. It would end the process without a word.

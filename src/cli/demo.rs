@@ -2,13 +2,14 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::sync::Weak;
 use std::time::Duration;
 
 use super::common::{CoreArgs, Form, Signals, runtime, start_logging};
 use super::exit::Exit;
 use crate::broker::Broker;
 use crate::config::{self, Config, Log, LogLevel};
-use crate::demo::{self, DEFAULT_RATE_ROWS_PER_S, DemoError, DemoOptions, Serving};
+use crate::demo::{self, DEFAULT_RATE_ROWS_PER_S, DemoError, DemoOptions, Root, Serving};
 
 /// How often it looks whether it is to end.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
@@ -68,11 +69,11 @@ pub fn run(args: Args) -> Exit {
         Ok(early) => early.block_on(async { Signals::listen().with_hangup() }),
         Err(error) => return Exit::Failed.because(error),
     };
-    let serve = |config: Config, ready: Box<dyn FnOnce(Serving) + Send>| {
+    let serve = |config: Config, root: Weak<Root>, ready: Box<dyn FnOnce(Serving) + Send>| {
         let mut broker = Broker::start(&config)?;
         let runtime = broker.runtime().clone();
         ready(Serving { address: broker.address(), runtime: runtime.clone() });
-        let asked = runtime.spawn(asked_to_stop(signals));
+        let asked = runtime.spawn(asked_to_stop(signals, root));
         while !asked.is_finished() && broker.dead_part().is_none() {
             std::thread::sleep(LOOK_EVERY);
             broker = broker.while_on_its_disk()?;
@@ -88,10 +89,13 @@ pub fn run(args: Args) -> Exit {
 }
 
 /// Waits for SIGTERM, SIGINT or SIGHUP. From then on another one ends the process at once.
-async fn asked_to_stop(mut signals: Signals) {
+async fn asked_to_stop(mut signals: Signals, root: Weak<Root>) {
     signals.next().await;
     tokio::spawn(async move {
         signals.next().await;
+        if let Some(root) = root.upgrade() {
+            root.remove();
+        }
         std::process::exit(Exit::Interrupted.code().into());
     });
 }

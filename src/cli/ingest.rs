@@ -144,7 +144,9 @@ fn asked() -> io::Result<Arc<AtomicBool>> {
             told.store(true, Relaxed);
             signals.next().await;
         });
-        std::process::exit(Exit::Interrupted.code().into());
+        let exit =
+            Exit::Interrupted.because("asked twice: ending at once; `show` tells by the next offset what was loaded");
+        std::process::exit(exit.code().into());
     })?;
     Ok(asked)
 }

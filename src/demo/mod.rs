@@ -12,4 +12,5 @@ mod streams;
 
 pub use market::{Market, Trade};
 pub use options::{DEFAULT_RATE_ROWS_PER_S, DemoOptions, MAX_RATE_ROWS_PER_S, MIN_RATE_ROWS_PER_S};
+pub use root::Root;
 pub use run::{DemoError, Serving, run};

@@ -48,10 +48,9 @@ impl Root {
     pub fn is_temporary(&self) -> bool {
         self.temporary.is_some()
     }
-}
 
-impl Drop for Root {
-    fn drop(&mut self) {
+    /// Removes it now, if it is temporary.
+    pub fn remove(&self) {
         // Somebody may have moved it away, and put another in its place.
         let number = |found: io::Result<std::fs::Metadata>| found.ok().map(|found| (found.dev(), found.ino()));
         let made = self.temporary.as_ref().and_then(|made| number(made.metadata()));
@@ -61,6 +60,12 @@ impl Drop for Root {
         {
             tracing::warn!(%error, root = %self.path.display(), "the demo's folder stays behind");
         }
+    }
+}
+
+impl Drop for Root {
+    fn drop(&mut self) {
+        self.remove();
     }
 }
 

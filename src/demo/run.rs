@@ -1,6 +1,7 @@
 //! The demo as a whole: a folder, a broker in it, and the two feeds.
 
 use std::net::SocketAddr;
+use std::sync::{Arc, Weak};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use tokio::runtime::Handle;
@@ -37,20 +38,20 @@ pub enum DemoError<E: std::error::Error + 'static> {
     Broker(E),
 }
 
-/// Runs the demo until the broker ends. `serve` runs a broker: it calls its second argument once it listens, and returns
-/// when it has stopped.
+/// Runs the demo until the broker ends. `serve` runs a broker: it calls its last argument once it listens, and returns
+/// when it has stopped. If it ends the process instead, it removes the folder itself.
 ///
 /// # Errors
 /// If the options make no sense, or the broker's own.
 pub fn run<E, S>(options: &DemoOptions, serve: S) -> Result<(), DemoError<E>>
 where
     E: std::error::Error + 'static,
-    S: FnOnce(Config, Box<dyn FnOnce(Serving) + Send>) -> Result<(), E>,
+    S: FnOnce(Config, Weak<Root>, Box<dyn FnOnce(Serving) + Send>) -> Result<(), E>,
 {
     if !(MIN_RATE_ROWS_PER_S..=MAX_RATE_ROWS_PER_S).contains(&options.rate_rows_per_s) {
         return Err(DemoError::Rate(options.rate_rows_per_s));
     }
-    let root = Root::new(options.root.clone()).map_err(DemoError::Root)?;
+    let root = Arc::new(Root::new(options.root.clone()).map_err(DemoError::Root)?);
     let config = config(options, root.path().to_owned());
     let (told, shown) = (options.clone(), banner_for(options, &root));
     let ready = move |serving: Serving| {
@@ -59,7 +60,7 @@ where
             tracing::error!(%error, "the demo's feeds did not start");
         }
     };
-    serve(config, Box::new(ready)).map_err(DemoError::Broker)
+    serve(config, Arc::downgrade(&root), Box::new(ready)).map_err(DemoError::Broker)
 }
 
 /// The banner, still without the address.
@@ -95,7 +96,7 @@ mod tests {
     fn a_rate_out_of_bounds_never_reaches_a_broker() {
         for rate_rows_per_s in [0.0, 0.99, 100_001.0, -1.0, f64::NAN, f64::INFINITY] {
             let options = DemoOptions { rate_rows_per_s, ..DemoOptions::default() };
-            let outcome = run(&options, |_, _| -> Result<(), NoBroker> { panic!("served") });
+            let outcome = run(&options, |_, _, _| -> Result<(), NoBroker> { panic!("served") });
             assert!(matches!(outcome, Err(DemoError::Rate(_))), "{rate_rows_per_s}");
         }
     }
@@ -104,7 +105,7 @@ mod tests {
     fn its_folder_is_there_for_the_broker_and_gone_after_it_also_when_it_fails() {
         for fails in [false, true] {
             let mut seen = PathBuf::new();
-            let outcome = run(&DemoOptions::default(), |config, _| {
+            let outcome = run(&DemoOptions::default(), |config, _, _| {
                 assert!(config.root.is_dir());
                 seen = config.root;
                 if fails { Err(NoBroker) } else { Ok(()) }

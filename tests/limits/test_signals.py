@@ -2,11 +2,16 @@
 
 import asyncio
 import os
+import re
 import signal
+import subprocess
+import tempfile
 import unittest
+from contextlib import suppress
 
-from broker import A, Broker, eventually, rows, stream
+from broker import ADAPTER, PATIENCE_S, A, Broker, eventually, rows, stream
 from test_commands import Commands, lines
+from websockets.asyncio.client import connect
 
 
 class Outputs(Commands):
@@ -41,6 +46,35 @@ class Outputs(Commands):
         async with Broker(stream("r", A)) as broker:
             publisher = await self.begin("publish", f"ws://127.0.0.1:{broker.port}/r", prefix=("env", "--default-signal=HUP"))
             await self.ends(publisher, signal.SIGHUP, 130)
+
+    async def test_a_demo_that_is_asked_twice_takes_its_folder_along(self):
+        home = self.enterContext(tempfile.TemporaryDirectory())
+        demo = await self.begin("demo", "--listen", "127.0.0.1:0", env=os.environ | {"TMPDIR": home})
+        await asyncio.wait_for(demo.stdout.readuntil(b"http://127.0.0.1:"), PATIENCE_S)
+        port = int(re.match(rb"\d+", await demo.stdout.readline())[0])
+        # It does not answer the close, which the stop waits for.
+        async with connect(f"ws://127.0.0.1:{port}/trades", close_timeout=0) as silent:
+            silent.transport.pause_reading()
+            self.assertEqual(len(os.listdir(home)), 1)
+            demo.send_signal(signal.SIGINT)
+            while demo.returncode is None:
+                await asyncio.sleep(0.05)
+                with suppress(ProcessLookupError):
+                    demo.send_signal(signal.SIGINT)
+        self.assertIn(demo.returncode, (0, 130))
+        self.assertEqual(os.listdir(home), [])
+
+    async def test_a_doctor_that_is_interrupted_leaves_no_file(self):
+        home = self.enterContext(tempfile.TemporaryDirectory())
+        # One that is through before its file is seen shows nothing.
+        for _ in range(100):
+            doctor = subprocess.Popen([ADAPTER.program(), "doctor", "--root", home], stdout=subprocess.DEVNULL)
+            while doctor.poll() is None and not os.listdir(home):
+                pass
+            doctor.terminate()
+            if doctor.wait() == -signal.SIGTERM:
+                return self.assertEqual(os.listdir(home), [])
+        self.fail("it was never interrupted")
 
     async def test_a_load_tells_of_its_rows_where_its_output_takes_nothing(self):
         async with Broker(stream("r", A)) as broker:

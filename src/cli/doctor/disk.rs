@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use super::report::Finding;
-use crate::broker::nearest_directory;
+use crate::broker::{nearest_directory, uninterrupted};
 
 /// Syncs that are measured, of each kind.
 const SYNCS: usize = 200;
@@ -27,7 +27,7 @@ pub fn check(root: &Path) -> Vec<Finding> {
         Ok(space) => vec![kind(&space), free(&space)],
         Err(error) => vec![Finding::warn("disk", format!("unknown: {error}"), "look at it with df")],
     };
-    findings.extend(match measure(&place) {
+    findings.extend(match uninterrupted(|| measure(&place)) {
         Ok(measured) => {
             vec![sync("fdatasync append", &measured.append), sync("fdatasync overwrite", &measured.overwrite)]
         }
@@ -101,6 +101,7 @@ struct Measured {
     overwrite: Vec<Duration>,
 }
 
+/// The file has a name until the end: ZFS leaves out the syncs of one that has none.
 fn measure(place: &Path) -> io::Result<Measured> {
     let path = place.join(format!(".streamcast-doctor-{}", std::process::id()));
     let mut file = OpenOptions::new().write(true).create_new(true).open(&path)?;
