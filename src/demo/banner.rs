@@ -35,7 +35,7 @@ pub fn banner(options: &DemoOptions, address: SocketAddr, root: &Root) -> String
          Follow the trades, from the first one on:\n\n\
          wscat -c 'ws://{at}/{TRADES}?offset=0'\n\n\
          {program} subscribe 'ws://{at}/{TRADES}' --offset earliest --where '{filter}'\n\n\
-         python3 - <<'END'    # pip install streamcast\n{python}\nEND\n\n  \
+         python3 - <<'END'    # pip install streamcast==0.26.0\n{python}\nEND\n\n  \
          Count them in their Iceberg table, which is there after some ten seconds and trails by as much:\n\n\
          {duckdb}\n\n  \
          Ctrl-C ends it.\n\n",

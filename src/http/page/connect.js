@@ -38,7 +38,7 @@ function connectLines({ name, durable, end_offset }, row) {
   return [
     ["Command line", `streamcast-uring subscribe ${quoted(address)}${resume}`],
     ["wscat (npm)", `wscat -c ${quoted(address + replay)}`],
-    ["Python (pip install streamcast)", python],
+    ["Python (pip install streamcast==0.26.0)", python],
     ["Publish a row", `printf '%s\\n' ${quoted(printable(row))} | streamcast-uring publish ${quoted(address)} -`],
     ["Statistics", `curl ${quoted(`${http}/stats`)}`],
     ["Metrics for Prometheus", `curl ${quoted(`${http}/metrics`)}`],
