@@ -140,7 +140,13 @@ impl StreamRuntime for Managed {
         // The columns of the stream that has the name, if one has. One that is declared already is not served.
         let has = match self.streams.find(name) {
             Some(served) => Some(served.schema.as_ref().map(|has| has.canonical().to_owned())),
-            None => self.streams.record(name).ok().flatten().map(|record| Some(record.schema_canonical)),
+            None => {
+                let unknown = |error| {
+                    tracing::warn!(stream = name, %error, "a declaration cannot be compared with the journal");
+                    Fault::BrokerUnavailable
+                };
+                self.streams.record(name).map_err(unknown)?.map(|record| Some(record.schema_canonical))
+            }
         };
         let is_other = has.as_ref().and_then(Option::as_deref) != Some(wanted.canonical());
         if is_other && Layout::of_new_log(&wanted).is_err() {

@@ -74,10 +74,10 @@ pub trait StreamRuntime: Send + Sync {
     }
 
     /// Whether a stream can be served by its first declaration. One may be there under this name without having been declared:
-    /// if it is another, it would go out of service for good. Reads the disk at most.
+    /// if it is another, it would go out of service for good. Asks the disk and the journal, and no bucket.
     ///
     /// # Errors
-    /// Why not, for whoever declares it.
+    /// Why not, or that it cannot be told, for whoever declares it.
     fn fits(&self, _name: &str, _definition: &Definition, _profile: &Profile) -> Result<(), Fault> {
         Ok(())
     }

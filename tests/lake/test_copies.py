@@ -160,6 +160,15 @@ class OnDisk(Anywhere, Ended):
             broker.start()
             self.assertEqual(await ids(broker), [0, 1, 2, 3, 4])
 
+    async def test_damaged_holes_of_a_data_root_are_not_given_up_with_the_documents_beside_a_table(self):
+        with self.served() as broker:
+            await backed_up(broker)
+            (broker.home / "backup/t/t.metadata/holes.json").write_text("{")
+            shutil.rmtree(broker.root)
+            told = command(broker, "restore", "t", "--published", f"file://{broker.home}/backup", "--table-alone")
+            self.assertRegex(told.stderr, "error: .*holes.json")
+            self.assertNotEqual(told.returncode, 0)
+
     def copy(self) -> Path:
         (copy,) = self.tables.glob("t/.documents-*")
         return copy

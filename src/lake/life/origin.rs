@@ -29,7 +29,7 @@ pub(super) struct Origin {
 /// Finds the documents of the stream. The place that is named may be a backup, so the copy beside the tables is asked as well.
 pub(super) async fn find(grounds: Grounds<'_>, wanted: &Wanted<'_>) -> Result<Origin, LifeError> {
     let documents = grounds.documents(wanted.stream);
-    let Some(named) = named(&documents, wanted).await? else {
+    let Some((named, is_copy)) = named(&documents, wanted).await? else {
         return Ok(Origin {
             current: of_table(grounds.store, wanted).await?,
             holes: Holes::default(),
@@ -43,7 +43,8 @@ pub(super) async fn find(grounds: Grounds<'_>, wanted: &Wanted<'_>) -> Result<Or
         return Err(LifeError::Succeeded { stream: wanted.stream.to_owned(), published });
     }
     let holes = documents.holes(&named).await;
-    let mut holes = if wanted.table_alone { unless_damaged(holes)? } else { holes? }.unwrap_or_default();
+    // A copy is given up with `table_alone`, a data root's own documents never.
+    let mut holes = if is_copy && wanted.table_alone { unless_damaged(holes)? } else { holes? }.unwrap_or_default();
     let Some(copy) = copy else { return Ok(Origin { current: named, holes, is_of_table_alone: false }) };
     if let Some(there) = unless_damaged(documents.holes(&copy).await)?.filter(|there| there.end() > holes.end()) {
         holes = there;
@@ -52,10 +53,11 @@ pub(super) async fn find(grounds: Grounds<'_>, wanted: &Wanted<'_>) -> Result<Or
     Ok(Origin { current, holes, is_of_table_alone: false })
 }
 
-async fn named(documents: &Documents, wanted: &Wanted<'_>) -> Result<Option<Current>, LifeError> {
+/// The document at the place that is named, and whether it is the copy beside tables on disk.
+async fn named(documents: &Documents, wanted: &Wanted<'_>) -> Result<Option<(Current, bool)>, LifeError> {
     for place in places(wanted) {
         if let Some(found) = documents.current_below(&place).await? {
-            return Ok(Some(found));
+            return Ok(Some((found, false)));
         }
         let Some(directory) = local_path(&place) else { continue };
         let copy = documents.of_claimant(&directory).await;
@@ -64,7 +66,7 @@ async fn named(documents: &Documents, wanted: &Wanted<'_>) -> Result<Option<Curr
             if !live.published.as_deref().is_some_and(|made| is_at(made, &directory)) {
                 return Err(LifeError::TableMoved { found: below(&place, &live.name), recorded: live.table() });
             }
-            return Ok(Some(found));
+            return Ok(Some((found, true)));
         }
     }
     Ok(None)
