@@ -15,7 +15,6 @@ use crate::batches::{ApiError, Directory, FirstValidator};
 use crate::config::StreamConfig;
 use crate::journal::{Deleted, JournalError};
 use crate::lake::LakeError;
-use crate::lake::documents::Documents;
 use crate::lake::life::{self, Gone, delete_published};
 use crate::schema::Predicate;
 use crate::session::{Catalog, ServedStream};
@@ -193,7 +192,7 @@ impl Directory for Streams {
     }
 
     fn retention(&self, stream: &ServedStream) -> Result<Retention, ApiError> {
-        let documents = self.documents(&stream.name);
+        let documents = self.lake().grounds().documents(&stream.name);
         let current = self.lake().block_on(documents.current()).map_err(|error| unkept(&error))?;
         let document = current.ok_or_else(|| ApiError::no_stream(&stream.name))?.document;
         let first = document.sealed_logs.first().map_or(document.live_log.start_offset, |log| log.start_offset);
@@ -216,7 +215,7 @@ impl Directory for Streams {
         self.check_unguarded(&stream.name)?;
         let _claim = self.claim_of(stream)?;
         self.lake().check_copy(&stream.name).map_err(|error| ApiError::unavailable(error.to_string()))?;
-        let documents = self.documents(&stream.name);
+        let documents = self.lake().grounds().documents(&stream.name);
         let outcome = self.lake().block_on(life::retain(&documents, &stream.name, max_age_us));
         match stream.journal_id {
             Some(journal_id) if outcome.is_ok() => self.lake().retain_soon(journal_id),
@@ -263,10 +262,6 @@ impl Streams {
         let claim = self.claim_for_request(&stream.name)?;
         let is_it = self.find(&stream.name).is_some_and(|served| std::ptr::eq(Arc::as_ptr(&served), stream));
         if is_it { Ok(claim) } else { Err(ApiError::no_stream(&stream.name)) }
-    }
-
-    fn documents(&self, stream: &str) -> Documents {
-        Documents::new(self.lake().root(), stream, Some(Arc::new(self.lake().store().clone())))
     }
 }
 

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use super::error::BrokerError;
 use super::streams::Streams;
 use crate::journal::{Adopted, JournalError, Office, StreamRecord};
-use crate::lake::documents::{Documents, LiveLog};
-use crate::lake::life::{self, Estate, Grounds, LakeMoving, Ledger, LifeError};
+use crate::lake::documents::LiveLog;
+use crate::lake::life::{self, Estate, LakeMoving, Ledger, LifeError};
 use crate::lake::mover::MoverSettings;
 use crate::schema::Schema;
 
@@ -105,20 +105,14 @@ fn with(
     let lake = Arc::clone(streams.lake());
     let missing = || LifeError::NoStream { stream: name.to_owned() };
     let record = streams.record(name)?.ok_or_else(missing)?;
-    let bucket = Arc::new(lake.store().clone());
-    let documents = Documents::new(lake.root(), name, Some(bucket));
-    let current = lake.block_on(documents.current())?.ok_or_else(missing)?;
+    let current = lake.block_on(lake.grounds().documents(name).current())?.ok_or_else(missing)?;
     let mut ledger = WritersLedger(streams);
     // A change that was cut off may have left the journal behind the document.
     life::follow(&mut ledger, &record, &current.document)?;
     let record = streams.record(name)?.ok_or_else(missing)?;
     life::add(&lake, &record, &current.document.live_log, &MoverSettings::default(), false)?;
     let moving = LakeMoving(Arc::clone(&lake));
-    let mut estate = Estate {
-        grounds: Grounds { root: lake.root(), store: lake.store(), catalog: lake.catalog() },
-        ledger: &mut ledger,
-        moving: &moving,
-    };
+    let mut estate = Estate { grounds: lake.grounds(), ledger: &mut ledger, moving: &moving };
     let outcome = lake.block_on(work(&mut estate));
     let evicted = matches!(outcome, Ok(true)).then(|| lake.evict(name));
     lake.remove(record.id);

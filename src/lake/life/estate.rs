@@ -48,7 +48,8 @@ impl Debug for Estate<'_> {
 
 impl Grounds<'_> {
     /// The documents of a stream.
-    pub(in crate::lake) fn documents(&self, stream: &str) -> Documents {
+    #[must_use]
+    pub fn documents(&self, stream: &str) -> Documents {
         Documents::new(self.root, stream, Some(Arc::new(self.store.clone())))
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::{fs, io};
 
 use super::error::LifeError;
-use super::estate::{Estate, Grounds};
+use super::estate::Estate;
 use super::ingest::{self, Load, LoadError, Loaded, Loading, Target};
 use super::loss::{GivenUp, mend};
 use super::migrate::{Migrated, migrate};
@@ -372,11 +372,7 @@ impl Root {
     }
 
     fn with<T>(&mut self, work: impl AsyncFnOnce(&mut Estate<'_>) -> Result<T, LifeError>) -> Result<T, LifeError> {
-        let mut estate = Estate {
-            grounds: Grounds { root: &self.root, store: self.lake.store(), catalog: self.lake.catalog() },
-            ledger: &mut self.journal,
-            moving: &self.moving,
-        };
+        let mut estate = Estate { grounds: self.lake.grounds(), ledger: &mut self.journal, moving: &self.moving };
         self.lake.block_on(work(&mut estate))
     }
 }

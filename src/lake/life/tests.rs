@@ -221,7 +221,7 @@ fn readers_are_promised_no_rows_that_are_about_to_be_deleted() {
     root.migrate("r", &second(), None).expect("migrated");
     assert_eq!(promised(), [("r".to_owned(), None)]);
     let lake = Arc::clone(&root.lake);
-    let grounds = Grounds { root: &path, store: lake.store(), catalog: lake.catalog() };
+    let grounds = lake.grounds();
     for changed in [false, true] {
         lake.block_on(count_anew(grounds, "r", "r", changed)).expect("counted");
         assert_eq!(promised(), [("r".to_owned(), None)], "after an erasure");
@@ -257,7 +257,7 @@ fn a_cut_by_a_clock_that_was_ahead_holds_retention_up_for_one_window() {
     load(&mut root, &dir.path().join("rows.ndjson"), 1..6).expect("loaded");
     change(&path, |document| document.retention = Some(2 * DAY_US));
     let (lake, today_us) = (Arc::clone(&root.lake), now_us());
-    let grounds = Grounds { root: &path, store: lake.store(), catalog: lake.catalog() };
+    let grounds = lake.grounds();
     let on = |day: i64| lake.block_on(retention_pass(grounds, "r", today_us + day * DAY_US)).expect("looked");
     assert_eq!(on(365), Passed::CutOff { floor: 6, dropped: Vec::new() });
     assert_eq!([on(0), on(1), on(2)], [Passed::Nothing, Passed::Nothing, Passed::Nothing], "none goes before its time");

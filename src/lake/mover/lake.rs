@@ -24,6 +24,7 @@ use super::{
 use crate::journal::{Archive, JobSender, RowReader, StreamRecord};
 use crate::lake::UNKNOWN_STAMPS;
 use crate::lake::catalog::{Catalog, LogView};
+use crate::lake::life::Grounds;
 use crate::lake::store::Store;
 use crate::lake::table::{Swept, Table};
 use crate::schema::Predicate;
@@ -213,6 +214,12 @@ impl Lake {
     #[must_use]
     pub fn max_row_group_bytes(&self) -> u64 {
         self.shared.max_row_group_bytes
+    }
+
+    /// Where its documents, files and tables are.
+    #[must_use]
+    pub fn grounds(&self) -> Grounds<'_> {
+        self.shared.grounds()
     }
 
     /// The data root.
