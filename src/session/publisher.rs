@@ -402,10 +402,11 @@ impl SessionApp {
                 Outcome::CommitFailed(detail) => {
                     session.settle(scratch, |out, _| reply::push_commit_failed(out, &detail));
                 }
-                // Its name is another's by now. Nobody could tell what a later answer is for.
+                // Its name is another's by now. Nobody could tell what a later answer is for, and any other end would say that all
+                // frames were answered.
                 Outcome::Lost => {
                     session.owed.clear();
-                    session.ending.get_or_insert(Ending::Close(CloseReason::Superseded));
+                    session.ending = Some(Ending::Close(CloseReason::Superseded));
                 }
                 // Inserts come from elsewhere.
                 Outcome::Inserted { .. } | Outcome::KeyReused | Outcome::ReceiptsFull | Outcome::Stale => {

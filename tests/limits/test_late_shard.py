@@ -13,7 +13,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, Closed, Peer, eventually, row, rows, stream, tcp_queues
-from harness.ws import TEXT, frame, upgrade
+from harness.ws import CLOSE, TEXT, frame, upgrade
 from test_backlog import drain
 from test_causes import comes_to
 
@@ -152,6 +152,22 @@ class LateWriter(Late):
             successor.send(f"[1,{row(2)}]".encode())
             self.assertEqual(json.loads(await successor.first()), {"ok": [1]})
             self.assertEqual([found["id"] for _, _, found in await broker.log_of("r")], [2])
+
+    async def test_a_publisher_whose_frames_were_not_stored_is_told_so_whatever_else_ends_it(self):
+        for last in frame(CLOSE, (1000).to_bytes(2, "big")), frame(TEXT, b" " * 201):
+            async with Broker(stream("r", A, exactly_once=True, max_message_bytes=200), args=TWO_CORES) as broker:
+                former, _ = await broker.attach("r", "?publish&publisher=p")
+                with held(broker, "sc-writer"):
+                    former.send(f"[1,{row(1)}]".encode())
+                    await comes_to(broker, QUEUED_ROWS, lambda found: found > 0)
+                    successor = await Peer.open(broker.port, "/r?publish&publisher=p")
+                    await broker.attach("r", "?publish")
+                    former.transport.write(frame(TEXT, f"[2,{row(2)}]".encode()) + last)
+                    await comes_to(broker, QUEUED_ROWS, lambda found: found > 1)
+                with self.assertRaisesRegex(Closed, "4409"):
+                    while True:
+                        self.assertEqual(json.loads(await former.first()), {"ok": [1]})
+                self.assertEqual(json.loads(await successor.first())["publisher"]["last_seq"], 1)
 
     async def queued(self, broker: Broker, figure: str, names: str, text: str, count: int, least: int = 1) -> float:
         """A figure of the queue when a publisher of each of these streams has sent more than gets in. Afterwards all is stored."""
