@@ -11,6 +11,9 @@ use crate::telemetry::StreamCounters;
 /// After this wait for room a frame need not fit: shorter ones may take whatever is freed, for ever.
 const OVERDUE: Duration = Duration::from_secs(1);
 
+/// One part in so many of the bytes that may wait for the writer is kept for streams of which nothing waits.
+const KEPT_SHARE: u64 = 8;
+
 /// What is chosen for a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StreamSettings {
@@ -125,6 +128,8 @@ pub struct CatalogBounds {
     pub tells_names: bool,
     /// Whether anybody has asked for room since it was last given.
     anyone_waits: AtomicBool,
+    /// The place behind that of the stream which last got room that it had waited for.
+    next_in_turn: AtomicUsize,
 }
 
 impl CatalogBounds {
@@ -136,8 +141,16 @@ impl CatalogBounds {
         queued_bytes: Box<dyn Fn() -> i64 + Send + Sync>,
         hidden: fn(&str) -> bool,
     ) -> Self {
-        let anyone_waits = AtomicBool::new(false);
-        Self { transport_max_bytes, max_inbound_bytes, queued_bytes, hidden, tells_names: true, anyone_waits }
+        let (anyone_waits, next_in_turn) = Default::default();
+        Self {
+            transport_max_bytes,
+            max_inbound_bytes,
+            queued_bytes,
+            hidden,
+            tells_names: true,
+            anyone_waits,
+            next_in_turn,
+        }
     }
 }
 
@@ -295,16 +308,18 @@ impl Catalog {
         waits.load(Ordering::SeqCst) && waits.swap(false, Ordering::SeqCst)
     }
 
-    /// Calls `each` with every stream and shard that asked for room since the last call.
+    /// Calls `each` with every stream and shard that asked for room since the last call. Who is told first may take all of it, so
+    /// the stream that got some last is told last.
     pub fn take_waiting(&self, mut each: impl FnMut(u32, usize)) {
-        for stream in &self.streams {
+        let first = self.bounds.next_in_turn.load(Ordering::Relaxed).min(self.streams.len());
+        for stream in self.streams[first..].iter().chain(&self.streams[..first]) {
             stream.waiting_shards.take().for_each(|shard| each(stream.index, shard));
         }
     }
 
     /// Takes room for a frame's `rows` in the queue of the writer, if there is room for its `bytes` too; the caller counts those.
     /// Anything may enter an empty queue (wire.md section 4.2). A frame that has `waited` for a second may enter one that is within
-    /// its bounds, and others wait until it is so again.
+    /// its bounds, and others wait until it is so again. Busy streams leave some room to the others, which would wait with them otherwise.
     #[must_use]
     pub fn reserve(&self, stream: &ServedStream, rows: i64, bytes: usize, waited: Duration) -> bool {
         let fits = |queued: i64, more: u64, limit: u64| {
@@ -312,8 +327,14 @@ impl Catalog {
         };
         let max_rows = u64::from(stream.settings.max_inbound_rows);
         let take = |queued| fits(queued, rows as u64, max_rows).then_some(queued + rows);
-        fits((self.bounds.queued_bytes)(), bytes as u64, self.bounds.max_inbound_bytes)
-            && stream.counters.queued_rows.fetch_update(Ordering::AcqRel, Ordering::Acquire, take).is_ok()
+        let (queued_rows, all) = (&stream.counters.queued_rows, self.bounds.max_inbound_bytes);
+        let max_bytes = if queued_rows.load(Ordering::Acquire) > 0 { all - all / KEPT_SHARE } else { all };
+        let has_room = fits((self.bounds.queued_bytes)(), bytes as u64, max_bytes)
+            && queued_rows.fetch_update(Ordering::AcqRel, Ordering::Acquire, take).is_ok();
+        if has_room && !waited.is_zero() {
+            self.bounds.next_in_turn.store(stream.index as usize + 1, Ordering::Relaxed);
+        }
+        has_room
     }
 }
 

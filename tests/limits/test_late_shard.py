@@ -195,9 +195,41 @@ class LateWriter(Late):
     async def test_all_streams_together_have_max_inbound_bytes_queued_and_no_more(self):
         async with Broker(stream("r", A), stream("s", A), args=TWO_CORES, max_inbound_bytes=1 << 20) as broker:
             text = row(1, "x" * 20_000)
-            least = (1 << 20) - len(text)
+            # The last eighth is for the first frame of a stream.
+            least, most = (7 << 17) - len(text), (7 << 17) + len(text)
             found = await self.queued(broker, "streamcast_queued_bytes", "rs", text, 50, least)
-            self.assertTrue(least <= found <= 1 << 20, found)
+            self.assertTrue(least <= found <= most, found)
+
+    async def test_a_flooded_stream_leaves_room_for_others_as_far_as_max_inbound_bytes_goes(self):
+        others = "stuvwxyz"
+        async with Broker(*(stream(name, A) for name in "r" + others), args=TWO_CORES, max_inbound_bytes=1 << 20) as broker:
+            text = row(1, "x" * 20_000)
+            flood, *publishers = [(await broker.attach(name, "?publish"))[0] for name in "r" + others]
+            with held(broker, "sc-writer"):
+                flood.transport.write(frame(TEXT, text.encode()) * 60)
+                await comes_to(broker, "streamcast_held_bytes", lambda found: found > 0)
+                for publisher in publishers:
+                    publisher.send(text.encode())
+                # Of 52 frames that fit the flood has 45. One of each stream that is left out waits.
+                await comes_to(broker, "streamcast_held_bytes", lambda found: found > len(text))
+                figures = await broker.metrics()
+            self.assertEqual(sum(figures[QUEUED_ROWS.replace('"r"', f'"{name}"')] for name in others), 7)
+            self.assertLessEqual(figures["streamcast_queued_bytes"], 1 << 20)
+
+    async def test_streams_that_wait_for_room_get_it_in_turn(self):
+        streams = (stream(name, A, max_message_bytes=2 << 20) for name in "rs")
+        async with Broker(*streams, args=TWO_CORES, max_inbound_bytes=1 << 20, transport_max_bytes=2 << 20) as broker:
+            # There is room for one at a time.
+            text = row(1, "x" * (1 << 20))
+            publishers = [(await broker.attach(name, "?publish"))[0] for name in "rrrrrs"]
+            with held(broker, "sc-writer"):
+                for count, publisher in enumerate(publishers):
+                    publisher.send(text.encode())
+                    await comes_to(broker, "streamcast_held_bytes" if count else QUEUED_ROWS, lambda found: found > max(count - 1, 0) * len(text))
+            for publisher in publishers:
+                self.assertIn("ok", json.loads(await asyncio.wait_for(publisher.first(), PATIENCE_S)))
+            stamps = sorted([(stamp, name) for name in "rs" for _, stamp, _ in await broker.log_of(name)])
+            self.assertEqual("".join(name for _, name in stamps), "rrsrrr")
 
     async def test_a_stop_that_waits_for_it_is_not_ready_and_answers_what_was_queued(self):
         async with Broker(stream("r", A), args=TWO_CORES, stop_timeout_s=4 * PATIENCE_S) as broker:
