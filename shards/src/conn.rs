@@ -210,9 +210,9 @@ impl<S> Conn<S> {
         self.paused || self.intake.waits
     }
 
-    /// Whether the peer has closed and not had everything that it is to get before the end.
+    /// Whether the peer has closed, or may have without being understood, and has not had everything that it is to get before the end.
     pub(crate) fn is_answering_close(&self) -> bool {
-        self.peer_close.is_some() && !(self.phase == Phase::Closing && self.is_idle())
+        (self.peer_close.is_some() || self.deaf) && !(self.phase == Phase::Closing && self.is_idle())
     }
 
     /// Bytes of its own that wait, sealed or not.

@@ -291,6 +291,9 @@ impl<A: App> Core<A> {
         if conn.phase == Phase::Open {
             conn.paused = true;
             self.app.violation(&mut self.engine, id, violation);
+        } else {
+            // Our close may be out already, and its answer will not be understood.
+            self.engine.after_own(id);
         }
         self.engine.passed_on(id, 0);
         self.engine.count_incoming(id);
@@ -332,7 +335,8 @@ impl<A: App> Core<A> {
         match conn.phase {
             // The answer to our own close: done, once it is out.
             Phase::Closing if conn.is_idle() => self.engine.remove_closed(id),
-            Phase::Closing => {}
+            // It has not seen that, and wants no more of the rows before it.
+            Phase::Closing => conn.discard_queued(true),
             Phase::Head | Phase::Open => {
                 conn.peer_reason = reason.into();
                 self.app.peer_closed(&mut self.engine, id);

@@ -217,7 +217,7 @@ impl<S> Engine<S> {
     }
 
     /// What follows when a connection's own bytes have moved.
-    fn after_own(&mut self, id: ConnId) {
+    pub(crate) fn after_own(&mut self, id: ConnId) {
         let low_bytes = self.watermarks().low_bytes;
         let Some(conn) = self.conn_mut(id) else { return };
         if conn.want_drained && conn.out_bytes < low_bytes {

@@ -319,7 +319,6 @@ impl SessionApp {
                 self.send_conflated(engine, stream);
             }
         }
-        let reason = CloseReason::StreamStopping;
         if stream.is_some() {
             // Whoever was dropped hears of no erasure from here on, and may take minutes for its last rows.
             engine.take_back_accepted(
@@ -335,6 +334,8 @@ impl SessionApp {
                 && matches!(session, Session::Subscriber(subscriber) if of(subscriber.stream()))
                 && let Session::Subscriber(mut subscriber) = std::mem::replace(session, Session::Refused)
             {
+                // One that was dropped in its replay has not been told yet.
+                let reason = if subscriber.is_dropped { subscriber.too_slow() } else { CloseReason::StreamStopping };
                 // Conflated rows that waited for their time have just been sent. Without a log nobody can come back for the rest.
                 if keeps_up || subscriber.conflates() || (reads && !subscriber.stream().durable()) {
                     engine.close_behind_feed(id, reason.code(), &reason.reason());

@@ -106,6 +106,11 @@ impl Subscriber {
         &self.stream
     }
 
+    /// What it is told when it is dropped.
+    pub(super) fn too_slow(&self) -> CloseReason {
+        CloseReason::TooSlow { backlog: u64::from(self.stream.settings.max_backlog_frames) }
+    }
+
     /// Whether it gets the latest rows alone.
     pub(super) fn conflates(&self) -> bool {
         self.conflate.is_some()
@@ -393,7 +398,7 @@ impl SessionApp {
         if session.stream.durable() && (settings.replay_when_slow || moving || is_owed) {
             self.demote(engine, id, None);
         } else {
-            let reason = CloseReason::TooSlow { backlog: u64::from(settings.max_backlog_frames) };
+            let reason = session.too_slow();
             if !std::mem::replace(&mut session.is_dropped, true) {
                 self.count_closed(CloseCause::TooSlow);
             }
