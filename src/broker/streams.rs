@@ -34,7 +34,7 @@ use crate::wire::row::row_of_frame;
 /// How long the readers may take for one row.
 const ROW_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long the subscribers of a stream that stops wait for its last rows to be committed.
+/// How long the subscribers of a stream that stops wait for shards to pass its last rows on.
 const LAST_ROWS_PATIENCE: Duration = Duration::from_secs(2);
 
 /// How often a stop looks whether everybody is gone.
@@ -374,7 +374,10 @@ impl Streams {
         self.catalog.change(|catalog| catalog.without(&stream.name));
         // Inserts over HTTP may have found it already, and be waiting for their bodies.
         stream.counters.is_leaving.store(true, SeqCst);
-        self.stop_publishers(Some(stream), LAST_ROWS_PATIENCE);
+        if !self.stop_publishers(Some(stream), LAST_ROWS_PATIENCE) && stream.durable() {
+            // If it is the disk that is late, the stream cannot stop before it anyway. A writer that is gone acknowledges nothing.
+            let _ = self.errand(|_| ());
+        }
         for inbox in &self.inboxes {
             inbox.send(Command::App(Remote::StopSubscribers { stream: Some(stream.index) }), 0);
         }
@@ -382,8 +385,8 @@ impl Streams {
 
     /// Ends the publishers of a stream, or of all, and waits until their last rows are on the way to every shard, for `patience` at
     /// most. Subscribers that are closed after this have had the whole stream: after a migration, or without a log, they could not
-    /// come back for the rest.
-    pub(super) fn stop_publishers(&self, stream: Option<&ServedStream>, patience: Duration) {
+    /// come back for the rest. False if the time was not enough.
+    pub(super) fn stop_publishers(&self, stream: Option<&ServedStream>, patience: Duration) -> bool {
         let deadline = Instant::now() + patience;
         if stream.is_none_or(ServedStream::durable) {
             // A writer that is gone has nothing to pass on, here and below.
@@ -391,14 +394,17 @@ impl Streams {
         }
         let stream = stream.map(|stream| stream.index);
         // Rows are with the writer or their home shard after one round, and these have passed them on after another.
-        for _ in 0..2 {
+        let round = || {
             let (done, all_done) = mpsc::channel();
             for inbox in &self.inboxes {
                 inbox.send(Command::App(Remote::StopPublishers { stream, done: done.clone() }), 0);
             }
             let _ = self.jobs.send(Job::Errand(Errand::new(move |_| drop(done))));
-            let _ = all_done.recv_timeout(deadline.saturating_duration_since(Instant::now()));
-        }
+            all_done.recv_timeout(deadline.saturating_duration_since(Instant::now()))
+                != Err(mpsc::RecvTimeoutError::Timeout)
+        };
+        round();
+        round()
     }
 
     /// Gives up what moves and counts the rows of a stream that takes no more. Waits for the step that is under way.

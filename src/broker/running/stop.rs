@@ -38,7 +38,9 @@ impl Broker {
             let _ = done.recv_timeout(deadline.saturating_duration_since(Instant::now()));
         }
         tracing::info!("no longer accepting; closing connections");
-        self.streams.stop_publishers(None, deadline.saturating_duration_since(Instant::now()) / 4);
+        if !self.streams.stop_publishers(None, deadline.saturating_duration_since(Instant::now()) / 4) {
+            tracing::warn!("the last rows are late, and subscribers are closed without them; see stop_timeout_s");
+        }
         for peer in &self.peers {
             peer.inbox.send(Command::App(Remote::StopSubscribers { stream: None }), 0);
         }

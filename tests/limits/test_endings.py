@@ -1,0 +1,103 @@
+"""Two ends of a connection at once: the peer is told what is true, and nobody waits for nothing (wire.md section 9)."""
+
+import asyncio
+import json
+import signal
+import socket
+import unittest
+
+from broker import A, PATIENCE_S, TWO_CORES, Broker, Conn, eventually, row, rows, stream
+from harness.ws import CLOSE, TEXT, frame
+from test_backlog import WIDE, Stalled, drain
+from test_causes import comes_to
+from test_late_shard import QUEUED_ROWS, Late, held
+
+GOODBYE = frame(CLOSE, (1000).to_bytes(2, "big"))
+TOO_LONG = frame(TEXT, b" " * 201)
+
+
+async def until_dropped(broker: Broker, text: str) -> None:
+    async with asyncio.timeout(4 * PATIENCE_S):
+        while not await comes_to(broker, "too_slow", lambda _: True):
+            await broker.publish("r", text)
+
+
+class Endings(Late):
+    async def test_the_subscribers_of_a_stream_that_ends_wait_for_its_last_row_however_slow_the_disk(self):
+        async with Broker(args=TWO_CORES) as broker:
+            call = self.caller(broker)
+            self.assertEqual(call("POST", "/v1/streams", name="r", schema=A), 201)
+            (subscriber, _), (publisher, _) = await broker.attach("r"), await broker.attach("r", "?publish")
+            with held(broker, "sc-writer"):
+                publisher.send(row(1).encode())
+                await comes_to(broker, QUEUED_ROWS, bool)
+                deleted = asyncio.create_task(asyncio.to_thread(call, "DELETE", "/v1/streams/r"))
+                # Shards are waited for two seconds.
+                await asyncio.sleep(3)
+            self.assertEqual(json.loads(await publisher.first()), {"ok": [1]})
+            offsets, end = await drain(subscriber)
+            self.assertEqual((offsets, end.code, await deleted), ([1], 1001, 202))
+
+    async def test_a_stop_that_closes_subscribers_before_the_last_row_says_so(self):
+        async with Broker(stream("r", A), args=TWO_CORES) as broker:
+            (subscriber, _), (publisher, _) = await broker.attach("r"), await broker.attach("r", "?publish")
+            with held(broker, "sc-writer"):
+                publisher.send(row(1).encode())
+                await comes_to(broker, QUEUED_ROWS, bool)
+                broker.signal(signal.SIGTERM)
+                self.assertEqual((await drain(subscriber))[0], [])
+                self.assertIn("subscribers are closed without them", broker.log_path.read_text())
+
+    async def test_who_was_dropped_in_its_replay_is_told_so_at_a_stop(self):
+        async with Broker(stream("r", A, max_backlog=64), stop_timeout_s=4 * PATIENCE_S) as broker:
+            await broker.publish("r", *[rows(0, 200, WIDE)] * 40)
+            stalled, _ = await Stalled.open(broker, "r?offset=1")
+            # One that still takes something is moved back to the log.
+            before, sent = None, await comes_to(broker, "sent_bytes_total", lambda found: found > 200_000)
+            while sent != before:
+                await asyncio.sleep(3)
+                before, sent = sent, await comes_to(broker, "sent_bytes_total", bool)
+            await until_dropped(broker, rows(0, 50))
+            broker.signal(signal.SIGTERM)
+            await eventually(lambda: "no longer accepting" in broker.log_path.read_text(), "it does not stop")
+            await asyncio.sleep(0.5)
+            Stalled.wake(stalled)
+            offsets, end = await drain(stalled)
+            self.assertEqual((offsets, end.code), (list(range(1, len(offsets) + 1)), 4429))
+
+    async def test_who_was_dropped_and_closes_gets_no_backlog_before_the_end(self):
+        async with Broker(stream("r", A)) as broker:
+            stalled, _ = await Stalled.open(broker, "r")
+            await until_dropped(broker, rows(0, 200, WIDE))
+            stalled.transport.write(GOODBYE)
+            # The shard has read it by the time it answers somebody else.
+            await broker.publish("r", row(1))
+            Stalled.wake(stalled)
+            offsets, end = await drain(stalled)
+            self.assertEqual((offsets, end.code), (list(range(1, len(offsets) + 1)), 4429))
+            self.assertLess(len(offsets), 8192)
+
+    async def test_who_is_not_understood_after_our_close_sees_the_connection_end(self):
+        async with Broker(stream("r", A, exactly_once=True, max_message_bytes=200)) as broker:
+            former = await Conn.open(broker.port, "/r?publish&publisher=p")
+            await former.recv()
+            await broker.attach("r", "?publish&publisher=p")
+            await former.reader.readuntil(b'"superseded"}')
+            former.writer.write(TOO_LONG + GOODBYE)
+            self.assertEqual(await asyncio.wait_for(former.reader.read(), PATIENCE_S), b"")
+            self.assertEqual(await comes_to(broker, "superseded", lambda _: True), 0, "not by a time-out")
+
+    async def test_who_is_not_understood_and_has_ended_its_half_gets_its_answers(self):
+        async with Broker(stream("r", A, durable=False, max_message_bytes=200), args=TWO_CORES) as broker:
+            publisher = await Conn.open(broker.port, "/r?publish")
+            await publisher.recv()
+            with held(broker, "shard-0"):
+                publisher.writer.write(frame(TEXT, row(1).encode()) * 3 + TOO_LONG + GOODBYE)
+                publisher.writer.get_extra_info("socket").shutdown(socket.SHUT_WR)
+            said = await asyncio.wait_for(publisher.reader.read(), PATIENCE_S)
+            self.assertEqual((said.count(b'"ok"'), said.count(b"too_big")), (3, 1))
+            await comes_to(broker, "connections_closed_total", bool)
+
+
+if __name__ == "__main__":
+    unittest.main()
