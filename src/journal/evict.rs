@@ -34,7 +34,7 @@ const EVICT_EVERY: Duration = Duration::from_millis(20);
 const EVICT_LATE_EVERY: Duration = Duration::from_millis(4);
 
 /// How much one step deletes, so that a commit behind it waits for milliseconds at most.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Budget {
     pub batches: u32,
     pub bytes: u64,
@@ -65,6 +65,8 @@ pub(super) struct Evictions {
     /// Since when there has always been something.
     since: Option<Instant>,
     last_step: Option<Instant>,
+    /// What was committed since then.
+    added: Budget,
 }
 
 impl Evictions {
@@ -81,9 +83,21 @@ impl Evictions {
         self.wanted.pop_front()
     }
 
+    /// So many batches with so many bytes were committed.
+    pub(super) fn committed(&mut self, batches: usize, bytes: u64) {
+        self.added.batches = self.added.batches.saturating_add(batches as u32);
+        self.added.bytes += bytes;
+    }
+
+    /// What the next step may delete. One that is late deletes more than has come since the last, however large the transactions are.
+    pub(super) fn budget(&self) -> Budget {
+        let Budget { batches, bytes } = if self.is_late() { self.added } else { Budget::default() };
+        Budget { batches: STEP.batches.max(batches.saturating_mul(2)), bytes: STEP.bytes.max(2 * bytes) }
+    }
+
     /// A step is over.
     pub(super) fn stepped(&mut self) {
-        self.last_step = Some(Instant::now());
+        (self.last_step, self.added) = (Some(Instant::now()), Budget::default());
         if self.wanted.is_empty() {
             self.since = None;
         }
@@ -173,6 +187,19 @@ mod tests {
         assert_eq!(pause(took, PAUSE_BYTES), took);
         assert_eq!(pause(took, 4 * PAUSE_BYTES), 4 * took);
         assert_eq!(pause(took, i64::MAX), LONGEST_PAUSE);
+    }
+
+    #[test]
+    fn steps_that_are_late_outrun_large_transactions() {
+        let mut evictions = Evictions::default();
+        evictions.ask(1, 10);
+        evictions.committed(1_000, 8 << 20);
+        assert_eq!(evictions.budget(), STEP, "a burst is not held up");
+        evictions.since = Instant::now().checked_sub(BURST);
+        assert_eq!(evictions.budget(), Budget { batches: 2_000, bytes: 16 << 20 });
+        evictions.stepped();
+        evictions.committed(1, 100);
+        assert_eq!(evictions.budget(), STEP);
     }
 
     #[test]

@@ -179,14 +179,14 @@ impl Store {
     }
 
     /// Deletes some of the batches of a stream that lie below `below`, in a transaction of its own.
-    pub(super) fn evict(&mut self, state: &StreamState, below: i64) -> rusqlite::Result<Step> {
+    pub(super) fn evict(&mut self, state: &StreamState, below: i64, budget: evict::Budget) -> rusqlite::Result<Step> {
         if self.unsure {
             self.make_void()?;
         }
         let end =
             End { offset: state.end.durable(), last_ts_us: Some(state.last_ts_us).filter(|ts_us| *ts_us != i64::MIN) };
         self.run("BEGIN IMMEDIATE")?;
-        let step = match evict::step(&self.connection, state.id, below, end, evict::STEP) {
+        let step = match evict::step(&self.connection, state.id, below, end, budget) {
             Ok(step) if step.batches > 0 => step,
             other => {
                 self.roll_back();

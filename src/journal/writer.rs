@@ -505,6 +505,7 @@ impl Worker {
         self.telemetry.writer.rows_total.fetch_add(rows, Relaxed);
         self.telemetry.writer.group_rows.record(rows);
         let bytes = batches.iter().map(|batch| batch.rows.body.len() as u64).sum();
+        self.evictions.committed(batches.len(), bytes);
         let blocks = batches.into_iter().map(|batch| self.encode(&batch, proof)).collect();
         self.sink.deliver(GroupCommit { blocks, outcomes });
         self.shared.answered(bytes);
@@ -554,7 +555,7 @@ impl Worker {
         let index = self.index.get(&stream).copied().filter(|_| !self.checkpointer.is_broken());
         let Some(index) = index else { return self.evictions.stepped() };
         let counters = &self.telemetry.writer;
-        match self.store.evict(&self.streams[index], below) {
+        match self.store.evict(&self.streams[index], below, self.evictions.budget()) {
             Ok(step) => {
                 counters.evicted_batches_total.fetch_add(step.batches, Relaxed);
                 counters.evicted_bytes_total.fetch_add(step.bytes, Relaxed);
