@@ -48,10 +48,11 @@ impl Alone {
         std::iter::from_fn(|| self.0.pop())
     }
 
-    /// Gives a group its part: all, if it is the last.
+    /// Gives a group its part: all, if it is the last. One that a note or an errand has ended gets one frame, for hundreds of those
+    /// may follow each other, and the frames of all other streams wait behind them.
     pub(super) fn complete(&mut self, group: &mut Group) {
-        let mut frames = 0;
-        while (group.stop || frames < MAX_ALONE_FRAMES)
+        let (mut frames, most) = (0, if group.after.is_some() { 1 } else { MAX_ALONE_FRAMES });
+        while (group.stop || frames < most)
             && let Some(job) = self.0.pop()
         {
             frames += usize::from(matches!(job, Job::Append(_)));

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use streamcast_shards::SharedCore;
 
 use super::support::{Event, PATIENCE, Rig, UNHEARD, block_texts, errand, ok, settings, spec};
-use crate::journal::{Job, JournalSettings, Outcome, StreamSpec, open};
+use crate::journal::{Errand, Job, JournalSettings, Outcome, StreamSpec, open};
 use crate::wire::publish::Seq;
 
 /// Keeps the writer busy until the jobs behind it are queued: a big frame to commit first.
@@ -174,6 +174,24 @@ fn a_note_comes_after_what_was_sent_before_it_and_before_what_was_sent_after_it(
         assert_eq!(commit.outcomes[0].0, index);
         assert!(matches!(rig.event(), Event::Note(note, 0, 0) if note == index));
     }
+    rig.stop();
+}
+
+#[test]
+fn notes_let_few_frames_with_a_sync_of_their_own_pass_those_behind_them() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let rig = Rig::start(dir.path(), &[spec("a"), StreamSpec { group_commit: false, ..spec("b") }]);
+    let (open, closed) = std::sync::mpsc::channel::<()>();
+    rig.send(Job::Errand(Errand::new(move |_| assert!(closed.recv().is_err()))));
+    (0..100).for_each(|token| rig.append(2, token, 0, &["{}"]));
+    (0..5).for_each(|number| rig.send(Job::Note(number, 0, 0)));
+    rig.append(1, 100, 0, &["{}"]);
+    drop(open);
+    let tokens = rig.events.iter().filter_map(|event| match event {
+        Event::Commit(commit) => Some(commit.outcomes[0].0),
+        _ => None,
+    });
+    assert_eq!(tokens.take_while(|token| *token != 100).count(), 5);
     rig.stop();
 }
 

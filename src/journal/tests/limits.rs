@@ -130,7 +130,7 @@ fn an_errand_waits_only_for_such_frames_of_a_stream_that_stops_and_the_stop_for_
     let ((tell, told), rows_then) = (bounded(1), rows.clone());
     rig.send(Job::Errand(Errand::new(move |_| tell.send(rows_then()).unwrap_or_default())));
     drop(release);
-    assert_eq!(told.recv(), Ok([100, 16]));
+    assert_eq!(told.recv(), Ok([100, 1]));
     let order: Vec<u64> = rig.outcomes(116).into_iter().map(|(token, _)| token).collect();
     assert_eq!(order, (0..200).step_by(2).chain((1..32).step_by(2)).collect::<Vec<_>>());
     rig.stop();
