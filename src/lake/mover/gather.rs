@@ -9,6 +9,8 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
+use tokio::time::{Instant, timeout_at};
+
 use super::compact::write;
 use super::error::MoverError;
 use super::evict::{LOCAL_GRACE, due_us};
@@ -19,18 +21,19 @@ use super::stream::Moved;
 use crate::lake::catalog::{SealedFile, Tier};
 use crate::lake::steps::step;
 
-/// Merges sealed files that wait with their neighbours that wait, each row once. Returns how many files were merged.
+/// Merges sealed files that wait with their neighbours that wait, each row once. Returns how many files were merged. It begins
+/// no merge after `publish_every`: where files are sealed faster than they are gathered, the table would never get any.
 pub(super) async fn gather(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<usize, MoverError> {
     // Nothing is published meanwhile, so that no part gets into the table.
     let _table = stream.table.lock().await;
     let mut gathered = 0;
-    while !stream.stopped.load(Relaxed) {
+    let until = Instant::now() + stream.settings.publish_every;
+    while !stream.stopped.load(Relaxed) && (gathered == 0 || Instant::now() < until) {
         let view = stream.view(&shared.catalog)?;
         let told_end = stream.told_end.load(Relaxed);
         let Some(run) = next_run(&view.files, told_end, stream.settings.target_compact_bytes) else { break };
         let inputs = &view.files[run];
-        // panics: never, the semaphore is not closed
-        let _permit = shared.gathers.acquire().await.expect("the semaphore is open");
+        let Ok(Ok(_permit)) = timeout_at(until, shared.gathers.acquire()).await else { break };
         let new = write(shared, stream, &view, inputs).await?;
         let range = (new.file.start, new.file.end);
         let after = shared.catalog.replace(stream.log, range, &[new], due_us(LOCAL_GRACE))?;

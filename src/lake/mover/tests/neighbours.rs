@@ -152,3 +152,20 @@ fn a_stop_publishes_and_purges_while_it_waits_for_the_bucket_of_another_stream()
     });
     assert_eq!(here.table_rows(), 19);
 }
+
+#[test]
+fn files_are_published_as_they_are_while_others_are_gathered() {
+    let dir = tempfile::tempdir().expect("a directory");
+    append(dir.path(), &[], 1..301);
+    let often = MoverSettings { publish_every: Duration::from_millis(10), ..settings() };
+    let here = rig_with(dir.path(), &[], None, false, often);
+    let (shared, moved) = (here.lake.shared(), here.lake.moved("t"));
+    here.lake.block_on(async {
+        seal::seal_all(&shared, &moved, i64::MAX, true).await.expect("sealed");
+        let others = shared.gathers.acquire().await.expect("free");
+        let gathered = tokio::time::timeout(Duration::from_secs(60), gather::gather(&shared, &moved)).await;
+        assert_eq!(gathered.expect("it does not wait for its turn").expect("no failure"), 0);
+        drop(others);
+        assert_eq!(gather::gather(&shared, &moved).await.expect("gathered"), 3);
+    });
+}
