@@ -36,6 +36,19 @@ class LittleMemory(Case):
             self.assertEqual(set(await asyncio.gather(*(insert(body(1)) for _ in range(100)))), {b"HTTP/1.1 200 OK"})
             self.assertEqual(await insert(body(70)), b"HTTP/1.1 200 OK")
 
+    async def test_short_bodies_do_not_wait_for_long_ones(self):
+        head = b"POST /v1/streams/r/entries HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n"
+        insert = lambda body: ask(broker, head % len(body) + body)
+        async with Broker(stream("r", A), max_memory_bytes=64 << 20) as broker:
+            _, stalled = await asyncio.open_connection("127.0.0.1", broker.port)
+            self.addCleanup(stalled.close)
+            stalled.write(head % (8 << 20) + b" " * 100_000)
+            # Until it has all the room.
+            while (answer := await insert(b'{"entries":%s}' % rows(0, 1, "x" * 100_000).encode())) == b"HTTP/1.1 200 OK":
+                pass
+            self.assertEqual(answer, b"HTTP/1.1 429 Too Many Requests")
+            self.assertEqual(await insert(b'{"entries":%s}' % rows(0, 1).encode()), b"HTTP/1.1 200 OK")
+
 
 class Http(Case):
     async def asyncSetUp(self):

@@ -27,7 +27,7 @@ use crate::http::errors::{json, typed};
 use crate::http::lookout::Lookout;
 use crate::http::routes::no_store;
 
-/// So much of a body is read before it has room.
+/// So much of a body is read before it has room, and one that is no longer needs none: it would wait behind all long ones.
 const FIRST_BYTES: usize = 64 << 10;
 
 /// Answers of more bytes than this are written on a thread of their own.
@@ -54,7 +54,7 @@ pub async fn insert(call: Call, body: Body) -> Answer {
 }
 
 /// A body of up to 8 MiB that may have an idempotency key, and its room, which it takes as it comes.
-pub async fn collect_large(call: &Call, body: Body) -> Result<(OwnedSemaphorePermit, Bytes), ApiError> {
+pub async fn collect_large(call: &Call, body: Body) -> Result<(Option<OwnedSemaphorePermit>, Bytes), ApiError> {
     if call.headers.contains_key("idempotency-key") {
         // Whoever sends it relies on it.
         return Err(ApiError::invalid(
@@ -72,7 +72,11 @@ pub async fn collect_large(call: &Call, body: Body) -> Result<(OwnedSemaphorePer
 
 /// Reads a body of `bytes` at most. Its room is taken only when it comes to that, so that whoever announces much and sends little
 /// keeps nobody else out; and all at once, or those who have a part could wait for each other.
-async fn read_with_room(call: &Call, body: Body, bytes: usize) -> Result<(OwnedSemaphorePermit, Bytes), ApiError> {
+async fn read_with_room(
+    call: &Call,
+    body: Body,
+    bytes: usize,
+) -> Result<(Option<OwnedSemaphorePermit>, Bytes), ApiError> {
     let mut body = Limited::new(body, MAX_BODY_BYTES);
     let (mut first, mut joined, mut taken, mut room) = (None, Vec::new(), 0, None);
     while let Some(frame) = body.frame().await {
@@ -90,10 +94,6 @@ async fn read_with_room(call: &Call, body: Body, bytes: usize) -> Result<(OwnedS
         }
         joined.extend_from_slice(&part);
     }
-    let room = match room {
-        Some(room) => room,
-        None => call.service.room_for_body(taken).await?,
-    };
     Ok((room, first.unwrap_or_else(|| joined.into())))
 }
 
