@@ -43,7 +43,7 @@ pub(super) struct Budget {
 /// A step of the running writer: about a millisecond.
 pub(super) const STEP: Budget = Budget { batches: 512, bytes: 1 << 20 };
 
-/// A step while nobody waits for a commit.
+/// A step while nobody waits for a commit, and the largest of the running writer.
 pub(super) const OFFLINE_STEP: Budget = Budget { batches: 16_384, bytes: 32 << 20 };
 
 /// What a step did.
@@ -65,7 +65,7 @@ pub(super) struct Evictions {
     /// Since when there has always been something.
     since: Option<Instant>,
     last_step: Option<Instant>,
-    /// What was committed since then.
+    /// What was committed and has not been made up for by steps.
     added: Budget,
 }
 
@@ -89,15 +89,23 @@ impl Evictions {
         self.added.bytes += bytes;
     }
 
-    /// What the next step may delete. One that is late deletes more than has come since the last, however large the transactions are.
+    /// What the next step may delete. Those that are late delete twice as much as comes, however large the transactions are.
     pub(super) fn budget(&self) -> Budget {
         let Budget { batches, bytes } = if self.is_late() { self.added } else { Budget::default() };
-        Budget { batches: STEP.batches.max(batches.saturating_mul(2)), bytes: STEP.bytes.max(2 * bytes) }
+        Budget {
+            batches: batches.saturating_mul(2).clamp(STEP.batches, OFFLINE_STEP.batches),
+            bytes: (2 * bytes).clamp(STEP.bytes, OFFLINE_STEP.bytes),
+        }
     }
 
-    /// A step is over.
-    pub(super) fn stepped(&mut self) {
-        (self.last_step, self.added) = (Some(Instant::now()), Budget::default());
+    /// A step is over. What it has left of its budget, on a stream with little to delete, is for the next ones.
+    pub(super) fn stepped(&mut self, step: Step) {
+        let Budget { batches, bytes } = if self.is_late() { self.added } else { Budget::default() };
+        self.added = Budget {
+            batches: batches.saturating_sub(step.batches as u32 / 2),
+            bytes: bytes.saturating_sub(step.bytes / 2),
+        };
+        self.last_step = Some(Instant::now());
         if self.wanted.is_empty() {
             self.since = None;
         }
@@ -197,8 +205,13 @@ mod tests {
         assert_eq!(evictions.budget(), STEP, "a burst is not held up");
         evictions.since = Instant::now().checked_sub(BURST);
         assert_eq!(evictions.budget(), Budget { batches: 2_000, bytes: 16 << 20 });
-        evictions.stepped();
-        evictions.committed(1, 100);
+        evictions.stepped(Step { batches: 2, bytes: 2 << 20, ..Step::default() });
+        assert_eq!(evictions.budget(), Budget { batches: 1_998, bytes: 14 << 20 }, "a quiet stream has had that one");
+        evictions.committed(1 << 20, 1 << 30);
+        assert_eq!(evictions.budget(), OFFLINE_STEP);
+        evictions.since = Some(Instant::now());
+        evictions.stepped(Step::default());
+        evictions.since = Instant::now().checked_sub(BURST);
         assert_eq!(evictions.budget(), STEP);
     }
 
@@ -211,7 +224,7 @@ mod tests {
         evictions.ask(1, 20);
         assert!(evictions.is_due());
         assert_eq!(evictions.next(), Some((1, 20)));
-        evictions.stepped();
+        evictions.stepped(Step::default());
         assert!(!evictions.is_due(), "the next step is not made at once");
         assert_eq!(evictions.lull(), Some(LULL));
         let ago = |time| Instant::now().checked_sub(time);
@@ -219,7 +232,7 @@ mod tests {
         assert!(evictions.is_due());
         assert_eq!(evictions.lull(), Some(Duration::ZERO));
         assert_eq!(evictions.next(), Some((2, 5)));
-        evictions.stepped();
+        evictions.stepped(Step::default());
         assert!(evictions.lull().is_none() && !evictions.is_due());
         evictions.ask(1, 30);
         assert_eq!(evictions.lull(), Some(LULL), "nothing was left");

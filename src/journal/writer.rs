@@ -14,7 +14,7 @@ use super::checkpoint::{Checkpointer, Condition, Duty, UNSYNCED};
 use super::encode;
 use super::ends::Ends;
 use super::error::JournalError;
-use super::evict::{Evictions, pause};
+use super::evict::{Evictions, Step, pause};
 use super::gather::Gathering;
 use super::group::{After, Alone, Group, Weight};
 use super::insert::Desk;
@@ -553,9 +553,9 @@ impl Worker {
         let Some((stream, below)) = self.evictions.next() else { return };
         // A stream that was detached meanwhile keeps its rows until somebody asks again, and so do all after a failed sync.
         let index = self.index.get(&stream).copied().filter(|_| !self.checkpointer.is_broken());
-        let Some(index) = index else { return self.evictions.stepped() };
+        let Some(index) = index else { return self.evictions.stepped(Step::default()) };
         let counters = &self.telemetry.writer;
-        match self.store.evict(&self.streams[index], below, self.evictions.budget()) {
+        let step = match self.store.evict(&self.streams[index], below, self.evictions.budget()) {
             Ok(step) => {
                 counters.evicted_batches_total.fetch_add(step.batches, Relaxed);
                 counters.evicted_bytes_total.fetch_add(step.bytes, Relaxed);
@@ -568,13 +568,15 @@ impl Worker {
                 if step.batches > 0 {
                     self.tend_log();
                 }
+                step
             }
             Err(error) => {
                 tracing::warn!(%error, stream = self.streams[index].name, "rows that were moved cannot be deleted yet");
                 self.tend_log();
+                Step::default()
             }
-        }
-        self.evictions.stepped();
+        };
+        self.evictions.stepped(step);
     }
 
     /// Keeps the write-ahead log short.
