@@ -268,6 +268,9 @@ impl SessionApp {
                 self.hubs[stream.index as usize].waiting_publishers.push(id);
             }
         }
+        if stream.durable() && session.waits_since.is_some() && !session.waits_for_room {
+            self.catalog.had_its_turn(stream);
+        }
         session.waits_since = session.waits_for_room.then(|| session.waits_since.unwrap_or_else(Instant::now));
         !session.waits_for_room
     }

@@ -317,6 +317,11 @@ impl Catalog {
         }
     }
 
+    /// A stream has got room in the writer's queue that it was told of.
+    pub fn had_its_turn(&self, stream: &ServedStream) {
+        self.bounds.next_in_turn.store(stream.index as usize + 1, Ordering::Relaxed);
+    }
+
     /// Takes room for a frame's `rows` in the queue of the writer, if there is room for its `bytes` too; the caller counts those.
     /// Anything may enter an empty queue (wire.md section 4.2). A frame that has `waited` for a second may enter one that is within
     /// its bounds, and others wait until it is so again. Busy streams leave some room to the others, which would wait with them otherwise.
@@ -329,12 +334,8 @@ impl Catalog {
         let take = |queued| fits(queued, rows as u64, max_rows).then_some(queued + rows);
         let (queued_rows, all) = (&stream.counters.queued_rows, self.bounds.max_inbound_bytes);
         let max_bytes = if queued_rows.load(Ordering::Acquire) > 0 { all - all / KEPT_SHARE } else { all };
-        let has_room = fits((self.bounds.queued_bytes)(), bytes as u64, max_bytes)
-            && queued_rows.fetch_update(Ordering::AcqRel, Ordering::Acquire, take).is_ok();
-        if has_room && !waited.is_zero() {
-            self.bounds.next_in_turn.store(stream.index as usize + 1, Ordering::Relaxed);
-        }
-        has_room
+        fits((self.bounds.queued_bytes)(), bytes as u64, max_bytes)
+            && queued_rows.fetch_update(Ordering::AcqRel, Ordering::Acquire, take).is_ok()
     }
 }
 

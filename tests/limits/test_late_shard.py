@@ -211,7 +211,7 @@ class LateWriter(Late):
                 for publisher in publishers:
                     publisher.send(text.encode())
                 # Of 52 frames that fit the flood has 45. One of each stream that is left out waits.
-                await comes_to(broker, "streamcast_held_bytes", lambda found: found > len(text))
+                await comes_to(broker, "streamcast_held_bytes", lambda found: found >= 2 * len(text))
                 figures = await broker.metrics()
             self.assertEqual(sum(figures[QUEUED_ROWS.replace('"r"', f'"{name}"')] for name in others), 7)
             self.assertLessEqual(figures["streamcast_queued_bytes"], 1 << 20)
@@ -225,7 +225,7 @@ class LateWriter(Late):
             with held(broker, "sc-writer"):
                 for count, publisher in enumerate(publishers):
                     publisher.send(text.encode())
-                    await comes_to(broker, "streamcast_held_bytes" if count else QUEUED_ROWS, lambda found: found > max(count - 1, 0) * len(text))
+                    await comes_to(broker, "streamcast_held_bytes" if count else QUEUED_ROWS, lambda found: found > count * len(text))
             for publisher in publishers:
                 self.assertIn("ok", json.loads(await asyncio.wait_for(publisher.first(), PATIENCE_S)))
             stamps = sorted([(stamp, name) for name in "rs" for _, stamp, _ in await broker.log_of(name)])
