@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::Weak;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::common::{CoreArgs, Form, Signals, runtime, start_logging};
@@ -69,7 +69,7 @@ pub fn run(args: Args) -> Exit {
         Ok(early) => early.block_on(async { Signals::listen().with_hangup() }),
         Err(error) => return Exit::Failed.because(error),
     };
-    let serve = |config: Config, root: Weak<Root>, ready: Box<dyn FnOnce(Serving) + Send>| {
+    let serve = |config: Config, root: Arc<Root>, ready: Box<dyn FnOnce(Serving) + Send>| {
         let mut broker = Broker::start(&config)?;
         let runtime = broker.runtime().clone();
         ready(Serving { address: broker.address(), runtime: runtime.clone() });
@@ -89,13 +89,11 @@ pub fn run(args: Args) -> Exit {
 }
 
 /// Waits for SIGTERM, SIGINT or SIGHUP. From then on another one ends the process at once.
-async fn asked_to_stop(mut signals: Signals, root: Weak<Root>) {
+async fn asked_to_stop(mut signals: Signals, root: Arc<Root>) {
     signals.next().await;
     tokio::spawn(async move {
         signals.next().await;
-        if let Some(root) = root.upgrade() {
-            root.remove();
-        }
+        root.remove();
         std::process::exit(Exit::Interrupted.code().into());
     });
 }

@@ -56,7 +56,8 @@ impl Root {
         let made = self.temporary.as_ref().and_then(|made| number(made.metadata()));
         if made.is_some()
             && made == number(self.path.symlink_metadata())
-            && let Err(error) = std::fs::remove_dir_all(&self.path)
+            // A broker that is ended at once may be making a file.
+            && let Err(error) = std::fs::remove_dir_all(&self.path).or_else(|_| std::fs::remove_dir_all(&self.path))
         {
             tracing::warn!(%error, root = %self.path.display(), "the demo's folder stays behind");
         }

@@ -1,7 +1,7 @@
 //! The demo as a whole: a folder, a broker in it, and the two feeds.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use tokio::runtime::Handle;
@@ -46,7 +46,7 @@ pub enum DemoError<E: std::error::Error + 'static> {
 pub fn run<E, S>(options: &DemoOptions, serve: S) -> Result<(), DemoError<E>>
 where
     E: std::error::Error + 'static,
-    S: FnOnce(Config, Weak<Root>, Box<dyn FnOnce(Serving) + Send>) -> Result<(), E>,
+    S: FnOnce(Config, Arc<Root>, Box<dyn FnOnce(Serving) + Send>) -> Result<(), E>,
 {
     if !(MIN_RATE_ROWS_PER_S..=MAX_RATE_ROWS_PER_S).contains(&options.rate_rows_per_s) {
         return Err(DemoError::Rate(options.rate_rows_per_s));
@@ -60,7 +60,9 @@ where
             tracing::error!(%error, "the demo's feeds did not start");
         }
     };
-    serve(config, Arc::downgrade(&root), Box::new(ready)).map_err(DemoError::Broker)
+    let served = serve(config, Arc::clone(&root), Box::new(ready));
+    root.remove();
+    served.map_err(DemoError::Broker)
 }
 
 /// The banner, still without the address.
