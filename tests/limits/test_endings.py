@@ -96,7 +96,8 @@ class Endings(Late):
                 publisher.writer.get_extra_info("socket").shutdown(socket.SHUT_WR)
             said = await asyncio.wait_for(publisher.reader.read(), PATIENCE_S)
             self.assertEqual((said.count(b'"ok"'), said.count(b"too_big")), (3, 1))
-            await comes_to(broker, "connections_closed_total", bool)
+            async with asyncio.timeout(8):  # after 10 s it would be cut off
+                await comes_to(broker, "connections_closed_total", bool)
 
 
 if __name__ == "__main__":
