@@ -89,9 +89,14 @@ impl Evictions {
         self.added.bytes += bytes;
     }
 
+    /// What steps have to make up for: nothing during a burst.
+    fn owed(&self) -> Budget {
+        if self.is_late() { self.added } else { Budget::default() }
+    }
+
     /// What the next step may delete. Those that are late delete twice as much as comes, however large the transactions are.
     pub(super) fn budget(&self) -> Budget {
-        let Budget { batches, bytes } = if self.is_late() { self.added } else { Budget::default() };
+        let Budget { batches, bytes } = self.owed();
         Budget {
             batches: batches.saturating_mul(2).clamp(STEP.batches, OFFLINE_STEP.batches),
             bytes: (2 * bytes).clamp(STEP.bytes, OFFLINE_STEP.bytes),
@@ -100,7 +105,7 @@ impl Evictions {
 
     /// A step is over. What it has left of its budget, on a stream with little to delete, is for the next ones.
     pub(super) fn stepped(&mut self, step: Step) {
-        let Budget { batches, bytes } = if self.is_late() { self.added } else { Budget::default() };
+        let Budget { batches, bytes } = self.owed();
         self.added = Budget {
             batches: batches.saturating_sub(step.batches as u32 / 2),
             bytes: bytes.saturating_sub(step.bytes / 2),
