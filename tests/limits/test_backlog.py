@@ -28,6 +28,14 @@ async def drain(peer, last: int | None = None, soon_s: float = 0.5) -> tuple[lis
         return offsets, None
 
 
+async def until_dropped(broker: Broker, text: str) -> None:
+    """Publishes a frame to `r` again and again, until a subscriber was dropped."""
+    async with asyncio.timeout(PATIENCE_S):
+        while not any(count for name, count in (await broker.metrics()).items() if "too_slow" in name):
+            (reply,) = await broker.publish("r", text)
+            assert "ok" in reply, reply
+
+
 class Stalled:
     """A subscriber that does not read from its socket until it is told to."""
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from string import ascii_lowercase
 
 from broker import ADAPTER, PATIENCE_S, A, Broker, Case, http, row, rows, stream
-from test_backlog import Stalled
+from test_backlog import Stalled, until_dropped
 from test_places import ids
 from websockets.asyncio.server import serve
 
@@ -287,9 +287,7 @@ class Remote(Commands):
             await self.command(*remote, "create", "r", "--schema", broker.home / "schema")
             stalled, _ = await Stalled.open(broker, "r")
             self.addCleanup(stalled.abort)
-            async with asyncio.timeout(PATIENCE_S):
-                while not any(count for name, count in (await broker.metrics()).items() if "too_slow" in name):
-                    self.assertIn("ok", (await broker.publish("r", rows(0, 200, "x" * 200)))[0])
+            await until_dropped(broker, rows(0, 200, "x" * 200))
             await self.command(*remote, "stop", "r")
             self.assertNotIn("did not close in time", broker.log_path.read_text())
 

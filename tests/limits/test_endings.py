@@ -8,18 +8,12 @@ import unittest
 
 from broker import A, PATIENCE_S, TWO_CORES, Broker, Conn, eventually, row, rows, stream
 from harness.ws import CLOSE, TEXT, frame
-from test_backlog import WIDE, Stalled, drain
+from test_backlog import WIDE, Stalled, drain, until_dropped
 from test_causes import comes_to
 from test_late_shard import QUEUED_ROWS, Late, held
 
 GOODBYE = frame(CLOSE, (1000).to_bytes(2, "big"))
 TOO_LONG = frame(TEXT, b" " * 201)
-
-
-async def until_dropped(broker: Broker, text: str) -> None:
-    async with asyncio.timeout(4 * PATIENCE_S):
-        while not await comes_to(broker, "too_slow", lambda _: True):
-            await broker.publish("r", text)
 
 
 class Endings(Late):

@@ -22,32 +22,36 @@ async def ask(broker: Broker, request: bytes, within: float = PATIENCE_S) -> byt
         writer.close()
 
 
+INSERT = b"POST /v1/streams/r/entries HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n"
+LONG = "x" * 100_000
+
+
+async def insert(broker: Broker, entries: str) -> bytes:
+    body = b'{"entries":%s}' % entries.encode()
+    return await ask(broker, INSERT % len(body) + body)
+
+
 class LittleMemory(Case):
     """There is room for 4 MiB of bodies."""
 
     async def test_bodies_take_turns_and_those_that_do_not_come_take_nothing(self):
-        head = b"POST /v1/streams/r/entries HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n"
-        insert = lambda body: ask(broker, head % len(body) + body)
-        body = lambda count: b'{"entries":%s}' % rows(0, count, "x" * 100_000).encode()
         async with Broker(stream("r", A), max_memory_bytes=64 << 20) as broker:
             silent = [(await asyncio.open_connection("127.0.0.1", broker.port))[1] for _ in range(100)]
             for writer in silent:
-                writer.write(head % 100_000)
-            self.assertEqual(set(await asyncio.gather(*(insert(body(1)) for _ in range(100)))), {b"HTTP/1.1 200 OK"})
-            self.assertEqual(await insert(body(70)), b"HTTP/1.1 200 OK")
+                writer.write(INSERT % 100_000)
+            self.assertEqual(set(await asyncio.gather(*(insert(broker, rows(0, 1, LONG)) for _ in range(100)))), {b"HTTP/1.1 200 OK"})
+            self.assertEqual(await insert(broker, rows(0, 70, LONG)), b"HTTP/1.1 200 OK")
 
     async def test_short_bodies_do_not_wait_for_long_ones(self):
-        head = b"POST /v1/streams/r/entries HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n"
-        insert = lambda body: ask(broker, head % len(body) + body)
         async with Broker(stream("r", A), max_memory_bytes=64 << 20) as broker:
             _, stalled = await asyncio.open_connection("127.0.0.1", broker.port)
             self.addCleanup(stalled.close)
-            stalled.write(head % (8 << 20) + b" " * 100_000)
+            stalled.write(INSERT % (8 << 20) + b" " * 100_000)
             # Until it has all the room.
-            while (answer := await insert(b'{"entries":%s}' % rows(0, 1, "x" * 100_000).encode())) == b"HTTP/1.1 200 OK":
+            while (answer := await insert(broker, rows(0, 1, LONG))) == b"HTTP/1.1 200 OK":
                 pass
             self.assertEqual(answer, b"HTTP/1.1 429 Too Many Requests")
-            self.assertEqual(await insert(b'{"entries":%s}' % rows(0, 1).encode()), b"HTTP/1.1 200 OK")
+            self.assertEqual(await insert(broker, rows(0, 1)), b"HTTP/1.1 200 OK")
 
 
 class Http(Case):
