@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import json
 import sqlite3
 
 from broker import A, PATIENCE_S, stream
@@ -202,12 +203,14 @@ async def too_much_at_once() -> None:
         held = [await Late(broker, "POST", f"{S}/t/entries", {}, length=LARGE).open() for _ in range(ROOM // LARGE)]
         for one in held:
             one.writer.write(b" " * (FREE + 1))
+        long = lambda target, body: broker.ask("POST", target.format("t"), raw=json.dumps(body).encode() + b" " * FREE)
         async with asyncio.timeout(PATIENCE_S):
-            while (await broker.ask("POST", f"{S}/t/entries", {"entries": [ONE_ROW]})).code != "too_many_requests":
+            while (await long(f"{S}/t/entries", {"entries": [ONE_ROW]})).code != "too_many_requests":
                 await asyncio.sleep(0.05)
-        calls = [(method, target.format("t"), body) for method, target, body in CALLS if method == "POST"]
-        answers = await asyncio.gather(*(broker.ask(*call) for call in calls))
+        answers = await asyncio.gather(*(long(target, body) for method, target, body in CALLS if method == "POST"))
         assert {answer.code for answer in answers} == {"too_many_requests"}, answers
+        # A short one needs none.
+        await broker.wants(200, None, "POST", f"{S}/t/entries", {"entries": [ONE_ROW]})
         for one in held:
             one.close()
         # As many readers that follow as there may be.
