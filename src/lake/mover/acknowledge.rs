@@ -76,10 +76,11 @@ fn begin(
     told
 }
 
-/// Seals and publishes what there is, and makes sure that the stream can be restored from there.
+/// Seals and publishes what there is now, and makes sure that the stream can be restored from there. Rows that come meanwhile are
+/// for the next pass: beside a fast publisher this one would never end.
 async fn pass(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), MoverError> {
     holes::complete_documents(shared, stream).await?;
-    seal::seal_all(shared, stream, i64::MAX, true).await?;
+    seal::seal_all(shared, stream, stream.counters.end_offset.load(SeqCst), true).await?;
     publish::publish(shared, stream).await?;
     // A table that was gone has been made again, and then they are as well.
     holes::complete_documents(shared, stream).await

@@ -22,13 +22,15 @@ use crate::lake::catalog::{SealedFile, Tier};
 use crate::lake::steps::step;
 
 /// Merges sealed files that wait with their neighbours that wait, each row once. Returns how many files were merged. It begins
-/// no merge after `publish_every`: where files are sealed faster than they are gathered, the table would never get any.
+/// no further merge after `publish_every`, or while a sender waits for the table: where files are sealed faster than they are
+/// gathered, that would never get any.
 pub(super) async fn gather(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<usize, MoverError> {
     // Nothing is published meanwhile, so that no part gets into the table.
     let _table = stream.table.lock().await;
     let mut gathered = 0;
     let until = Instant::now() + stream.settings.publish_every;
-    while !stream.stopped.load(Relaxed) && (gathered == 0 || Instant::now() < until) {
+    let has_time = || Instant::now() < until && stream.acknowledging.try_lock().is_ok();
+    while !stream.stopped.load(Relaxed) && (gathered == 0 || has_time()) {
         let view = stream.view(&shared.catalog)?;
         let told_end = stream.told_end.load(Relaxed);
         let Some(run) = next_run(&view.files, told_end, stream.settings.target_compact_bytes) else { break };

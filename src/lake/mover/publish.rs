@@ -23,7 +23,7 @@ const MAX_FILES_PER_COMMIT: usize = 512;
 /// Bytes of them, about: what was uploaded for a commit that does not come about is uploaded again.
 const MAX_BYTES_PER_COMMIT: u64 = 1 << 30;
 
-/// Publishes everything that is sealed, and notes since when the rest waits.
+/// Publishes everything that is sealed when its turn comes, and notes since when the rest waits.
 pub(super) async fn publish(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), MoverError> {
     let mut table = stream.table.lock().await;
     let outcome = publish_all(shared, stream, &mut table).await;
@@ -36,10 +36,9 @@ pub(super) async fn publish(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result
 }
 
 async fn publish_all(shared: &Arc<Shared>, stream: &Arc<Moved>, slot: &mut Option<Table>) -> Result<(), MoverError> {
-    loop {
-        if stream.view(&shared.catalog)?.files.iter().all(|file| file.published) {
-            break;
-        }
+    // Files may be sealed faster than they are committed, and merges and evictions wait for the table.
+    let end = stream.view(&shared.catalog)?.sealed_end;
+    while stream.view(&shared.catalog)?.files.iter().any(|file| !file.published && file.start < end) {
         // Files that the table lacks go before those that it never had.
         recall::find(shared, stream, slot).await?;
         let view = stream.view(&shared.catalog)?;

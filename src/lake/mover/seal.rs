@@ -68,8 +68,8 @@ pub(super) fn measure(shared: &Shared, stream: &Moved) -> Result<(), MoverError>
     Ok(())
 }
 
-/// Seals the rows below `until` that are in the journal now, in files of the usual size. `awaited` says whether somebody
-/// waits for it; after a [`BURST`] the publishers do.
+/// Seals the rows below `until` that are in the journal, in files of the usual size: the last may have later ones too. `awaited` says
+/// whether somebody waits for it; after a [`BURST`] the publishers do.
 pub(super) async fn seal_all(
     shared: &Arc<Shared>,
     stream: &Arc<Moved>,
@@ -77,7 +77,9 @@ pub(super) async fn seal_all(
     awaited: bool,
 ) -> Result<u64, MoverError> {
     let (awaited_from, mut rows) = ((!awaited).then(|| Instant::now() + BURST), 0);
-    while let Some(sealed) = seal_one(shared, stream, until, awaited_from).await? {
+    while stream.view(&shared.catalog)?.sealed_end < until
+        && let Some(sealed) = seal_one(shared, stream, awaited_from).await?
+    {
         rows += sealed.rows;
         if !sealed.full {
             break;
@@ -89,15 +91,14 @@ pub(super) async fn seal_all(
 /// Seals as long as there are rows for a whole file.
 pub(super) async fn seal_full(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), MoverError> {
     let awaited_from = Some(Instant::now() + BURST);
-    while is_enough(stream) && seal_one(shared, stream, i64::MAX, awaited_from).await?.is_some() {}
+    while is_enough(stream) && seal_one(shared, stream, awaited_from).await?.is_some() {}
     Ok(())
 }
 
-/// Seals one file of rows below `until`; `None` if there are none. A seal that nobody awaits yet is left out once the stream stops.
+/// Seals one file; `None` if there are no rows. A seal that nobody awaits yet is left out once the stream stops.
 async fn seal_one(
     shared: &Arc<Shared>,
     stream: &Arc<Moved>,
-    until: i64,
     awaited_from: Option<Instant>,
 ) -> Result<Option<Sealed>, MoverError> {
     // panics: never, the semaphore is not closed
@@ -113,7 +114,7 @@ async fn seal_one(
         let _slowed = shared.telemetry.get().map(|telemetry| Slowed::begin(telemetry, &shared.slowing, overdue_bytes));
         // Not before its turn: with many streams most of the time goes into waiting for that.
         let awaited = awaited_from.is_none_or(|from| Instant::now() >= from);
-        in_manner(manner(overdue_bytes, awaited), || seal(&shared, &stream, until))
+        in_manner(manner(overdue_bytes, awaited), || seal(&shared, &stream))
     })
     .await
 }
@@ -184,7 +185,7 @@ pub(super) fn delete_failed(shared: &Shared, stream: &Moved, _sealing: &MutexGua
     Ok(())
 }
 
-fn seal(shared: &Shared, stream: &Moved, until: i64) -> Result<Option<Sealed>, MoverError> {
+fn seal(shared: &Shared, stream: &Moved) -> Result<Option<Sealed>, MoverError> {
     // Rows that are counted by now are in the journal by now.
     let counted_bytes = stream.counters.frame_bytes_total.load(Relaxed) as i64;
     let sealing = stream.sealing.lock().unwrap_or_else(PoisonError::into_inner);
@@ -194,7 +195,7 @@ fn seal(shared: &Shared, stream: &Moved, until: i64) -> Result<Option<Sealed>, M
     let view = stream.view(&shared.catalog)?;
     let mut first = None;
     shared.read(|reader| {
-        Ok(reader.rows(stream.id, view.sealed_end, until, |offset, _, _| {
+        Ok(reader.rows(stream.id, view.sealed_end, i64::MAX, |offset, _, _| {
             first = Some(offset);
             false
         })?)
@@ -204,7 +205,7 @@ fn seal(shared: &Shared, stream: &Moved, until: i64) -> Result<Option<Sealed>, M
     }
     let directory = stream.directory(Tier::Sealed);
     let mut sealer = Sealer::create(&stream.layout, &directory, &stream.options)?;
-    let read = fill(shared, stream, &mut sealer, (view.sealed_end, until))?;
+    let read = fill(shared, stream, &mut sealer, view.sealed_end)?;
     if sealer.rows() == 0 {
         return Ok(None);
     }
@@ -268,10 +269,9 @@ impl Lines {
     }
 }
 
-/// Reads rows of `range` into `sealer` until it is full, in short transactions. Every offset of the range has to be
-/// there, unless it was left out on purpose.
-fn fill(shared: &Shared, stream: &Moved, sealer: &mut Sealer, range: (i64, i64)) -> Result<Read, MoverError> {
-    let (mut next, until) = range;
+/// Reads rows from `next` on into `sealer` until it is full, in short transactions. Every offset has to be there, unless it was
+/// left out on purpose.
+fn fill(shared: &Shared, stream: &Moved, sealer: &mut Sealer, mut next: i64) -> Result<Read, MoverError> {
     let (max_bytes, max_rows) =
         (stream.settings.target_seal_bytes, stream.settings.target_seal_rows.unwrap_or(u64::MAX));
     let mut total_bytes = 0;
@@ -280,7 +280,8 @@ fn fill(shared: &Shared, stream: &Moved, sealer: &mut Sealer, range: (i64, i64))
         loop {
             lines.clear();
             // Nothing else is done meanwhile: as long as somebody reads, the log cannot start over.
-            reader.rows(stream.id, next, until, |offset, ts_us, line| lines.push(offset, ts_us, line) < READ_BYTES)?;
+            reader
+                .rows(stream.id, next, i64::MAX, |offset, ts_us, line| lines.push(offset, ts_us, line) < READ_BYTES)?;
             if lines.rows.is_empty() {
                 return Ok(Read { bytes: total_bytes, full: false });
             }

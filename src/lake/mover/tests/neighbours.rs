@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
+use futures_util::future::FusedFuture as _;
 
 use super::purge::{eager, erase};
 use super::*;
@@ -168,4 +169,51 @@ fn files_are_published_as_they_are_while_others_are_gathered() {
         drop(others);
         assert_eq!(gather::gather(&shared, &moved).await.expect("gathered"), 3);
     });
+}
+
+#[test]
+fn gathering_makes_way_for_a_sender_that_waits_for_the_table() {
+    let dir = tempfile::tempdir().expect("a directory");
+    append(dir.path(), &[], 1..3 * plan::MAX_INPUTS as i64 + 1);
+    let here = rig_with(dir.path(), &[], None, false, MoverSettings { target_seal_rows: Some(1), ..settings() });
+    let (shared, moved) = (here.lake.shared(), here.lake.moved("t"));
+    here.lake.block_on(async {
+        seal::seal_all(&shared, &moved, i64::MAX, true).await.expect("sealed");
+        let _sender = moved.acknowledging.lock().await;
+        assert_eq!(gather::gather(&shared, &moved).await.expect("gathered"), plan::MAX_INPUTS);
+    });
+}
+
+#[test]
+fn a_sender_does_not_wait_for_rows_that_come_after_its_turn_has_begun() {
+    let dir = tempfile::tempdir().expect("a directory");
+    append(dir.path(), &[], 1..1_001);
+    let here = rig(dir.path(), &[], None, false);
+    let (shared, moved) = (here.lake.shared(), here.lake.moved("t"));
+    moved.counters.end_offset.store(251, Relaxed);
+    let until = tokio::time::Instant::now() + Duration::from_secs(60);
+    here.lake.block_on(acknowledge::through(shared, moved, 251, until)).expect("in the table");
+    assert_eq!(here.lake.view("t").expect("there").published_end, 301);
+}
+
+#[test]
+fn publishing_lets_go_of_the_table_although_files_are_sealed_meanwhile() {
+    let dir = tempfile::tempdir().expect("a directory");
+    append(dir.path(), &[], 1..301);
+    let here = rig(dir.path(), &[], None, false);
+    let (shared, moved) = (here.lake.shared(), here.lake.moved("t"));
+    here.lake.block_on(async {
+        seal::seal_all(&shared, &moved, 101, true).await.expect("sealed");
+        let mut publishing = Box::pin(publish::publish(&shared, &moved).fuse());
+        while moved.told_end.load(Relaxed) < 101 {
+            (&mut publishing).now_or_never().transpose().expect("no failure");
+            tokio::task::yield_now().await;
+        }
+        seal::seal_all(&shared, &moved, i64::MAX, true).await.expect("sealed");
+        if !publishing.is_terminated() {
+            publishing.await.expect("published");
+        }
+    });
+    let view = here.lake.view("t").expect("there");
+    assert_eq!((view.published_end, view.sealed_end), (101, 301));
 }
