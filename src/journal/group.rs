@@ -2,7 +2,7 @@
 
 use super::job::{Append, Job};
 use super::office::Errand;
-use super::turns::{Lane, Turns};
+use super::turns::Rounds;
 
 /// Frames with a transaction of their own that one turn commits at most, so that others get their turn.
 const MAX_ALONE_FRAMES: usize = 16;
@@ -16,23 +16,17 @@ pub(super) struct Group {
     pub rows: usize,
     pub bytes: usize,
     /// What is to be done after the frames; it ends the taking.
-    pub after: Option<After>,
+    pub errand: Option<Errand>,
     pub stop: bool,
-}
-
-/// What is done between two transactions.
-pub(super) enum After {
-    Note(u64, u64, u64),
-    Errand(Errand),
 }
 
 /// The jobs of streams without group commit. Each of their frames takes a sync, so other streams do not queue behind them: they
 /// wait here, those of a stream in order and the streams in turns.
-pub(super) struct Alone(Turns<Job>);
+pub(super) struct Alone(Rounds<u32, Job>);
 
 impl Alone {
     pub(super) fn new() -> Self {
-        Self(Turns::new())
+        Self(Rounds::new())
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -40,7 +34,7 @@ impl Alone {
     }
 
     pub(super) fn push(&mut self, stream: u32, job: Job) {
-        self.0.push(Lane::Long(stream), job);
+        self.0.push(stream, job);
     }
 
     /// All that wait, those of a stream in order.
@@ -48,10 +42,10 @@ impl Alone {
         std::iter::from_fn(|| self.0.pop())
     }
 
-    /// Gives a group its part: all, if it is the last. One that a note or an errand has ended gets one frame, for hundreds of those
+    /// Gives a group its part: all, if it is the last. One that an errand has ended gets one frame, for hundreds of those
     /// may follow each other, and the frames of all other streams wait behind them.
     pub(super) fn complete(&mut self, group: &mut Group) {
-        let (mut frames, most) = (0, if group.after.is_some() { 1 } else { MAX_ALONE_FRAMES });
+        let (mut frames, most) = (0, if group.errand.is_some() { 1 } else { MAX_ALONE_FRAMES });
         while (group.stop || frames < most)
             && let Some(job) = self.0.pop()
         {

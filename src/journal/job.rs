@@ -51,7 +51,7 @@ pub enum Job {
         below: i64,
     },
     /// Comes back as [`CommitSink::note`] between two transactions, when all that is committed is delivered, and before
-    /// anything sent after it is.
+    /// anything sent after it is. It does not wait for frames that are queued, so it costs no transaction.
     Note(u64, u64, u64),
     /// A stream stops, or all do: its frames share transactions from here on, also those that wait for one of their own. A sync for
     /// each could take minutes. Not answered.

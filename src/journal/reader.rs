@@ -127,10 +127,14 @@ impl Request {
     }
 
     fn lane(&self) -> Lane {
-        let Self::Page(page) = self else { return Lane::Short };
+        let page = match self {
+            Self::Stop => return Lane::default(),
+            Self::Resolve { stream, .. } => return Lane { stream: *stream, ..Lane::default() },
+            Self::Page(page) => page,
+        };
         let is_short = page.until.abs_diff(page.from) <= SHORT_ROWS as u64
             || (page.filter.is_none() && page.allowance.is_some_and(|left| left.rows <= SHORT_ROWS));
-        if is_short { Lane::Short } else { Lane::Long(page.stream) }
+        Lane { is_long: !is_short, stream: page.stream, is_filtered: page.filter.is_some() }
     }
 }
 
@@ -327,7 +331,7 @@ struct Reader {
 
 impl Reader {
     fn run(mut self) {
-        let mut last = (Lane::Short, Duration::ZERO);
+        let mut last = (Lane::default(), Duration::ZERO);
         while let Some(request) = Queue::next(&self.queue, last, &self.recent) {
             last = match &request {
                 Request::Stop => break,

@@ -1,25 +1,61 @@
 //! Whose request the readers answer next.
 //!
 //! In the order of arrival a greeting or a few rows would wait for a page of every long replay there is, of whatever stream. So
-//! short requests have half of the time as long as there are long ones too, and the long ones take turns by stream.
+//! short requests have half of the time as long as there are long ones too, and within either kind the streams take turns.
 
 use std::collections::{HashMap, VecDeque};
+use std::hash::Hash;
 use std::time::Duration;
 
+/// Queues that take turns, each in the order of arrival.
+pub(super) struct Rounds<K, T> {
+    queues: HashMap<K, VecDeque<T>>,
+    /// Those that are not empty, the next first.
+    order: VecDeque<K>,
+}
+
+impl<K: Copy + Eq + Hash, T> Rounds<K, T> {
+    pub(super) fn new() -> Self {
+        Self { queues: HashMap::new(), order: VecDeque::new() }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.order.is_empty()
+    }
+
+    pub(super) fn push(&mut self, key: K, item: T) {
+        let waiting = self.queues.entry(key).or_default();
+        if waiting.is_empty() {
+            self.order.push_back(key);
+        }
+        waiting.push_back(item);
+    }
+
+    pub(super) fn pop(&mut self) -> Option<T> {
+        let key = self.order.pop_front()?;
+        let mut waiting = self.queues.remove(&key)?;
+        let item = waiting.pop_front();
+        if !waiting.is_empty() {
+            self.queues.insert(key, waiting);
+            self.order.push_back(key);
+        }
+        item
+    }
+}
+
 /// Where a request waits.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Lane {
-    Short,
-    /// With the other long ones of this stream.
-    Long(u32),
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub(super) struct Lane {
+    pub is_long: bool,
+    pub stream: u32,
+    /// Such a page may read many times what it gives. Behind all of them, who takes every row would not keep up with the stream.
+    pub is_filtered: bool,
 }
 
 /// Requests that wait.
 pub(super) struct Turns<T> {
-    short: VecDeque<T>,
-    long: HashMap<u32, VecDeque<T>>,
-    /// The streams that have long ones, the next first.
-    order: VecDeque<u32>,
+    short: Rounds<Lane, T>,
+    long: Rounds<Lane, T>,
     /// Time that either kind has had since both wait.
     short_took: Duration,
     long_took: Duration,
@@ -27,46 +63,23 @@ pub(super) struct Turns<T> {
 
 impl<T> Turns<T> {
     pub(super) fn new() -> Self {
-        let (short_took, long_took) = Default::default();
-        Self { short: VecDeque::new(), long: HashMap::new(), order: VecDeque::new(), short_took, long_took }
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
-        self.short.is_empty() && self.order.is_empty()
+        Self { short: Rounds::new(), long: Rounds::new(), short_took: Duration::ZERO, long_took: Duration::ZERO }
     }
 
     pub(super) fn push(&mut self, lane: Lane, request: T) {
-        let Lane::Long(stream) = lane else { return self.short.push_back(request) };
-        let waiting = self.long.entry(stream).or_default();
-        if waiting.is_empty() {
-            self.order.push_back(stream);
-        }
-        waiting.push_back(request);
+        if lane.is_long { &mut self.long } else { &mut self.short }.push(lane, request);
     }
 
     /// A request was answered in this time.
     pub(super) fn charge(&mut self, lane: Lane, took: Duration) {
-        match lane {
-            Lane::Short => self.short_took += took,
-            Lane::Long(_) => self.long_took += took,
-        }
+        *if lane.is_long { &mut self.long_took } else { &mut self.short_took } += took;
     }
 
     pub(super) fn pop(&mut self) -> Option<T> {
-        if self.short.is_empty() || self.order.is_empty() {
+        if self.short.is_empty() || self.long.is_empty() {
             (self.short_took, self.long_took) = Default::default();
         }
-        if self.short_took <= self.long_took && !self.short.is_empty() {
-            return self.short.pop_front();
-        }
-        let stream = self.order.pop_front()?;
-        let mut waiting = self.long.remove(&stream)?;
-        let request = waiting.pop_front();
-        if !waiting.is_empty() {
-            self.long.insert(stream, waiting);
-            self.order.push_back(stream);
-        }
-        request
+        if self.short_took <= self.long_took && !self.short.is_empty() { self.short.pop() } else { self.long.pop() }
     }
 }
 
@@ -111,11 +124,17 @@ impl<T> Shares<T> {
 mod tests {
     use super::*;
 
-    /// The order in which requests are answered: a dot is a short one of 1 ms, a letter one of 3 ms of that stream.
+    /// The order in which requests are answered: a letter is a long one of 3 ms of that stream, with a filter if it is a capital;
+    /// any other sign a short one of 1 ms.
     fn answered(turns: &mut Turns<char>, requests: &str) -> String {
-        let kind = |request| if request == '.' { (Lane::Short, 1) } else { (Lane::Long(request as u32), 3) };
-        requests.chars().for_each(|request| turns.push(kind(request).0, request));
-        let answer = || turns.pop().inspect(|it| turns.charge(kind(*it).0, Duration::from_millis(kind(*it).1)));
+        let lane = |it: char| Lane {
+            is_long: it.is_alphabetic(),
+            stream: it.to_ascii_lowercase() as u32,
+            is_filtered: it.is_uppercase(),
+        };
+        let took = |it| Duration::from_millis(if lane(it).is_long { 3 } else { 1 });
+        requests.chars().for_each(|request| turns.push(lane(request), request));
+        let answer = || turns.pop().inspect(|it| turns.charge(lane(*it), took(*it)));
         std::iter::from_fn(answer).collect()
     }
 
@@ -124,18 +143,21 @@ mod tests {
         let mut turns = Turns::new();
         assert_eq!(answered(&mut turns, "aaaabbc"), "abcabaa");
         assert_eq!(answered(&mut turns, "aaaa........"), ".a...a...a.a");
-        assert!(turns.long.is_empty());
+        assert_eq!(answered(&mut turns, "....::"), ".:.:..");
+        assert_eq!(answered(&mut turns, "AAAAaa"), "AaAaAA");
+        assert!(turns.long.queues.is_empty() && turns.short.queues.is_empty());
     }
 
     #[test]
     fn a_place_has_its_share_of_threads_and_is_forgotten_with_the_last() {
         let mut shares = Shares::new(2);
-        let entered = [("a", 1), ("a", 2), ("a", 3), ("b", 4)].map(|(place, it)| shares.enter(place, Lane::Short, it));
+        let entered =
+            [("a", 1), ("a", 2), ("a", 3), ("b", 4)].map(|(place, it)| shares.enter(place, Lane::default(), it));
         assert_eq!(entered, [Some(1), Some(2), None, Some(4)]);
-        let next = ["b", "a", "a"].map(|place| shares.next(place, (Lane::Short, Duration::ZERO)));
+        let next = ["b", "a", "a"].map(|place| shares.next(place, (Lane::default(), Duration::ZERO)));
         assert_eq!(next, [None, Some(3), None]);
-        assert_eq!([5, 6].map(|it| shares.enter("a", Lane::Short, it)), [Some(5), None]);
-        let next = ["a"; 3].map(|place| shares.next(place, (Lane::Short, Duration::ZERO)));
+        assert_eq!([5, 6].map(|it| shares.enter("a", Lane::default(), it)), [Some(5), None]);
+        let next = ["a"; 3].map(|place| shares.next(place, (Lane::default(), Duration::ZERO)));
         assert_eq!((next, shares.places.len()), ([Some(6), None, None], 0));
     }
 }

@@ -16,11 +16,11 @@ use super::ends::Ends;
 use super::error::JournalError;
 use super::evict::{Evictions, Step, pause};
 use super::gather::Gathering;
-use super::group::{After, Alone, Group, Weight};
+use super::group::{Alone, Group, Weight};
 use super::insert::Desk;
 use super::job::{Append, ClaimRef, CommitSink, GroupCommit, Job};
 use super::lock::RootLock;
-use super::office::Office;
+use super::office::{Errand, Office};
 use super::plan::{Batch, OUT_OF_SERVICE, Plan, StreamState};
 use super::reserve::Reserve;
 use super::sender::{Command, JobSender};
@@ -288,7 +288,7 @@ impl Worker {
             self.take(&mut group, first);
         }
         let (max_rows, max_bytes) = (self.store.settings.max_group_rows as usize, self.store.settings.max_group_bytes);
-        while !group.stop && group.after.is_none() && group.rows < max_rows && group.bytes < max_bytes {
+        while !group.stop && group.errand.is_none() && group.rows < max_rows && group.bytes < max_bytes {
             let Some(next) = self.next_now().or_else(|| self.next_returning(group.frames)) else { break };
             self.take(&mut group, next);
         }
@@ -300,8 +300,8 @@ impl Worker {
     fn take(&mut self, group: &mut Group, next: Next) {
         match next {
             Next::Stop => group.stop = true,
-            Next::Job(Job::Note(a, b, c)) => group.after = Some(After::Note(a, b, c)),
-            Next::Job(Job::Errand(errand)) => group.after = Some(After::Errand(errand)),
+            Next::Job(Job::Note(a, b, c)) => self.sink.note(a, b, c),
+            Next::Job(Job::Errand(errand)) => group.errand = Some(errand),
             Next::Job(Job::Hurry(stream)) => {
                 let stopping = self.streams.iter_mut().filter(|state| stream.is_none_or(|stream| state.id == stream));
                 stopping.for_each(|state| state.group_commit = true);
@@ -388,36 +388,36 @@ impl Worker {
         for (index, publisher, token, older) in claims {
             self.answer_claim(index, publisher, token, older);
         }
-        match group.after {
-            Some(After::Note(a, b, c)) => self.sink.note(a, b, c),
-            Some(After::Errand(errand)) => {
-                let mut moved = Vec::new();
-                let settings = self.store.settings.clone();
-                self.store.lend(|connection, path, commit_failed, receipts| {
-                    let (streams, index, checkpointer) = (&mut self.streams, &mut self.index, &mut self.checkpointer);
-                    let (settings, moved) = (&settings, &mut moved);
-                    errand.run(&mut Office {
-                        connection,
-                        path,
-                        streams,
-                        index,
-                        checkpointer,
-                        reserve: &mut self.reserve,
-                        ends: &mut self.ends,
-                        settings,
-                        commit_failed,
-                        receipts,
-                        moved,
-                    });
-                });
-                self.tend_log();
-                if !moved.is_empty() {
-                    let blocks = moved.into_iter().map(|(stream, block, ts_us)| (stream, Arc::new(block), 0, ts_us));
-                    let blocks = blocks.collect();
-                    self.sink.deliver(GroupCommit { blocks, outcomes: Vec::new() });
-                }
-            }
-            None => {}
+        if let Some(errand) = group.errand {
+            self.run_errand(errand);
+        }
+    }
+
+    fn run_errand(&mut self, errand: Errand) {
+        let mut moved = Vec::new();
+        let settings = self.store.settings.clone();
+        self.store.lend(|connection, path, commit_failed, receipts| {
+            let (streams, index, checkpointer) = (&mut self.streams, &mut self.index, &mut self.checkpointer);
+            let (settings, moved) = (&settings, &mut moved);
+            errand.run(&mut Office {
+                connection,
+                path,
+                streams,
+                index,
+                checkpointer,
+                reserve: &mut self.reserve,
+                ends: &mut self.ends,
+                settings,
+                commit_failed,
+                receipts,
+                moved,
+            });
+        });
+        self.tend_log();
+        if !moved.is_empty() {
+            let blocks = moved.into_iter().map(|(stream, block, ts_us)| (stream, Arc::new(block), 0, ts_us));
+            let blocks = blocks.collect();
+            self.sink.deliver(GroupCommit { blocks, outcomes: Vec::new() });
         }
     }
 

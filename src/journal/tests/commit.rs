@@ -160,31 +160,31 @@ fn stamps_never_go_back_within_a_stream() {
 }
 
 #[test]
-fn a_note_comes_after_what_was_sent_before_it_and_before_what_was_sent_after_it() {
+fn a_note_comes_after_what_is_committed_and_ends_no_transaction() {
     let dir = tempfile::tempdir().expect("a directory");
-    let rig = Rig::start(dir.path(), &[spec("a"), StreamSpec { group_commit: false, ..spec("b") }]);
-    plug(&rig);
-    for index in 0..20_u64 {
-        rig.append(1 + (index % 2) as u32, index, 0, &["{}"]);
+    let rig = Rig::start(dir.path(), &[spec("a")]);
+    let (open, closed) = std::sync::mpsc::channel::<()>();
+    rig.append(1, 100, 0, &["{}"]);
+    rig.send(Job::Errand(Errand::new(move |_| assert!(closed.recv().is_err()))));
+    for index in 0..20 {
+        rig.append(1, index, 0, &["{}"]);
         rig.send(Job::Note(index, 0, 0));
     }
-    rig.outcomes(1);
-    for index in 0..20 {
-        let Event::Commit(commit) = rig.event() else { panic!("the frame comes before its note") };
-        assert_eq!(commit.outcomes[0].0, index);
-        assert!(matches!(rig.event(), Event::Note(note, 0, 0) if note == index));
-    }
+    drop(open);
+    assert!(matches!(rig.event(), Event::Commit(commit) if commit.outcomes.len() == 1));
+    (0..20).for_each(|index| assert!(matches!(rig.event(), Event::Note(note, 0, 0) if note == index)));
+    assert!(matches!(rig.event(), Event::Commit(commit) if commit.outcomes.len() == 20));
     rig.stop();
 }
 
 #[test]
-fn notes_let_few_frames_with_a_sync_of_their_own_pass_those_behind_them() {
+fn errands_let_few_frames_with_a_sync_of_their_own_pass_those_behind_them() {
     let dir = tempfile::tempdir().expect("a directory");
     let rig = Rig::start(dir.path(), &[spec("a"), StreamSpec { group_commit: false, ..spec("b") }]);
     let (open, closed) = std::sync::mpsc::channel::<()>();
     rig.send(Job::Errand(Errand::new(move |_| assert!(closed.recv().is_err()))));
     (0..100).for_each(|token| rig.append(2, token, 0, &["{}"]));
-    (0..5).for_each(|number| rig.send(Job::Note(number, 0, 0)));
+    (0..5).for_each(|_| rig.send(Job::Errand(Errand::new(|_| ()))));
     rig.append(1, 100, 0, &["{}"]);
     drop(open);
     let tokens = rig.events.iter().filter_map(|event| match event {
