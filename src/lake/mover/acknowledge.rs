@@ -33,7 +33,7 @@ pub(super) async fn through(
         if stream.view(&shared.catalog)?.published_end >= end && !stream.documents_due.is_due() {
             return Ok(());
         }
-        match timeout_at(until, begin(&shared, &stream, turn)).await {
+        match timeout_at(until, begin(&shared, &stream, end, turn)).await {
             Ok(Ok(Ok(()))) => return Ok(()),
             Ok(Ok(Err(error))) => why = Some(error),
             // It ended by a panic, or with the work on the stream.
@@ -55,6 +55,7 @@ pub(super) async fn through(
 fn begin(
     shared: &Arc<Shared>,
     stream: &Arc<Moved>,
+    end: i64,
     turn: OwnedMutexGuard<()>,
 ) -> oneshot::Receiver<Result<(), MoverError>> {
     let (tell, told) = oneshot::channel();
@@ -63,7 +64,7 @@ fn begin(
     if !stream.stopped.load(SeqCst) {
         let (shared, stream) = (Arc::clone(shared), Arc::clone(stream));
         *acknowledger = Some(tokio::spawn(async move {
-            let outcome = pass(&shared, &stream).await;
+            let outcome = pass(&shared, &stream, end).await;
             let failed = outcome.is_err();
             // Whoever has gone does not want to know.
             let _ = tell.send(outcome);
@@ -76,11 +77,11 @@ fn begin(
     told
 }
 
-/// Seals and publishes what there is now, and makes sure that the stream can be restored from there. Rows that come meanwhile are
-/// for the next pass: beside a fast publisher this one would never end.
-async fn pass(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), MoverError> {
+/// Seals and publishes the rows below `end` and all others that there are now, and makes sure that the stream can be restored from
+/// there. Rows that come meanwhile are for the next pass: beside a fast publisher this one would never end.
+async fn pass(shared: &Arc<Shared>, stream: &Arc<Moved>, end: i64) -> Result<(), MoverError> {
     holes::complete_documents(shared, stream).await?;
-    seal::seal_all(shared, stream, stream.counters.end_offset.load(SeqCst), true).await?;
+    seal::seal_all(shared, stream, end.max(stream.counters.end_offset.load(SeqCst)), true).await?;
     publish::publish(shared, stream).await?;
     // A table that was gone has been made again, and then they are as well.
     holes::complete_documents(shared, stream).await

@@ -190,7 +190,7 @@ fn a_sender_does_not_wait_for_rows_that_come_after_its_turn_has_begun() {
     append(dir.path(), &[], 1..1_001);
     let here = rig(dir.path(), &[], None, false);
     let (shared, moved) = (here.lake.shared(), here.lake.moved("t"));
-    moved.counters.end_offset.store(251, Relaxed);
+    moved.counters.end_offset.store(151, Relaxed);
     let until = tokio::time::Instant::now() + Duration::from_secs(60);
     here.lake.block_on(acknowledge::through(shared, moved, 251, until)).expect("in the table");
     assert_eq!(here.lake.view("t").expect("there").published_end, 301);
