@@ -14,7 +14,7 @@ use crate::kernel::Keys;
 use crate::meter::Charge;
 
 /// Names a connection of one shard; never reused for another within a process's life.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnId {
     /// Slot in the shard's table.
     pub index: u32,
@@ -100,6 +100,8 @@ pub(crate) struct Conn<S> {
     pub(crate) deaf: bool,
     /// In the engine's list of connections with bytes of their own.
     pub(crate) listed: bool,
+    /// Among those that wait with a page. It may be listed as well, for a pong or a close that goes before that.
+    pub(crate) paging: bool,
     /// The application wants to know when its bytes are out.
     pub(crate) want_drained: bool,
     /// A ping is unanswered.
@@ -169,6 +171,7 @@ impl<S> Conn<S> {
             stopped: false,
             deaf: false,
             listed: false,
+            paging: false,
             want_drained: false,
             awaiting_pong: false,
             heard_bytes: 0,

@@ -15,11 +15,8 @@ use crate::inbound::{Flow, Inbound, Message, Violation};
 use crate::inbox::{Inbox, InboxSender};
 use crate::shared::SharedCore;
 
-/// The longest a turn takes messages, and sends when the shard is saturated, before sockets are read again.
-const TURN: Duration = Duration::from_micros(300);
-
-/// The longest a turn sends otherwise: a row that comes in the middle of a pass is committed while the pass goes on.
-const SENDS: Duration = Duration::from_micros(100);
+/// The longest a turn takes messages before sockets are read again, and how long it may send at least when the shard is saturated.
+pub(crate) const TURN: Duration = Duration::from_micros(300);
 
 /// What a shard does for somebody. All calls come on the shard's thread and must not wait.
 pub trait App: Sized + 'static {
@@ -375,7 +372,7 @@ impl<A: App> Core<A> {
             // It is among the messages.
             let _ = shared.take_answer();
         }
-        let (taking, mut taken) = (Instant::now(), 0u32);
+        let mut taken = 0u32;
         while let Some(command) = self.inbox.take() {
             match command {
                 Command::App(message) => self.app.remote(&mut self.engine, message),
@@ -396,10 +393,7 @@ impl<A: App> Core<A> {
             self.app.alarm(&mut self.engine);
         }
         self.dispatch();
-        let sends = if self.engine.pace.is_saturated() { TURN } else { SENDS };
-        // Sending gets as long as filling the feeds took, or they fill faster than they are sent where there are many.
-        let now = Instant::now();
-        self.engine.flush(now + sends.max(now - taking), self.shared.as_deref())?;
+        self.engine.send_turn(since, self.shared.as_deref())?;
         self.dispatch();
         self.app.heard();
         self.engine.turn_wanted = false;

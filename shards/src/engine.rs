@@ -174,6 +174,8 @@ pub struct Engine<S> {
     pub(crate) lingering: Lingering,
     /// Connections with bytes of their own to send.
     pub(crate) listed: Vec<ConnId>,
+    /// Such connections whose next bytes are a page of a replay, in the order of their turns.
+    pub(crate) paging: VecDeque<ConnId>,
     pub(crate) listed_feeds: VecDeque<u32>,
     /// Feeds whose next pass waits for more.
     pub(crate) resting: Vec<u32>,
@@ -213,6 +215,7 @@ impl<S> Engine<S> {
             wheel: Wheel::default(),
             lingering: Lingering::default(),
             listed: Vec::new(),
+            paging: VecDeque::new(),
             listed_feeds: VecDeque::new(),
             resting: Vec::new(),
             pace: Pace::new(Instant::now()),

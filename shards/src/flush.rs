@@ -2,11 +2,12 @@
 //! send for as many frames as wait for it, in batches of one system call.
 
 use std::ops::Range;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use crate::chunk::Chunk;
 use crate::cipher::BATCH_BYTES;
 use crate::conn::{ConnId, Ended, Phase};
+use crate::core::TURN;
 use crate::engine::{BLOCKED, Engine, HELD, KERNEL, OWN_BYTES, SECURED, Slot};
 use crate::mirror;
 use crate::sender::{BATCH_SENDS, SATURATED_BATCH_SENDS, SHARED_BATCH_SENDS, Sent};
@@ -15,6 +16,9 @@ use crate::shared::SharedCore;
 /// The most bytes of one send: enough to pay for the system call, little enough to be fair. And so few that the kernel makes
 /// one packet of them, wherever in a page they begin: 64 KiB make a second one, and cost 15 to 50 % more a byte.
 pub(crate) const SEND_BYTES: usize = 60 * 1024;
+
+/// How long a turn may send at least, unless the shard is saturated: a row that comes in the middle of a pass is committed while the pass goes on.
+const SENDS: Duration = Duration::from_micros(100);
 
 /// Sends of replays' pages in one turn while feeds wait, and the most bytes of each: the kernel carries out a send as a
 /// whole, and what came live goes first.
@@ -49,7 +53,15 @@ fn is_common(slots: &[Slot]) -> bool {
 impl<S> Engine<S> {
     /// Whether anything can be sent.
     pub(crate) fn has_output(&self) -> bool {
-        !self.listed.is_empty() || !self.listed_feeds.is_empty()
+        !self.listed.is_empty() || !self.paging.is_empty() || !self.listed_feeds.is_empty()
+    }
+
+    /// The sending of a turn that began `since`. The feeds get at least as long as reading, filling them and replying have taken, or
+    /// they fill faster than they are sent.
+    pub(crate) fn send_turn(&mut self, since: Instant, shared: Option<&SharedCore>) -> std::io::Result<()> {
+        self.flush_replies()?;
+        let (now, least) = (Instant::now(), if self.pace.is_saturated() { TURN } else { SENDS });
+        self.flush(now + least.max(now - since), shared)
     }
 
     /// Sends until nothing more can be sent, or `deadline` has passed, or there is news from who else works on this core,
@@ -58,7 +70,8 @@ impl<S> Engine<S> {
         self.rest(Instant::now());
         let mut pages = PAGES_A_TURN;
         while self.has_output() {
-            self.flush_own(&mut pages)?;
+            self.flush_replies()?;
+            self.flush_pages(&mut pages)?;
             let mut now = Instant::now();
             if let Some(feed) = self.listed_feeds.pop_front() {
                 let (found, begun) = (&mut self.feeds[feed as usize], now);
@@ -102,10 +115,41 @@ impl<S> Engine<S> {
         self.resting.iter().map(until).min()
     }
 
-    /// One send for every connection with bytes of its own; of replays no more than `pages` while feeds wait.
-    fn flush_own(&mut self, pages: &mut usize) -> std::io::Result<()> {
+    /// One send for every connection with bytes of its own. Those whose next are a page line up instead.
+    fn flush_replies(&mut self) -> std::io::Result<()> {
+        let mut ready = std::mem::take(&mut self.listed);
+        ready.retain(|&id| {
+            let Some(conn) = self.conn_mut(id) else { return false };
+            conn.listed = false;
+            let has_page = matches!(conn.out.front(), Some(Chunk::Page(_)));
+            if has_page && !std::mem::replace(&mut conn.paging, true) {
+                self.paging.push_back(id);
+            }
+            !has_page
+        });
+        self.send_own(ready, SEND_BYTES)
+    }
+
+    /// One send each for the replays whose turn it is: a batch of them, and no more than `pages` while feeds wait.
+    fn flush_pages(&mut self, pages: &mut usize) -> std::io::Result<()> {
         let live = !self.listed_feeds.is_empty();
-        let ready = std::mem::take(&mut self.listed);
+        let (most, limit_bytes) = if live { (*pages, PAGE_SEND_BYTES) } else { (BATCH_SENDS, SEND_BYTES) };
+        let mut ready = Vec::new();
+        while ready.len() < most
+            && let Some(id) = self.paging.pop_front()
+        {
+            let Some(conn) = self.conn_mut(id) else { continue };
+            conn.paging = false;
+            ready.push(id);
+        }
+        if live {
+            *pages -= ready.len();
+        }
+        self.send_own(ready, limit_bytes)
+    }
+
+    /// One send of at most `limit_bytes` of their own for each of these connections, of which none is there twice.
+    fn send_own(&mut self, ready: Vec<ConnId>, limit_bytes: usize) -> std::io::Result<()> {
         let mut ready = ready.into_iter();
         let mut results: Vec<OwnSend> = Vec::with_capacity(ready.len().min(BATCH_SENDS));
         while ready.len() > 0 {
@@ -119,16 +163,6 @@ impl<S> Engine<S> {
                 else {
                     continue;
                 };
-                let mut limit_bytes = SEND_BYTES;
-                if live && !conn.blocked && matches!(conn.out.front(), Some(Chunk::Page(_))) {
-                    if *pages == 0 {
-                        self.listed.push(id);
-                        continue;
-                    }
-                    *pages -= 1;
-                    limit_bytes = PAGE_SEND_BYTES;
-                }
-                conn.listed = false;
                 if conn.blocked {
                     continue;
                 }

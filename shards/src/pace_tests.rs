@@ -5,6 +5,7 @@ use super::*;
 use crate::conn::Phase;
 use crate::engine::{Engine, FeedId, Settings};
 use crate::flush::SEND_BYTES;
+use crate::sender::BATCH_SENDS;
 use crate::shared::SharedCore;
 
 const LIMITS: FeedLimits = FeedLimits { max_backlog_frames: 1_000, max_backlog_bytes: 1 << 20 };
@@ -343,6 +344,52 @@ fn pages_of_replays_stand_behind_what_came_live() {
     engine.flush(Instant::now(), None).unwrap();
     assert_eq!(sent(&engine), [32, 32, 0, 0, 0, 0]);
     assert_eq!(engine.counts.delivered_frames_total, 1);
+    frames(&mut engine, feed, 1);
+    engine.flush(Instant::now(), None).unwrap();
+    assert_eq!(sent(&engine), [32, 32, 32, 32, 0, 0]);
     engine.flush(Instant::now() + ms(60_000), None).unwrap();
     assert_eq!(sent(&engine), [40; 6]);
+}
+
+#[test]
+fn a_close_does_not_wait_for_the_turn_of_a_page_and_who_has_gone_takes_none() {
+    let mut engine = Engine::new(Settings::default()).unwrap();
+    let (feed, quiet) = (engine.create_feed(LIMITS), engine.create_feed(LIMITS));
+    let mut peers = follow(&mut engine, quiet, 8);
+    let replays = engine.open_connections();
+    let _live = follow(&mut engine, feed, 1);
+    replays.iter().for_each(|id| engine.queue_page(*id, vec![7; 100]));
+    let mut turn = |engine: &mut Engine<()>| -> Vec<usize> {
+        frames(engine, feed, 1);
+        engine.flush(Instant::now(), None).unwrap();
+        peers.iter_mut().map(|peer| peer.read(&mut [0; 200]).unwrap_or(0)).collect()
+    };
+    assert_eq!(turn(&mut engine), [100, 100, 0, 0, 0, 0, 0, 0]);
+    engine.abort(replays[2]);
+    engine.echo_close(replays[7]);
+    let heard = turn(&mut engine);
+    assert!(heard[..7] == [0, 0, 0, 100, 100, 0, 0] && (1..100).contains(&heard[7]), "{heard:?}");
+}
+
+#[test]
+fn feeds_get_as_long_as_the_turn_has_taken_before_them() {
+    let mut engine = Engine::new(Settings::default()).unwrap();
+    let feeds: Vec<_> = (0..300).map(|_| engine.create_feed(LIMITS)).collect();
+    let _peers: Vec<_> = feeds.iter().map(|feed| follow(&mut engine, *feed, 1)).collect();
+    feeds.iter().for_each(|feed| frames(&mut engine, *feed, 1));
+    engine.send_turn(Instant::now().checked_sub(ms(10_000)).unwrap(), None).unwrap();
+    assert_eq!(engine.counts.delivered_frames_total, 300);
+}
+
+#[test]
+fn a_turn_whose_time_is_up_sends_one_batch_of_pages() {
+    let mut engine = Engine::new(Settings::default()).unwrap();
+    let feed = engine.create_feed(LIMITS);
+    let _peers = follow(&mut engine, feed, 3 * BATCH_SENDS);
+    engine.open_connections().into_iter().for_each(|id| engine.queue_page(id, vec![7; 100]));
+    for batches in 1..=3 {
+        assert!(engine.has_output());
+        engine.flush(Instant::now(), None).unwrap();
+        assert_eq!(engine.counts.sends_total, batches * BATCH_SENDS as u64);
+    }
 }
