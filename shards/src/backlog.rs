@@ -7,7 +7,7 @@
 
 use std::collections::VecDeque;
 
-use crate::conn::{Conn, ConnId};
+use crate::conn::ConnId;
 use crate::deflate::Deflated;
 use crate::engine::{BLOCKED, Engine, FeedId, HELD, Lagging, OWN_BYTES, Slot};
 use crate::pace::Feed;
@@ -156,10 +156,11 @@ impl<S> Engine<S> {
         Some(first)
     }
 
-    /// Takes back what was accepted for subscribers that were dropped and has not begun; they get their close.
-    pub fn take_back_accepted(&mut self, mut of: impl FnMut(&S) -> bool) {
-        let conns = self.conns.iter_mut().map(|(_, conn)| conn);
-        conns.filter(|conn| conn.session.as_ref().is_some_and(&mut of)).for_each(Conn::take_back_accepted);
+    /// Takes back what was accepted for a subscriber, if it was dropped, and has not begun; it gets its close.
+    pub fn take_back_accepted(&mut self, id: ConnId) {
+        if let Some(conn) = self.conn_mut(id) {
+            conn.take_back_accepted();
+        }
     }
 
     /// Subscribers of a feed who have not been sent a frame that it has, by the beginning of the first of these.

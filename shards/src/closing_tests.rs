@@ -94,12 +94,13 @@ fn who_was_dropped_in_a_replay_gets_that_and_its_close_when_accepted_frames_are_
     let feed = engine.create_feed(LIMITS);
     for is_meant in [false, true] {
         let (id, mut socket) = connected(&mut engine);
-        engine.conn_mut(id).unwrap().session = Some(());
         engine.subscribe(id, feed, true);
         engine.queue_page(id, page());
         let lagging = append(&mut engine, feed, 30).pop().unwrap();
         engine.drop_lagging(lagging, 4429, "slow");
-        engine.take_back_accepted(|()| is_meant);
+        if is_meant {
+            engine.take_back_accepted(id);
+        }
         engine.queue_page(id, page());
         engine.release(id);
         let accepted = vec![b'x'; if is_meant { 0 } else { 20 * FRAME_BYTES }];
@@ -114,7 +115,6 @@ fn who_was_dropped_gets_the_frame_that_has_begun_and_its_close_when_accepted_fra
         let mut engine = Engine::new(Settings::default()).unwrap();
         let feed = engine.create_feed(LIMITS);
         let (id, mut socket) = connected(&mut engine);
-        engine.conn_mut(id).unwrap().session = Some(());
         engine.subscribe(id, feed, false);
         // More than a socket takes.
         append(&mut engine, feed, 2_000);
@@ -122,7 +122,9 @@ fn who_was_dropped_gets_the_frame_that_has_begun_and_its_close_when_accepted_fra
         let begun = (engine.counts.sent_bytes_total as usize).div_ceil(FRAME_BYTES);
         let lagging = engine.overrun(feed).pop().unwrap();
         engine.drop_lagging(lagging, 4429, "slow");
-        engine.take_back_accepted(|()| is_meant);
+        if is_meant {
+            engine.take_back_accepted(id);
+        }
         let frames = if is_meant { begun } else { begun + 20 };
         let expected = [vec![b'x'; frames * FRAME_BYTES], close(4429, "slow")].concat();
         assert!(heard(&mut engine, id, &mut socket) == expected, "{is_meant}");

@@ -1,9 +1,10 @@
 //! The application of a shard: routes connections to publisher and subscriber sessions and messages from
 //! other cores to both.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use streamcast_shards::inbound::Violation;
 use streamcast_shards::inbox::InboxSender;
@@ -22,13 +23,11 @@ use crate::journal::reader::ReaderHandle;
 use crate::journal::{Append, Job, JobSender};
 use crate::schema::RowIndex;
 use crate::telemetry::{CloseCause, ShardCounters, Telemetry};
+use crate::wire::close::MAX_REASON_BYTES;
 use crate::wire::{BadTarget, CloseReason, FrameParser, Target, target};
 
 /// A turn longer than this is counted as a stall.
 const STALL: Duration = Duration::from_millis(10);
-
-/// How long one turn forgets filters that nobody has any more.
-const FORGETTING: Duration = Duration::from_micros(200);
 
 /// The most of its feed that a subscriber still gets when its stream stops: a full transaction. Its close has to arrive in time.
 const LAST_BYTES: u64 = 8 << 20;
@@ -76,6 +75,8 @@ pub struct SessionApp {
     pub(super) catalog: Arc<Catalog>,
     catalog_version: u64,
     pub(super) hubs: Vec<Hub>,
+    /// The streams whose hubs may have something [to do at an alarm](Hub::is_timed).
+    pub(super) timed: BTreeSet<u32>,
     pub(super) filter_room: FilterRoom,
     pub(super) parser: FrameParser,
     pub(super) index: RowIndex,
@@ -102,6 +103,7 @@ impl SessionApp {
             catalog,
             catalog_version: 0,
             hubs: Vec::new(),
+            timed: BTreeSet::new(),
             parser: FrameParser::new(),
             index: RowIndex::new(),
             scratch: Vec::new(),
@@ -176,11 +178,18 @@ impl SessionApp {
     }
 
     /// Refuses a connection in place of its greeting.
-    fn refuse(&self, engine: &mut Engine<Session>, id: ConnId, reason: &CloseReason) {
-        if let Some(session) = engine.session(id) {
-            *session = Session::Refused;
-        }
+    pub(super) fn refuse(&mut self, engine: &mut Engine<Session>, id: ConnId, reason: &CloseReason) {
+        self.end_session(engine, id);
         self.close(engine, id, reason);
+    }
+
+    /// Leaves a connection nothing but its close; gives what it had if it was a subscriber.
+    fn end_session(&mut self, engine: &mut Engine<Session>, id: ConnId) -> Option<Box<Subscriber>> {
+        let Session::Subscriber(subscriber) = std::mem::replace(engine.session(id)?, Session::Refused) else {
+            return None;
+        };
+        self.hubs[subscriber.stream().index as usize].subscribers.remove(&id);
+        Some(subscriber)
     }
 
     /// Finds the stream a target names, in the order of wire.md section 1.2.
@@ -197,7 +206,8 @@ impl SessionApp {
             return Err(CloseReason::BadRequest { detail: detail.to_owned() });
         }
         let names = self.catalog.listed_names.iter().filter(|name| self.passes.covers(id, name));
-        let serves = self.catalog.bounds.tells_names.then(|| names.cloned().collect());
+        // So many do not fit, and are left out like any more.
+        let serves = self.catalog.bounds.tells_names.then(|| names.take(MAX_REASON_BYTES).cloned().collect());
         Err(CloseReason::NoSuchStream { serves })
     }
 
@@ -250,38 +260,6 @@ impl SessionApp {
         self.attach_waiting(engine, stream);
     }
 
-    fn tidy(&mut self, engine: &mut Engine<Session>) {
-        let shard = self.links.shard;
-        for place in 0..self.hubs.len() {
-            let lagging = self.hubs[place].send_conflated(engine, false);
-            self.lagging(engine, lagging);
-            if !self.hubs[place].tidy(engine) {
-                continue;
-            }
-            let hub = &mut self.hubs[place];
-            hub.interest = Interest::Off;
-            let stream = place as u32;
-            if hub.stream.durable() {
-                self.job(engine, Job::Note(u64::from(stream), shard as u64, 0));
-            } else if hub.stream.home_shard != shard {
-                let home = hub.stream.home_shard;
-                self.tell(home, Remote::Interest { stream, shard, on: false }, 0);
-            }
-        }
-    }
-
-    /// Does a part of it, and has the next turn go on.
-    fn forget_filters(&mut self, engine: &mut Engine<Session>) {
-        let until = Instant::now() + FORGETTING;
-        for hub in &mut self.hubs {
-            while hub.forget_filter() {
-                if Instant::now() >= until {
-                    return engine.wake_at(until);
-                }
-            }
-        }
-    }
-
     pub(super) fn lagging(&mut self, engine: &mut Engine<Session>, lagging: Vec<Lagging>) {
         for lagging in lagging {
             self.subscriber_lags(engine, lagging);
@@ -314,26 +292,27 @@ impl SessionApp {
     /// Closes subscribers; those that keep up get the last rows before.
     fn stop_subscribers(&mut self, engine: &mut Engine<Session>, stream: Option<u32>) {
         let of = |served: &ServedStream| stream.is_none_or(|stream| served.index == stream);
-        for stream in 0..self.hubs.len() as u32 {
-            if of(&self.hubs[stream as usize].stream) {
-                self.send_conflated(engine, stream);
+        let mut subscribers = Vec::new();
+        for stream in 0..self.hubs.len() {
+            if of(&self.hubs[stream].stream) {
+                self.send_conflated(engine, stream as u32);
+                subscribers.extend(self.hubs[stream].subscribers.iter().copied());
             }
         }
-        if stream.is_some() {
-            // Whoever was dropped hears of no erasure from here on, and may take minutes for its last rows.
-            engine.take_back_accepted(
-                |session| matches!(session, Session::Subscriber(it) if of(it.stream()) && it.stream().durable()),
-            );
-        }
-        for id in engine.open_connections() {
+        let takes_back = stream.and_then(|stream| self.hubs.get(stream as usize)).is_some_and(|it| it.stream.durable());
+        for id in subscribers {
+            if takes_back {
+                // Whoever was dropped hears of no erasure from here on, and may take minutes for its last rows.
+                engine.take_back_accepted(id);
+            }
+            if engine.is_closing(id) {
+                continue;
+            }
             let reads = !engine.is_stuck(id, STALLED);
             // The socket of a far peer is full with the last batch, however fast it reads.
             let behind = engine.owed_bytes(id).or_else(|| engine.far_behind_bytes(id).filter(|_| reads));
             let keeps_up = behind.is_some_and(|bytes| bytes <= LAST_BYTES);
-            if let Some(session) = engine.session(id)
-                && matches!(session, Session::Subscriber(subscriber) if of(subscriber.stream()))
-                && let Session::Subscriber(mut subscriber) = std::mem::replace(session, Session::Refused)
-            {
+            if let Some(mut subscriber) = self.end_session(engine, id) {
                 // One that was dropped in its replay has not been told yet.
                 let reason = if subscriber.is_dropped { subscriber.too_slow() } else { CloseReason::StreamStopping };
                 // Conflated rows that waited for their time have just been sent. Without a log nobody can come back for the rest.
@@ -442,7 +421,10 @@ impl App for SessionApp {
         }
         match session {
             Session::Publisher(publisher) => self.publisher_gone(engine, id, *publisher),
-            Session::Subscriber(mut subscriber) => subscriber.leaves_stream(),
+            Session::Subscriber(mut subscriber) => {
+                self.hubs[subscriber.stream().index as usize].subscribers.remove(&id);
+                subscriber.leaves_stream();
+            }
             Session::Opening(_) | Session::Refused => {}
         }
     }
@@ -527,11 +509,7 @@ impl App for SessionApp {
     }
 
     fn alarm(&mut self, engine: &mut Engine<Session>) {
-        let now = Instant::now();
-        for place in 0..self.hubs.len() {
-            let lagging = self.hubs[place].send_due(engine, now);
-            self.lagging(engine, lagging);
-        }
+        self.send_due(engine);
         self.forget_filters(engine);
     }
 

@@ -13,6 +13,7 @@ impl SessionApp {
         let hub = &mut self.hubs[stream as usize];
         let is_durable = hub.stream.durable();
         let behind = hub.append(engine, block, &mut self.index);
+        self.time(stream);
         self.count_shed(&behind.overrun);
         // Before the frontier moves: that is where they go on.
         if is_durable {

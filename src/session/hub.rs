@@ -1,7 +1,7 @@
 //! A stream on one shard: its feeds, its frontier, and whether the shard gets its blocks.
 
 use std::cmp::Reverse;
-use std::collections::{BinaryHeap, HashMap};
+use std::collections::{BTreeSet, BinaryHeap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
@@ -122,9 +122,9 @@ pub(super) struct Hub {
     pub(super) frontier: Option<i64>,
     /// Subscribers that wait for the interest to be confirmed.
     pub(super) waiting: Vec<ConnId>,
-    /// Every subscriber holds it for as long as it is there, also while it is in no feed. The shard goes on getting the stream's
+    /// Every subscriber for as long as it is there, also while it is in no feed. The shard goes on getting the stream's
     /// blocks: for the frontier at which a reader of the log comes back, and for erasures of what is queued for one that is closed.
-    pub(super) presence: Arc<()>,
+    pub(super) subscribers: BTreeSet<ConnId>,
     /// Publishers that wait for room in the writer's queue, or for shards that are in arrears.
     pub(super) waiting_publishers: Vec<ConnId>,
     /// Bytes that were appended since the last look for [arrears](super::arrears).
@@ -156,7 +156,7 @@ impl Hub {
             interest: Interest::Off,
             frontier: None,
             waiting: Vec::new(),
-            presence: Arc::default(),
+            subscribers: BTreeSet::new(),
             waiting_publishers: Vec::new(),
             unchecked_bytes: 0,
             feed: None,
@@ -226,6 +226,11 @@ impl Hub {
         let is_over =
             |it: &&mut FilteredFeed| it.latest.as_ref().is_some_and(|latest| latest.held_bytes() > most_bytes);
         self.filtered.iter_mut().flatten().filter(is_over).flat_map(|it| it.send_conflated(engine, now)).collect()
+    }
+
+    /// Whether an alarm may find something to do: conflated rows to send, or filters to forget.
+    pub(super) fn is_timed(&self) -> bool {
+        !self.timers.is_empty() || !self.gone.is_empty()
     }
 
     /// Sends the conflated rows whose time has come, and asks for the next alarm.
@@ -375,7 +380,7 @@ impl Hub {
         if self.feed.is_some_and(|feed| engine.remove_feed(feed)) {
             self.feed = None;
         }
-        let idle = self.feeds().next().is_none() && self.waiting.is_empty() && Arc::strong_count(&self.presence) == 1;
+        let idle = self.feeds().next().is_none() && self.waiting.is_empty() && self.subscribers.is_empty();
         self.idle_s = if idle { self.idle_s.saturating_add(1) } else { 0 };
         self.interest == Interest::On && self.idle_s > INTEREST_LINGER_S
     }

@@ -6,6 +6,7 @@
 mod app;
 mod append;
 mod arrears;
+mod chores;
 mod conflated;
 mod filter_room;
 mod greeting;

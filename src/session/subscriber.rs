@@ -47,8 +47,6 @@ pub struct Subscriber {
     counted: bool,
     /// Whether it was dropped, and counted as closed then: it may stay for a minute, to take what was accepted for it.
     pub(super) is_dropped: bool,
-    /// The hub's.
-    _presence: Arc<()>,
     /// When it was last in the middle of a replay of several pages.
     replayed: Option<Instant>,
 }
@@ -167,10 +165,10 @@ impl SessionApp {
                 phase,
                 counted: false,
                 is_dropped: false,
-                _presence: Arc::clone(&self.hubs[place as usize].presence),
                 replayed: None,
             };
             *session = Session::Subscriber(Box::new(subscriber));
+            self.hubs[place as usize].subscribers.insert(id);
         }
         if self.hubs[place as usize].interest == Interest::On {
             self.attach(engine, id);
@@ -226,13 +224,7 @@ impl SessionApp {
         }
         match resolution {
             Resolution::Serve { start } => self.join(engine, id, Some(start)),
-            Resolution::Refuse(refusal) => {
-                let reason = refused(refusal);
-                if let Some(session) = engine.session(id) {
-                    *session = Session::Refused;
-                }
-                self.close(engine, id, &reason);
-            }
+            Resolution::Refuse(refusal) => self.refuse(engine, id, &refused(refusal)),
             Resolution::Failed(detail) => {
                 tracing::error!(detail, "the log cannot be read");
                 self.close(engine, id, &CloseReason::Unexpected);
@@ -412,9 +404,9 @@ impl SessionApp {
         let first_from = |offset: i64| erased.get(erased.partition_point(|erased| *erased < offset)).copied();
         let is_before = |frame: &[u8]| offset_of_frame(frame).is_some_and(|offset| first_from(offset).is_some());
         // What is being read may have them. Reads that begin below do not.
-        for id in engine.open_connections() {
+        let subscribers: Vec<ConnId> = self.hubs[stream as usize].subscribers.iter().copied().collect();
+        for &id in &subscribers {
             if let Some(Session::Subscriber(session)) = engine.session(id)
-                && session.stream.index == stream
                 && let Phase::Replay(replay) = &mut session.phase
                 && replay.reading.is_some()
                 && let Some(first) = first_from(replay.next)
@@ -427,17 +419,14 @@ impl SessionApp {
         for id in waiting {
             self.demote(engine, id, None);
         }
-        // Whoever was dropped gets less of what was accepted for it, and resumes behind that.
-        engine.take_back_accepted(|session| match session {
-            Session::Subscriber(session) => session.stream.index == stream,
-            _ => false,
-        });
-        // The same for pages of replays.
-        for id in engine.open_connections() {
-            let Some(Session::Subscriber(session)) = engine.session(id) else { continue };
-            if session.stream.index != stream {
+        for id in subscribers {
+            // Whoever was dropped gets less of what was accepted for it, and resumes behind that.
+            engine.take_back_accepted(id);
+            if engine.is_closing(id) {
                 continue;
             }
+            // The same for pages of replays.
+            let Some(Session::Subscriber(session)) = engine.session(id) else { continue };
             // Queued pages have rows before this offset.
             let read_to = match &session.phase {
                 Phase::Replay(replay) => replay.next,
