@@ -99,10 +99,12 @@ impl CommitSink for Delivery {
             }
         }
         self.answers.deliver(news);
-        if self.seen.was_room_asked_for() {
-            // The stream may have come into service since the look above.
+        for stream in self.seen.take_asking() {
+            // It may have come into service since the look above.
             self.look_up();
-            self.seen.take_waiting(|stream, shard| self.send(shard, Remote::Room { stream }, 0));
+            for shard in self.seen.places()[stream as usize].waiting_shards.take() {
+                self.send(shard, Remote::Room { stream }, 0);
+            }
         }
     }
 

@@ -1,7 +1,7 @@
 //! A stream on one shard: its feeds, its frontier, and whether the shard gets its blocks.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeSet, BinaryHeap, HashMap};
+use std::collections::{BTreeSet, BinaryHeap, HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
@@ -126,7 +126,7 @@ pub(super) struct Hub {
     /// blocks: for the frontier at which a reader of the log comes back, and for erasures of what is queued for one that is closed.
     pub(super) subscribers: BTreeSet<ConnId>,
     /// Publishers that wait for room in the writer's queue, or for shards that are in arrears.
-    pub(super) waiting_publishers: Vec<ConnId>,
+    pub(super) waiting_publishers: VecDeque<ConnId>,
     /// Bytes that were appended since the last look for [arrears](super::arrears).
     pub(super) unchecked_bytes: usize,
     feed: Option<FeedId>,
@@ -157,7 +157,7 @@ impl Hub {
             frontier: None,
             waiting: Vec::new(),
             subscribers: BTreeSet::new(),
-            waiting_publishers: Vec::new(),
+            waiting_publishers: VecDeque::new(),
             unchecked_bytes: 0,
             feed: None,
             filtered: Vec::new(),

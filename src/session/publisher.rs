@@ -21,6 +21,9 @@ use crate::wire::{CloseReason, Greeting, Numbering, PublishFrame, PublisherMark,
 /// A publisher of short frames whose rows come to more than this with all their columns has had its turn.
 const GROWN_BYTES: usize = 256 * 1024;
 
+/// When so many waiting frames have found no room, those behind them are not tried: there may be thousands, at every commit.
+const MOST_REFUSED: usize = 16;
+
 /// What ends a publisher once its replies are queued.
 enum Ending {
     /// Close with a reason.
@@ -265,7 +268,7 @@ impl SessionApp {
             self.catalog.wait_for_room(stream, self.links.shard);
             if !takes_room() {
                 session.waits_for_room = true;
-                self.hubs[stream.index as usize].waiting_publishers.push(id);
+                self.hubs[stream.index as usize].waiting_publishers.push_back(id);
             }
         }
         if stream.durable() && session.waits_since.is_some() && !session.waits_for_room {
@@ -327,15 +330,21 @@ impl SessionApp {
         self.links.telemetry.writer.queued_bytes.fetch_sub(append.rows.body.len() as i64, Relaxed);
     }
 
-    /// There may be room: frames that waited try again.
+    /// There may be room: frames that waited try again, the oldest first. One that is refused asks anew, for those behind it too.
     pub(super) fn room(&mut self, engine: &mut Engine<Session>, stream: u32) {
-        let waiting = std::mem::take(&mut self.hubs[stream as usize].waiting_publishers);
-        for id in waiting {
+        let stream = stream as usize;
+        let mut untried = std::mem::take(&mut self.hubs[stream].waiting_publishers);
+        while self.hubs[stream].waiting_publishers.len() < MOST_REFUSED
+            && let Some(id) = untried.pop_front()
+        {
             let Some(Session::Publisher(session)) = engine.session(id) else { continue };
             session.waits_for_room = false;
             self.unstash(engine, id);
             self.resume_if_room(engine, id);
         }
+        let waiting = &mut self.hubs[stream].waiting_publishers;
+        let refused = std::mem::replace(waiting, untried);
+        refused.into_iter().rev().for_each(|id| waiting.push_front(id));
     }
 
     /// Counts what waits for room.
@@ -464,7 +473,9 @@ impl SessionApp {
             let token = self.token(id);
             self.job(engine, Job::Release { stream, publisher: claim, token });
         }
-        self.hubs[publisher.stream.index as usize].waiting_publishers.retain(|waiting| *waiting != id);
+        if publisher.waits_for_room {
+            self.hubs[publisher.stream.index as usize].waiting_publishers.retain(|waiting| *waiting != id);
+        }
     }
 
     /// Puts rows of a live-only stream in order: its home shard is where they all come together.

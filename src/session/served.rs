@@ -1,9 +1,11 @@
 //! The streams a broker serves, as every shard sees them.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering, fence};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, AtomicUsize, Ordering, fence};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+
+use crossbeam_channel::{Receiver, Sender};
 
 use crate::schema::Schema;
 use crate::telemetry::StreamCounters;
@@ -96,12 +98,14 @@ pub struct WaitingShards {
 }
 
 impl WaitingShards {
-    fn add(&self, shard: usize) {
-        self.words[shard / 64 % 4].fetch_or(1 << (shard % 64), Ordering::SeqCst);
+    /// False if it was among them.
+    fn add(&self, shard: usize) -> bool {
+        let bit = 1 << (shard % 64);
+        self.words[shard / 64 % 4].fetch_or(bit, Ordering::SeqCst) & bit == 0
     }
 
     /// Those that asked since the last call. Who is told first gets the room, so each time it is another.
-    pub(super) fn take(&self) -> impl Iterator<Item = usize> + use<> {
+    pub fn take(&self) -> impl Iterator<Item = usize> + use<> {
         let mut words = [0; 4];
         for (word, waiting) in words.iter_mut().zip(&self.words) {
             if waiting.load(Ordering::SeqCst) != 0 {
@@ -126,10 +130,10 @@ pub struct CatalogBounds {
     pub hidden: fn(&str) -> bool,
     /// Whether a 4404 lists the names that are served; not where a registry may have more of them.
     pub tells_names: bool,
-    /// Whether anybody has asked for room since it was last given.
-    anyone_waits: AtomicBool,
+    /// Places of the streams that have asked the writer for room since it was last given: once for each shard at most.
+    asking: (Sender<u32>, Receiver<u32>),
     /// The place behind that of the stream which last got room that it had waited for.
-    next_in_turn: AtomicUsize,
+    next_in_turn: AtomicU32,
 }
 
 impl CatalogBounds {
@@ -141,15 +145,14 @@ impl CatalogBounds {
         queued_bytes: Box<dyn Fn() -> i64 + Send + Sync>,
         hidden: fn(&str) -> bool,
     ) -> Self {
-        let (anyone_waits, next_in_turn) = Default::default();
         Self {
             transport_max_bytes,
             max_inbound_bytes,
             queued_bytes,
             hidden,
             tells_names: true,
-            anyone_waits,
-            next_in_turn,
+            asking: crossbeam_channel::unbounded(),
+            next_in_turn: AtomicU32::new(0),
         }
     }
 }
@@ -295,31 +298,28 @@ impl Catalog {
 
     /// Asks for [`super::Remote::Room`] on `shard` when rows leave the writer's queue, or no shard is in arrears any more.
     pub fn wait_for_room(&self, stream: &ServedStream, shard: usize) {
-        stream.waiting_shards.add(shard);
-        self.bounds.anyone_waits.store(true, Ordering::SeqCst);
-        // With the writer's before `was_room_asked_for`: the look that follows sees the room, or the writer sees the question.
+        if stream.waiting_shards.add(shard) && stream.durable() {
+            // panics: never, both ends are here
+            self.bounds.asking.0.send(stream.index).expect("the receiver is there");
+        }
+        // With the writer's before `take_asking`: the look that follows sees the room, or the writer sees the question.
         fence(Ordering::SeqCst);
     }
 
-    /// Whether anybody has asked for room since the last call, which may be for a stream that only a later catalog has.
+    /// Places of the streams that have asked the writer for room since the last call, which only a later catalog may have. Who is
+    /// told first may take all of it, so the stream that got some last comes last.
     #[must_use]
-    pub fn was_room_asked_for(&self) -> bool {
-        let waits = &self.bounds.anyone_waits;
-        waits.load(Ordering::SeqCst) && waits.swap(false, Ordering::SeqCst)
-    }
-
-    /// Calls `each` with every stream and shard that asked for room since the last call. Who is told first may take all of it, so
-    /// the stream that got some last is told last.
-    pub fn take_waiting(&self, mut each: impl FnMut(u32, usize)) {
-        let first = self.bounds.next_in_turn.load(Ordering::Relaxed).min(self.streams.len());
-        for stream in self.streams[first..].iter().chain(&self.streams[..first]) {
-            stream.waiting_shards.take().for_each(|shard| each(stream.index, shard));
-        }
+    pub fn take_asking(&self) -> Vec<u32> {
+        let mut places: Vec<u32> = self.bounds.asking.1.try_iter().collect();
+        let first = self.bounds.next_in_turn.load(Ordering::Relaxed);
+        places.sort_unstable_by_key(|place| place.wrapping_sub(first));
+        places.dedup();
+        places
     }
 
     /// A stream has got room in the writer's queue that it was told of.
     pub fn had_its_turn(&self, stream: &ServedStream) {
-        self.bounds.next_in_turn.store(stream.index as usize + 1, Ordering::Relaxed);
+        self.bounds.next_in_turn.store(stream.index + 1, Ordering::Relaxed);
     }
 
     /// Takes room for a frame's `rows` in the queue of the writer, if there is room for its `bytes` too; the caller counts those.
@@ -394,7 +394,7 @@ mod tests {
     fn shards_that_wait_for_room_take_turns_at_being_first() {
         let waiting = WaitingShards::default();
         let round = |shards: &[usize]| {
-            shards.iter().for_each(|shard| waiting.add(*shard));
+            shards.iter().for_each(|shard| _ = waiting.add(*shard));
             waiting.take().collect::<Vec<_>>()
         };
         assert_eq!([(); 3].map(|()| round(&[0, 6, 255])), [[0, 6, 255], [6, 255, 0], [255, 0, 6]]);

@@ -231,6 +231,18 @@ class LateWriter(Late):
             stamps = sorted([(stamp, name) for name in "rs" for _, stamp, _ in await broker.log_of(name)])
             self.assertEqual("".join(name for _, name in stamps), "rrsrrr")
 
+    async def test_publishers_that_wait_for_room_get_it_in_the_order_they_came(self):
+        async with Broker(stream("r", A, max_inbound=1), args=TWO_CORES) as broker:
+            # More than are tried at a commit.
+            publishers = [(await broker.attach("r", "?publish"))[0] for _ in range(40)]
+            with held(broker, "sc-writer"):
+                for publisher in publishers:
+                    publisher.send(row(1).encode())
+                    ports = broker.port, publisher.transport.get_extra_info("sockname")[1]
+                    await eventually(lambda: not unread_bytes(*ports), "it is not read")
+            replies = [json.loads(await asyncio.wait_for(publisher.first(), PATIENCE_S)) for publisher in publishers]
+            self.assertEqual(replies, [{"ok": [offset]} for offset in range(1, 41)])
+
     async def test_a_stop_that_waits_for_it_is_not_ready_and_answers_what_was_queued(self):
         async with Broker(stream("r", A), args=TWO_CORES, stop_timeout_s=4 * PATIENCE_S) as broker:
             call = self.caller(broker)
