@@ -163,14 +163,13 @@ fn stamps_never_go_back_within_a_stream() {
 fn a_note_comes_after_what_is_committed_and_ends_no_transaction() {
     let dir = tempfile::tempdir().expect("a directory");
     let rig = Rig::start(dir.path(), &[spec("a")]);
-    let (open, closed) = std::sync::mpsc::channel::<()>();
     rig.append(1, 100, 0, &["{}"]);
-    rig.send(Job::Errand(Errand::new(move |_| assert!(closed.recv().is_err()))));
+    let held = rig.hold();
     for index in 0..20 {
         rig.append(1, index, 0, &["{}"]);
         rig.send(Job::Note(index, 0, 0));
     }
-    drop(open);
+    drop(held);
     assert!(matches!(rig.event(), Event::Commit(commit) if commit.outcomes.len() == 1));
     (0..20).for_each(|index| assert!(matches!(rig.event(), Event::Note(note, 0, 0) if note == index)));
     assert!(matches!(rig.event(), Event::Commit(commit) if commit.outcomes.len() == 20));
@@ -181,12 +180,11 @@ fn a_note_comes_after_what_is_committed_and_ends_no_transaction() {
 fn errands_let_few_frames_with_a_sync_of_their_own_pass_those_behind_them() {
     let dir = tempfile::tempdir().expect("a directory");
     let rig = Rig::start(dir.path(), &[spec("a"), StreamSpec { group_commit: false, ..spec("b") }]);
-    let (open, closed) = std::sync::mpsc::channel::<()>();
-    rig.send(Job::Errand(Errand::new(move |_| assert!(closed.recv().is_err()))));
+    let held = rig.hold();
     (0..100).for_each(|token| rig.append(2, token, 0, &["{}"]));
     (0..5).for_each(|_| rig.send(Job::Errand(Errand::new(|_| ()))));
     rig.append(1, 100, 0, &["{}"]);
-    drop(open);
+    drop(held);
     let tokens = rig.events.iter().filter_map(|event| match event {
         Event::Commit(commit) => Some(commit.outcomes[0].0),
         _ => None,
