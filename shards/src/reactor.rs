@@ -126,9 +126,9 @@ impl Reactor {
 
     /// Waits for an event for at most `patience`, or only looks when that is zero, and appends what there is.
     pub(crate) fn wait(&mut self, patience: Duration, events: &mut Vec<Event>) -> io::Result<()> {
-        if self.ring.completion().is_empty() {
-            self.enter(patience)?;
-        }
+        // Before 6.1 events come by themselves, on a busy shard between any two looks; watches must be handed over all the same.
+        let has_events = !self.ring.completion().is_empty();
+        self.enter(if has_events { Duration::ZERO } else { patience })?;
         for entry in self.ring.completion() {
             events.extend(event(&entry));
         }
@@ -140,7 +140,7 @@ impl Reactor {
         let entered = if patience.is_zero() {
             let mut submission = self.ring.submission();
             submission.sync();
-            let idle = submission.is_empty() && !submission.taskrun();
+            let idle = submission.is_empty() && !submission.taskrun() && !submission.cq_overflow();
             drop(submission);
             if idle && self.ring.params().is_setup_single_issuer() {
                 return Ok(());
@@ -240,6 +240,32 @@ mod tests {
             reactor.wait(Duration::ZERO, &mut events).unwrap();
         }
         assert_eq!(events, [Event::Read { id: id(1), hung_up: false, watched: true }]);
+    }
+
+    #[test]
+    fn a_ring_of_an_old_kernel_takes_watches_while_events_keep_coming() {
+        let mut reactor = Reactor { ring: IoUring::new(ENTRIES).unwrap(), refused: VecDeque::new() };
+        let ((busy, mut sender), (new, _client)) = (pair(), pair());
+        reactor.watch(busy.as_raw_fd(), id(1));
+        let mut events = Vec::new();
+        reactor.wait(Duration::ZERO, &mut events).unwrap();
+        reactor.watch_room(new.as_raw_fd(), id(2), false);
+        sender.write_all(b"row").unwrap();
+        while reactor.ring.completion().is_empty() {
+            std::thread::yield_now();
+        }
+        reactor.wait(LONG, &mut events).unwrap();
+        assert!(events.contains(&Event::Room { id: id(2), hung_up: false, watched: false }), "{events:?}");
+    }
+
+    #[test]
+    fn looks_find_the_events_for_which_the_ring_had_no_room() {
+        let mut reactor = Reactor::new().unwrap();
+        let (server, _client) = pair();
+        (0..4 * EVENTS).for_each(|index| reactor.watch_room(server.as_raw_fd(), id(index), false));
+        let mut events = Vec::new();
+        (0..10).for_each(|_| reactor.wait(Duration::ZERO, &mut events).unwrap());
+        assert_eq!(events.len(), 4 * EVENTS as usize);
     }
 
     #[test]
