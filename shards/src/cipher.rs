@@ -25,6 +25,9 @@ pub trait Cipher: Send {
     /// When it is not what the peer has sent.
     fn open(&mut self, bytes: &[u8], plain: &mut Vec<u8>, sealed: &mut Vec<u8>) -> io::Result<bool>;
 
+    /// Whether its keys are good for little more than what is on its way and a close, and it cannot get others.
+    fn is_used_up(&self) -> bool;
+
     /// Appends to `sealed` that we say nothing more.
     fn finish(&mut self, sealed: &mut Vec<u8>);
 }
@@ -97,6 +100,10 @@ impl Secured {
 
     pub(crate) fn open(&mut self, bytes: &[u8], plain: &mut Vec<u8>) -> io::Result<bool> {
         self.cipher.open(bytes, plain, &mut self.sealed)
+    }
+
+    pub(crate) fn is_used_up(&self) -> bool {
+        self.cipher.is_used_up()
     }
 
     pub(crate) fn finish(&mut self) {

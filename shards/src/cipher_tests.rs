@@ -22,6 +22,31 @@ impl Cipher for Toy {
         Ok(false)
     }
 
+    fn is_used_up(&self) -> bool {
+        false
+    }
+
+    fn finish(&mut self, _: &mut Vec<u8>) {}
+}
+
+/// Leaves all as it is, and is used up after so many pieces.
+struct Short(u8);
+
+impl Cipher for Short {
+    fn seal(&mut self, plain: &[u8], sealed: &mut Vec<u8>) -> io::Result<()> {
+        sealed.extend_from_slice(plain);
+        self.0 = self.0.saturating_sub(1);
+        Ok(())
+    }
+
+    fn open(&mut self, _: &[u8], _: &mut Vec<u8>, _: &mut Vec<u8>) -> io::Result<bool> {
+        Ok(false)
+    }
+
+    fn is_used_up(&self) -> bool {
+        self.0 == 0
+    }
+
     fn finish(&mut self, _: &mut Vec<u8>) {}
 }
 
@@ -156,5 +181,28 @@ fn feeds_and_own_frames_arrive_whole_and_in_order_however_little_sockets_take() 
         assert_eq!(frames_of(OWN, &plain), *own);
         let kept = engine.conn(peer.id).and_then(|conn| conn.secured.as_ref()).unwrap();
         assert!(kept.pending().is_empty() && kept.sealed.capacity() <= KEPT_BYTES);
+    }
+}
+
+#[test]
+fn who_has_used_up_its_keys_with_a_feed_or_with_its_own_frames_is_told_to_come_back() {
+    for is_own in [false, true] {
+        let mut engine = Engine::<()>::new(Settings::default()).unwrap();
+        let feed = engine.create_feed(FeedLimits { max_backlog_frames: usize::MAX, max_backlog_bytes: u64::MAX });
+        let (near, socket) = UnixStream::pair().unwrap();
+        socket.set_nonblocking(true).unwrap();
+        let mut peer = Peer { id: engine.insert(near.into()), socket, received: Vec::new() };
+        engine.conn_mut(peer.id).unwrap().phase = Phase::Open;
+        engine.encrypt(peer.id, Encryption::Shard(Box::new(Short(3))));
+        engine.subscribe(peer.id, feed, false);
+        for _ in 0..5 {
+            match is_own {
+                true => engine.queue(peer.id, b"row".to_vec()),
+                false => assert!(engine.append(feed, b"row", &[3]).is_empty()),
+            }
+            engine.flush(Instant::now() + Duration::from_secs(1), None).unwrap();
+        }
+        peer.read(100);
+        assert_eq!(peer.received, b"rowrowrow\x88\x0e\x03\xf4keys used up", "{is_own}");
     }
 }

@@ -1,5 +1,5 @@
 //! Sending: connections' own bytes first, then every feed to every subscriber that is ready, each with one
-//! send for as many frames as wait for it, in batches of one system call.
+//! send for the frames that wait for it, up to [`SEND_BYTES`], in batches of one system call.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -232,6 +232,7 @@ impl<S> Engine<S> {
             secured.keep(left);
             self.block(id);
         }
+        self.encrypted(id, taken);
         self.after_own(id);
     }
 
@@ -420,8 +421,9 @@ impl<S> Engine<S> {
                 Some(sealed) => {
                     let left = &self.sealed[sealed.start + taken..sealed.end];
                     let conn = self.conns.get_mut(slot.conn.index as usize);
-                    if let (false, Some(secured)) = (left.is_empty(), conn.and_then(|conn| conn.secured.as_mut())) {
+                    if let Some(secured) = conn.and_then(|conn| conn.secured.as_mut()) {
                         secured.keep(left);
+                        used_up.extend(secured.is_used_up().then_some(slot.conn));
                     }
                     (send.offered, left.is_empty())
                 }

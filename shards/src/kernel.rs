@@ -49,10 +49,12 @@ impl Keys {
 }
 
 impl<S> Engine<S> {
-    /// Counts what was sent at once to a connection that the kernel encrypts, and ends it when its keys are used up.
+    /// Counts what was sent at once to a connection that the kernel encrypts. Ends any whose keys are used up.
     pub(crate) fn encrypted(&mut self, id: ConnId, bytes: usize) {
-        let keys = self.conn_mut(id).and_then(|conn| conn.kernel.as_mut());
-        if keys.is_some_and(|keys| keys.spend(bytes)) {
+        let Some(conn) = self.conn_mut(id) else { return };
+        if conn.kernel.as_mut().is_some_and(|keys| keys.spend(bytes))
+            || conn.secured.as_ref().is_some_and(|secured| secured.is_used_up())
+        {
             self.close(id, CLOSE_CODE, USED_UP);
         }
     }

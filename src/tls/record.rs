@@ -3,7 +3,7 @@
 use std::io::{self, Read, Write};
 use std::time::{Duration, Instant};
 
-use rustls::ServerConnection;
+use rustls::{ServerConnection, SupportedCipherSuite};
 use streamcast_shards::{Cipher, Encryption};
 
 use super::{Handshaken, RecordEdge};
@@ -16,12 +16,17 @@ const RECORD_BYTES: usize = 16 * 1024;
 const MAX_SILENT_RECORDS: u32 = 64;
 const SILENT_RECORDS_IN: Duration = Duration::from_secs(1);
 
+/// One part in so many of the records that keys are good for is kept for those before the upgrade, and for those up to the close.
+const KEPT_SHARE: u64 = 16;
+
 /// A connection's keys, for the shard that has its socket.
 pub struct Record {
     keys: Box<ServerConnection>,
     edge: RecordEdge,
     /// Since when records that say nothing are counted, and how many there were.
     silent: Option<(Instant, u32)>,
+    /// Records until its keys count as used up.
+    records_left: u64,
 }
 
 impl Record {
@@ -30,7 +35,12 @@ impl Record {
     pub fn new(Handshaken { mut keys, edge }: Handshaken) -> Self {
         // What is sealed leaves at once into the shard's buffers, which have bounds of their own.
         keys.set_buffer_limit(None);
-        Self { keys, edge, silent: None }
+        // At their limit rustls gets new keys in TLS 1.3. In 1.2 it ends the connection, with AES-GCM after 2^24 records.
+        let limit = match keys.negotiated_cipher_suite() {
+            Some(SupportedCipherSuite::Tls12(suite)) => suite.common.confidentiality_limit,
+            _ => u64::MAX,
+        };
+        Self { keys, edge, silent: None, records_left: limit - limit / KEPT_SHARE }
     }
 
     /// The same for a shard.
@@ -83,8 +93,13 @@ impl Cipher for Record {
         for piece in plain.chunks(RECORD_BYTES) {
             self.keys.writer().write_all(piece)?;
             self.take_sealed(sealed)?;
+            self.records_left = self.records_left.saturating_sub(1);
         }
         Ok(())
+    }
+
+    fn is_used_up(&self) -> bool {
+        self.records_left == 0
     }
 
     fn open(&mut self, mut bytes: &[u8], plain: &mut Vec<u8>, sealed: &mut Vec<u8>) -> io::Result<bool> {
@@ -111,14 +126,19 @@ impl Cipher for Record {
 mod tests {
     use std::sync::Arc;
 
+    use rustls::crypto::{CipherSuiteCommon, CryptoProvider, ring};
     use rustls::pki_types::pem::PemObject;
     use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-    use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig};
+    use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig, Tls12CipherSuite};
 
     use super::*;
 
     fn connected() -> (ClientConnection, Record) {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        connected_with(ring::default_provider())
+    }
+
+    fn connected_with(provider: CryptoProvider) -> (ClientConnection, Record) {
+        let provider = Arc::new(provider);
         let cert = CertificateDer::from_pem_slice(include_bytes!("testdata/cert.pem")).unwrap();
         let key = PrivateKeyDer::from_pem_slice(include_bytes!("testdata/key.pem")).unwrap();
         let mut roots = RootCertStore::empty();
@@ -181,6 +201,27 @@ mod tests {
             assert!(!record.open(bytes, &mut plain, &mut answer).unwrap());
         }
         assert_eq!(plain, said[..50_000]);
+    }
+
+    #[test]
+    fn keys_that_cannot_be_renewed_are_used_up_while_a_close_can_still_be_said() {
+        let mut provider = ring::default_provider();
+        let short_lived = provider.cipher_suites.iter().filter_map(|suite| {
+            let SupportedCipherSuite::Tls12(suite) = *suite else { return None };
+            let common = CipherSuiteCommon { confidentiality_limit: 160, ..suite.common };
+            Some(SupportedCipherSuite::Tls12(Box::leak(Box::new(Tls12CipherSuite { common, ..*suite }))))
+        });
+        provider.cipher_suites = short_lived.collect();
+        let (mut client, mut record) = connected_with(provider);
+        let mut is_heard = |record: &mut Record| {
+            let mut sealed = Vec::new();
+            let _ = record.seal(b"x", &mut sealed);
+            feed(&mut client, &sealed);
+            client.reader().read(&mut [0; 8]).is_ok_and(|count| count == 1)
+        };
+        assert!((0..150).all(|_| !record.is_used_up() && is_heard(&mut record)));
+        assert!(record.is_used_up() && is_heard(&mut record));
+        assert!(!(0..10).all(|_| is_heard(&mut record)), "rustls goes on beyond the limit");
     }
 
     #[test]
