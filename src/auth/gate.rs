@@ -1,6 +1,6 @@
 //! The gate: every request passes it before anything else happens to the request.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant, SystemTime};
@@ -364,7 +364,9 @@ fn client(head: &RequestHead<'_>, policy: &Policy) -> Option<IpAddr> {
         return Some(peer);
     }
     let told = head.forwarded_for.and_then(|list| list.rsplit(|byte| *byte == b',').next());
-    let told = told.and_then(|last| std::str::from_utf8(last.trim_ascii()).ok()?.parse().ok());
+    // Some proxies name the port, too.
+    let parse = |text: &str| text.parse().or_else(|_| text.parse().map(|with_port: SocketAddr| with_port.ip())).ok();
+    let told = told.and_then(|last| parse(std::str::from_utf8(last.trim_ascii()).ok()?));
     Some(told.map_or(peer, |address: IpAddr| address.to_canonical()))
 }
 

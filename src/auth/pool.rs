@@ -41,10 +41,21 @@ struct Job {
     policy: Arc<Policy>,
     credential: Credential,
     fingerprint: Fingerprint,
+    /// Against whom it counts.
     peer: Option<IpAddr>,
-    /// Where it came from, if it is a password that was not known then.
-    guesser: Option<IpAddr>,
 }
+
+/// Those of one [network] who wait for the same check.
+struct Askers {
+    /// The address of the first.
+    peer: Option<IpAddr>,
+    /// Their network, if it is a password that was not known then.
+    guesser: Option<IpAddr>,
+    told: Vec<Done>,
+}
+
+/// All who wait for the same check, by their networks.
+type AllAskers = HashMap<Option<IpAddr>, Askers>;
 
 /// The threads. They end when this is dropped.
 pub struct Pool {
@@ -54,7 +65,7 @@ pub struct Pool {
 }
 
 struct Shared {
-    waiting: Mutex<HashMap<(Fingerprint, usize), Vec<Done>>>,
+    waiting: Mutex<HashMap<(Fingerprint, usize), AllAskers>>,
     limiter: Arc<Limiter>,
     /// How many passwords of each [network] are not judged yet; only those that have some.
     guesses: Mutex<HashMap<IpAddr, u32>>,
@@ -102,26 +113,25 @@ impl Pool {
         // The same credential under another policy is another check.
         let name = (fingerprint, Arc::as_ptr(policy) as usize);
         let mut waiting = self.shared.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(others) = waiting.get_mut(&name) {
-            others.push(done);
-            return true;
-        }
         let (is_password, now) = (matches!(credential, Credential::Password { .. }), Instant::now());
         let guesser = peer.filter(|_| is_password && policy.cache.get(&fingerprint, now).is_none()).map(network);
-        let queue = if is_password { &self.passwords } else { &self.tokens };
-        let job = Job { policy: Arc::clone(policy), credential, fingerprint, peer, guesser };
-        // Locked before a thread can be through with it.
-        let mut guesses = self.shared.guesses();
-        if queue.try_send(Box::new(job)).is_err() {
-            if let Some(guesser) = guesser {
-                self.shared.turned_away.failed(guesser, policy.pace(), now);
+        if !waiting.contains_key(&name) {
+            let queue = if is_password { &self.passwords } else { &self.tokens };
+            if queue.try_send(Box::new(Job { policy: Arc::clone(policy), credential, fingerprint, peer })).is_err() {
+                if let Some(guesser) = guesser {
+                    self.shared.turned_away.failed(guesser, policy.pace(), now);
+                }
+                return false;
             }
-            return false;
         }
-        if let Some(guesser) = guesser {
-            *guesses.entry(guesser).or_default() += 1;
-        }
-        waiting.insert(name, vec![done]);
+        // Who joins the check of another network guesses as well.
+        let askers = waiting.entry(name).or_default().entry(peer.map(network)).or_insert_with(|| {
+            if let Some(guesser) = guesser {
+                *self.shared.guesses().entry(guesser).or_default() += 1;
+            }
+            Askers { peer, guesser, told: Vec::new() }
+        });
+        askers.told.push(done);
         true
     }
 
@@ -159,13 +169,29 @@ impl Shared {
         self.guesses.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Checks a credential and tells all who wait for it, unless it has to wait for keys.
-    fn settle(&self, job: Job) {
-        let Some(checked) = self.check(&job) else {
-            self.parked.lock().unwrap_or_else(PoisonError::into_inner).push_back(job);
-            return;
-        };
-        if let Some(guesser) = job.guesser
+    /// Checks a credential and tells all who wait for it, unless it has to wait for keys. That one network is blocked is no answer
+    /// for the others: it is checked for the next, and counts against that.
+    fn settle(&self, mut job: Job) {
+        let name = (job.fingerprint, Arc::as_ptr(&job.policy) as usize);
+        while let Some(checked) = self.check(&job) {
+            let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut all = waiting.remove(&name).unwrap_or_default();
+            let answered: Vec<Askers> = match checked {
+                Checked::Blocked => all.remove(&job.peer.map(network)).into_iter().collect(),
+                _ => all.drain().map(|(_, askers)| askers).collect(),
+            };
+            let next = all.values().next().map(|askers| askers.peer);
+            waiting.extend(next.map(|_| (name, all)));
+            drop(waiting);
+            answered.into_iter().for_each(|askers| self.tell(askers, &checked));
+            let Some(peer) = next else { return };
+            job.peer = peer;
+        }
+        self.parked.lock().unwrap_or_else(PoisonError::into_inner).push_back(job);
+    }
+
+    fn tell(&self, askers: Askers, checked: &Checked) {
+        if let Some(guesser) = askers.guesser
             && let Entry::Occupied(mut left) = self.guesses().entry(guesser)
         {
             *left.get_mut() -= 1;
@@ -173,9 +199,7 @@ impl Shared {
                 left.remove();
             }
         }
-        let name = (job.fingerprint, Arc::as_ptr(&job.policy) as usize);
-        let told = self.waiting.lock().unwrap_or_else(PoisonError::into_inner).remove(&name).unwrap_or_default();
-        told.into_iter().for_each(|done| done(&checked));
+        askers.told.into_iter().for_each(|done| done(checked));
     }
 
     /// The oldest parked check, if it can go on. The thread that fetches keys asks for it when it has them, and whoever parks one asks

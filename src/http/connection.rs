@@ -77,6 +77,10 @@ pub struct Endless;
 pub async fn serve(app: Arc<App>, adopted: Adopted, stopping: watch::Receiver<Option<Instant>>) {
     let limits = app.settings.limits;
     let peer = adopted.socket.peer_addr().ok().map(|address| address.ip());
+    // It has been reset, and what it sent can still be read: a guess would be counted, and a change logged, for nobody.
+    if peer.is_none() && app.settings.gate.has_policy() {
+        return;
+    }
     let from = (peer, adopted.by_control_address);
     let activity = Arc::new(Activity::new(!adopted.already_read.is_empty(), Instant::now()));
     let socket = match HandedSocket::new(adopted.socket, adopted.already_read, activity.clone(), &limits) {

@@ -106,7 +106,8 @@ impl SessionApp {
             return Admission::Open;
         }
         let fields = head.headers.iter().map(|(name, value)| (name.as_str(), value.as_slice()));
-        let peer = engine.peer_address(id).map(|address| address.ip());
+        // One that has been reset has none, and its guess would be counted for nobody.
+        let peer @ Some(_) = engine.peer_address(id).map(|address| address.ip()) else { return Admission::HandOver };
         let has_waited = self.passes.checked.remove(&id);
         match gate.glance(&RequestHead { has_waited, ..RequestHead::new("GET", &head.target, fields, peer) }) {
             Glance::Known(principal) => {

@@ -4,8 +4,10 @@ import asyncio
 import base64
 import json
 import os
+import signal
 import socket
 import ssl
+import struct
 import subprocess
 import time
 from unittest import mock
@@ -136,6 +138,22 @@ class Change(Guarded):
         # What cannot be guessed goes on being let in.
         self.assertEqual(await self.codes(upgrade("/r?publish", {"Authorization": f"Bearer {self.key}"})), [101])
         self.assertEqual(await self.codes(request("GET", "/healthz")), [200])
+
+    async def guesses_are_counted_although_each_was_reset_before(self, asking):
+        guesses = [asking(basic("ann", f"{WRONG} {number}")) for number in range(8)]
+        self.broker.signal(signal.SIGSTOP)
+        for guess in guesses:
+            with socket.create_connection(("127.0.0.1", self.port)) as gone:
+                gone.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+                gone.sendall(guess)
+        self.broker.signal(signal.SIGCONT)
+        self.assertEqual([await self.codes(guess) for guess in guesses], [[401]] * 5 + [[429]] * 3)
+
+    async def test_a_reset_hides_no_guess_in_an_upgrade(self):
+        await self.guesses_are_counted_although_each_was_reset_before(lambda fields: upgrade("/r", fields))
+
+    async def test_a_reset_hides_no_guess_in_a_request(self):
+        await self.guesses_are_counted_although_each_was_reset_before(lambda fields: request("GET", "/stats", fields))
 
     async def test_many_at_once_wait_for_one_check(self):
         began = time.monotonic()

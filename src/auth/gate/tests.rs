@@ -201,6 +201,8 @@ fn a_proxy_is_believed_only_where_the_policy_says_so() {
     }
     assert_eq!(through("2.2.2.2, 10.0.0.9", "::ffff:127.0.0.1"), TOO_MANY);
     assert_eq!(through("10.0.0.9", "10.0.0.3"), TOO_MANY);
+    assert_eq!(through("10.0.0.9:4000", "127.0.0.1"), TOO_MANY);
+    assert_eq!(through("[::ffff:10.0.0.9]:4000", "127.0.0.1"), TOO_MANY);
     assert_eq!(through("10.0.0.9, 10.0.0.8", "127.0.0.1"), WRONG);
     assert_eq!(through("rubbish", "127.0.0.1"), WRONG);
     for number in 0..3 {
@@ -367,6 +369,30 @@ fn a_password_that_is_remembered_does_not_overtake_the_guesses_before_it() {
         };
         assert_eq!(found, expected);
     }
+}
+
+#[test]
+fn who_joins_the_checks_of_a_blocked_address_guesses_for_itself() {
+    let rig = rig("");
+    assert_eq!(rig.name(rig.show(&basic("ann", "pw"), "10.0.0.1")), "ann");
+    let glance = |password: &str, peer: &str| {
+        let shown = basic("ann", password);
+        let fields = [("authorization", shown.as_bytes())];
+        rig.gate.glance(&RequestHead::new("GET", b"/r", fields.into_iter(), peer.parse().ok()))
+    };
+    let (busy, (tell, told)) = (rig.keep_busy(), std::sync::mpsc::channel());
+    for (peer, guesses) in [("10.0.0.8", 0..30), ("10.0.0.9", 10..30)] {
+        for number in guesses {
+            let (Glance::Check(check), tell) = (glance(&number.to_string(), peer), tell.clone()) else {
+                panic!("known")
+            };
+            assert!(rig.gate.check(check, move || tell.send(()).unwrap()));
+        }
+    }
+    assert!(matches!(glance("pw", "10.0.0.9"), Glance::Check(_)), "the right one overtakes its guesses");
+    drop((busy, tell));
+    assert_eq!(told.iter().count(), 50);
+    assert_eq!(rig.show(&basic("ann", "pw"), "10.0.0.9"), TOO_MANY);
 }
 
 #[test]
