@@ -201,7 +201,7 @@ impl Catalog {
             }
             end = file.end;
         }
-        self.change(log, "record sealed files", |transaction| {
+        self.change(log, files.iter().map(|new| new.file.start), "record sealed files", |transaction| {
             for new in files {
                 self.insert(transaction, log, new)?;
             }
@@ -239,7 +239,7 @@ impl Catalog {
             let why = "it does not replace whole files".to_owned();
             return Err(CatalogError::Misfit { log: view.name.clone(), start, end, why });
         }
-        self.change(log, "replace files", |transaction| {
+        self.change(log, [start, end], "replace files", |transaction| {
             for file in &old {
                 if let Some(path) = file.path.as_deref().filter(|_| !(file.published && file.is_shared())) {
                     discard(transaction, log, &local_uri(path), due_us)?;
@@ -256,7 +256,7 @@ impl Catalog {
     /// # Errors
     /// When SQLite refuses.
     pub fn mark_published(&self, log: LogId, starts: &[i64], published_end: i64) -> Result<Arc<LogView>, CatalogError> {
-        self.change(log, "mark files as published", |transaction| {
+        self.change(log, starts.iter().copied(), "mark files as published", |transaction| {
             let mut statement = transaction.prepare_cached(
                 "UPDATE files SET published = 1, description = NULL WHERE log = ?1 AND start_offset = ?2",
             )?;
@@ -272,7 +272,7 @@ impl Catalog {
     /// # Errors
     /// When SQLite refuses.
     pub fn leave_out(&self, log: LogId, end: i64) -> Result<Arc<LogView>, CatalogError> {
-        self.change(log, "record offsets that are left out", |transaction| {
+        self.change(log, [], "record offsets that are left out", |transaction| {
             transaction
                 .execute("UPDATE logs SET sealed_end = max(sealed_end, ?2) WHERE id = ?1", params![log.0, end])?;
             raise_published(transaction, log, end)
@@ -284,7 +284,7 @@ impl Catalog {
     /// # Errors
     /// When SQLite refuses.
     pub fn recall(&self, log: LogId, files: &[(i64, DataFile)]) -> Result<Arc<LogView>, CatalogError> {
-        self.change(log, "mark files as waiting", |transaction| {
+        self.change(log, files.iter().map(|(start, _)| *start), "mark files as waiting", |transaction| {
             let sql = "UPDATE files SET published = 0, description = ?3 WHERE log = ?1 AND start_offset = ?2";
             for (start, file) in files {
                 transaction.execute(sql, params![log.0, start, rows::description(file)])?;
@@ -304,7 +304,7 @@ impl Catalog {
         let view = self.log(log);
         let files = view.iter().flat_map(|view| &view.files);
         let leaving: Vec<_> = files.filter(|file| file.published && starts.contains(&file.start)).cloned().collect();
-        self.change(log, "evict local files", |transaction| {
+        self.change(log, starts.iter().copied(), "evict local files", |transaction| {
             for file in &leaving {
                 let mut kept = file.path.as_deref();
                 if let Some(path) = kept.filter(|_| !file.is_shared()) {
@@ -325,7 +325,7 @@ impl Catalog {
     /// # Errors
     /// When SQLite refuses.
     pub fn remove_files(&self, log: LogId, starts: &[i64]) -> Result<Arc<LogView>, CatalogError> {
-        self.change(log, "remove files", |transaction| {
+        self.change(log, starts.iter().copied(), "remove files", |transaction| {
             let sql = "DELETE FROM files WHERE log = ?1 AND start_offset = ?2";
             let mut statement = transaction.prepare_cached(sql)?;
             starts.iter().try_for_each(|start| statement.execute(params![log.0, start]).map(|_| ()))
@@ -361,16 +361,25 @@ impl Catalog {
         self.lock().write(action, |transaction| transaction.execute(sql, values).map(drop))
     }
 
+    /// A change of a log, and of no files but those that begin from the lowest to the highest of `starts`. Only these are read again:
+    /// a log may have tens of thousands, and a dozen seals a second.
     fn change(
         &self,
         log: LogId,
+        starts: impl IntoIterator<Item = i64>,
         action: &'static str,
         change: impl FnOnce(&Transaction<'_>) -> rusqlite::Result<()>,
     ) -> Result<Arc<LogView>, CatalogError> {
         let mut database = self.lock();
+        let (low, high) = starts.into_iter().fold((i64::MAX, i64::MIN), |(low, high), at| (at.min(low), at.max(high)));
         // Read before the commit: after it nothing may fail.
-        let view =
-            database.write(action, |transaction| change(transaction).and_then(|()| self.view(transaction, log)))?;
+        let mut view = database.write(action, |transaction| {
+            change(transaction).and_then(|()| self.view_within(transaction, log, (low, high)))
+        })?;
+        if let Some(old) = self.log(log) {
+            let (before, rest) = old.files.split_at(old.files.partition_point(|file| file.start < low));
+            view.files = [before, &view.files, &rest[rest.partition_point(|file| file.start <= high)..]].concat();
+        }
         Ok(self.show(view))
     }
 
@@ -435,6 +444,11 @@ impl Catalog {
 
     /// Reads a log.
     pub(super) fn view(&self, connection: &Connection, log: LogId) -> rusqlite::Result<LogView> {
+        self.view_within(connection, log, (i64::MIN, i64::MAX))
+    }
+
+    /// Reads a log with the files that begin from one offset to another, both included.
+    fn view_within(&self, connection: &Connection, log: LogId, (low, high): (i64, i64)) -> rusqlite::Result<LogView> {
         let mut view = connection
             .prepare_cached(
                 "SELECT stream, stream_id, name, location, start_offset, sealed_end, published_end FROM logs
@@ -453,9 +467,11 @@ impl Catalog {
                     files: Vec::new(),
                 })
             })?;
-        let sql = format!("SELECT {FILE_COLUMNS} FROM files WHERE log = ?1 ORDER BY start_offset");
+        let sql = format!(
+            "SELECT {FILE_COLUMNS} FROM files WHERE log = ?1 AND start_offset BETWEEN ?2 AND ?3 ORDER BY start_offset"
+        );
         let mut statement = connection.prepare_cached(&sql)?;
-        let files = statement.query_map([log.0], |row| rows::read_file(&self.root, row).map(Arc::new))?;
+        let files = statement.query_map([log.0, low, high], |row| rows::read_file(&self.root, row).map(Arc::new))?;
         view.files = files.collect::<rusqlite::Result<_>>()?;
         Ok(view)
     }

@@ -1,6 +1,7 @@
 //! The catalog through its life: what was recorded is found again, and nothing overlaps.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::*;
@@ -41,7 +42,7 @@ fn open(root: &Path) -> (Catalog, LogId) {
 }
 
 /// A log of the stream `t` that has this id.
-fn ensure(catalog: &Catalog, root: &Path, stream_id: &str, name: &str) -> std::sync::Arc<LogView> {
+fn ensure(catalog: &Catalog, root: &Path, stream_id: &str, name: &str) -> Arc<LogView> {
     let location = format!("file://{}/t/{name}/published/{name}", root.display());
     let log = NewLog { stream: "t", stream_id, name, location: &location, start_offset: 1 };
     catalog.ensure_log(&log).expect("recorded")
@@ -49,6 +50,32 @@ fn ensure(catalog: &Catalog, root: &Path, stream_id: &str, name: &str) -> std::s
 
 fn ranges(view: &LogView) -> Vec<(i64, i64, bool, bool)> {
     view.files.iter().map(|file| (file.start, file.end, file.local, file.published)).collect()
+}
+
+#[test]
+fn a_change_reads_only_its_own_files_again_and_shows_what_is_recorded() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (catalog, log) = open(dir.path());
+    let at = |start, end| remote(dir.path(), start, end);
+    let files: Vec<_> = (1..=9).map(|number| at(10 * number, 10 * number + 10)).collect();
+    let mut before = catalog.append(log, &files).expect("recorded");
+    let mut check = |after: Result<Arc<LogView>, CatalogError>| {
+        let after = after.expect("changed");
+        assert_eq!(*after, catalog.lock().read("read", |connection| catalog.view(connection, log)).expect("read"));
+        assert_ne!(after, before);
+        for start in [10, 90] {
+            let of = |view: &LogView| Arc::clone(view.file_at_or_above(start, |_| true).expect("there").1);
+            assert!(Arc::ptr_eq(&of(&before), &of(&after)), "{start} was read again");
+        }
+        before = after;
+    };
+    check(catalog.append(log, &[at(100, 105), at(105, 110)]));
+    check(catalog.mark_published(log, &[50, 20, 30], 60));
+    check(catalog.recall(log, &[(50, at(50, 60).file)]));
+    check(catalog.leave_local(log, &[20, 30], 0));
+    check(catalog.replace(log, (40, 70), &[at(41, 69), at(69, 70)], 0));
+    check(catalog.remove_files(log, &[30, 80]));
+    check(catalog.leave_out(log, 200));
 }
 
 #[test]
