@@ -65,15 +65,8 @@ pub(super) fn head(path: &Path) -> Result<Option<Object>, StoreError> {
 
 /// Writes a file that is not there yet; `false` if it is.
 pub(in crate::lake) fn put_if_absent(path: &Path, bytes: &[u8]) -> Result<bool, StoreError> {
-    let temporary = fill(path, |file| file.write_all(bytes))?;
-    // A link, unlike a rename, does not replace.
-    let linked = fs::hard_link(&temporary.0, path);
-    drop(temporary);
-    match linked {
-        Ok(()) => sync_parent(path).map(|()| true),
-        Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(false),
-        Err(error) => Err(fail("write", path)(error)),
-    }
+    let is_linked = fill(path, |file| file.write_all(bytes))?.link(path)?;
+    if is_linked { sync_parent(path).map(|()| true) } else { Ok(false) }
 }
 
 /// A copy of a file beside `to`, and its size in bytes.
@@ -106,6 +99,14 @@ impl Temporary {
     /// Puts it in the place of `path`. That lasts once the directory is [synced](sync_parent).
     pub(super) fn rename(self, path: &Path) -> Result<(), StoreError> {
         fs::rename(&self.0, path).map_err(fail("write", path))
+    }
+
+    /// The same, but `false` if something is there, which stays.
+    pub(super) fn link(self, path: &Path) -> Result<bool, StoreError> {
+        match fs::hard_link(&self.0, path) {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(false),
+            linked => linked.map(|()| true).map_err(fail("write", path)),
+        }
     }
 }
 

@@ -132,6 +132,7 @@ mod tests {
             let (go_on, held) = std::sync::mpsc::channel::<()>();
             tokio::task::spawn_blocking(move || held.recv());
             assert!(store.put(&uri, "old".into()).now_or_never().is_none());
+            assert!(store.put_if_absent(&format!("{uri}-next"), "old".into()).now_or_never().is_none());
             assert!(store.upload(&old, &uri).now_or_never().is_none());
             assert!(store.download(&uri::local_uri(&old), &path).now_or_never().is_none());
             std::fs::write(&path, "new").expect("written");

@@ -160,10 +160,14 @@ impl Store {
     pub async fn put_if_absent(&self, uri: &str, bytes: Bytes) -> Result<Placed, StoreError> {
         match self.place(uri)? {
             Place::Local(path) => {
-                self.write(path, move |path| {
-                    let created = local::put_if_absent(path, &bytes)?;
-                    let ours = created || local::get(path)?.is_some_and(|there| there == bytes);
-                    Ok(if ours { Placed::Ours } else { Placed::Taken })
+                let ours = bytes.clone();
+                let filled =
+                    self.write(path.clone(), move |path| local::fill(path, |file| file.write_all(&bytes))).await?;
+                // Here, as in `put_in_place`: the files of a commit that was given up are deleted, so it must not take effect later.
+                let is_linked = filled.link(&path)?;
+                blocking(move || match is_linked {
+                    true => local::sync_parent(&path).map(|()| Placed::Ours),
+                    false => Ok(if local::get(&path)? == Some(ours) { Placed::Ours } else { Placed::Taken }),
                 })
                 .await
             }
