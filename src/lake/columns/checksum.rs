@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use parquet::file::metadata::{KeyValue, ParquetMetaData};
 use parquet::file::reader::ChunkReader as _;
 
-use super::encodings::WRITER;
+use super::encodings::is_ours;
 use super::plan;
 use super::source::Source;
 
@@ -80,9 +80,8 @@ impl<W: Write> Write for Summing<W> {
 
 /// The checksums of a file that this program has written with some. Another program may have taken the key over from one of ours.
 pub(super) fn sums(metadata: &ParquetMetaData) -> Option<&str> {
-    let facts = metadata.file_metadata();
-    let key = facts.key_value_metadata()?.iter().find(|pair| pair.key == KEY)?;
-    key.value.as_deref().filter(|_| facts.created_by().is_some_and(|writer| writer.starts_with(WRITER)))
+    let key = metadata.file_metadata().key_value_metadata()?.iter().find(|pair| pair.key == KEY)?;
+    key.value.as_deref().filter(|_| is_ours(metadata))
 }
 
 /// Reads a row group and compares. Files without [`sums`] pass.

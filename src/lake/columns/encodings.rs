@@ -6,9 +6,10 @@
 
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
-use arrow::array::{Array, ArrayRef, AsArray as _, RecordBatch};
+use arrow::array::{Array, ArrayRef, AsArray as _, Int32Array, RecordBatch};
 use arrow::datatypes::{DataType, FieldRef, Float32Type, Float64Type, Int32Type, Int64Type};
 use parquet::basic::{Compression, Encoding, ZstdLevel};
+use parquet::file::metadata::ParquetMetaData;
 use parquet::file::properties::{EnabledStatistics, WriterProperties, WriterVersion};
 use parquet::schema::types::ColumnPath;
 
@@ -49,7 +50,11 @@ pub(super) fn properties(first: &RecordBatch) -> WriterProperties {
         // Offsets and stamps rise by little from row to row, which a dictionary would only hide.
         let rising = [OFFSET_COLUMN, STAMP_COLUMN].contains(&field.name().as_str());
         let path = ColumnPath::from(vec![field.name().clone()]);
-        if matches!(field.data_type(), DataType::Int32 | DataType::Int64) {
+        // Others would not be smaller as differences, and a reader could not skip them.
+        let is_narrow = |numbers: &Int32Array| {
+            differ_within_32_bits(numbers.iter().flatten().min(), numbers.iter().flatten().max())
+        };
+        if *field.data_type() == DataType::Int64 || values.as_primitive_opt().is_some_and(is_narrow) {
             // Differences are never much larger than the numbers, and mostly smaller.
             builder = builder.set_column_encoding(path.clone(), Encoding::DELTA_BINARY_PACKED);
         }
@@ -58,6 +63,16 @@ pub(super) fn properties(first: &RecordBatch) -> WriterProperties {
         }
     }
     builder.build()
+}
+
+/// Whether this program has written a file.
+pub(super) fn is_ours(metadata: &ParquetMetaData) -> bool {
+    metadata.file_metadata().created_by().is_some_and(|writer| writer.starts_with(WRITER))
+}
+
+/// Whether the difference of any two numbers from the least to the greatest, if there are any, is a number of their type.
+pub(super) fn differ_within_32_bits(least: Option<i32>, greatest: Option<i32>) -> bool {
+    least.zip(greatest).is_none_or(|(least, greatest)| greatest.checked_sub(least).is_some())
 }
 
 /// Bytes of the widest binary column of a fixed width, also within others.

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use arrow::array::{Array as _, RecordBatch, UInt32Array};
+use arrow::array::{Array, AsArray as _, RecordBatch, UInt32Array};
 use arrow::compute::take_record_batch;
 
 use super::error::ColumnsError;
@@ -167,6 +167,22 @@ fn verify(inputs: &[&DataFile], outputs: &[Unnamed], layout: &Layout) -> Result<
 
 /// What a batch takes as Arrow, in bytes.
 pub(super) fn batch_bytes(batch: &RecordBatch) -> u64 {
-    let sizes = batch.columns().iter().map(|column| column.to_data().get_slice_memory_size());
-    sizes.map(|size| size.unwrap_or(0) as u64).sum()
+    batch.columns().iter().map(|column| array_bytes(column)).sum::<usize>() as u64
+}
+
+/// Arrow's own count has, for a slice of lists or maps, the items of all rows.
+fn array_bytes(array: &dyn Array) -> usize {
+    let with_items = |offsets: &[i32], items: &dyn Array| {
+        let (first, end) = (offsets[0] as usize, offsets[offsets.len() - 1] as usize);
+        size_of_val(offsets) + array_bytes(&items.slice(first, end - first))
+    };
+    if let Some(lists) = array.as_list_opt::<i32>() {
+        with_items(lists.value_offsets(), lists.values())
+    } else if let Some(maps) = array.as_map_opt() {
+        with_items(maps.value_offsets(), maps.entries())
+    } else if let Some(structs) = array.as_struct_opt() {
+        structs.columns().iter().map(|column| array_bytes(column)).sum()
+    } else {
+        array.to_data().get_slice_memory_size().unwrap_or(0)
+    }
 }

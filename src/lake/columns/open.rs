@@ -119,12 +119,13 @@ impl Opened {
         Ok(checked.inspect_err(|why| tracing::warn!(file, why, "no offset of a row group is given up")).is_err())
     }
 
-    /// Reads a row group in its own order, without the rows that a `probe` of it has found below its offset. The batches are to be
-    /// given to [`Opened::conform`].
+    /// Reads a row group in its own order, without the rows that a `probe` of it has found below its offset, if these can be
+    /// skipped. The batches are to be given to [`Opened::conform`].
     pub fn group(&self, group: usize, probe: Option<Probe>) -> Result<GroupRows, String> {
         let facts = self.metadata().row_group(group);
         let said = usize::try_from(facts.num_rows()).map_err(|_| "it has a negative number of rows".to_owned())?;
         let (rows, skipped) = probe.map_or((said, 0), |probe| (probe.rows, probe.below));
+        let skipped = if plan::can_skip(self.metadata(), group) { skipped } else { 0 };
         let reader = |places: &[usize], batch_rows: usize| {
             let mut builder =
                 ParquetRecordBatchReaderBuilder::new_with_metadata(self.source.clone(), self.metadata.clone())

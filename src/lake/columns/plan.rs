@@ -1,7 +1,10 @@
 //! Which row groups of a file are read for some offsets, in which order, and how much at a time.
 
-use parquet::basic::Type;
+use parquet::basic::{Encoding, Type};
 use parquet::file::metadata::{ParquetMetaData, RowGroupMetaData};
+use parquet::file::statistics::Statistics;
+
+use super::encodings::{differ_within_32_bits, is_ours};
 
 /// Row groups that are read together: one, or several whose offsets overlap.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,6 +45,17 @@ pub(super) fn batch_rows(group: &RowGroupMetaData) -> usize {
     let rows = u64::try_from(group.num_rows()).unwrap_or(0).max(1);
     let wanted = BATCH_BYTES / (decoded_bytes(group) / rows).max(1);
     wanted.clamp(1, BATCH_ROWS) as usize
+}
+
+/// Whether the decoders can pass over rows of a group. That of differences (parquet 58) reads what it cannot skip: the large miniblocks
+/// of other writers, such as DuckDB, and equal differences that add up to more than 32 bits hold.
+pub(super) fn can_skip(metadata: &ParquetMetaData, group: usize) -> bool {
+    metadata.row_group(group).columns().iter().all(|chunk| match chunk.statistics() {
+        _ if chunk.encodings().all(|encoding| encoding != Encoding::DELTA_BINARY_PACKED) => true,
+        _ if !is_ours(metadata) => false,
+        Some(Statistics::Int32(known)) => differ_within_32_bits(known.min_opt().copied(), known.max_opt().copied()),
+        _ => chunk.column_type() == Type::INT64,
+    })
 }
 
 /// About what the decoder of one column takes before it has a page; measured with a thousand of them.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use arrow::datatypes::{DataType, Field, FieldRef};
 
-use super::support::{Stored, assert_same, read, read_file};
+use super::support::{Stored, assert_same, read, read_file, schema, stored};
 use crate::lake::columns::ingest::{self, ChunkWriter};
 use crate::lake::columns::{FileRows, Layout, Source, WriteOptions, describe, first_offset_after};
 use crate::schema::Schema;
@@ -34,6 +34,15 @@ fn rows() -> Vec<Stored> {
 fn read_fixture(layout: &Layout, name: &str) -> Vec<Stored> {
     let source = Source::file(&fixture(name)).expect("opens");
     read(FileRows::open(source, layout, i64::MIN, i64::MAX).unwrap_or_else(|error| panic!("{name}: {error}")))
+}
+
+#[test]
+fn a_file_with_the_differences_of_duckdb_is_read_from_the_middle() {
+    // Written by DuckDB's `COPY … (FORMAT parquet, PARQUET_VERSION v2)`.
+    let source = Source::file(&fixture("duckdb_v2.parquet")).expect("opens");
+    let layout = Layout::new(&schema(r#"{"a":{"type":"integer"}}"#)).expect("a layout");
+    let found = read(FileRows::open(source, &layout, 501, i64::MAX).expect("opens"));
+    assert_same(&found, &stored(501, (501..=1000).map(|i| format!("{{\"a\":{}}}", i * i))));
 }
 
 #[test]

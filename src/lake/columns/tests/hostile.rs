@@ -57,6 +57,19 @@ fn deep_nesting() {
 }
 
 #[test]
+fn numbers_that_go_round_in_equal_steps_are_read_from_the_middle() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let layout = Layout::new(&schema(r#"{"a":{"type":"integer","format":"int32"}}"#)).expect("a layout");
+    // From the first row on, and behind those that decide how they are encoded.
+    for calm in [0, 20_000] {
+        let number = |i: i32| if i < calm { i } else { i.wrapping_mul(1_640_531_527) };
+        let rows = stored(0, (0..30_000).map(|i| format!("{{\"a\":{}}}", number(i))));
+        let file = seal(&layout, directory.path(), &WriteOptions::new(&[]), &rows);
+        assert_same(&read_file(&layout, &file, 29_000, i64::MAX), &rows[29_000..]);
+    }
+}
+
+#[test]
 fn columns_that_no_table_has() {
     let table = [
         (r#"{"a":{"type":"string","contentEncoding":"base64","format":"bytes1048577"}}"#, "1048577 bytes"),

@@ -24,7 +24,7 @@ fn small_files_become_one() {
     for sort_by in [vec![], vec!["name".to_owned(), "id".to_owned()]] {
         let directory = tempfile::tempdir().expect("a directory");
         let layout = Layout::new(&schema(SPECS)).expect("a layout");
-        let options = WriteOptions { row_group_bytes: 200_000, ..WriteOptions::new(&sort_by) };
+        let options = WriteOptions { row_group_bytes: 50_000, ..WriteOptions::new(&sort_by) };
         // Offsets 2,001 to 2,010 were skipped.
         let parts = [rows(1, 2000), rows(2011, 1), rows(2012, 5000), rows(7012, 300)];
         let mut files: Vec<DataFile> =
@@ -42,6 +42,20 @@ fn small_files_become_one() {
         let all: Vec<Stored> = merged.iter().flat_map(|file| read_file(&layout, file, i64::MIN, i64::MAX)).collect();
         assert_same(&all, &parts.concat());
     }
+}
+
+#[test]
+fn a_merge_makes_no_more_row_groups_of_sorted_lists_and_maps_than_a_seal() {
+    let specs = r#"{"id":{"type":"integer"},"map":{"type":"object","additionalProperties":{"type":"integer"}},
+        "list":{"type":"array","items":{"type":"integer"}}}"#;
+    let directory = tempfile::tempdir().expect("a directory");
+    let layout = Layout::new(&schema(specs)).expect("a layout");
+    let options = WriteOptions { row_group_bytes: 100_000, ..WriteOptions::new(&["id".to_owned()]) };
+    let row = |i: i64| format!(r#"{{"id":{},"map":{{"a":1,"b":2,"c":3,"d":4}},"list":[1,2,3,4,5,6,7,8]}}"#, -i);
+    let sealed = [seal(&layout, directory.path(), &options, &stored(1, (0..10_000).map(row)))];
+    let merged = named(merge(&sources(&sealed), &layout, directory.path(), u64::MAX, &options).expect("merged"));
+    let (before, after) = (sealed[0].split_offsets.len(), merged[0].split_offsets.len());
+    assert!(before > 8 && after <= before * 5 / 4, "{before} have become {after}");
 }
 
 #[test]
