@@ -15,7 +15,8 @@ use crate::batches::{ApiError, Directory, FirstValidator};
 use crate::config::StreamConfig;
 use crate::journal::{Deleted, JournalError};
 use crate::lake::LakeError;
-use crate::lake::life::{self, Gone, delete_published};
+use crate::lake::life::{self, Gone, LifeError, delete_published};
+use crate::lake::table::TableError;
 use crate::schema::Predicate;
 use crate::session::{Catalog, ServedStream};
 use crate::telemetry::now_us;
@@ -121,6 +122,11 @@ impl Directory for Streams {
         };
         let _claim = self.claim_of(stream)?;
         self.lake().block_on(life::check_own_directory(self.lake().store(), self.root(), name)).map_err(|error| {
+            if !matches!(error, LifeError::Table(TableError::Owned { .. })) {
+                return ApiError::unavailable(format!(
+                    "cannot tell whose tables the directory of {name:?} has: {error}"
+                ));
+            }
             let message = format!(
                 "the directory of {name:?} has a table of another data root; delete the stream there first: {error}"
             );

@@ -79,14 +79,16 @@ impl RowReader {
         evict::first_kept(&self.connection, stream).map_err(|source| self.failed(source))
     }
 
-    /// Bytes of the rows in batches that begin at or above `from`.
+    /// How many rows, and bytes of rows, there are in batches that begin at or above `from`.
     ///
     /// # Errors
     /// When SQLite refuses.
-    pub fn bytes_from(&self, stream: u32, from: i64) -> Result<u64, JournalError> {
-        let sql = format!("SELECT coalesce(sum(octet_length(body)), 0) FROM batches_{stream} WHERE first_offset >= ?1");
-        let bytes = self.connection.query_row(&sql, [from], |row| row.get::<_, i64>(0));
-        Ok(bytes.map_err(|source| self.failed(source))?.max(0) as u64)
+    pub fn size_from(&self, stream: u32, from: i64) -> Result<(i64, i64), JournalError> {
+        let sql = format!(
+            "SELECT coalesce(sum(count), 0), coalesce(sum(octet_length(body)), 0) FROM batches_{stream}
+             WHERE first_offset >= ?1"
+        );
+        self.connection.query_row(&sql, [from], |row| row.try_into()).map_err(|source| self.failed(source))
     }
 
     /// The stamp, in microseconds, of the batch that holds `offset` or is the first above it.

@@ -123,6 +123,12 @@ async def taken_over() -> None:
         heir.tool("restore", "e", "--published", f"file://{former.root}")
         await asyncio.gather(former.start(), heir.start())
         await former.wants(409, "stream_is_taken_over", "DELETE", f"{S}/e")
+        # Nor is it deleted while the disk does not tell whose it is.
+        [hint] = former.root.glob("e/*/published/*/metadata/version-hint.text")
+        aside = hint.rename(hint.with_name("aside"))
+        hint.symlink_to(hint.name)
+        await former.wants(503, "unavailable", "DELETE", f"{S}/e")
+        aside.rename(hint)
         assert len((await heir.wants(200, None, "GET", f"{S}/e/entries")).json["entries"]) == 1
         gone = (await heir.wants(202, None, "DELETE", f"{S}/e")).json["id"]
         async with asyncio.timeout(PATIENCE_S):

@@ -26,6 +26,7 @@ pub(in crate::lake) use files::at_home;
 pub use holes::Holes;
 pub(in crate::lake) use home::in_the_way;
 pub use home::vacate;
+pub(in crate::lake) use model::log_number;
 pub use model::{Document, Dropped, LiveLog, Pending, Retirement, SealedLog, system_schema};
 pub(in crate::lake) use place::{has_stream, lies_in, lies_in_log};
 pub use remote::Objects;

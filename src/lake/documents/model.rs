@@ -283,7 +283,7 @@ impl Document {
 }
 
 /// The number of a log: 1 for the first, `N` for `<stream>-vN`.
-pub(super) fn log_number(stream: &str, name: &str) -> Option<u64> {
+pub(in crate::lake) fn log_number(stream: &str, name: &str) -> Option<u64> {
     let rest = name.strip_prefix(stream)?;
     if rest.is_empty() {
         return Some(1);

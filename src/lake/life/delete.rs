@@ -1,14 +1,15 @@
 //! What a stream that was deleted has published goes: the tables of its logs, and the documents beside them.
 
+use std::io::ErrorKind;
 use std::path::Path;
 
 use super::error::LifeError;
 use super::finish::mark;
-use crate::lake::Owner;
-use crate::lake::documents::{Current, Documents, lies_in, lies_in_log, local_path};
+use crate::lake::documents::{Current, Documents, lies_in, lies_in_log, local_path, log_number};
 use crate::lake::steps::step;
 use crate::lake::store::{Store, local_uri};
-use crate::lake::table::{Table, TableError, delete_all, delete_unnamed};
+use crate::lake::table::{Table, delete_all, delete_unnamed};
+use crate::lake::{LakeError, Owner};
 use crate::telemetry::now_us;
 
 /// A stream that was deleted.
@@ -25,17 +26,26 @@ pub struct Gone<'a> {
 }
 
 /// Refuses a stream whose directory has tables of a data root that has restored the stream from this one.
-/// What cannot be read is nobody else's: a damaged stream can be deleted.
+/// What makes no sense is nobody else's: a damaged stream can be deleted.
 ///
 /// # Errors
-/// That of [`Table::check_owner`].
-pub async fn check_own_directory(store: &Store, root: &Path, stream: &str) -> Result<(), TableError> {
-    let Ok(Some(Current { document, .. })) = Documents::read_home(root, stream) else { return Ok(()) };
+/// Those of [`Table::check_owner_at`], and when the disk does not tell what there is.
+pub async fn check_own_directory(store: &Store, root: &Path, stream: &str) -> Result<(), LifeError> {
+    let document = match Documents::read_home(root, stream) {
+        Ok(Some(Current { document, .. })) => document,
+        Err(error @ LakeError::Io { .. }) => return Err(error.into()),
+        Ok(None) | Err(_) => return Ok(()),
+    };
     let inside = document.tables().filter(|(prefix, _)| lies_in(prefix, root, stream));
     // Not only those that the document names: the other one may have begun logs beside them.
-    for entry in inside.filter_map(|(prefix, _)| local_path(prefix)?.read_dir().ok()).flatten().flatten() {
-        if let Ok(Some(table)) = Table::look(store, &local_uri(&entry.path())).await {
-            table.check_owner(document.owner.as_ref())?;
+    for path in inside.filter_map(|(prefix, _)| local_path(prefix)) {
+        let entries = match path.read_dir().and_then(Iterator::collect::<Result<Vec<_>, _>>) {
+            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => continue,
+            entries => entries.map_err(|source| LakeError::Io { action: "list", path, source })?,
+        };
+        // What else is there, `lost+found` say, need not be readable.
+        for entry in entries.iter().filter(|entry| log_number(stream, &entry.file_name().to_string_lossy()).is_some()) {
+            Table::check_owner_at(store, &local_uri(&entry.path()), document.owner.as_ref()).await?;
         }
     }
     Ok(())

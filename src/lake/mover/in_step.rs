@@ -1,6 +1,7 @@
 //! Whether the journal, the catalog and the table of a stream are of the same time. Whoever has put one of them back from a copy,
 //! or deleted it, is told before an offset is given out again or a file is taken for nobody's.
 
+use std::sync::PoisonError;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
@@ -19,6 +20,26 @@ use crate::lake::table::{Table, TableError};
 
 /// How long the start of a data root that may be a copy waits for buckets, over all streams.
 const BUCKET_PATIENCE: Duration = Duration::from_secs(10);
+
+/// Streams that come into service later have as much again in every such span: a bucket that was silent once may answer now.
+const RENEWED_AFTER: Duration = Duration::from_secs(60);
+
+/// How long buckets were waited for to learn whether the data root is an older copy.
+#[derive(Default)]
+pub(super) struct Waited {
+    time: Duration,
+    since: Option<Instant>,
+}
+
+impl Waited {
+    /// How long the next one may be waited for.
+    fn left(&mut self, now: Instant, is_start: bool) -> Duration {
+        if self.since.is_none_or(|since| !is_start && now >= since + RENEWED_AFTER) {
+            *self = Self { time: Duration::ZERO, since: Some(now) };
+        }
+        BUCKET_PATIENCE.saturating_sub(self.time)
+    }
+}
 
 /// The catalog is neither ahead of the journal, nor has it forgotten files whose rows have left that.
 pub(super) fn check_catalog(shared: &Shared, stream: &Moved, record: &StreamRecord) -> Result<(), MoverError> {
@@ -115,7 +136,12 @@ async fn compare_documents(shared: &Shared, stream: &Moved) -> Result<(), MoverE
         return Ok(());
     }
     let (documents, location) = (shared.grounds().documents(&stream.name), stream.location.clone());
-    let Ok(Some(current)) = documents.current().await else { return Ok(()) };
+    let current = match documents.current().await {
+        Ok(Some(current)) => current,
+        // It would count as the original from here on.
+        Err(error @ LakeError::Io { .. }) if stream.may_be_copied => return Err(MoverError::documents(error)),
+        _ => return Ok(()),
+    };
     let end = stream.undisputed_end();
     let standing = match documents.standing(&current, end).await {
         // Rows are published without it, but a data root that may be old learns from nowhere else how long they are to be kept.
@@ -186,12 +212,14 @@ pub(super) async fn check_table_first(
         }
         Some(look_and_compare(shared, stream).await)
     } else if may_be_copied && stream.has_tasks() {
-        let (began, waited) = (Instant::now(), Duration::from_micros(shared.asked_buckets_us.load(Relaxed)));
-        let outcome = timeout(BUCKET_PATIENCE.saturating_sub(waited), look_and_compare(shared, stream)).await.ok();
+        let (began, is_start) = (Instant::now(), shared.jobs.get().is_none());
+        let waited = || shared.asked_buckets.lock().unwrap_or_else(PoisonError::into_inner);
+        let left = waited().left(began, is_start);
+        let outcome = timeout(left, look_and_compare(shared, stream)).await.ok();
         let is_answered = outcome.as_ref().is_some_and(|it| it.as_ref().err().is_none_or(MoverError::is_of_older_copy));
         // Streams that come into service later use up the time only where they get no answer.
-        if shared.jobs.get().is_none() || !is_answered {
-            shared.asked_buckets_us.fetch_add(began.elapsed().as_micros() as u64, Relaxed);
+        if is_start || !is_answered {
+            waited().time += began.elapsed();
         }
         if !is_answered {
             tracing::warn!(
@@ -210,4 +238,19 @@ pub(super) async fn check_table_first(
         _ => {}
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_time_for_buckets_comes_back_after_the_start() {
+        let (mut waited, began) = (Waited::default(), Instant::now());
+        assert_eq!(waited.left(began, true), BUCKET_PATIENCE);
+        waited.time += BUCKET_PATIENCE;
+        assert_eq!(waited.left(began + RENEWED_AFTER / 2, false), Duration::ZERO);
+        assert_eq!(waited.left(began + RENEWED_AFTER, true), Duration::ZERO);
+        assert_eq!(waited.left(began + RENEWED_AFTER, false), BUCKET_PATIENCE);
+    }
 }

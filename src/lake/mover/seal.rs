@@ -22,6 +22,7 @@ use crate::lake::columns::{FileName, Sealer};
 use crate::lake::steps::step;
 use crate::lake::table::Table;
 use crate::telemetry::Telemetry;
+use crate::wire::row::row_frame_bytes;
 
 /// Bytes of rows that are read from the journal in one transaction.
 const READ_BYTES: usize = 1 << 20;
@@ -61,10 +62,13 @@ pub(super) fn is_enough(stream: &Moved) -> bool {
 /// Finds out how much is unsealed, when the stream comes into the lake.
 pub(super) fn measure(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {
     let sealed_end = stream.view(&shared.catalog)?.sealed_end;
-    let bytes =
-        if stream.has_unsealed() { shared.read(|reader| Ok(reader.bytes_from(stream.id, sealed_end)?))? } else { 0 };
+    let (rows, bytes) = if stream.has_unsealed() {
+        shared.read(|reader| Ok(reader.size_from(stream.id, sealed_end)?))?
+    } else {
+        (0, 0)
+    };
     let counted = stream.counters.frame_bytes_total.load(Relaxed) as i64;
-    stream.sealed_frame_bytes.store(counted - i64::try_from(bytes).unwrap_or(i64::MAX), Relaxed);
+    stream.sealed_frame_bytes.store(counted - bytes - rows * FRAME_OVERHEAD_BYTES, Relaxed);
     Ok(())
 }
 
@@ -127,8 +131,7 @@ async fn check_place(shared: &Shared, stream: &Moved) -> Result<(), MoverError> 
     }
     shared.store.check_there(&stream.location)?;
     // What else may be wrong with the table is for publishing to tell of.
-    let table = Table::look(&shared.store, &stream.location).await.ok().flatten();
-    Ok(table.map_or(Ok(()), |table| table.check_owner(stream.owner.as_ref()))?)
+    Ok(Table::check_owner_at(&shared.store, &stream.location, stream.owner.as_ref()).await?)
 }
 
 /// Bytes of frames that are unsealed, of what is to be sealed, beyond [`PATIENT_BYTES`]; negative as long as they are not. Other
@@ -186,9 +189,9 @@ pub(super) fn delete_failed(shared: &Shared, stream: &Moved, _sealing: &MutexGua
 }
 
 fn seal(shared: &Shared, stream: &Moved) -> Result<Option<Sealed>, MoverError> {
+    let sealing = stream.sealing.lock().unwrap_or_else(PoisonError::into_inner);
     // Rows that are counted by now are in the journal by now.
     let counted_bytes = stream.counters.frame_bytes_total.load(Relaxed) as i64;
-    let sealing = stream.sealing.lock().unwrap_or_else(PoisonError::into_inner);
     if let Err(error) = delete_failed(shared, stream, &sealing) {
         tracing::warn!(stream = stream.name, %error, "what a seal has left that failed is deleted later");
     }
@@ -200,14 +203,19 @@ fn seal(shared: &Shared, stream: &Moved) -> Result<Option<Sealed>, MoverError> {
             false
         })?)
     })?;
+    // Whatever is still counted was erased.
+    let none = || {
+        stream.sealed_frame_bytes.store(counted_bytes, Relaxed);
+        Ok(None)
+    };
     if first.is_none() {
-        return Ok(None);
+        return none();
     }
     let directory = stream.directory(Tier::Sealed);
     let mut sealer = Sealer::create(&stream.layout, &directory, &stream.options)?;
     let read = fill(shared, stream, &mut sealer, view.sealed_end)?;
     if sealer.rows() == 0 {
-        return Ok(None);
+        return none();
     }
     let unnamed = sealer.finish()?;
     let (start, end) = (unnamed.file().start, unnamed.file().end);
@@ -223,7 +231,7 @@ fn seal(shared: &Shared, stream: &Moved) -> Result<Option<Sealed>, MoverError> {
     let view = shared.catalog.append(stream.log, &[new])?;
     step("seal: the file is recorded");
     if read.full {
-        stream.sealed_frame_bytes.fetch_add(read.bytes as i64 + rows as i64 * FRAME_OVERHEAD_BYTES, Relaxed);
+        stream.sealed_frame_bytes.fetch_add(read.frame_bytes as i64, Relaxed);
     } else {
         stream.sealed_frame_bytes.store(counted_bytes, Relaxed);
     }
@@ -235,7 +243,8 @@ fn seal(shared: &Shared, stream: &Moved) -> Result<Option<Sealed>, MoverError> {
 
 /// What was read from the journal.
 struct Read {
-    bytes: usize,
+    /// Exactly as the writer has counted them: where every file is full, nothing else would ever correct a difference.
+    frame_bytes: usize,
     full: bool,
 }
 
@@ -274,7 +283,7 @@ impl Lines {
 fn fill(shared: &Shared, stream: &Moved, sealer: &mut Sealer, mut next: i64) -> Result<Read, MoverError> {
     let (max_bytes, max_rows) =
         (stream.settings.target_seal_bytes, stream.settings.target_seal_rows.unwrap_or(u64::MAX));
-    let mut total_bytes = 0;
+    let mut frame_bytes = 0;
     let mut lines = Lines::default();
     shared.read(|reader| {
         loop {
@@ -283,7 +292,7 @@ fn fill(shared: &Shared, stream: &Moved, sealer: &mut Sealer, mut next: i64) -> 
             reader
                 .rows(stream.id, next, i64::MAX, |offset, ts_us, line| lines.push(offset, ts_us, line) < READ_BYTES)?;
             if lines.rows.is_empty() {
-                return Ok(Read { bytes: total_bytes, full: false });
+                return Ok(Read { frame_bytes, full: false });
             }
             for (offset, ts_us, line) in lines.iter() {
                 if offset != next && reader.skipped_between(stream.id, next, offset)? != offset.abs_diff(next) {
@@ -291,9 +300,9 @@ fn fill(shared: &Shared, stream: &Moved, sealer: &mut Sealer, mut next: i64) -> 
                 }
                 sealer.push(offset, ts_us, line)?;
                 next = offset + 1;
-                total_bytes += line.len();
+                frame_bytes += row_frame_bytes(Some(offset), ts_us, line.len());
                 if sealer.bytes() >= max_bytes || sealer.rows() >= max_rows {
-                    return Ok(Read { bytes: total_bytes, full: true });
+                    return Ok(Read { frame_bytes, full: true });
                 }
             }
         }

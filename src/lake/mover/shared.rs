@@ -2,13 +2,14 @@
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 
 use tokio::sync::Semaphore;
 
 use super::error::MoverError;
+use super::in_step::Waited;
 use super::replay::Cursors;
 use super::settings::LakeSettings;
 use super::stream::Moved;
@@ -52,8 +53,7 @@ pub(super) struct Shared {
     pub emptying: tokio::sync::Mutex<HashMap<LogId, String>>,
     /// Seals that are under way and let the writer know what is overdue.
     pub slowing: AtomicUsize,
-    /// How long buckets were waited for to learn whether the data root is an older copy, in microseconds.
-    pub asked_buckets_us: AtomicU64,
+    pub asked_buckets: Mutex<Waited>,
     pub cursors: Cursors,
     pub max_row_group_bytes: u64,
     readers: Mutex<Vec<RowReader>>,
@@ -78,7 +78,7 @@ impl Shared {
             seals: Semaphore::new(MAX_SEALS),
             emptying: tokio::sync::Mutex::default(),
             slowing: AtomicUsize::new(0),
-            asked_buckets_us: AtomicU64::new(0),
+            asked_buckets: Mutex::default(),
             cursors: Cursors::new(settings.max_replay_file_bytes),
             max_row_group_bytes: settings.max_row_group_bytes.unwrap_or(u64::MAX),
             readers: Mutex::default(),

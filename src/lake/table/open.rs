@@ -7,7 +7,7 @@ use super::error::TableError;
 use super::live::Table;
 use super::{names, version};
 use crate::lake::owner::Owner;
-use crate::lake::store::Store;
+use crate::lake::store::{Store, StoreError};
 
 /// By how much the time of an object may differ between a listing and a request for it, which gives whole seconds.
 const ROUNDING_MS: i64 = 1000;
@@ -63,6 +63,18 @@ impl Table {
         match Self::remains(store, location).await? {
             Some(table) if table.lacks_hint => table.whole().await,
             other => Ok(other),
+        }
+    }
+
+    /// [`Table::check_owner`] of the table on this machine at `location`. One that is not there, or is damaged, is nobody else's.
+    ///
+    /// # Errors
+    /// Also when the disk does not tell: it may well be somebody else's then.
+    pub async fn check_owner_at(store: &Store, location: &str, owner: Option<&Owner>) -> Result<(), TableError> {
+        match Self::look(store, location).await {
+            Ok(Some(table)) => table.check_owner(owner),
+            Err(error @ TableError::Store(StoreError::Io { .. })) => Err(error),
+            Ok(None) | Err(_) => Ok(()),
         }
     }
 

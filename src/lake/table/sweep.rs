@@ -127,6 +127,10 @@ impl Table {
         let mut reachable = Reachable::default();
         reachable.add(&names::hint(&self.location));
         reachable.add(&self.metadata_uri());
+        // First: what an older one has been found to lack is not looked at again.
+        if let Some(current) = self.current_snapshot() {
+            self.reach(&mut reachable, current).await?;
+        }
         for page in self.pages().await? {
             for entry in page.metadata_log() {
                 reachable.add(&entry.metadata_file);

@@ -217,3 +217,16 @@ fn publishing_lets_go_of_the_table_although_files_are_sealed_meanwhile() {
     let view = here.lake.view("t").expect("there");
     assert_eq!((view.published_end, view.sealed_end), (101, 301));
 }
+
+#[test]
+fn full_files_are_taken_off_what_is_unsealed_as_the_writer_has_counted_them() {
+    let dir = tempfile::tempdir().expect("a directory");
+    append(dir.path(), &[], 1..1_001);
+    let here = rig(dir.path(), &[], None, false);
+    let stream = here.lake.moved("t");
+    let Page::Rows { frames, done: true, .. } = here.page(&here.readers(), 1, 1 << 20) else { panic!("no page") };
+    let at_start = stream.sealed_frame_bytes.load(Relaxed);
+    assert!(-at_start >= frames.len() as i64, "{at_start} for {} bytes", frames.len());
+    here.lake.block_on(seal::seal_all(&here.lake.shared(), &stream, 1_001, true)).expect("sealed");
+    assert_eq!(stream.sealed_frame_bytes.load(Relaxed) - at_start, frames.len() as i64);
+}

@@ -251,6 +251,32 @@ fn nothing_is_written_anew_for_a_table_that_another_data_root_has_restored() {
 }
 
 #[test]
+fn nothing_is_sealed_into_a_table_while_the_disk_does_not_tell_whose_it_is() {
+    let dir = tempfile::tempdir().expect("a directory");
+    append(dir.path(), &[], 1..11);
+    rig(dir.path(), &[], None, true).flush();
+    append(dir.path(), &[], 11..21);
+    let here = rig(dir.path(), &[], None, true);
+    let hint = dir.path().join("t/t/published/t/metadata/version-hint.text");
+    std::fs::remove_file(&hint).and_then(|()| std::fs::create_dir(&hint)).expect("replaced");
+    let (shared, moved) = (here.lake.shared(), here.lake.moved("t"));
+    here.lake.block_on(seal::seal_all(&shared, &moved, i64::MAX, true)).expect_err("it cannot be read");
+    assert_eq!(data_files(dir.path()).len(), 1);
+}
+
+#[test]
+fn rows_that_were_all_erased_count_as_unsealed_no_longer() {
+    let dir = tempfile::tempdir().expect("a directory");
+    append(dir.path(), &[], 1..11);
+    erase(dir.path(), &[], (1..11).collect());
+    let here = rig(dir.path(), &[], None, true);
+    let (shared, moved) = (here.lake.shared(), here.lake.moved("t"));
+    assert!(moved.sealed_frame_bytes.load(Relaxed) < 0);
+    assert_eq!(here.lake.block_on(seal::seal_all(&shared, &moved, i64::MAX, true)).expect("looked"), 0);
+    assert_eq!(moved.sealed_frame_bytes.load(Relaxed), 0);
+}
+
+#[test]
 fn readers_keep_what_they_have_opened_for_their_time() {
     let dir = tempfile::tempdir().expect("a directory");
     append(dir.path(), &[], 1..301);
