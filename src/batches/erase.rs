@@ -100,8 +100,35 @@ impl Service {
     /// 409 for a key that was used for another body and for a stream whose history is guarded, 413 for too many entries.
     pub async fn erase(self: &Arc<Self>, stream: &Arc<Stream>, body: Bytes) -> Result<Marker, ApiError> {
         self.directory().check_unguarded(&stream.served.name)?;
+        let (of, text) = (Arc::clone(stream), body.clone());
+        let ErasureBody { key, erasure } = match self.apart(move || ErasureBody::read(&of, &text)).await {
+            Ok(read) => read,
+            Err(refusal) => return self.erased_before(stream, body, refusal).await,
+        };
+        let keyed = key.map(|key| Keyed { operation: Operation::Erase, key, body_hash: Sha256::digest(&body).into() });
+        let mut turn = None;
+        if let Erasure::Matching(_) = erasure {
+            // Looking for entries may take minutes, and whoever asks again wants to know what came of it.
+            if let Some(marker) = self.earlier(stream, keyed.clone()).await? {
+                return Ok(marker);
+            }
+            // Waited for by the request, so that one which is answered 503 here leaves nothing behind, however often it comes.
+            turn = Some(Arc::clone(&stream.searching).lock_owned().await);
+            if let Some(marker) = self.earlier(stream, keyed.clone()).await? {
+                return Ok(marker);
+            }
+        }
         let (service, stream) = (Arc::clone(self), Arc::clone(stream));
-        Self::to_the_end(async move { service.carry_out_erasure(&stream, body).await }).await
+        Self::to_the_end(async move {
+            let outcome = service.carry_out_erasure(&stream, erasure, keyed).await;
+            // After a search its request may have been answered long ago.
+            if let (Some(_turn), Err(refusal)) = (turn, &outcome) {
+                let (stream, code) = (&stream.served.name, refusal.code);
+                tracing::warn!(target: "audit", stream, code, "an erasure that had begun has failed");
+            }
+            outcome
+        })
+        .await
     }
 
     /// What the same erasure did that is refused now: the stream may have lost a column of its filter since then.
@@ -110,11 +137,12 @@ impl Service {
             return Err(refusal);
         }
         let Some(Signature { keyed, .. }) = self.sign(Operation::Erase, body).await? else { return Err(refusal) };
-        self.earlier(stream.journal_id, keyed).await?.ok_or(refusal)
+        self.earlier(stream, Some(keyed)).await?.ok_or(refusal)
     }
 
     /// What an earlier erasure with the same key and body did, if there was one.
-    async fn earlier(&self, id: u32, keyed: Keyed) -> Result<Option<Marker>, ApiError> {
+    async fn earlier(&self, stream: &Stream, keyed: Option<Keyed>) -> Result<Option<Marker>, ApiError> {
+        let (id, Some(keyed)) = (stream.journal_id, keyed) else { return Ok(None) };
         match self.errand(move |office| office.erased_before(id, &keyed, now_us())).await? {
             Some(Erased::Marked(marker)) => Ok(Some(marker)),
             Some(Erased::KeyReused) => Err(ApiError::key_reused()),
@@ -122,25 +150,16 @@ impl Service {
         }
     }
 
-    async fn carry_out_erasure(self: &Arc<Self>, stream: &Arc<Stream>, body: Bytes) -> Result<Marker, ApiError> {
-        let (of, text) = (Arc::clone(stream), body.clone());
-        let ErasureBody { key, erasure } = match self.apart(move || ErasureBody::read(&of, &text)).await {
-            Ok(read) => read,
-            Err(refusal) => return self.erased_before(stream, body, refusal).await,
-        };
-        let keyed = key.map(|key| Keyed { operation: Operation::Erase, key, body_hash: Sha256::digest(&body).into() });
+    async fn carry_out_erasure(
+        self: &Arc<Self>,
+        stream: &Arc<Stream>,
+        erasure: Erasure,
+        keyed: Option<Keyed>,
+    ) -> Result<Marker, ApiError> {
         let id = stream.journal_id;
         let offsets = match erasure {
             Erasure::Entries(offsets) => offsets,
-            Erasure::Matching(filter) => {
-                // Looking for entries may take minutes, and whoever asks again wants to know what came of it.
-                if let Some(keyed) = keyed.clone()
-                    && let Some(marker) = self.earlier(id, keyed).await?
-                {
-                    return Ok(marker);
-                }
-                self.matching(stream, filter).await?
-            }
+            Erasure::Matching(filter) => self.matching(stream, filter).await?,
         };
         match self.errand(move |office| office.erase(id, &offsets, keyed.as_ref(), now_us())).await? {
             Erased::Marked(marker) => {

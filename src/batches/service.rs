@@ -43,6 +43,8 @@ pub struct Stream {
     pub(super) waiting_inserts: Arc<Semaphore>,
     /// Its share of the threads that check entries.
     pub(super) validating: Arc<Semaphore>,
+    /// Held by the erasure that looks for what its filter matches.
+    pub(super) searching: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// What outlasts a stream's time in service: whoever found it before it was stopped changes it for those who come after.
@@ -296,6 +298,7 @@ impl Service {
             kept,
             pulse: Pulse::default(),
             validating: Arc::new(Semaphore::new(MAX_VALIDATING)),
+            searching: Arc::default(),
             waiting_inserts: Arc::new(Semaphore::new(MAX_WAITING_INSERTS)),
         });
         known.insert(journal_id, Arc::clone(&stream));

@@ -41,9 +41,25 @@ class Bounds(ApiCase):
         last = api.insert("s", [{"a": 1}]).json["entries"][0]["id"]
         self.assertEqual(api.erase("s", entryIds=[last] * (MAX_ERASED + 1), idempotencyKey="k").code, TOO_LARGE)
         self.assertEqual(api.erase("s", where={"a": 1}, idempotencyKey="k").code, TOO_LARGE)
+        self.assertRegex(self.broker.log_path.read_text(), "an erasure that had begun has failed.*request_too_large")
         self.assertEqual(api.erase("s", where={"a": 1}, entryIds=[last]).code, (400, "invalid_request"))
         self.assertEqual(api.erase("s", where={"b": 1}, idempotencyKey="k").json["erased"], MAX_ERASED)
         self.assertEqual([one["id"] for one in api.everything("s")], [last])
+
+    async def test_an_erasure_that_is_asked_for_again_while_it_looks_for_entries_looks_once(self):
+        self.api.insert("s", [{"a": 1}] * 50_000 + [{"a": 2}, {"a": 3}], returnEntryIds=False)
+
+        def erase(value: int) -> bool:
+            with closing(Api(self.broker.port)) as api:
+                return api.erase("s", where={"a": value}, idempotencyKey=str(value)).json["duplicate"]
+
+        async def pages() -> float:
+            return (await self.broker.metrics())["streamcast_replay_pages_total"]
+
+        await apart(erase, 2)
+        once = await pages()
+        self.assertEqual(sorted(await asyncio.gather(*(apart(erase, 3) for _ in range(4)))), [False, True, True, True])
+        self.assertLess(await pages(), 3 * once)
 
     async def test_a_key_in_the_head_is_refused(self):
         for path, body in ("entries", {"entries": [{"a": 1}]}), ("erasures", {"where": {"a": 1}}):
