@@ -3,7 +3,8 @@
 //! A subscriber is to blame for what it does not take, and for nothing else. So one whose socket takes bytes waits for its
 //! turn and is bound by bytes only. One whose socket is full may be `max_backlog_frames` behind, but neither what has just
 //! come counts, which it had no chance to take, nor what it has yet to take of one batch that is larger than the backlog by
-//! itself, the next: it could not get through such a batch otherwise.
+//! itself, the next: it could not get through such a batch otherwise. One that is held for a replay is bound by frames whatever its
+//! socket does.
 
 use std::collections::VecDeque;
 

@@ -13,7 +13,7 @@ use crate::inbound::Inbound;
 use crate::kernel::Keys;
 use crate::meter::Charge;
 
-/// Names a connection of one shard; never reused for another within a process's life.
+/// Names a connection of one shard; no other has the name until 2^28 more have come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnId {
     /// Slot in the shard's table.

@@ -10,7 +10,7 @@ use crate::client::ClientError;
 use crate::config::ConfigError;
 use crate::lake::LakeError;
 
-/// How a command ended. `--help` of every command repeats this table.
+/// How a command ended. `--help` of the program, of `publish` and of `subscribe` repeats this table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Exit {
     /// 0: everything was done.

@@ -8,8 +8,9 @@ use crate::lake::life::Passed;
 
 /// Set how long the rows of a stream are kept
 ///
-/// The broker cuts off what is older when it starts, when this changes, and once an hour: snapshots of the official client
-/// stop showing it, and an hour later its files are deleted. Only whole files are deleted. Until then the broker replays it, and
+/// The broker cuts off what is older when it starts, when this changes, and twelve times within that span (every minute
+/// to every hour): snapshots of the official client stop showing it, and an hour later its files leave the table. They leave the disk
+/// when the table's snapshots expire. Only whole files go. Until they have left the table the broker replays them, and
 /// programs that read the Iceberg table itself, such as DuckDB, see it.
 #[derive(Debug, clap::Args)]
 pub struct Args {

@@ -1,6 +1,6 @@
 //! The journal's main file as its readers read it: where pages follow each other, many with one call.
 //!
-//! SQLite asks for 4 KiB at a time, and the calls are a third of what a replay costs. What is read ahead is good for one transaction:
+//! SQLite asks for a page at a time, and the calls are a third of what a replay costs. What is read ahead is good for one transaction:
 //! while that holds its lock, the only pages that change in the file are those that it takes from the write-ahead log.
 
 use std::ffi::{CStr, c_int, c_void};

@@ -2,7 +2,7 @@
 //!
 //! - [`open`] takes the data root and recovers; [`Journal::declare`] records streams; [`Journal::start`]
 //!   hands everything to the writer thread.
-//! - The writer takes all frames that are queued, commits them in one transaction over all streams, and only
+//! - The writer takes the frames that are queued, up to a bound, commits them in one transaction over all streams, and only
 //!   then encodes and delivers them ([`CommitSink`]).
 //! - [`reader`] reads rows back for replays, on threads and connections of its own.
 //!

@@ -1,6 +1,6 @@
 //! One pass over the write-ahead log: pages are read from it and written to the file some at a time.
 //!
-//! SQLite moves each page on its own, with a read and a write of 4 KiB. In the page cache these cost five times as much as
+//! SQLite moves each page on its own, with a read and a write. In the page cache, with 4 KiB each, these cost five times as much as
 //! the same bytes in pieces of 64 KiB, and a batch of rows is mostly pages that follow each other, in the log as in the file.
 //! So what follows in the log is read ahead, and pages that follow in the file are held until there is a piece of them.
 //!

@@ -1,7 +1,8 @@
 //! Whose request the readers answer next.
 //!
 //! In the order of arrival a greeting or a few rows would wait for a page of every long replay there is, of whatever stream. So
-//! short requests have half of the time as long as there are long ones too, and within either kind the streams take turns.
+//! short requests have half of the time as long as there are long ones too, and within either kind the streams take turns,
+//! their filtered replays apart from the others.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::Hash;
