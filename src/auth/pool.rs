@@ -36,8 +36,12 @@ pub enum Checked {
 /// Told when a check is done.
 pub type Done = Box<dyn FnOnce(&Checked) + Send>;
 
+/// Who waits for the same shares a check: a credential, the policy, and the [network] if that has to wait behind its own guesses.
+type Name = (Fingerprint, usize, Option<IpAddr>);
+
 /// A check that waits.
 struct Job {
+    name: Name,
     policy: Arc<Policy>,
     credential: Credential,
     fingerprint: Fingerprint,
@@ -65,7 +69,7 @@ pub struct Pool {
 }
 
 struct Shared {
-    waiting: Mutex<HashMap<(Fingerprint, usize), AllAskers>>,
+    waiting: Mutex<HashMap<Name, AllAskers>>,
     limiter: Arc<Limiter>,
     /// How many passwords of each [network] are not judged yet; only those that have some.
     guesses: Mutex<HashMap<IpAddr, u32>>,
@@ -110,16 +114,23 @@ impl Pool {
         peer: Option<IpAddr>,
         done: Done,
     ) -> bool {
-        // The same credential under another policy is another check.
-        let name = (fingerprint, Arc::as_ptr(policy) as usize);
-        let mut waiting = self.shared.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         let (is_password, now) = (matches!(credential, Credential::Password { .. }), Instant::now());
+        let pace = policy.pace();
+        // In the check of somebody else a right guess would overtake the wrong ones.
+        let is_held = |peer: &IpAddr| {
+            is_password && self.shared.limiter.would_block(*peer, self.guesses(*peer, pace, now), pace, now)
+        };
+        let name = (fingerprint, Arc::as_ptr(policy) as usize, peer.filter(is_held).map(network));
+        let mut waiting = self.shared.waiting.lock().unwrap_or_else(PoisonError::into_inner);
         let guesser = peer.filter(|_| is_password && policy.cache.get(&fingerprint, now).is_none()).map(network);
         if !waiting.contains_key(&name) {
             let queue = if is_password { &self.passwords } else { &self.tokens };
-            if queue.try_send(Box::new(Job { policy: Arc::clone(policy), credential, fingerprint, peer })).is_err() {
+            if queue
+                .try_send(Box::new(Job { name, policy: Arc::clone(policy), credential, fingerprint, peer }))
+                .is_err()
+            {
                 if let Some(guesser) = guesser {
-                    self.shared.turned_away.failed(guesser, policy.pace(), now);
+                    self.shared.turned_away.failed(guesser, pace, now);
                 }
                 return false;
             }
@@ -172,7 +183,7 @@ impl Shared {
     /// Checks a credential and tells all who wait for it, unless it has to wait for keys. That one network is blocked is no answer
     /// for the others: it is checked for the next, and counts against that.
     fn settle(&self, mut job: Job) {
-        let name = (job.fingerprint, Arc::as_ptr(&job.policy) as usize);
+        let name = job.name;
         while let Some(checked) = self.check(&job) {
             let mut waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner);
             let mut all = waiting.remove(&name).unwrap_or_default();

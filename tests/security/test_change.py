@@ -139,7 +139,7 @@ class Change(Guarded):
         self.assertEqual(await self.codes(upgrade("/r?publish", {"Authorization": f"Bearer {self.key}"})), [101])
         self.assertEqual(await self.codes(request("GET", "/healthz")), [200])
 
-    async def guesses_are_counted_although_each_was_reset_before(self, asking):
+    async def guesses_that_were_reset_count_when_they_come_again(self, asking):
         guesses = [asking(basic("ann", f"{WRONG} {number}")) for number in range(8)]
         self.broker.signal(signal.SIGSTOP)
         for guess in guesses:
@@ -150,10 +150,10 @@ class Change(Guarded):
         self.assertEqual([await self.codes(guess) for guess in guesses], [[401]] * 5 + [[429]] * 3)
 
     async def test_a_reset_hides_no_guess_in_an_upgrade(self):
-        await self.guesses_are_counted_although_each_was_reset_before(lambda fields: upgrade("/r", fields))
+        await self.guesses_that_were_reset_count_when_they_come_again(lambda fields: upgrade("/r", fields))
 
     async def test_a_reset_hides_no_guess_in_a_request(self):
-        await self.guesses_are_counted_although_each_was_reset_before(lambda fields: request("GET", "/stats", fields))
+        await self.guesses_that_were_reset_count_when_they_come_again(lambda fields: request("GET", "/stats", fields))
 
     async def test_many_at_once_wait_for_one_check(self):
         began = time.monotonic()

@@ -396,6 +396,24 @@ fn who_joins_the_checks_of_a_blocked_address_guesses_for_itself() {
 }
 
 #[test]
+fn a_right_guess_does_not_overtake_wrong_ones_in_the_check_of_somebody_else() {
+    let rig = rig("");
+    let (busy, (tell, told)) = (rig.keep_busy(), std::sync::mpsc::channel());
+    let ask = |password: &str, peer: &'static str| {
+        let shown = basic("ann", password);
+        let head = RequestHead::new("GET", b"/r", [("authorization", shown.as_bytes())].into_iter(), peer.parse().ok());
+        let (Glance::Check(check), tell) = (rig.gate.glance(&head), tell.clone()) else { panic!("known") };
+        let done: Done = Box::new(move |checked| tell.send((peer, matches!(checked, Checked::Right(_)))).unwrap());
+        assert!(rig.gate.0.check(check, done));
+    };
+    ask("pw", "10.0.0.1");
+    (0..40).for_each(|number| ask(&number.to_string(), "10.0.0.9"));
+    ask("pw", "10.0.0.9");
+    drop((busy, tell));
+    assert_eq!(told.iter().filter(|(_, is_right)| *is_right).collect::<Vec<_>>(), [("10.0.0.1", true)]);
+}
+
+#[test]
 fn a_crowd_of_one_address_blocks_nobody_and_who_was_checked_does_not_wait_again() {
     let rig = rig("");
     let glance = |password: &str, has_waited| {
