@@ -303,7 +303,8 @@ impl Catalog {
     pub fn leave_local(&self, log: LogId, starts: &[i64], due_us: i64) -> Result<Arc<LogView>, CatalogError> {
         let view = self.log(log);
         let files = view.iter().flat_map(|view| &view.files);
-        let leaving: Vec<_> = files.filter(|file| file.published && starts.contains(&file.start)).cloned().collect();
+        let named: HashSet<_> = starts.iter().collect();
+        let leaving: Vec<_> = files.filter(|file| file.published && named.contains(&file.start)).cloned().collect();
         self.change(log, starts.iter().copied(), "evict local files", |transaction| {
             for file in &leaving {
                 let mut kept = file.path.as_deref();

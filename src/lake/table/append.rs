@@ -89,7 +89,7 @@ impl Table {
         let (mut written, mut some, mut bytes) = (Vec::new(), Vec::new(), 0);
         let mut entries = entries.into_iter().peekable();
         while let Some(entry) = entries.next() {
-            bytes += entry.estimated_bytes();
+            bytes += entry.least_bytes();
             some.push(entry);
             if some.len() < MAX_FILES_PER_MANIFEST && bytes < FULL_MANIFEST_BYTES && entries.peek().is_some() {
                 continue;

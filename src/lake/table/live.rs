@@ -31,13 +31,23 @@ pub struct Table {
     pub(super) lacks_hint: bool,
     /// The live files of the current snapshot, once they were asked for.
     pub(super) index: Option<Index>,
+    /// Of manifests that were searched for files to be replaced, by URI: where their first and their last live file begin.
+    pub(super) searched: HashMap<String, (i64, i64)>,
 }
 
 impl Table {
     /// The table at a version that its hint names.
     pub(super) fn at(store: &Store, location: &str, version: Version) -> Self {
         let (store, location) = (store.clone(), location.to_owned());
-        Self { store, location, version, hint_is_behind: false, lacks_hint: false, index: None }
+        Self {
+            store,
+            location,
+            version,
+            hint_is_behind: false,
+            lacks_hint: false,
+            index: None,
+            searched: HashMap::new(),
+        }
     }
 
     /// Creates a table. Two that create the same table at the same time do not both succeed.

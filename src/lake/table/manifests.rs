@@ -34,15 +34,19 @@ pub(super) enum NewEntry {
 }
 
 impl NewEntry {
-    /// About how many bytes it will take up.
-    pub(super) fn estimated_bytes(&self) -> i64 {
+    /// How many bytes it will take up at least. Never more than it does: a manifest that was cut by this and is not
+    /// [full](is_full) would be written anew with every change.
+    pub(super) fn least_bytes(&self) -> i64 {
         let file = match self {
             Self::Added(file) => file,
-            Self::Existing(entry) | Self::Deleted(entry) => &entry.data_file,
+            Self::Existing(entry) => &entry.data_file,
+            Self::Deleted(entry) => return entry.file_path().len() as i64,
         };
+        // Each has the id of its field, and a number or a length.
         let counts = file.column_sizes().len() + file.value_counts().len() + file.null_value_counts().len();
-        let bounds = file.lower_bounds().len() + file.upper_bounds().len();
-        i64::try_from(200 + file.file_path().len() + counts * 6 + bounds * 16).unwrap_or(i64::MAX)
+        let bounds = file.lower_bounds().values().chain(file.upper_bounds().values());
+        let bound_bytes: usize = bounds.map(|bound| 2 + bound.to_bytes().map_or(0, |bytes| bytes.len())).sum();
+        (file.file_path().len() + 2 * counts + bound_bytes) as i64
     }
 }
 

@@ -125,27 +125,41 @@ impl Table {
     /// Splits manifests into those that stay as they are, and the entries of those that have to be written anew with
     /// `new` more: the ones with files that go, and small ones ([`manifests::absorb`]).
     async fn take_apart(
-        &self,
+        &mut self,
         listed: Vec<ManifestFile>,
         removed: &[Live],
         new: usize,
     ) -> Result<(Vec<ManifestFile>, Vec<(i64, NewEntry)>), TableError> {
         let gone: HashSet<&str> = removed.iter().map(|file| &*file.uri).collect();
         let (mut kept, mut entries, mut found) = (Vec::new(), Vec::new(), 0);
-        // Files that go are mostly late ones, and once all are found the rest need not be read.
+        let uris: HashSet<&String> = listed.iter().map(|manifest| &manifest.manifest_path).collect();
+        self.searched.retain(|uri, _| uris.contains(uri));
+        let may_have = |(first, last): &(i64, i64)| removed.iter().any(|file| (*first..=*last).contains(&file.start));
+        // Files that go are mostly late ones, and once all are found the rest need not be read. A purge begins with the earliest,
+        // and would read all manifests for each.
         for manifest in listed.into_iter().rev().filter(|manifest| manifests::live_files(manifest) > 0) {
-            if found == gone.len() {
+            if found == gone.len() || !self.searched.get(&manifest.manifest_path).is_none_or(may_have) {
                 kept.push(manifest);
                 continue;
             }
             let there = manifests::read_manifest(&self.store, &manifest).await?;
             let leaving = there.iter().filter(|it| it.is_alive() && gone.contains(it.file_path())).count();
             if leaving == 0 {
+                let mut span = (i64::MAX, i64::MIN);
+                for entry in there.iter().filter(|it| it.is_alive()) {
+                    let start = manifests::live(self.metadata(), &entry.data_file)?.start;
+                    span = (span.0.min(start), span.1.max(start));
+                }
+                self.searched.insert(manifest.manifest_path.clone(), span);
                 kept.push(manifest);
                 continue;
             }
             found += leaving;
             self.take_entries(there, &gone, &mut entries)?;
+        }
+        if found < gone.len() {
+            let what = format!("its manifests have only {found} of {} files that are to go", gone.len());
+            return Err(TableError::Damaged { uri: self.metadata_uri(), what });
         }
         kept.reverse();
         for small in manifests::absorb(&mut kept, entries.len() - found + new) {

@@ -127,7 +127,7 @@ impl Table {
         let mut reachable = Reachable::default();
         reachable.add(&names::hint(&self.location));
         reachable.add(&self.metadata_uri());
-        // First: what an older one has been found to lack is not looked at again.
+        // The current one first: a manifest is read once, and only for this one is it an error that one is missing.
         if let Some(current) = self.current_snapshot() {
             self.reach(&mut reachable, current).await?;
         }

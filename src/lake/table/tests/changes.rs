@@ -1,14 +1,18 @@
 //! Creating, adding, replacing, and what is refused.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use iceberg::spec::{NestedField, PrimitiveType, Schema, Type};
 
 use super::fixture::{file, named, names, spec, table};
 use crate::lake::Owner;
+use crate::lake::data_file::{ColumnStats, DataFile};
 use crate::lake::store::Store;
 use crate::lake::table::manifests;
 use crate::lake::table::{Commit, Retired, Table, TableError, TableSpec, delete_all};
 
-fn ranges(files: &[crate::lake::DataFile]) -> Vec<(i64, i64)> {
+fn ranges(files: &[DataFile]) -> Vec<(i64, i64)> {
     files.iter().map(|file| (file.start, file.end)).collect()
 }
 
@@ -158,6 +162,51 @@ async fn manifests_of_tables_with_many_columns_stay_small() {
     let index = table.index().await.expect("read");
     assert!(index.manifests.iter().all(|it| it.manifest_length < 2 << 20), "{:?}", index.manifests);
     assert_eq!((index.manifests.len(), reopened(&table).await.files().await.expect("read").len()), (4, 39));
+}
+
+#[tokio::test]
+async fn full_manifests_of_a_wide_table_are_not_written_again() {
+    for (columns, bound) in [(50, Some(vec![1; 8])), (400, Some(vec![1; 8])), (400, None)] {
+        let dir = tempfile::tempdir().expect("a directory");
+        let stamp = columns + 2;
+        let long = |id| {
+            let name = match id {
+                1 => "litelink_offset".to_owned(),
+                _ if id == stamp => "streamcast_ts".to_owned(),
+                _ => format!("c{id}"),
+            };
+            Arc::new(NestedField::required(id, name, Type::Primitive(PrimitiveType::Long)))
+        };
+        let schema = Schema::builder().with_fields((1..=stamp).map(long)).build().expect("a schema");
+        let spec = TableSpec { schema, sort_by: Vec::new(), ..spec(dir.path()) };
+        let mut table = Table::create(&Store::default(), &spec).await.expect("made");
+        let (lower, upper) = (bound.clone(), bound);
+        let one = ColumnStats { field_id: 0, size_bytes: 1, values: 1, nulls: 0, lower, upper };
+        let stats: Vec<_> = (2..stamp).map(|field_id| ColumnStats { field_id, ..one.clone() }).collect();
+        let count = if columns == 50 { 600 } else { 450 };
+        let wide = |start| DataFile { columns: stats.clone(), ..file(&table, start, start + 1) };
+        let files: Vec<_> = (1..=count).map(wide).collect();
+        table.append(&files, &Commit::default()).await.expect("added");
+        let (_, cut) = table.index().await.expect("read").manifests.split_last().expect("some");
+        assert!(
+            !cut.is_empty() && cut.iter().all(|it| manifests::is_full(it) && it.manifest_length < 2 << 20),
+            "{cut:?}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_manifest_is_searched_once_for_files_that_it_does_not_have() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut table = table(dir.path()).await;
+    let files: Vec<_> = (1..=3 * 512).map(|start| file(&table, start, start + 1)).collect();
+    table.append(&files, &Commit::default()).await.expect("added");
+    let last = table.index().await.expect("read").manifests[2].manifest_path.clone();
+    for start in [1, 513, 1_024] {
+        let new = [named(&table, &format!("compacted/{start}"), start, start + 1)];
+        assert_eq!(table.replace(start..start + 1, &new, &Commit::default()).await.expect("replaced").removed, 1);
+        Store::default().delete(&last).await.expect("deleted");
+    }
 }
 
 #[tokio::test]
