@@ -18,7 +18,13 @@ use super::stream::Moved;
 use crate::lake::catalog::{LogView, NewFile, SealedFile, Tier};
 use crate::lake::columns::{FileName, Source, Unnamed, merge};
 use crate::lake::data_file::DataFile;
+use crate::lake::life::retention;
 use crate::lake::steps::step;
+use crate::telemetry::now_us;
+
+/// The rows of a merged file span at most one such part of the time for which rows are kept, or a quarter of an hour.
+const SPANS_PER_RETENTION: i64 = 4;
+const LEAST_SPAN_US: i64 = 15 * 60 * 1_000_000;
 
 /// Merges once, if there is something to merge. Returns whether there was.
 pub(super) async fn compact(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<bool, MoverError> {
@@ -30,11 +36,18 @@ pub(super) async fn compact(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result
     }
     let view = stream.view(&shared.catalog)?;
     let told_end = stream.told_end.load(Relaxed);
-    let parts: Vec<Part> = view.files.iter().map(|file| part(file, reachable, told_end)).collect();
-    let settings = &stream.settings;
-    let Some(range) = next_merge(&parts, settings.target_compact_bytes, settings.compact_min_files) else {
-        return Ok(false);
+    let plan = |since_us| {
+        let parts: Vec<Part> = view.files.iter().map(|file| part(file, reachable, told_end, since_us)).collect();
+        next_merge(&parts, stream.settings.target_compact_bytes, stream.settings.compact_min_files)
     };
+    let Some(range) = plan(i64::MIN) else { return Ok(false) };
+    // Retention deletes whole files: one that went on taking in new rows would keep its old ones.
+    let kept = retention(shared.grounds(), &stream.name).await;
+    let range = match kept.map_or(stream.retained_us.load(Relaxed), Option::unwrap_or_default) {
+        0 => Some(range),
+        kept_us => plan(now_us().saturating_sub((kept_us / SPANS_PER_RETENTION).max(LEAST_SPAN_US))),
+    };
+    let Some(range) = range else { return Ok(false) };
     let inputs = view.files[range].to_vec();
     if inputs[0].published {
         merge_published(shared, stream, &view, &inputs).await?;
@@ -46,9 +59,9 @@ pub(super) async fn compact(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result
 }
 
 /// While the table can be reached, files are published first: then the table needs to be told only once. A file of which
-/// it may have been told stays as it is until it is known to be there.
-fn part(file: &SealedFile, reachable: bool, told_end: i64) -> Part {
-    let kind = match (file.path.is_some() && file.local, file.published) {
+/// it may have been told stays as it is until it is known to be there, and one with a row from before `since_us` for good.
+fn part(file: &SealedFile, reachable: bool, told_end: i64, since_us: i64) -> Part {
+    let kind = match (file.path.is_some() && file.local && file.ts_us.0 >= since_us, file.published) {
         (true, true) if reachable => Kind::Published,
         (true, false) if !reachable && file.start >= told_end => Kind::Unpublished,
         _ => Kind::Fixed,

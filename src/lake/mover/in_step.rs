@@ -138,7 +138,7 @@ async fn compare_documents(shared: &Shared, stream: &Moved) -> Result<(), MoverE
     let (documents, location) = (shared.grounds().documents(&stream.name), stream.location.clone());
     let current = match documents.current().await {
         Ok(Some(current)) => current,
-        // It would count as the original from here on.
+        // Otherwise the data root would count as the original from here on.
         Err(error @ LakeError::Io { .. }) if stream.may_be_copied => return Err(MoverError::documents(error)),
         _ => return Ok(()),
     };

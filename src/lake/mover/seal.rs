@@ -27,7 +27,7 @@ use crate::wire::row::row_frame_bytes;
 /// Bytes of rows that are read from the journal in one transaction.
 const READ_BYTES: usize = 1 << 20;
 
-/// Bytes of frames, over all streams, that may be unsealed before rows that come have to wait for those that go.
+/// Bytes of frames, over all streams, that may be due for a seal before rows that come have to wait for those that go.
 const PATIENT_BYTES: i64 = 1 << 30;
 
 /// Bytes that a row's frame has beyond the row, about.
@@ -49,14 +49,19 @@ fn unsealed_bytes(stream: &Moved) -> i64 {
     stream.counters.frame_bytes_total.load(Relaxed) as i64 - stream.sealed_frame_bytes.load(Relaxed)
 }
 
+/// Those beyond a whole file; negative while there is none. A stream may wait with less for an hour, and slows nobody by that.
+fn due_bytes(stream: &Moved) -> i64 {
+    unsealed_bytes(stream)
+        .saturating_sub((stream.settings.target_seal_bytes as f64 * FRAME_BYTES_PER_ARROW_BYTE) as i64)
+}
+
 /// Whether there are rows for a whole file.
 pub(super) fn is_enough(stream: &Moved) -> bool {
-    let wanted = stream.settings.target_seal_bytes as f64 * FRAME_BYTES_PER_ARROW_BYTE;
     let enough_rows = stream.settings.target_seal_rows.is_some_and(|rows| {
         let sealed_end = stream.counters.lake.sealed_end().unwrap_or(0);
         stream.counters.end_offset.load(Relaxed) - sealed_end >= i64::try_from(rows).unwrap_or(i64::MAX)
     });
-    enough_rows || unsealed_bytes(stream) as f64 >= wanted
+    enough_rows || due_bytes(stream) >= 0
 }
 
 /// Finds out how much is unsealed, when the stream comes into the lake.
@@ -134,13 +139,13 @@ async fn check_place(shared: &Shared, stream: &Moved) -> Result<(), MoverError> 
     Ok(Table::check_owner_at(&shared.store, &stream.location, stream.owner.as_ref()).await?)
 }
 
-/// Bytes of frames that are unsealed, of what is to be sealed, beyond [`PATIENT_BYTES`]; negative as long as they are not. Other
+/// Bytes of frames that are due, of what is to be sealed, beyond [`PATIENT_BYTES`]; negative as long as they are not. Other
 /// streams than the one that is `sealed` now do not count while their seals fail: no haste here would help them.
 pub(super) fn overdue_bytes(shared: &Shared, sealed: &Moved) -> i64 {
     let streams = shared.streams.read().unwrap_or_else(PoisonError::into_inner);
     let maintained = streams.values().filter(|stream| stream.settings.maintain);
     let helped = maintained.filter(|stream| stream.id == sealed.id || !stream.counters.lake.is_failing(SEALING));
-    helped.map(|stream| unsealed_bytes(stream)).sum::<i64>() - PATIENT_BYTES
+    helped.map(|stream| due_bytes(stream).max(0)).sum::<i64>() - PATIENT_BYTES
 }
 
 /// Whoever publishes comes first, until too much is unsealed.

@@ -454,6 +454,10 @@ fn rows_that_come_wait_for_those_that_go_only_when_very_many_are_left() {
         seal::overdue_bytes(&here.lake.shared(), &here.lake.moved("t")) < 0,
         "what stays in the journal does not count"
     );
+    drop(here);
+    let here = rig_with(dir.path(), &[], None, false, MoverSettings { target_seal_bytes: 1 << 30, ..settings() });
+    here.lake.moved("t").counters.frame_bytes_total.fetch_add(5 << 28, Relaxed);
+    assert!(seal::overdue_bytes(&here.lake.shared(), &here.lake.moved("t")) < 0, "nor what is no whole file yet");
 }
 
 #[test]

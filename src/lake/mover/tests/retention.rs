@@ -85,3 +85,19 @@ fn nothing_is_cut_off_a_retired_stream_until_it_is_revived() {
     root.revive("t").expect("revived");
     assert_eq!(pass(&root, FIRST_FRAME_US + 3), cut_off(151));
 }
+
+#[test]
+fn no_merge_puts_rows_that_go_soon_into_a_file_with_later_ones() {
+    let age_us = crate::telemetry::now_us() - FIRST_FRAME_US;
+    for (kept_us, files) in [(3 * age_us, 4), (5 * age_us, 1)] {
+        let dir = tempfile::tempdir().expect("a directory");
+        for start in [1, 101, 201, 301] {
+            append(dir.path(), &[], start..start + 100);
+            rig(dir.path(), &[], None, true).flush();
+        }
+        Root::open(dir.path(), &LakeSettings::default()).expect("opens").retain("t", Some(kept_us)).expect("set");
+        let here = rig(dir.path(), &[], None, true);
+        here.lake.compact("t").expect("merged");
+        assert_eq!(here.lake.catalog().find("t", "t").expect("known").files.len(), files);
+    }
+}
