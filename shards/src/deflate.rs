@@ -66,19 +66,21 @@ struct Compressor {
     bytes: usize,
     since: Instant,
     is_careful: bool,
+    /// Whether frames went past it since then for lack of time. Its own look unhurried then, and care would take more of it.
+    was_passed: bool,
 }
 
 impl Compressor {
     fn new(now: Instant) -> Self {
         let compress = Compress::new_with_window_bits(Compression::fast(), false, WINDOW_BITS);
-        Self { compress, packed: Vec::new(), frames: 0, bytes: 0, since: now, is_careful: false }
+        Self { compress, packed: Vec::new(), frames: 0, bytes: 0, since: now, is_careful: false, was_passed: false }
     }
 
     /// Refers to nothing of before from here on.
     fn forget(&mut self, now: Instant) {
         let unhurried = self.frames >= MEMORY_FRAMES && now.saturating_duration_since(self.since) >= UNHURRIED;
-        self.begin(unhurried && self.bytes <= UNHURRIED_BYTES);
-        self.since = now;
+        self.begin(unhurried && !self.was_passed && self.bytes <= UNHURRIED_BYTES);
+        (self.since, self.was_passed) = (now, false);
     }
 
     fn begin(&mut self, carefully: bool) {
@@ -191,7 +193,8 @@ impl Allowance {
         let passed = now.saturating_duration_since(std::mem::replace(&mut self.seen, now));
         let passed_ns = i64::try_from(passed.as_nanos()).unwrap_or(i64::MAX);
         self.left_ns = match compressed {
-            true => self.left_ns.saturating_sub(passed_ns),
+            // No piece takes longer: the rest was a stall, after which there is most to compress.
+            true => self.left_ns.saturating_sub(passed_ns).max(-MOST_AT_ONCE_NS),
             false => self.left_ns.saturating_add(passed_ns / SHARE).min(MOST_AT_ONCE_NS),
         };
         self.left_ns > 0
@@ -300,6 +303,7 @@ impl<S> Engine<S> {
                 }
             } else {
                 frames.extend_from_slice(plain);
+                deflated.compressor.was_passed = true;
                 self.counts.undeflated_frames_total += 1;
             }
             packed_ends.push(frames.len() as u32);

@@ -267,6 +267,13 @@ fn frames_go_as_they_are_when_compressing_has_had_its_time() {
     peer.read(&mut engine);
     assert_eq!(peer.messages(), rows(0..300));
     assert_eq!(peer.inflater.compressed, 200);
+    let beside = engine.feeds[feed.0 as usize].beside.unwrap();
+    let compressor = &mut engine.feeds[beside as usize].deflated.as_mut().unwrap().compressor;
+    for is_careful in [false, true] {
+        compressor.frames = MEMORY_FRAMES;
+        compressor.forget(compressor.since + 2 * UNHURRIED);
+        assert_eq!(compressor.is_careful, is_careful, "care is for when none went past");
+    }
 }
 
 #[test]
@@ -279,6 +286,7 @@ fn compressing_earns_a_part_of_the_time_that_others_have() {
     assert!(!allowance.look(at(25), false) && allowance.look(at(26), false));
     allowance.look(at(10_000), false);
     assert_eq!(allowance.left_ns, MOST_AT_ONCE_NS);
+    assert!(!allowance.look(at(12_000), true) && allowance.look(at(12_021), false), "a stall is not earned again");
 }
 
 #[test]

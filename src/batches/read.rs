@@ -338,9 +338,8 @@ impl Service {
             if stream.served.is_over.load(SeqCst) || self.answers.is_stopping() {
                 self.still_followed(stream)?;
             }
-            if turn.is_none() {
-                turn = self.gather(stream, wanted, deadline).await;
-            }
+            // A turn that was slept through would count as that long a round, and slow the rounds of all streams.
+            turn = self.gather(stream, wanted, deadline).await;
         }
         self.read_shared(stream, wanted, max_bytes, turn).await
     }

@@ -8,6 +8,9 @@ use std::collections::{HashMap, VecDeque};
 use std::hash::Hash;
 use std::time::Duration;
 
+/// How far short requests can be ahead of long ones. One that met a stall does not make all others wait as long again.
+const MOST_AHEAD: Duration = Duration::from_millis(100);
+
 /// Queues that take turns, each in the order of arrival.
 pub(super) struct Rounds<K, T> {
     queues: HashMap<K, VecDeque<T>>,
@@ -74,6 +77,7 @@ impl<T> Turns<T> {
     /// A request was answered in this time.
     pub(super) fn charge(&mut self, lane: Lane, took: Duration) {
         *if lane.is_long { &mut self.long_took } else { &mut self.short_took } += took;
+        self.short_took = self.short_took.min(self.long_took + MOST_AHEAD);
     }
 
     pub(super) fn pop(&mut self) -> Option<T> {
@@ -147,6 +151,13 @@ mod tests {
         assert_eq!(answered(&mut turns, "....::"), ".:.:..");
         assert_eq!(answered(&mut turns, "AAAAaa"), "AaAaAA");
         assert!(turns.long.queues.is_empty() && turns.short.queues.is_empty());
+    }
+
+    #[test]
+    fn short_requests_do_not_pay_for_a_stall() {
+        let mut turns = Turns::new();
+        turns.charge(Lane::default(), Duration::from_secs(2));
+        assert_eq!(answered(&mut turns, &format!(".{}", "a".repeat(1_000))).find('.'), Some(34));
     }
 
     #[test]
