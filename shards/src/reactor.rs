@@ -251,7 +251,9 @@ mod tests {
         reactor.wait(Duration::ZERO, &mut events).unwrap();
         reactor.watch_room(new.as_raw_fd(), id(2), false);
         sender.write_all(b"row").unwrap();
+        let began = std::time::Instant::now();
         while reactor.ring.completion().is_empty() {
+            assert!(began.elapsed() < LONG, "no event comes by itself");
             std::thread::yield_now();
         }
         reactor.wait(LONG, &mut events).unwrap();

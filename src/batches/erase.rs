@@ -108,14 +108,17 @@ impl Service {
         let keyed = key.map(|key| Keyed { operation: Operation::Erase, key, body_hash: Sha256::digest(&body).into() });
         let mut turn = None;
         if let Erasure::Matching(_) = erasure {
-            // Looking for entries may take minutes, and whoever asks again wants to know what came of it.
-            if let Some(marker) = self.earlier(stream, keyed.clone()).await? {
-                return Ok(marker);
-            }
-            // Waited for by the request, so that one which is answered 503 here leaves nothing behind, however often it comes.
-            turn = Some(Arc::clone(&stream.searching).lock_owned().await);
-            if let Some(marker) = self.earlier(stream, keyed.clone()).await? {
-                return Ok(marker);
+            turn = Arc::clone(&stream.searching).try_lock_owned().ok();
+            loop {
+                // Looking for entries may take minutes, and whoever asks again wants to know what came of it.
+                if let Some(marker) = self.earlier(stream, keyed.clone()).await? {
+                    return Ok(marker);
+                }
+                if turn.is_some() {
+                    break;
+                }
+                // Waited for by the request, so that one which is answered 503 here leaves nothing behind, however often it comes.
+                turn = Some(Arc::clone(&stream.searching).lock_owned().await);
             }
         }
         let (service, stream) = (Arc::clone(self), Arc::clone(stream));

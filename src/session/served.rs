@@ -130,7 +130,7 @@ pub struct CatalogBounds {
     pub hidden: fn(&str) -> bool,
     /// Whether a 4404 lists the names that are served; not where a registry may have more of them.
     pub tells_names: bool,
-    /// Places of the streams that have asked the writer for room since it was last given: once for each shard at most.
+    /// Places of the streams that have asked the writer for room since it was last given. A shard asks once until it is told.
     asking: (Sender<u32>, Receiver<u32>),
     /// The place behind that of the stream which last got room that it had waited for.
     next_in_turn: AtomicU32,

@@ -50,7 +50,7 @@ pub(super) fn properties(first: &RecordBatch) -> WriterProperties {
         // Offsets and stamps rise by little from row to row, which a dictionary would only hide.
         let rising = [OFFSET_COLUMN, STAMP_COLUMN].contains(&field.name().as_str());
         let path = ColumnPath::from(vec![field.name().clone()]);
-        // Others would not be smaller as differences, and a reader could not skip them.
+        // Numbers of 32 bits that lie further apart would not be smaller as differences, and a reader could not skip them.
         let is_narrow = |numbers: &Int32Array| {
             differ_within_32_bits(numbers.iter().flatten().min(), numbers.iter().flatten().max())
         };

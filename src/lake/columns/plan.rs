@@ -47,7 +47,7 @@ pub(super) fn batch_rows(group: &RowGroupMetaData) -> usize {
     wanted.clamp(1, BATCH_ROWS) as usize
 }
 
-/// Whether the decoders can pass over rows of a group. That of differences (parquet 58) reads what it cannot skip: the large miniblocks
+/// Whether the decoders can pass over rows of a group. That of differences (parquet 58) can read, but fails to skip, the large miniblocks
 /// of other writers, such as DuckDB, and equal differences that add up to more than 32 bits hold.
 pub(super) fn can_skip(metadata: &ParquetMetaData, group: usize) -> bool {
     metadata.row_group(group).columns().iter().all(|chunk| match chunk.statistics() {

@@ -4,6 +4,8 @@ use bytes::Bytes;
 use proptest::prelude::*;
 
 use super::support::{assert_same, canonical, path, read, read_file, schema, seal, stored, without_footer_sum};
+use crate::lake::columns::open::Opened;
+use crate::lake::columns::plan;
 use crate::lake::columns::rows::Rows;
 use crate::lake::columns::{FileRows, Layout, Source, WriteOptions, describe, first_offset_after, merge, omit};
 
@@ -66,6 +68,8 @@ fn numbers_that_go_round_in_equal_steps_are_read_from_the_middle() {
         let rows = stored(0, (0..30_000).map(|i| format!("{{\"a\":{}}}", number(i))));
         let file = seal(&layout, directory.path(), &WriteOptions::new(&[]), &rows);
         assert_same(&read_file(&layout, &file, 29_000, i64::MAX), &rows[29_000..]);
+        let opened = Opened::open(Source::file(path(&file)).expect("opens"), &layout).expect("opens");
+        assert_eq!(plan::can_skip(opened.metadata(), 0), calm == 0);
     }
 }
 
