@@ -68,6 +68,13 @@ impl Rig {
         self.runtime.block_on(self.gate.authenticate(&head))
     }
 
+    /// What is said at once to an address that shows a password as ann's.
+    fn guess(&self, password: &str, peer: &str) -> Glance {
+        let shown = basic("ann", password);
+        let fields = [("authorization", shown.as_bytes())];
+        self.gate.glance(&RequestHead::new("GET", b"/r", fields.into_iter(), peer.parse().ok()))
+    }
+
     /// Writes another policy and has it read.
     fn change(&self, policy: &str) {
         std::fs::write(self.directory.path().join("policy.toml"), policy).unwrap();
@@ -349,19 +356,14 @@ fn a_password_that_is_remembered_does_not_overtake_the_guesses_before_it() {
     for (guesses, expected) in [(2, "ann"), (40, "blocked")] {
         let rig = rig("");
         assert_eq!(rig.name(rig.show(&basic("ann", "pw"), "10.0.0.1")), "ann");
-        let glance = |password: &str, peer: &str| {
-            let shown = basic("ann", password);
-            let fields = [("authorization", shown.as_bytes())];
-            rig.gate.glance(&RequestHead::new("GET", b"/r", fields.into_iter(), peer.parse().ok()))
-        };
         let busy = rig.keep_busy();
         for number in 0..guesses {
-            if let Glance::Check(check) = glance(&number.to_string(), "10.0.0.9") {
+            if let Glance::Check(check) = rig.guess(&number.to_string(), "10.0.0.9") {
                 let _ = rig.gate.check(check, || ());
             }
         }
-        assert!(matches!(glance("pw", "10.0.0.1"), Glance::Known(_)), "others do not wait");
-        assert_eq!(matches!(glance("pw", "10.0.0.9"), Glance::Known(_)), expected == "ann");
+        assert!(matches!(rig.guess("pw", "10.0.0.1"), Glance::Known(_)), "others do not wait");
+        assert_eq!(matches!(rig.guess("pw", "10.0.0.9"), Glance::Known(_)), expected == "ann");
         drop(busy);
         let found = match rig.show(&basic("ann", "pw"), "10.0.0.9") {
             Outcome::Refused(Refusal::TooManyFailures) => "blocked".to_owned(),
@@ -375,21 +377,16 @@ fn a_password_that_is_remembered_does_not_overtake_the_guesses_before_it() {
 fn who_joins_the_checks_of_a_blocked_address_guesses_for_itself() {
     let rig = rig("");
     assert_eq!(rig.name(rig.show(&basic("ann", "pw"), "10.0.0.1")), "ann");
-    let glance = |password: &str, peer: &str| {
-        let shown = basic("ann", password);
-        let fields = [("authorization", shown.as_bytes())];
-        rig.gate.glance(&RequestHead::new("GET", b"/r", fields.into_iter(), peer.parse().ok()))
-    };
     let (busy, (tell, told)) = (rig.keep_busy(), std::sync::mpsc::channel());
     for (peer, guesses) in [("10.0.0.8", 0..30), ("10.0.0.9", 10..30)] {
         for number in guesses {
-            let (Glance::Check(check), tell) = (glance(&number.to_string(), peer), tell.clone()) else {
+            let (Glance::Check(check), tell) = (rig.guess(&number.to_string(), peer), tell.clone()) else {
                 panic!("known")
             };
             assert!(rig.gate.check(check, move || tell.send(()).unwrap()));
         }
     }
-    assert!(matches!(glance("pw", "10.0.0.9"), Glance::Check(_)), "the right one overtakes its guesses");
+    assert!(matches!(rig.guess("pw", "10.0.0.9"), Glance::Check(_)), "the right one overtakes its guesses");
     drop((busy, tell));
     assert_eq!(told.iter().count(), 50);
     assert_eq!(rig.show(&basic("ann", "pw"), "10.0.0.9"), TOO_MANY);
@@ -400,9 +397,7 @@ fn a_right_guess_does_not_overtake_wrong_ones_in_the_check_of_somebody_else() {
     let rig = rig("");
     let (busy, (tell, told)) = (rig.keep_busy(), std::sync::mpsc::channel());
     let ask = |password: &str, peer: &'static str| {
-        let shown = basic("ann", password);
-        let head = RequestHead::new("GET", b"/r", [("authorization", shown.as_bytes())].into_iter(), peer.parse().ok());
-        let (Glance::Check(check), tell) = (rig.gate.glance(&head), tell.clone()) else { panic!("known") };
+        let (Glance::Check(check), tell) = (rig.guess(password, peer), tell.clone()) else { panic!("known") };
         let done: Done = Box::new(move |checked| tell.send((peer, matches!(checked, Checked::Right(_)))).unwrap());
         assert!(rig.gate.0.check(check, done));
     };
