@@ -40,7 +40,7 @@ const ROOMS: &[Room] = &[
     room("tls", &[], &["Cipher", "Encryption"]),
     room("logging", &["config", "telemetry"], &[]),
     room("config", &["schema", "stream", "wire"], &["cores"]),
-    room("auth", &["tls"], &[]),
+    room("auth", &["schema", "tls"], &[]),
     room("batches", &["journal", "lake", "schema", "session", "stream", "telemetry", "wire"], &["frame"]),
     room(
         "http",
@@ -217,6 +217,31 @@ fn nothing_panics_for_want_of_a_reader() {
         for (number, line) in file.code.lines().enumerate() {
             if line.contains("println!(") || line.contains("print!(") {
                 let _ = writeln!(wrong, "{}:{}: {}", file.path, number + 1, line.trim());
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "\n{wrong}");
+}
+
+/// A text can make serde_json overflow the stack where it builds a `Value`: `src/schema/json/typed.rs` sees to that.
+#[test]
+fn json_is_read_through_one_door() {
+    // Besides that: a visitor of our own, and types without a `Value`, whose rows may have any key.
+    let exempt = [
+        "perf/",
+        "src/client/input.rs",
+        "src/client/pages.rs",
+        "src/client/publisher.rs",
+        "src/client/row.rs",
+        "src/config/schema.rs",
+        "src/lake/documents/holes.rs",
+        "src/schema/json/typed.rs",
+    ];
+    let mut wrong = String::new();
+    for file in product().iter().filter(|file| !exempt.iter().any(|place| file.path.starts_with(place))) {
+        for (line, name) in file.paths_below("serde_json") {
+            if ["from_str", "from_slice", "from_reader", "Deserializer"].contains(&name.as_str()) {
+                let _ = writeln!(wrong, "{}:{line}: json::deserialize in place of {name}", file.path);
             }
         }
     }

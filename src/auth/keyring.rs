@@ -8,6 +8,7 @@ use jsonwebtoken::DecodingKey;
 use jsonwebtoken::jwk::{Jwk, JwkSet, PublicKeyUse};
 
 use super::file::{IssuerText, read};
+use crate::schema::json;
 
 /// Largest key set that is read, in bytes.
 const MAX_SET_BYTES: usize = 512 * 1024;
@@ -136,7 +137,7 @@ impl Keyring {
 
 /// The keys of a set that are for signatures; others are passed over.
 fn parse(text: &str) -> Result<Vec<Verifier>, String> {
-    let set: serde_json::Value = serde_json::from_str(text).map_err(|error| format!("not a key set: {error}"))?;
+    let set: serde_json::Value = json::deserialize(text).map_err(|error| format!("not a key set: {error}"))?;
     let listed = set.get("keys").and_then(|keys| keys.as_array()).ok_or("not a key set: no list `keys`")?;
     if listed.len() > MAX_KEYS {
         return Err(format!("the key set has more than {MAX_KEYS} keys"));

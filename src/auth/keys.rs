@@ -13,6 +13,7 @@ use subtle::ConstantTimeEq;
 
 use super::error::AuthError;
 use super::file::{GrantsText, read};
+use crate::schema::json;
 
 /// How every key begins, so that people and scanners recognise one that has leaked.
 pub const PREFIX: &str = "sck_";
@@ -117,7 +118,7 @@ impl KeyFile {
             ));
         }
         let text = read(path)?;
-        let file: Self = serde_json::from_str(&text).map_err(|error| AuthError::content(path, error.to_string()))?;
+        let file: Self = json::deserialize(&text).map_err(|error| AuthError::content(path, error.to_string()))?;
         for (place, key) in file.keys.iter().enumerate() {
             if file.keys[..place].iter().any(|other| other.id == key.id) {
                 return Err(AuthError::content(path, format!("the key {} is there twice; revoke it", key.id)));

@@ -4,6 +4,8 @@ use data_encoding::BASE64URL_NOPAD;
 use serde::Deserialize;
 use serde_json::Value;
 
+use crate::schema::json;
+
 /// The head of a token.
 #[derive(Debug, PartialEq, Deserialize)]
 pub struct Header {
@@ -20,8 +22,8 @@ pub struct Header {
 pub fn read(token: &str) -> Option<(Header, String)> {
     let mut parts = token.split('.');
     let (header, claims, _, None) = (parts.next()?, parts.next()?, parts.next()?, parts.next()) else { return None };
-    let header = serde_json::from_slice(&BASE64URL_NOPAD.decode(header.as_bytes()).ok()?).ok()?;
-    let claims: Value = serde_json::from_slice(&BASE64URL_NOPAD.decode(claims.as_bytes()).ok()?).ok()?;
+    let header = json::deserialize(&BASE64URL_NOPAD.decode(header.as_bytes()).ok()?).ok()?;
+    let claims: Value = json::deserialize(&BASE64URL_NOPAD.decode(claims.as_bytes()).ok()?).ok()?;
     Some((header, claims.get("iss")?.as_str()?.to_owned()))
 }
 

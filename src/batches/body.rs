@@ -265,8 +265,9 @@ pub fn object(body: &[u8]) -> Result<serde_json::Map<String, Value>, ApiError> {
     let parsed = json::parse(body).map_err(|error| ApiError::not_json(error.to_string()))?;
     members(body, &mut Scanner::new(body), |_, scanner| scanner.value().map(|_| ()).map_err(broken))?;
     // Read twice, because the first reader knows what JSON is and the second has the tree that others want.
-    match (parsed, serde_json::from_slice(body)) {
+    match (parsed, json::deserialize(body)) {
         (Json::Object(_), Ok(Value::Object(members))) => Ok(members),
+        (Json::Object(_), Err(error)) => Err(ApiError::invalid(error.to_string())),
         _ => Err(ApiError::invalid("the body has to be an object")),
     }
 }

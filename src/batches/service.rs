@@ -24,6 +24,7 @@ use super::token::Tokens;
 use super::validator::Validator;
 use crate::journal::reader::ReaderHandle;
 use crate::journal::{Errand, Job, JobSender, JournalError, Office, Operation, Recorded};
+use crate::schema::json;
 use crate::session::ServedStream;
 use crate::telemetry::Telemetry;
 
@@ -117,7 +118,7 @@ impl Stream {
     /// Its columns as a JSON Schema; `None` where entries are any objects.
     #[must_use]
     pub fn schema_document(&self) -> Option<serde_json::Value> {
-        self.served.schema.as_ref().and_then(|schema| serde_json::from_str(schema.canonical()).ok())
+        self.served.schema.as_ref().and_then(|schema| json::deserialize(schema.canonical()).ok())
     }
 
     /// The head as a cursor position; `None` for a stream that never had an item.

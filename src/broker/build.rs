@@ -13,7 +13,7 @@ use crate::http::console;
 use crate::journal::{Journal, StreamRecord, StreamSpec};
 use crate::lake::columns::Layout;
 use crate::lake::mover::Lake;
-use crate::schema::Schema;
+use crate::schema::{Schema, json};
 use crate::session::{Catalog, CatalogBounds, ServedStream, StreamSettings};
 use crate::stream::name::check_durable_name;
 use crate::stream::offsets::FIRST_OFFSET;
@@ -116,7 +116,7 @@ fn undeclared(config: &Config, managed: &[String], journal: &Journal) -> Result<
 
 /// A declaration that says what is recorded.
 pub(super) fn as_recorded(record: StreamRecord) -> Result<StreamConfig, BrokerError> {
-    let schema = serde_json::from_str(&record.schema_canonical)
+    let schema = json::deserialize(&record.schema_canonical)
         .map_err(|error| BrokerError::Recorded { name: record.name.clone(), detail: error.to_string() })?;
     Ok(StreamConfig {
         exactly_once: Some(record.exactly_once),

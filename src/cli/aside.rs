@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 
 use crate::client::{Refused, SetAside, sync_name};
+use crate::schema::json;
 
 /// Where refused rows are set aside.
 #[derive(Default)]
@@ -100,7 +101,7 @@ fn entries(file: &mut File) -> io::Result<Vec<Value>> {
         if reader.read_until(b'\n', &mut line)? == 0 {
             return Ok(entries);
         }
-        let entry = serde_json::from_slice(&line);
+        let entry = json::deserialize(&line);
         if !line.ends_with(b"\n") {
             drop(reader);
             if line.starts_with(b"{") && entry.as_ref().is_err_and(serde_json::Error::is_eof) {

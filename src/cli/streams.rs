@@ -9,6 +9,7 @@ use super::place::{PlaceArgs, check_there};
 use super::tell::tell;
 use crate::journal::{self, JournalSettings, StreamRecord};
 use crate::lake::documents::Documents;
+use crate::schema::json;
 
 /// List the durable streams of a data root. A broker that runs has its root for itself: ask it at /stats instead
 #[derive(Debug, clap::Args)]
@@ -65,7 +66,7 @@ fn as_text(stream: &StreamRecord, retired_us: Option<i64>) -> String {
 }
 
 fn as_json(stream: &StreamRecord, retired_us: Option<i64>) -> Value {
-    let schema = serde_json::from_str(&stream.schema_canonical).unwrap_or(Value::Null);
+    let schema = json::deserialize(&stream.schema_canonical).unwrap_or(Value::Null);
     json!({
         "name": stream.name,
         "stream_id": stream.stream_id,

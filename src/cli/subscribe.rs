@@ -11,6 +11,7 @@ use super::exit::{EXIT_CODES, Exit};
 use super::output::{Lines, Output, OutputError};
 use super::tell::note;
 use crate::client::{Address, ClientError, Cursor, Event, Follow, Follower, Greeting, Position, Row};
+use crate::schema::json;
 
 /// Most bytes of rows handed to the output at once.
 const BATCH_BYTES: usize = 256 << 10;
@@ -260,7 +261,7 @@ fn offset(text: &str) -> Result<u64, String> {
 }
 
 fn filter(text: &str) -> Result<String, String> {
-    match serde_json::from_str(text) {
+    match json::deserialize(text) {
         Ok(serde_json::Value::Object(_)) => Ok(text.to_owned()),
         Ok(_) => Err("a filter is a JSON object, such as {\"symbol\": \"ES\"}".to_owned()),
         Err(error) => {

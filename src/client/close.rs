@@ -2,6 +2,8 @@
 
 use serde_json::{Map, Value};
 
+use crate::schema::json;
+
 /// A close frame from the broker.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 #[error("{kind}")]
@@ -113,7 +115,7 @@ impl Closed {
     /// Reads code and reason. A reason that is not the JSON it should be never hides the code.
     #[must_use]
     pub fn new(code: u16, reason: &str) -> Self {
-        let fields: Map<String, Value> = serde_json::from_str(reason).unwrap_or_default();
+        let fields: Map<String, Value> = json::deserialize(reason).unwrap_or_default();
         let text = |key: &str| fields.get(key).and_then(Value::as_str).map(str::to_owned);
         let count = |key: &str| fields.get(key).and_then(Value::as_u64);
         let kind = match code {

@@ -16,6 +16,7 @@ use tokio::time::timeout;
 use super::address::{Address, without_credentials};
 use super::error::ClientError;
 use super::transport::{Transport, Trust};
+use crate::schema::json;
 
 /// Largest answer that is read, in bytes.
 const MAX_ANSWER_BYTES: usize = 64 << 20;
@@ -57,7 +58,7 @@ struct Answer {
 impl From<Answer> for ControlAnswer {
     fn from(answer: Answer) -> Self {
         let Answer { status, revision, body } = answer;
-        Self { status, revision, body: serde_json::from_slice(&body).unwrap_or_default() }
+        Self { status, revision, body: json::deserialize(&body).unwrap_or_default() }
     }
 }
 

@@ -10,6 +10,8 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
+use crate::schema::json;
+
 /// Largest cursor file that is read, in bytes.
 const MAX_FILE_BYTES: u64 = 4_096;
 
@@ -129,7 +131,7 @@ impl Cursor {
         if let Ok(offset) = text.parse() {
             return Ok(Some(Position { offset, stream_id: read(&self.identity)? }));
         }
-        let object = text.starts_with('{').then(|| serde_json::from_str(&text).ok()).flatten();
+        let object = text.starts_with('{').then(|| json::deserialize(&text).ok()).flatten();
         object.map(Some).ok_or_else(|| CursorError::Foreign { path: self.path.clone() })
     }
 

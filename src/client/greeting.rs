@@ -4,6 +4,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::error::ClientError;
+use crate::schema::json;
 
 /// What the broker says about the stream. Keys this client does not know are ignored.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
@@ -55,7 +56,7 @@ impl Greeting {
         if !frame.starts_with('{') {
             return Err(ClientError::Protocol("the first frame is no greeting".to_owned()));
         }
-        let greeting: Self = serde_json::from_str(frame)
+        let greeting: Self = json::deserialize(frame)
             .map_err(|error| ClientError::Protocol(format!("the first frame is no greeting ({error})")))?;
         match greeting.streamcast {
             4 | 5 => Ok(greeting),

@@ -7,6 +7,7 @@ use serde_json::{Map, Value};
 
 use super::error::JournalError;
 use super::{sql, stamps};
+use crate::schema::json;
 use crate::stream::offsets::FIRST_OFFSET;
 use crate::stream::record::{StreamRecord, StreamSpec};
 use crate::telemetry::now_us;
@@ -182,7 +183,7 @@ fn read_tail(connection: &Connection, stream: u32) -> rusqlite::Result<Option<Ta
 
 fn read_record(row: &Row<'_>) -> rusqlite::Result<StreamRecord> {
     let sort_by: String = row.get(4)?;
-    let sort_by = serde_json::from_str(&sort_by)
+    let sort_by = json::deserialize(&sort_by)
         .map_err(|error| rusqlite::Error::FromSqlConversionFailure(4, rusqlite::types::Type::Text, Box::new(error)))?;
     let name: String = row.get(1)?;
     Ok(StreamRecord {
@@ -207,7 +208,7 @@ pub(super) fn sort_by_text(sort_by: &[String]) -> String {
 /// What two schemas say of the columns in which they differ; all of both if that is not in their columns.
 fn differences(one: &str, other: &str) -> (String, String) {
     let columns = |text: &str| -> Option<Map<String, Value>> {
-        let mut schema: Value = serde_json::from_str(text).ok()?;
+        let mut schema: Value = json::deserialize(text).ok()?;
         let required = schema["required"].take();
         let Value::Object(mut columns) = schema["properties"].take() else { return None };
         for (name, column) in &mut columns {

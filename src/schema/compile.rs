@@ -6,7 +6,7 @@ use serde_json::{Map, Value};
 
 use super::binary::Encoding;
 use super::columns::{ANY_OBJECT, Column, ColumnKind, Columns, Element, Schema};
-use super::json::push_string;
+use super::json::{self, RESERVED_KEY, push_string};
 use super::keywords;
 
 /// The longest canonical schema text. The greeting carries it, and a client takes messages up to 1 MiB.
@@ -74,7 +74,7 @@ impl Schema {
     /// # Errors
     /// As [`Schema::compile`], and if the text is not JSON.
     pub fn compile_text(text: &str, durable: bool) -> Result<Schema, SchemaError> {
-        let document = serde_json::from_str(text).map_err(|error| SchemaError::NotJson(error.to_string()))?;
+        let document = json::deserialize(text).map_err(|error| SchemaError::NotJson(error.to_string()))?;
         Schema::compile(&document, durable)
     }
 
@@ -98,7 +98,7 @@ impl Schema {
 /// Whether a document is the recorded form of [`Schema::any_object`].
 fn is_any_object(document: &Value) -> bool {
     document["properties"]["entry"]["contentMediaType"] == "application/json"
-        && serde_json::from_str::<Value>(ANY_OBJECT).is_ok_and(|any_object| any_object == *document)
+        && json::deserialize::<Value>(ANY_OBJECT).is_ok_and(|any_object| any_object == *document)
 }
 
 fn root(why: impl Into<String>) -> SchemaError {
@@ -196,6 +196,9 @@ impl Rules {
         let mut parts = Vec::with_capacity(properties.len());
         for (name, spec) in properties {
             let path = if path.is_empty() { name.clone() } else { format!("{path}.{name}") };
+            if name == RESERVED_KEY {
+                return Err(column(&path, "the name is reserved; choose another"));
+            }
             let (kind, nullable) = self.element(spec, &path, depth)?;
             if !nullable && !required.contains(name.as_str()) {
                 return Err(column(

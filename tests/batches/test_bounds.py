@@ -1,6 +1,7 @@
 """What happens at the limits of the batch API, beside another process in the journal, and at a batch that is damaged."""
 
 import asyncio
+import json
 import random
 import sqlite3
 import subprocess
@@ -83,6 +84,18 @@ class Bounds(ApiCase):
         self.assertEqual(api.insert("s", [{"a": 3}]).json["offset"], 2)
         self.assertEqual(api.erase("s", where={"a": 3}).json["erased"], 1)
         self.assertEqual(api.erase("s", where={"a": 1}, idempotencyKey="new").code, TOO_MANY)
+
+    async def test_json_in_strings_in_json_is_not_read_as_deeper_json(self):
+        opening, body = '{"$serde_json::private::RawValue":"', "1"
+        for _ in range(300):
+            body = "[" * 120 + opening + body.replace("\\", "\\u005c").replace('"', "\\u0022") + '"'
+        body = opening + body.replace("\\", "\\u005c").replace('"', "\\u0022") + '"}'
+        answer = self.api.call("POST", "/v1/streams", body)
+        self.assertEqual(answer.code, (400, "invalid_request"))
+        self.assertIn("reserved", answer.json["error"]["message"])
+        row = {"$serde_json::private::RawValue": "1"}
+        self.assertEqual(self.api.insert("s", [row]).status, 200)
+        self.assertIn(json.dumps(row, separators=(",", ":")).encode(), self.api.read("s").body)
 
     async def test_nothing_is_called_purged_while_another_process_reads_the_journal(self):
         self.api.insert("s", [{"a": 1, "text": "SECRET"}, {"a": 2}])

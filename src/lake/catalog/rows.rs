@@ -6,6 +6,7 @@ use rusqlite::Row;
 
 use super::view::{SealedFile, Tier};
 use crate::lake::data_file::DataFile;
+use crate::schema::json;
 
 /// The columns of [`read_file`], in order.
 pub(super) const FILE_COLUMNS: &str = "start_offset, end_offset, row_count, size_bytes, min_ts_us, max_ts_us, uri, \
@@ -43,5 +44,5 @@ pub(super) fn description(file: &DataFile) -> String {
 }
 
 pub(super) fn parse_description(text: &str) -> Option<DataFile> {
-    serde_json::from_str(text).ok()
+    json::deserialize(text).ok()
 }

@@ -13,6 +13,7 @@ use crate::journal::remove_for_good;
 use crate::lake::error::LakeError;
 use crate::lake::owner::host_name;
 use crate::lake::store::{check_mounted, put_file_if_absent};
+use crate::schema::json;
 
 /// The file in `PREFIX/NAME`. No log is called like it.
 const FILE: &str = ".claim";
@@ -31,7 +32,7 @@ fn read(path: &Path) -> Result<Option<Claim>, LakeError> {
         path: path.to_owned(),
         what: format!("it names no stream, and can be deleted if none publishes here ({error})"),
     };
-    files::read(path)?.map(|bytes| serde_json::from_slice(&bytes).map_err(damaged)).transpose()
+    files::read(path)?.map(|bytes| json::deserialize(&bytes).map_err(damaged)).transpose()
 }
 
 /// Where the stream with `stream_id` has the copy of its documents. What a stream that was given up has left is never taken for it.

@@ -18,6 +18,7 @@ use super::uri::local_path;
 use crate::journal;
 use crate::lake::error::LakeError;
 use crate::lake::store::StoreError;
+use crate::schema::json;
 use crate::stream::place::is_in_bucket;
 use crate::stream::record::StreamRecord;
 
@@ -332,7 +333,7 @@ fn check_prefix(prefix: &str) -> Result<String, LakeError> {
 }
 
 fn live_log(stream: &StreamRecord, published: String, start_ts: Option<i64>) -> Result<LiveLog, LakeError> {
-    let schema: Value = serde_json::from_str(&stream.schema_canonical).map_err(|error| LakeError::Damaged {
+    let schema: Value = json::deserialize(&stream.schema_canonical).map_err(|error| LakeError::Damaged {
         path: "journal.db".into(),
         what: format!("the recorded schema of stream {:?} is not JSON: {error}", stream.name),
     })?;

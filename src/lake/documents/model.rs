@@ -5,6 +5,7 @@ use serde_json::{Map, Value, json};
 
 use super::ensure::below;
 use crate::lake::owner::Owner;
+use crate::schema::json;
 use crate::stream::place::is_in_bucket;
 
 /// The format of a document without a retirement.
@@ -188,7 +189,7 @@ impl Document {
     /// # Errors
     /// When it is no JSON, of a format that is not known, or lacks a key.
     pub fn parse(text: &str) -> Result<Self, String> {
-        let document: Self = serde_json::from_str(text).map_err(|error| error.to_string())?;
+        let document: Self = json::deserialize(text).map_err(|error| error.to_string())?;
         if !(1..=FORMAT_RETIRED).contains(&document.streamcast_metadata) {
             return Err(format!("its format is {}, and only 1 to 3 are known", document.streamcast_metadata));
         }

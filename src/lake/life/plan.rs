@@ -4,7 +4,7 @@ use serde_json::Value;
 
 use super::error::LifeError;
 use crate::lake::documents::{Document, LiveLog, system_schema};
-use crate::schema::Schema;
+use crate::schema::{Schema, json};
 
 /// A migration that changes something.
 #[derive(Debug, Clone, PartialEq)]
@@ -25,7 +25,7 @@ pub(super) fn migration(
     start: i64,
 ) -> Result<Option<Migration>, LifeError> {
     let stream = document.stream.clone();
-    let wanted: Value = serde_json::from_str(schema.canonical())
+    let wanted: Value = json::deserialize(schema.canonical())
         .map_err(|error| LifeError::Schema { stream: stream.clone(), why: error.to_string() })?;
     let live = &document.live_log;
     let present = live.sort_by.clone().unwrap_or_default();

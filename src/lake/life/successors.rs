@@ -10,6 +10,7 @@ use crate::lake::columns::{Layout, LogStatistics, log_statistics};
 use crate::lake::documents::{Document, LiveLog, local_path, system_schema};
 use crate::lake::store::Store;
 use crate::lake::table::Table;
+use crate::schema::json;
 use crate::stream::holes::Hole;
 
 /// Ends the last log of `document` for as long as its table is marked as finished, and goes on with the next. One that has no table
@@ -70,7 +71,7 @@ pub(super) fn as_table_has_it(
         published,
         start_offset,
         start_ts: None,
-        schema: serde_json::from_str(layout.schema().canonical()).map_err(refused)?,
+        schema: json::deserialize(layout.schema().canonical()).map_err(refused)?,
         system_schema: system_schema(),
         sort_by: Some(table.sort_by().unwrap_or_else(|| table.sort_order())),
     })

@@ -11,6 +11,7 @@ use super::commit::{Commit, MAX_ATTEMPTS, now_ms};
 use super::error::TableError;
 use super::live::Table;
 use super::spec::{ARROW_SCHEMA, SORT_BY};
+use crate::schema::json;
 
 pub(super) const ISSUED_THROUGH: &str = "litelink.issued_through";
 pub(super) const RETIRED: &str = "litelink.retired";
@@ -43,7 +44,7 @@ impl Table {
     /// The columns that rows are sorted by in a file; `None` if the table does not say.
     #[must_use]
     pub fn sort_by(&self) -> Option<Vec<String>> {
-        serde_json::from_str(self.properties().get(SORT_BY)?).ok()
+        json::deserialize(self.properties().get(SORT_BY)?).ok()
     }
 
     /// The columns of the declared sort order; empty if there is none.
@@ -56,7 +57,7 @@ impl Table {
     /// The mark of a finished log. One that cannot be read counts as none.
     #[must_use]
     pub fn retired(&self) -> Option<Retired> {
-        serde_json::from_str(self.properties().get(RETIRED)?).ok()
+        json::deserialize(self.properties().get(RETIRED)?).ok()
     }
 
     /// Whether nothing is left below the table of a finished log that its current snapshot does not need, as
@@ -92,7 +93,7 @@ impl Table {
     /// Who writes the table since its stream was restored.
     #[must_use]
     pub fn owner(&self) -> Option<Owner> {
-        serde_json::from_str(self.properties().get(OWNER)?).ok()
+        json::deserialize(self.properties().get(OWNER)?).ok()
     }
 
     /// Whether `ours` may change the table, as far as is known without asking the store.

@@ -15,6 +15,7 @@ use crate::lake::store::{Object, Placed, Store};
 use super::error::TableError;
 use super::names;
 use super::spec::OFFSET_COLUMN;
+use crate::schema::json;
 
 /// More links than that are not followed at once. A hint is behind by one, if at all.
 const MAX_LINKS: usize = 1000;
@@ -114,7 +115,7 @@ pub(super) fn encode(uri: &str, metadata: &TableMetadata) -> Result<Bytes, Table
 
 /// Reads a version. What this program cannot work with is refused here, once.
 pub(super) async fn decode(location: &str, uri: &str, bytes: Bytes) -> Result<TableMetadata, TableError> {
-    let parsed = tokio::task::spawn_blocking(move || serde_json::from_slice::<TableMetadata>(&bytes)).await;
+    let parsed = tokio::task::spawn_blocking(move || json::deserialize::<TableMetadata>(&bytes)).await;
     let damaged = |what: String| TableError::Damaged { uri: uri.to_owned(), what };
     let metadata = parsed.map_err(|error| damaged(error.to_string()))?.map_err(|error| damaged(error.to_string()))?;
     let foreign = |what: &str| TableError::Foreign { location: location.to_owned(), what: what.to_owned() };

@@ -195,6 +195,12 @@ fn names() {
     let inside = json!({"type": "object", "properties": {"streamcast_ts": {"type": "integer"}, "a": {"type": "integer"},
         "A": {"type": "integer"}}, "required": ["streamcast_ts", "a", "A"]});
     assert!(Schema::compile(&root(inside), true).is_ok());
+    // It would be recorded, and never read again.
+    let mut reserved = document(&[crate::schema::json::RESERVED_KEY]);
+    reserved["type"] = "object".into();
+    for document in [reserved.clone(), root(reserved)] {
+        assert!(Schema::compile(&document, true).is_err_and(|error| error.to_string().contains("reserved")));
+    }
 }
 
 #[test]
