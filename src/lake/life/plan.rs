@@ -1,5 +1,7 @@
 //! What a migration may change: a function of the document and the new columns.
 
+use std::collections::HashMap;
+
 use serde_json::Value;
 
 use super::error::LifeError;
@@ -54,12 +56,13 @@ pub(super) fn migration(
     Ok(Some(Migration { live_log }))
 }
 
-/// A column keeps its type for the life of the stream, in every log: readers put the logs together by name.
+/// A column keeps its type for the life of the stream, in every log: readers put the logs together by name, whatever its case.
 fn check_types(document: &Document, wanted: &Value) -> Result<(), LifeError> {
     let Some(columns) = wanted["properties"].as_object() else { return Ok(()) };
+    let columns: HashMap<_, _> = columns.iter().map(|(name, column)| (name.to_ascii_lowercase(), column)).collect();
     for (log, schema) in document.schemas() {
         for (name, property) in schema["properties"].as_object().into_iter().flatten() {
-            let Some(new) = columns.get(name) else { continue };
+            let Some(new) = columns.get(&name.to_ascii_lowercase()) else { continue };
             // As texts, because the order of an object's fields is part of its type.
             let (before, after) = (bare(property).to_string(), bare(new).to_string());
             if before != after {
@@ -178,6 +181,9 @@ mod tests {
         let narrower = schema(json!({"id": {"type": "integer", "format": "int32"}}));
         let error = migration(&now, &narrower, None, 7).expect_err("refused").to_string();
         assert!(error.contains("\"id\"") && error.contains("int32") && error.contains("int64"), "{error}");
+        let renamed = |kind: &str| schema(json!({"id": {"type": "integer"}, "Old": {"type": kind}}));
+        assert!(matches!(migration(&now, &renamed("number"), None, 7), Err(LifeError::TypeChange { .. })));
+        assert!(migration(&now, &renamed("string"), None, 7).expect("may be").is_some());
         // Of a log that is long over, too.
         let old = now.live_log.clone().seal(7, None, None);
         now.sealed_logs.push(old);
