@@ -16,13 +16,14 @@ use super::restore::{Restored, Wanted, restore};
 use super::retain::{Passed, preview, retain, retention_pass};
 use super::retire::{retire, revive};
 use super::{finish, plan, reconcile};
-use crate::journal::{self, JOURNAL_FILE, Journal, JournalSettings, LOCK_FILE};
+use crate::journal::{self, JOURNAL_FILE, Journal, JournalError, JournalSettings, LOCK_FILE};
 use crate::lake::catalog::CATALOG_FILE;
 use crate::lake::documents::{
     Current, Declared, Document, Documents, LiveLog, Retirement, check_same, ensure, first_document,
 };
 use crate::lake::mover::{Lake, LakeSettings, MoverSettings};
 use crate::schema::Schema;
+use crate::stream::name::check_durable_name;
 use crate::stream::record::StreamRecord;
 use crate::telemetry::now_us;
 
@@ -201,8 +202,10 @@ impl Root {
     /// As [`restore`].
     ///
     /// # Errors
-    /// As there, and while a stream of that name is being deleted.
+    /// As there, for a name that no durable stream may have, and while a stream of that name is being deleted.
     pub fn restore(&mut self, wanted: &Wanted<'_>) -> Result<Restored, LifeError> {
+        // The journal would tell last, when the tables have been taken from their owner.
+        check_durable_name(wanted.stream).map_err(JournalError::from)?;
         let deleted = self.journal.recorded()?.deleted;
         if deleted.iter().any(|deleted| deleted.name == wanted.stream && deleted.purged_us.is_none()) {
             return Err(LifeError::Deleting { stream: wanted.stream.to_owned() });

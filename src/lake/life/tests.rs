@@ -401,6 +401,14 @@ fn a_table_alone_is_restored_under_the_path_by_which_it_names_its_files() {
 }
 
 #[test]
+fn a_name_that_cannot_be_served_is_refused_before_anything_is_looked_for() {
+    let (dir, path) = made();
+    let published = format!("file://{}", path.display());
+    let refused = open(&dir.path().join("other")).restore(&Wanted::plain("_console", &published));
+    assert!(matches!(refused, Err(LifeError::Journal(crate::journal::JournalError::Name(_)))), "{refused:?}");
+}
+
+#[test]
 fn a_stream_whose_table_was_moved_is_not_restored_without_its_rows() {
     let (dir, path) = made();
     load(&mut open(&path), &dir.path().join("rows.ndjson"), 1..6).expect("loaded");
