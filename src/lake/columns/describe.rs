@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use arrow::datatypes::{DataType, Field, Schema as ArrowSchema};
 use arrow::ipc::writer::{DictionaryTracker, IpcDataGenerator, IpcWriteOptions, write_message};
-use arrow::ipc::{MetadataVersion, convert};
+use arrow::ipc::{MetadataVersion, convert, root_as_message_with_opts};
+use flatbuffers::VerifierOptions;
 use iceberg::spec::{ListType, MapType, NestedField, NestedFieldRef, PrimitiveType, StructType, Type};
 use serde_json::{Map, Value, json};
 
@@ -63,7 +64,7 @@ impl Layout {
         let bytes = data_encoding::HEXLOWER_PERMISSIVE
             .decode(hex.trim().as_bytes())
             .map_err(|error| recorded(format!("the property litelink.arrow_schema is not hexadecimal: {error}")))?;
-        let schema = super::guard::guarded(|| convert::try_schema_from_ipc_buffer(&bytes))
+        let schema = super::guard::guarded(|| schema_of_message(&bytes))
             .map_err(|why| recorded(format!("the property litelink.arrow_schema is damaged: {why}")))?;
         let layout = Self::from_arrow(schema.fields().iter().map(AsRef::as_ref))?;
         let any_object = Self::new(&Schema::any_object())?;
@@ -101,6 +102,14 @@ impl Layout {
         let schema = Schema::compile(&document, true).map_err(|error| recorded(error.to_string()))?;
         Layout::new(&schema)
     }
+}
+
+/// The schema in an IPC message that has its length in front. Arrow's own function stops at 64 levels, of which a map takes two.
+fn schema_of_message(bytes: &[u8]) -> Result<ArrowSchema, String> {
+    let message = bytes.strip_prefix(&[0xff; 4]).unwrap_or(bytes).get(4..).ok_or("it is too short")?;
+    let options = VerifierOptions { max_depth: 128, ..VerifierOptions::default() };
+    let message = root_as_message_with_opts(&options, message).map_err(|error| error.to_string())?;
+    Ok(convert::fb_to_schema(message.header_as_schema().ok_or("it is no schema")?))
 }
 
 fn recorded(why: String) -> ColumnsError {

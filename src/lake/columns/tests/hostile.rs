@@ -41,8 +41,9 @@ fn deep(depth: usize) -> (String, String) {
 #[test]
 fn deep_nesting() {
     let directory = tempfile::tempdir().expect("a directory");
-    for depth in [1, 32, 36] {
-        let (specs, row) = deep(depth);
+    let maps = |spec: &str, inner: &str| format!("{{\"d\":{}{inner}{}", spec.repeat(36), "}".repeat(37));
+    let maps = (maps(r#"{"type":"object","additionalProperties":"#, r#"{"type":"integer"}"#), maps(r#"{"k":"#, "7"));
+    for (specs, row) in [deep(1), deep(32), deep(36), maps] {
         let schema = schema(&specs);
         let layout = Layout::new(&schema).expect("a layout");
         let rows = stored(1, [canonical(&schema, &row).expect("a row")]);
