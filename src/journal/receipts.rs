@@ -4,6 +4,7 @@
 
 use std::cell::Cell;
 use std::collections::HashMap;
+use std::ops::RangeInclusive;
 use std::time::{Duration, Instant};
 
 use rusqlite::{Connection, OptionalExtension as _, params};
@@ -171,7 +172,8 @@ impl Tally {
     /// Whether a transaction with `pending` receipts may write one more.
     pub(super) fn has_room(&self, connection: &Connection, pending: usize, now_us: i64) -> bool {
         let has_room = || self.get() + (pending as u64) < MAX_RECEIPTS;
-        if has_room() || any_out_of_date(connection, out_of_date(true, now_us)).unwrap_or(false) {
+        let any = |kept_until_us| any_among(connection, kept_until_us).unwrap_or(false);
+        if has_room() || any(out_of_date(true, now_us)) || any(dated_ahead(now_us)) {
             return true;
         }
         if self.counted.get().elapsed() >= COUNT_EVERY {
@@ -183,9 +185,12 @@ impl Tally {
     /// Takes note of `written` new receipts, in their transaction, and forgets a few old ones for each. If that transaction
     /// fails, [`Tally::recount`] is due.
     pub(super) fn add(&self, connection: &Connection, written: u64, now_us: i64) -> rusqlite::Result<()> {
-        let receipts = self.get() + written;
-        let forgotten = forget(connection, written, out_of_date(receipts > MAX_RECEIPTS, now_us))?;
-        self.receipts.set(receipts.saturating_sub(forgotten));
+        let mut receipts = self.get() + written;
+        receipts = receipts.saturating_sub(forget(connection, written, out_of_date(receipts > MAX_RECEIPTS, now_us))?);
+        if receipts > MAX_RECEIPTS {
+            receipts = receipts.saturating_sub(forget(connection, written, dated_ahead(now_us))?);
+        }
+        self.receipts.set(receipts);
         Ok(())
     }
 
@@ -200,25 +205,32 @@ impl Tally {
     }
 }
 
-/// The moment that a receipt is out of date at: with `is_full` all that need not be kept for sure are.
-fn out_of_date(is_full: bool, now_us: i64) -> i64 {
-    if is_full { now_us.saturating_add(RECEIPT_KEPT_US - RECEIPT_KEPT_FOR_SURE_US) } else { now_us }
+/// Until when receipts were to be kept that are out of date: with `is_full` all that need not be kept for sure are.
+fn out_of_date(is_full: bool, now_us: i64) -> RangeInclusive<i64> {
+    i64::MIN..=if is_full { now_us.saturating_add(RECEIPT_KEPT_US - RECEIPT_KEPT_FOR_SURE_US) } else { now_us }
 }
 
-/// Forgets receipts that were to be kept until `until_us` at most, a few for each of the `written` new ones. Returns how many.
-fn forget(connection: &Connection, written: u64, until_us: i64) -> rusqlite::Result<u64> {
+/// The same of those that a clock wrote which was set back since, by more than anybody should wait for room.
+fn dated_ahead(now_us: i64) -> RangeInclusive<i64> {
+    now_us.saturating_add(RECEIPT_KEPT_US + RECEIPT_KEPT_FOR_SURE_US)..=i64::MAX
+}
+
+/// Forgets the oldest of the receipts that were to be kept until such a time, a few for each of the `written` new ones. Returns how many.
+fn forget(connection: &Connection, written: u64, until_us: RangeInclusive<i64>) -> rusqlite::Result<u64> {
     let mut statement = connection.prepare_cached(
         "DELETE FROM receipts WHERE (stream, operation, key) IN
-         (SELECT stream, operation, key FROM receipts WHERE kept_until_us <= ?1 ORDER BY kept_until_us LIMIT ?2)",
+         (SELECT stream, operation, key FROM receipts WHERE kept_until_us BETWEEN ?1 AND ?2 ORDER BY kept_until_us LIMIT ?3)",
     )?;
     let limit = written.saturating_mul(FORGOTTEN_EACH).saturating_add(FORGOTTEN_MORE);
-    statement.execute(params![until_us, i64::try_from(limit).unwrap_or(i64::MAX)]).map(|forgotten| forgotten as u64)
+    let limit = i64::try_from(limit).unwrap_or(i64::MAX);
+    statement.execute(params![until_us.start(), until_us.end(), limit]).map(|forgotten| forgotten as u64)
 }
 
-/// Whether there is a receipt that was to be kept until `until_us` at most.
-fn any_out_of_date(connection: &Connection, until_us: i64) -> rusqlite::Result<bool> {
-    let mut statement = connection.prepare_cached("SELECT 1 FROM receipts WHERE kept_until_us <= ?1 LIMIT 1")?;
-    Ok(statement.query_row([until_us], |_| Ok(())).optional()?.is_some())
+/// Whether there is a receipt that was to be kept until such a time.
+fn any_among(connection: &Connection, until_us: RangeInclusive<i64>) -> rusqlite::Result<bool> {
+    let mut statement =
+        connection.prepare_cached("SELECT 1 FROM receipts WHERE kept_until_us BETWEEN ?1 AND ?2 LIMIT 1")?;
+    Ok(statement.query_row([until_us.start(), until_us.end()], |_| Ok(())).optional()?.is_some())
 }
 
 /// How many receipts there are.
@@ -238,4 +250,30 @@ pub(super) fn validators(connection: &Connection) -> rusqlite::Result<HashMap<u3
     let mut statement = connection.prepare("SELECT stream, version, source FROM validators")?;
     let rows = statement.query_map([], |row| Ok((row.get(0)?, (row.get::<_, i64>(1)? as u64, row.get(2)?))))?;
     rows.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn receipts_of_a_clock_that_was_set_back_give_way_to_new_ones_where_room_is_short() {
+        const NOW_US: i64 = 1 << 50;
+        let connection = Connection::open_in_memory().expect("a database");
+        connection.execute_batch(TABLES).expect("tables");
+        let receipt = Receipt { body_hash: [0; 32], first_offset: 1, count: 1, ts_us: 0 };
+        let put = |key, at_us| write(&connection, (1, Operation::Insert, key), &receipt, at_us).expect("written");
+        let has = |key| find(&connection, 1, Operation::Insert, key, NOW_US).expect("read").is_some();
+        let tally = Tally::new(&connection).expect("counted");
+        tally.receipts.set(MAX_RECEIPTS);
+        put("a little ahead", NOW_US + RECEIPT_KEPT_FOR_SURE_US / 2);
+        assert!(!tally.has_room(&connection, 0, NOW_US));
+        put("far ahead", NOW_US + 2 * RECEIPT_KEPT_FOR_SURE_US);
+        assert!(tally.has_room(&connection, 0, NOW_US));
+        tally.add(&connection, 0, NOW_US).expect("noted");
+        assert!(has("far ahead"));
+        put("new", NOW_US);
+        tally.add(&connection, 1, NOW_US).expect("noted");
+        assert_eq!((["a little ahead", "far ahead", "new"].map(has), tally.get()), ([true, false, true], MAX_RECEIPTS));
+    }
 }

@@ -5,6 +5,7 @@ import json
 import random
 import sqlite3
 import subprocess
+import time
 from contextlib import closing
 from http.client import IncompleteRead
 
@@ -75,7 +76,8 @@ class Bounds(ApiCase):
             CREATE TABLE thousand AS WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 1000) SELECT i FROM n;
             ALTER TABLE receipts RENAME TO kept;
             CREATE VIEW receipts AS SELECT * FROM kept UNION ALL
-                SELECT 0, 0, '', x'', 0, 0, 0, 1 << 62 FROM thousand a, thousand b, thousand c WHERE a.i <= {MAX_RECEIPTS // 10**6};
+                SELECT 0, 0, '', x'', 0, 0, 0, {int(time.time() + 7 * 86400) * 10**6}
+                FROM thousand a, thousand b, thousand c WHERE a.i <= {MAX_RECEIPTS // 10**6};
             CREATE TRIGGER written INSTEAD OF INSERT ON receipts BEGIN INSERT INTO kept VALUES
                 (new.stream, new.operation, new.key, new.body_hash, new.first_offset, new.count, new.ts_us, new.kept_until_us); END;
             CREATE TRIGGER forgotten INSTEAD OF DELETE ON receipts BEGIN DELETE FROM kept WHERE key = old.key; END;""")
