@@ -58,11 +58,16 @@ impl Table {
         let newest = version::highest(&self.store, &self.location, |object| object.modified_ms < cutoff_ms).await?;
         let Some(stem) = newest else { return Ok(cutoff_ms) };
         let found = self.earlier(&names::metadata(&self.location, &stem)).await?;
-        Ok(found.map_or(cutoff_ms, |version| version.last_updated_ms().max(cutoff_ms)))
+        // Behind it: what it has superseded is old enough as well.
+        Ok(found.map_or(cutoff_ms, |version| version.last_updated_ms().saturating_add(1).max(cutoff_ms)))
     }
 
-    /// Whether the store cannot tell that either: a disk dates its files by the same clock.
-    pub(super) async fn is_dated_ahead(&self) -> Result<bool, TableError> {
+    /// Whether neither the table nor the store can tell how old the last change is: a disk dates its files by the same clock, and
+    /// that ran ahead. [`Table::expire`] ends this.
+    ///
+    /// # Errors
+    /// The store's.
+    pub async fn is_dated_ahead(&self) -> Result<bool, TableError> {
         let soon_ms = now_ms().saturating_add(CLOCKS_DIFFER_MS);
         if self.metadata().last_updated_ms() <= soon_ms || !self.location.starts_with("file://") {
             return Ok(false);

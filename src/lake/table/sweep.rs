@@ -103,8 +103,11 @@ impl Table {
                 }
                 swept.seen += page.len();
                 for object in page {
+                    // No change can come of what is older than the last one, or dated by a clock that ran ahead.
+                    let is_settled =
+                        object.modified_ms < version_ms || object.modified_ms > now_ms.saturating_add(min_age_ms);
                     let old = object.modified_ms.saturating_add(min_age_ms) < now_ms
-                        || (object.modified_ms < version_ms && sweep.condemned.contains(&object.uri));
+                        || (is_settled && sweep.condemned.contains(&object.uri));
                     let marker = object.uri.ends_with("/.lock") || object.uri.ends_with('/');
                     if !old || marker || sweep.keep.contains(&object.uri) || reachable.has(&object.uri) {
                         continue;

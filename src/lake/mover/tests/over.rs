@@ -9,7 +9,7 @@ use super::purge::{data_files, erase, next_log};
 use super::*;
 use crate::lake::documents::Documents;
 use crate::lake::life::{Passed, Root, Wanted, cutting_pass, deletion_pass};
-use crate::lake::table::Table;
+use crate::lake::table::{Expire, Table};
 
 /// When rows 101 to 150 came, as [`append`] stamps them.
 const THIRD_FRAME_US: i64 = 1_700_000_000_000_002;
@@ -59,6 +59,28 @@ fn rows_that_were_cut_off_before_a_stream_was_retired_are_deleted() {
     let document = || Documents::read_home(here.lake.root(), "t").expect("read").expect("there").document;
     work_until(&here, || document().pending.is_none());
     assert_eq!(here.table_rows(), 200);
+}
+
+#[test]
+fn a_log_that_was_finished_while_the_clock_ran_ahead_is_done_with_all_the_same() {
+    let dir = tempfile::tempdir().expect("a directory");
+    append(dir.path(), &[], 1..301);
+    rig(dir.path(), &[], None, true).flush();
+    Root::open(dir.path(), &LakeSettings::default()).expect("opens").retire("t").expect("retired");
+    let here = rig_with(dir.path(), &[], None, true, still());
+    let (shared, stream) = (here.lake.shared(), here.lake.moved("t"));
+    let open = || here.lake.block_on(Table::open(here.lake.store(), &stream.location)).expect("read").expect("a table");
+    let year = Duration::from_secs(365 * 86_400);
+    let ahead = Expire { now_ms: Some(evict::due_us(year) / 1000), ..Expire::default() };
+    here.lake.block_on(open().expire(&ahead)).expect("a version of that time");
+    let version = std::fs::File::open(&open().metadata_uri()["file://".len()..]).expect("there");
+    version.set_modified(std::time::SystemTime::now() + year).expect("dated");
+    assert!(here.lake.block_on(open().is_dated_ahead()).expect("looked"));
+    for _ in 0..2 {
+        here.lake.block_on(remains::clear_all(&shared, &stream, Duration::ZERO)).expect("cleared");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+    assert!(open().is_cleared());
 }
 
 #[test]

@@ -57,7 +57,7 @@ async fn a_clock_that_ran_ahead_once_keeps_nothing_for_longer() {
     let gone = table.expire(&expire(now)).await.expect("looked");
     assert_eq!((gone.snapshots, gone.data_files.len()), (0, 0), "{gone:?}");
     let gone = table.expire(&expire(now + 2 * HOUR_MS)).await.expect("expired");
-    assert_eq!((gone.snapshots, gone.data_files.len()), (2, 2), "{gone:?}");
+    assert_eq!((gone.snapshots, gone.data_files.len()), (3, 2), "{gone:?}");
     assert_eq!(names(&dir.path().join("log/data")).len(), 2);
     let mut other = Table::open(&Store::default(), table.location()).await.expect("read").expect("a table");
     assert_eq!(other.extent().await.expect("read"), Some((1, 30)));
@@ -159,6 +159,20 @@ async fn a_condemned_orphan_goes_as_soon_as_no_change_can_come_of_it() {
     // Some file systems count in seconds.
     std::thread::sleep(Duration::from_millis(1_100));
     table.append(&[live], &at(0)).await.expect("added");
+    let found = table.orphans(&sweep).await.expect("looked").orphans;
+    assert_eq!(found.into_iter().map(|object| object.uri).collect::<Vec<_>>(), [condemned]);
+}
+
+#[tokio::test]
+async fn and_so_does_one_that_is_dated_far_ahead() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut table = table(dir.path()).await;
+    let [condemned, spared] = ["sealed/condemned", "sealed/spared"].map(|name| named(&table, name, 50, 60).uri);
+    for uri in [&condemned, &spared] {
+        let then = std::time::SystemTime::now() + Duration::from_secs(9000 * 3600);
+        std::fs::File::open(&uri["file://".len()..]).and_then(|file| file.set_modified(then)).expect("dated");
+    }
+    let sweep = Sweep { condemned: HashSet::from([condemned.clone()]), ..Sweep::default() };
     let found = table.orphans(&sweep).await.expect("looked").orphans;
     assert_eq!(found.into_iter().map(|object| object.uri).collect::<Vec<_>>(), [condemned]);
 }
