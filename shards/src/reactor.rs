@@ -142,7 +142,7 @@ impl Reactor {
             submission.sync();
             let idle = submission.is_empty() && !submission.taskrun() && !submission.cq_overflow();
             drop(submission);
-            if idle && self.ring.params().is_setup_single_issuer() {
+            if idle && (self.ring.params().is_setup_single_issuer() || !self.ring.completion().is_empty()) {
                 return Ok(());
             }
             self.ring.submit()

@@ -44,7 +44,6 @@ struct Job {
     name: Name,
     policy: Arc<Policy>,
     credential: Credential,
-    fingerprint: Fingerprint,
     /// Against whom it counts.
     peer: Option<IpAddr>,
 }
@@ -125,10 +124,7 @@ impl Pool {
         let guesser = peer.filter(|_| is_password && policy.cache.get(&fingerprint, now).is_none()).map(network);
         if !waiting.contains_key(&name) {
             let queue = if is_password { &self.passwords } else { &self.tokens };
-            if queue
-                .try_send(Box::new(Job { name, policy: Arc::clone(policy), credential, fingerprint, peer }))
-                .is_err()
-            {
+            if queue.try_send(Box::new(Job { name, policy: Arc::clone(policy), credential, peer })).is_err() {
                 if let Some(guesser) = guesser {
                     self.shared.turned_away.failed(guesser, pace, now);
                 }
@@ -222,11 +218,11 @@ impl Shared {
 
     /// What a credential is worth; `None` if its issuer's keys have to come first.
     fn check(&self, job: &Job) -> Option<Checked> {
-        let (policy, now) = (&job.policy, Instant::now());
+        let (policy, (fingerprint, ..), now) = (&job.policy, job.name, Instant::now());
         // While it waited, others of the same address may have failed.
         let is_blocked = job.peer.is_some_and(|peer| self.limiter.blocks(peer, policy.pace(), now));
         let is_password = matches!(job.credential, Credential::Password { .. });
-        match policy.cache.get(&job.fingerprint, now) {
+        match policy.cache.get(&fingerprint, now) {
             Some(None) => return Some(Checked::Wrong),
             Some(Some(principal)) if !(is_blocked && is_password) => return Some(Checked::Right(principal)),
             _ if is_blocked => return Some(Checked::Blocked),
@@ -242,7 +238,7 @@ impl Shared {
         if let (Err(Unfit::Wrong), Some(peer)) = (&found, job.peer) {
             self.limiter.count(peer, policy.pace(), now);
         }
-        policy.cache.put(job.fingerprint, found.clone(), Instant::now());
+        policy.cache.put(fingerprint, found.clone(), Instant::now());
         Some(found.map_or(Checked::Wrong, Checked::Right))
     }
 }

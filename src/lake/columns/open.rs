@@ -125,7 +125,7 @@ impl Opened {
         let facts = self.metadata().row_group(group);
         let said = usize::try_from(facts.num_rows()).map_err(|_| "it has a negative number of rows".to_owned())?;
         let (rows, skipped) = probe.map_or((said, 0), |probe| (probe.rows, probe.below));
-        let skipped = if plan::can_skip(self.metadata(), group) { skipped } else { 0 };
+        let skipped = if skipped > 0 && plan::can_skip(self.metadata(), group) { skipped } else { 0 };
         let reader = |places: &[usize], batch_rows: usize| {
             let mut builder =
                 ParquetRecordBatchReaderBuilder::new_with_metadata(self.source.clone(), self.metadata.clone())

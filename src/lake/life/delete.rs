@@ -1,13 +1,12 @@
 //! What a stream that was deleted has published goes: the tables of its logs, and the documents beside them.
 
-use std::io::ErrorKind;
 use std::path::Path;
 
 use super::error::LifeError;
 use super::finish::mark;
 use crate::lake::documents::{Current, Documents, lies_in, lies_in_log, local_path, log_number};
 use crate::lake::steps::step;
-use crate::lake::store::{Store, local_uri};
+use crate::lake::store::{Store, absent, local_uri};
 use crate::lake::table::{Table, delete_all, delete_unnamed};
 use crate::lake::{LakeError, Owner};
 use crate::telemetry::now_us;
@@ -40,7 +39,7 @@ pub async fn check_own_directory(store: &Store, root: &Path, stream: &str) -> Re
     // Not only those that the document names: the other one may have begun logs beside them.
     for path in inside.filter_map(|(prefix, _)| local_path(prefix)) {
         let entries = match path.read_dir().and_then(Iterator::collect::<Result<Vec<_>, _>>) {
-            Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => continue,
+            Err(error) if absent(&error) => continue,
             entries => entries.map_err(|source| LakeError::Io { action: "list", path, source })?,
         };
         // What else is there, `lost+found` say, need not be readable.

@@ -236,7 +236,7 @@ pub(super) fn sync_parent(path: &Path) -> Result<(), StoreError> {
 }
 
 /// Not there, or below something that is not a directory.
-fn absent(error: &io::Error) -> bool {
+pub(in crate::lake) fn absent(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
 }
 

@@ -15,7 +15,7 @@ mod uri;
 pub use config::{S3Config, Secret, StoreConfig};
 pub use error::StoreError;
 pub use listing::Listing;
-pub(in crate::lake) use local::put_if_absent as put_file_if_absent;
+pub(in crate::lake) use local::{absent, put_if_absent as put_file_if_absent};
 pub use mounts::check_mounted;
 pub(in crate::lake) use mounts::is_same;
 pub use objects::{Lock, Object, Placed, Store};
