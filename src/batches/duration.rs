@@ -9,7 +9,10 @@ use super::nesting::nested;
 pub(super) const WHOLE: &str = "@duration";
 
 /// What a duration is.
-pub(super) const FORM: &str = "write numbers with the units h, m, s, ms, us or ns, as in 1h30m";
+pub(super) const FORM: &str = "write numbers with the units h, m, s, ms, us or ns, as in 1h30m, in 128 bytes at most";
+
+/// Reading one counts as one step, and so must not take much longer.
+const MAX_BYTES: usize = 128;
 
 /// The longer ones first.
 const UNITS: [&str; 6] = ["ms", "us", "ns", "h", "m", "s"];
@@ -35,6 +38,9 @@ fn same(duration: &CelDuration) -> CelDuration {
 
 /// Whether it is a zero, or nothing but numbers with units; either may have a sign.
 pub(super) fn is_whole(text: &str) -> bool {
+    if text.len() > MAX_BYTES {
+        return false;
+    }
     let mut rest = text.strip_prefix(['-', '+']).unwrap_or(text);
     if rest == "0" {
         return true;

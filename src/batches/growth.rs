@@ -55,6 +55,9 @@ const SMALL: [&str; 33] = [
 /// Those that never go through what they are given.
 const INDIFFERENT: [&str; 7] = ["_&&_", "_||_", "!_", "_?_:_", "@not_strictly_false", "type", "hasValue"];
 
+/// Those whose errors, if they have any, name types and have no values.
+const COMPARING: [&str; 7] = ["_==_", "_!=_", "_<_", "_<=_", "_>_", "_>=_", "@in"];
+
 /// How much there is of something.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 struct Amount {
@@ -168,8 +171,8 @@ pub(super) fn is_small(name: &str) -> bool {
 
 /// Reckons what `expression` takes at most for an entry, which it calls `variable`.
 pub(super) fn taken(expression: &IdedExpr, variable: &str, entry: &Json) -> Taken {
-    let mut growth =
-        Growth { variable, entry, bound: Vec::new(), sizes: HashMap::new(), held_bytes: 0, memory_bytes: 0 };
+    let (bound, sizes) = Default::default();
+    let mut growth = Growth { variable, entry, bound, sizes, held_bytes: 0, error_bytes: 0, memory_bytes: 0 };
     let (_, steps) = growth.visit(expression);
     Taken { memory_bytes: growth.memory_bytes, steps }
 }
@@ -183,6 +186,8 @@ struct Growth<'e> {
     sizes: HashMap<*const Json, Size>,
     /// Of values that were made and wait for the one that is being made: operands before it, at every level above.
     held_bytes: u64,
+    /// Of the largest error that the operand which is being visited may end in: one has copies of what did not fit.
+    error_bytes: u64,
     memory_bytes: u64,
 }
 
@@ -211,10 +216,15 @@ impl<'e> Growth<'e> {
             }
             Expr::Call(call) => self.call(call),
             Expr::List(list) => self.made_of(list.elements.iter().map(|element| vec![element])),
-            Expr::Map(map) => self.made_of(map.entries.iter().map(|entry| match &entry.expr {
-                EntryExpr::StructField(field) => vec![&field.value],
-                EntryExpr::MapEntry(entry) => vec![&entry.key, &entry.value],
-            })),
+            Expr::Map(map) => {
+                let (size, steps) = self.made_of(map.entries.iter().map(|entry| match &entry.expr {
+                    EntryExpr::StructField(field) => vec![&field.value],
+                    EntryExpr::MapEntry(entry) => vec![&entry.key, &entry.value],
+                }));
+                // What is no key, or one twice, is in the error.
+                self.error_bytes = self.error_bytes.max(size.item.memory_bytes());
+                (size, steps)
+            }
             Expr::Comprehension(each) => self.comprehension(each),
         };
         self.held_bytes = held_bytes;
@@ -228,8 +238,10 @@ impl<'e> Growth<'e> {
 
     fn call(&mut self, call: &'e CallExpr) -> (Size, u64) {
         let mut steps = 0_u64;
-        let parts = call.target.as_deref().into_iter().chain(&call.args);
-        let sizes: Vec<Size> = parts.map(|part| self.add(part, &mut steps)).collect();
+        // Arguments are evaluated first, and wait for the target. From here on that is the first.
+        let parts = call.args.iter().chain(call.target.as_deref());
+        let mut sizes: Vec<Size> = parts.map(|part| self.operand(call, part, &mut steps)).collect();
+        sizes.rotate_right(usize::from(call.target.is_some()));
         let looked_at = self.looked_at(call, &sizes);
         let (size, copied) = match call.func_name.as_str() {
             name if is_small(name) => (Size::ONE, 0),
@@ -251,8 +263,19 @@ impl<'e> Growth<'e> {
         (size, steps.saturating_add(looked_at).saturating_add(copied))
     }
 
+    /// As [`Growth::add`]. `&&` and `||` go on after an error, which waits as a value would.
+    fn operand(&mut self, call: &CallExpr, part: &'e IdedExpr, steps: &mut u64) -> Size {
+        let before = std::mem::take(&mut self.error_bytes);
+        let size = self.add(part, steps);
+        if matches!(call.func_name.as_str(), "_&&_" | "_||_") {
+            self.held_bytes = self.held_bytes.saturating_add(self.error_bytes);
+        }
+        self.error_bytes = self.error_bytes.max(before);
+        size
+    }
+
     /// The steps to look at what a function is given: it may go through all of it, if only to say that it does not fit.
-    fn looked_at(&self, call: &CallExpr, sizes: &[Size]) -> u64 {
+    fn looked_at(&mut self, call: &CallExpr, sizes: &[Size]) -> u64 {
         let name = call.func_name.as_str();
         if INDIFFERENT.contains(&name) {
             return 0;
@@ -275,6 +298,9 @@ impl<'e> Growth<'e> {
         };
         let seen = sizes.iter().enumerate().map(|(at, size)| if at == place { seen(size) } else { size.all });
         let all = seen.fold(Amount::default(), Amount::and);
+        if !COMPARING.contains(&name) {
+            self.error_bytes = self.error_bytes.max(all.memory_bytes());
+        }
         let compiling = if name == "matches" && !is_written { COMPILING } else { 0 };
         // Functions read texts by the character, and so does who looks for a key. Other operators take them by the block.
         let read = match name {

@@ -37,6 +37,9 @@ const MAX_COST: u64 = 20_000_000;
 /// Bytes of the largest value that may be made of an entry, about.
 const MAX_MEMORY_BYTES: u64 = 64 << 20;
 
+/// Bytes of an entry of which a copy for each step takes less than that.
+const SHORT_ROW_BYTES: usize = 2048;
+
 /// The one variable.
 const VARIABLE: &str = "entry";
 
@@ -239,8 +242,8 @@ impl Validator {
 
     fn check_row(&self, context: &Context<'_, '_>, row: &[u8]) -> Result<(), String> {
         let entry = json::parse(row).map_err(|error| error.to_string())?;
-        // Anything else goes through the entry once a step at most.
-        if self.measure.grows || self.measure.iterations > 0 {
+        // Anything else goes through the entry once a step at most, and keeps as many copies.
+        if self.measure.grows || self.measure.iterations > 0 || row.len() > SHORT_ROW_BYTES {
             let taken = growth::taken(self.program.expression(), VARIABLE, &entry);
             if taken.memory_bytes > MAX_MEMORY_BYTES {
                 return Err(format!("the validator would make over {} MiB of it", MAX_MEMORY_BYTES >> 20));

@@ -233,6 +233,27 @@ fn operands_that_wait_for_others_count_together() {
 }
 
 #[test]
+fn and_so_do_errors_that_wait() {
+    let entry = format!(r#"{{"l":[{}]}}"#, vec!["0"; 50_000].join(","));
+    let nested =
+        |operand: &str, levels| (0..levels).fold("true".to_owned(), |inner, _| format!("{operand} || ({inner})"));
+    assert_eq!(failing(&nested("entry - entry", 2), &[&entry]), [0_u64; 0]);
+    assert_eq!(failing(&nested("entry - entry", 20), &[&entry]), [0]);
+    assert_eq!(failing(&nested("has({entry: 1}.a)", 30), &[&entry]), [0]);
+    let chain = format!("''{} || true", ".contains([entry])".repeat(30));
+    assert_eq!(failing(&chain, &[&entry]), [0]);
+    for harmless in ["entry < entry", "entry != entry", "size(entry.l) < 0", "entry.l[0] > 0"] {
+        assert_eq!(failing(&nested(harmless, 20), &[&entry]), [0_u64; 0], "{harmless}");
+    }
+}
+
+#[test]
+fn a_duration_is_short() {
+    let entry = |seconds: usize| format!(r#"{{"s":"{}"}}"#, "1s".repeat(seconds));
+    assert_eq!(failing("duration(entry.s) > duration('0')", &[&entry(64), &entry(65)]), [1]);
+}
+
+#[test]
 fn a_member_costs_what_it_is_however_it_is_named() {
     let entry =
         format!(r#"{{"c":"x","items":[{}]}}"#, vec![r#"{"id":1,"sku":"0123456789","n":1,"m":2}"#; 4_000].join(","));
