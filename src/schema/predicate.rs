@@ -7,7 +7,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use super::binary::Encoding;
-use super::columns::{ColumnKind, Schema};
+use super::columns::{Column, ColumnKind, Schema};
 use super::filter::{Filter, FilterError};
 use super::index::{self, Member, RowIndex};
 use super::json::{Json, push_f64, push_string};
@@ -96,13 +96,19 @@ impl Predicate {
     }
 
     /// The same filter for the rows of a log from before a migration, with the schema `then`; it was compiled with `now`. A
-    /// column keeps its type, but its bytes may have been written in another way.
+    /// column keeps its type, but its bytes may have been written in another way, and its name in another case.
     #[must_use]
     pub fn for_earlier_log(&self, now: &Schema, then: &Schema) -> Predicate {
         let mut terms = self.terms.clone();
         for term in &mut terms {
             let Some(column) = term.place.map(|place| &now.columns()[place]) else { continue };
-            term.place = then.find(&column.name).filter(|_| !then.is_any_object());
+            let is_it = |before: &Column| before.name.eq_ignore_ascii_case(&column.name);
+            term.place = then.columns().iter().position(is_it).filter(|_| !then.is_any_object());
+            if let Some(place) = term.place {
+                let mut name = Vec::new();
+                push_string(&mut name, &then.columns()[place].name);
+                term.name = name.into();
+            }
             let ColumnKind::Binary { encoding, .. } = column.kind else { continue };
             match term.place.map(|place| &then.columns()[place].kind) {
                 Some(ColumnKind::Binary { encoding: before, .. }) => {

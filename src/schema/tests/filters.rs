@@ -232,6 +232,18 @@ fn refused_filters() {
 }
 
 #[test]
+fn a_column_of_an_earlier_log_is_found_whatever_the_case_of_its_name() {
+    let schema = |name: &str| {
+        let text = format!(r#"{{"properties":{{"{name}":{{"type":["string","null"]}}}}}}"#);
+        Schema::compile_text(&text, true).unwrap()
+    };
+    let (then, now) = (schema("Email"), schema("email"));
+    let matches =
+        |filter| compile(filter, Some(&now)).unwrap().for_earlier_log(&now, &then).matches(br#"{"Email":"a"}"#);
+    assert_eq!([r#"{"email":"a"}"#, r#"{"email":"b"}"#, r#"{"email":null}"#].map(matches), [true, false, false]);
+}
+
+#[test]
 fn the_echo_keeps_order_and_forms() {
     let echo = |text: &str| Filter::parse(text).unwrap().text().to_owned();
     assert_eq!(
