@@ -19,23 +19,21 @@ pub fn make_plain(uri: &mut Uri) {
     }
 }
 
-/// The plain form of a path, unless it has it.
+/// The plain form of a path, unless it has it, or has a `%` that is no escape: what follows must not become one.
 fn unescaped(path: &str) -> Option<String> {
     let mut pieces = path.split('%');
     let mut out = pieces.next()?.to_owned();
     let mut changed = false;
     for piece in pieces {
-        let byte = piece.get(..2).and_then(|digits| u8::from_str_radix(digits, 16).ok()).map(char::from);
-        match byte.filter(|char| char.is_ascii_alphanumeric() || "-._~".contains(*char)) {
-            Some(char) => {
-                out.push(char);
-                out.push_str(&piece[2..]);
-                changed = true;
-            }
-            None => {
-                out.push('%');
-                out.push_str(piece);
-            }
+        let digits = piece.get(..2).filter(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()))?;
+        let char = char::from(u8::from_str_radix(digits, 16).ok()?);
+        if char.is_ascii_alphanumeric() || "-._~".contains(char) {
+            out.push(char);
+            out.push_str(&piece[2..]);
+            changed = true;
+        } else {
+            out.push('%');
+            out.push_str(piece);
         }
     }
     changed.then_some(out)
@@ -56,7 +54,8 @@ mod tests {
             ("/%", "/%"),
             ("/%7", "/%7"),
             ("/%+7%zz", "/%+7%zz"),
-            ("/%2%373", "/%273"),
+            ("/%2%373", "/%2%373"),
+            ("/%%36%31", "/%%36%31"),
             ("*", "*"),
             ("http://x:1/%61", "http://x:1/a"),
         ] {
