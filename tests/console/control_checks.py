@@ -108,6 +108,15 @@ class Control(checks.Page):
             expect(status).to_contain_text("A name has letters")
             expect(button).to_be_disabled()
 
+    def test_columns_are_declared_in_the_order_in_which_they_were_typed(self):
+        names = ["id", "2025", "2024"]
+        with self.page() as page:
+            expect(page.locator("#control-body")).to_be_visible()
+            with page.expect_request(lambda request: request.method == "PUT") as sent:
+                self.declare(page, "years", {"properties": dict.fromkeys(names, {"type": "integer"}), "required": names})
+            self.assertEqual(list(json.loads(sent.value.post_data)["schema"]["properties"]), names)
+            expect(page.locator("#operations li", has_text="Serve years").locator(".tag")).to_have_text("done")
+
     def test_what_the_broker_refuses_is_explained(self):
         with self.page(calm=False) as page:
             expect(page.locator("#control-body")).to_be_visible()

@@ -16,7 +16,7 @@ function freshKey() {
   return [...crypto.getRandomValues(new Uint8Array(16))].map((byte) => byte.toString(16).padStart(2, "0")).join("");
 }
 
-/** One call. Resolves to {status, body}; status 0 when the broker cannot be reached. */
+/** One call, with the text of its body. Resolves to {status, body}; status 0 when the broker cannot be reached. */
 async function callControl(method, path, body, match) {
   const headers = {};
   if (method !== "GET") {
@@ -24,7 +24,7 @@ async function callControl(method, path, body, match) {
     headers["Idempotency-Key"] = freshKey();
     headers[match === null ? "If-None-Match" : "If-Match"] = match === null ? "*" : `"${match}"`;
   }
-  return session.ask(method, CONTROL + path, { headers, body: body === undefined ? undefined : JSON.stringify(body) });
+  return session.ask(method, CONTROL + path, { headers, body });
 }
 
 function refusalText({ status, body }) {
@@ -135,11 +135,11 @@ class ControlPanel {
     if (state === "retired" && !confirm(`Retire ${name}? It takes no row any more, for ever.`)) return;
     const view = this.views.get(name);
     const verb = { serving: "Serve", stopped: "Stop", retired: "Retire" }[state];
-    this.operations.follow(`${verb} ${name}`, await callControl("PUT", `/streams/${encodeURIComponent(name)}/desired`, { state }, view.revision));
+    this.operations.follow(`${verb} ${name}`, await callControl("PUT", `/streams/${encodeURIComponent(name)}/desired`, JSON.stringify({ state }), view.revision));
     this.refresh();
   }
 
-  /** Says what is wrong with the form, or which columns the stream would have; the schema if all is well. */
+  /** Says what is wrong with the form, or which columns the stream would have; true if all is well. */
   validate() {
     const [name, editor] = [byId("declare-name"), byId("declare-schema")];
     const status = byId("declare-status");
@@ -167,17 +167,17 @@ class ControlPanel {
     setText(status, text);
     status.setAttribute("data-tone", tone);
     byId("declare-button").disabled = !schema || !nameFits || lacking !== "";
-    return nameFits && !lacking ? schema : null;
+    return !byId("declare-button").disabled;
   }
 
   async declare() {
-    const schema = this.validate();
-    if (!schema) return;
+    if (!this.validate()) return;
     const name = byId("declare-name").value, path = `/streams/${encodeURIComponent(name)}`;
-    const declaration = {
-      schema, storage_profile: byId("declare-profile").value, initialization: "create_if_absent",
-      exactly_once: byId("declare-once").checked,
-    };
+    const choices = JSON.stringify({
+      storage_profile: byId("declare-profile").value, initialization: "create_if_absent", exactly_once: byId("declare-once").checked,
+    });
+    // As it was typed: an object would put names that are numbers first, and drop one that is there twice.
+    const declaration = `{"schema":${byId("declare-schema").value},${choices.slice(1)}`;
     const answer = await callControl("PUT", path, declaration, null);
     this.operations.follow(`Declare ${name}`, answer);
     if (answer.status === 202 && byId("declare-serve").checked) this.serveWhenDeclared(name, answer.body);
@@ -189,7 +189,7 @@ class ControlPanel {
       const { status, body } = await callControl("GET", `/operations/${receipt.operation_id}`);
       if (status === 200 && body.status === "failed") return;
       if (status === 200 && body.status === "succeeded") {
-        const answer = await callControl("PUT", `/streams/${encodeURIComponent(name)}/desired`, { state: "serving" }, receipt.revision);
+        const answer = await callControl("PUT", `/streams/${encodeURIComponent(name)}/desired`, JSON.stringify({ state: "serving" }), receipt.revision);
         this.operations.follow(`Serve ${name}`, answer);
         return;
       }
