@@ -188,26 +188,23 @@ impl StreamRuntime for Managed {
         // What is found below stays so until the stream is served.
         let _claim = self.streams.claim(&stream.name);
         let record = self.record(stream)?;
-        match &record {
-            None if !stream.create => {
-                return Err(RuntimeError(format!(
-                    "there is no stream {:?} to open, and its declaration does not say create_if_absent; stop the broker, \
-                     `restore` the stream or, unless it is guarded, `create` it, then ask for it to be served again",
-                    stream.name
-                )));
-            }
-            Some(record) if record.exactly_once != stream.definition.exactly_once => {
-                let (id, exactly_once) = (record.id, stream.definition.exactly_once);
-                self.streams
-                    .errand(move |office| office.choose_exactly_once(id, exactly_once))
-                    .map_err(RuntimeError::new)?
-                    .map_err(RuntimeError::new)?;
-            }
-            _ => {}
+        if record.is_none() && !stream.create {
+            return Err(RuntimeError(format!(
+                "there is no stream {:?} to open, and its declaration does not say create_if_absent; stop the broker, \
+                 `restore` the stream or, unless it is guarded, `create` it, then ask for it to be served again",
+                stream.name
+            )));
         }
         if let Some(guard) = &stream.guard {
             let record = record.as_ref().ok_or_else(|| RuntimeError("a guarded stream is never created".to_owned()))?;
             self.check_history(stream, record, guard)?;
+        }
+        let exactly_once = stream.definition.exactly_once;
+        if let Some(id) = record.filter(|record| record.exactly_once != exactly_once).map(|record| record.id) {
+            self.streams
+                .errand(move |office| office.choose_exactly_once(id, exactly_once))
+                .map_err(RuntimeError::new)?
+                .map_err(RuntimeError::new)?;
         }
         let served = self.streams.start_claimed(&declared(stream), None).map_err(RuntimeError::new)?;
         let stream_id = served.stream_id.clone().ok_or_else(|| RuntimeError("the stream has no log".to_owned()))?;

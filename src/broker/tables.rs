@@ -7,14 +7,14 @@ use streamcast_shards::cores::CorePlan;
 
 use super::declared::{Migrations, admit_all};
 use super::error::BrokerError;
-use super::{build, remains};
+use super::{build, managed, remains};
 use crate::config::{self, Config, Refusal, Setting, StreamConfig};
 use crate::journal::{JOURNAL_FILE, StreamRecord};
 use crate::lake::documents::{self, Declared, Documents, Objects};
 use crate::lake::life::{Chosen, GivenUp, LifeError, Outstanding, Root};
 use crate::lake::mover::{Lake, LakeSettings, LakeStream, MoverSettings};
 use crate::lake::store::{S3Config, StoreConfig};
-use crate::registry::{self, Record};
+use crate::registry::{self, REGISTRY_FILE, Record};
 use crate::schema::Schema;
 use crate::telemetry::StreamCounters;
 
@@ -103,6 +103,10 @@ pub(super) fn migrate_declared(config: &Config) -> Result<(), BrokerError> {
     }
     if begins_log {
         let (journal, lake) = (root.journal(), root.lake());
+        if config.registry.is_some() && journal.root().join(REGISTRY_FILE).exists() {
+            // It may refuse the start as well.
+            managed::open(config, journal.root())?;
+        }
         remains::clear_all_ways(config, lake, journal, &journal.recorded()?.deleted)?;
         admit_all(config, journal, lake.store(), Migrations::Due)?;
     }

@@ -7,7 +7,7 @@ import sqlite3
 import unittest
 from contextlib import closing
 
-from broker import A, Broker, http, row, stream
+from broker import A, Broker, StartFailed, http, row, stream
 from test_commands import Commands, lines
 from test_places import WIDER, ids, publishing, schema_file
 
@@ -19,14 +19,36 @@ class Declared(Commands):
     def remote(self, broker: Broker, *words, **how):
         return self.command("remote", "--broker", f"http://127.0.0.1:{broker.port}", *words, **how)
 
-    async def test_looking_at_a_new_stream_does_not_settle_where_its_table_is(self):
+    async def test_looking_at_a_new_stream_or_being_refused_does_not_settle_where_its_table_is(self):
         broker = publishing()
         self.addAsyncCleanup(broker.__aexit__)
         await self.command("create", "r", "--schema", schema_file(broker, A), "--root", broker.root)
         for words in ("show", "r"), ("maintain", "--dry-run"), ("retain", "r", "--dry-run", "--max-age", "1d"):
             await self.command(*words, "--root", broker.root)
+        retyped = {**A, "properties": A["properties"] | {"id": {"type": "string"}}}
+        for words, code in (("revive",), 2), (("migrate", "--schema", schema_file(broker, retyped)), 2), (("ingest", "no.csv"), 4):
+            await self.command(words[0], "r", *words[1:], "--root", broker.root, code=code)
         await broker.start()
         self.assertEqual(await broker.publish("r", row(0)), [{"ok": [1]}])
+
+    async def test_a_start_that_the_registry_refuses_migrates_nothing(self):
+        async with Broker(registry={}) as broker:
+            await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
+            await broker.stop()
+            broker.config["streams"] = [stream("r", WIDER, migrate=True)]
+            with self.assertRaisesRegex(StartFailed, "in the registry"):
+                await broker.start()
+            broker.config["streams"] = []
+            await broker.start()
+            self.assertEqual(await broker.publish("r", row(0)), [{"ok": [1]}])
+
+    async def test_nothing_is_restored_into_a_data_root_that_could_not_start(self):
+        async with publishing() as old:
+            await old.publish("r", row(0))
+            await old.stop()
+            told = await self.command("restore", "r", "--published", f"file://{old.home}/tables", "--root", old.home / "a%20b", code=4)
+            self.assertIn("percent sign", told)
+            await self.offline(old, "flush", "r")
 
     async def test_a_declaration_that_cannot_be_read_is_not_taken_for_none(self):
         async with Broker(registry={}) as broker:

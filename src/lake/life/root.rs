@@ -18,8 +18,9 @@ use super::retire::{retire, revive};
 use super::{finish, plan, reconcile};
 use crate::journal::{self, JOURNAL_FILE, Journal, JournalError, JournalSettings, LOCK_FILE};
 use crate::lake::catalog::CATALOG_FILE;
+use crate::lake::columns::Layout;
 use crate::lake::documents::{
-    Current, Declared, Document, Documents, LiveLog, Retirement, check_same, ensure, first_document,
+    Current, Declared, Document, Documents, LiveLog, Retirement, check_same, default_prefix, ensure, first_document,
 };
 use crate::lake::mover::{Lake, LakeSettings, MoverSettings};
 use crate::schema::Schema;
@@ -157,6 +158,7 @@ impl Root {
         schema: &Schema,
         sort_by: Option<&[String]>,
     ) -> Result<Migrated, LifeError> {
+        self.outstanding(stream, schema, sort_by)?;
         self.add_to_change(stream)?;
         self.with(async |estate| migrate(estate, stream, schema, sort_by).await)
     }
@@ -171,11 +173,13 @@ impl Root {
         schema: &Schema,
         sort_by: Option<&[String]>,
     ) -> Result<Outstanding, LifeError> {
-        let (record, current) = self.find(stream)?;
-        if plan::migration(&current.document, schema, sort_by, record.end_offset)?.is_some() {
+        let (record, document) = self.look(stream)?;
+        if plan::migration(&document, schema, sort_by, record.end_offset)?.is_some() {
+            Layout::of_new_log(schema)?;
             return Ok(Outstanding::NewLog);
         }
-        Ok(if current.document.has_copy(&self.root) { Outstanding::Nothing } else { Outstanding::Completion })
+        let is_complete = document.has_copy(&self.root) || self.document(stream)?.is_none();
+        Ok(if is_complete { Outstanding::Nothing } else { Outstanding::Completion })
     }
 
     /// As [`retire`].
@@ -195,6 +199,9 @@ impl Root {
     /// # Errors
     /// As there.
     pub fn revive(&mut self, stream: &str) -> Result<LiveLog, LifeError> {
+        if self.untouched(stream)?.is_some() {
+            return Err(LifeError::NotRetired { stream: stream.to_owned() });
+        }
         self.add_to_change(stream)?;
         self.with(async |estate| revive(estate, stream).await)
     }
@@ -202,10 +209,11 @@ impl Root {
     /// As [`restore`].
     ///
     /// # Errors
-    /// As there, for a name that no durable stream may have, and while a stream of that name is being deleted.
+    /// As there, for a name or a data root that no durable stream may have, and while a stream of that name is being deleted.
     pub fn restore(&mut self, wanted: &Wanted<'_>) -> Result<Restored, LifeError> {
-        // The journal would tell last, when the tables have been taken from their owner.
+        // The journal and the next start would tell, when the tables have been taken from their owner.
         check_durable_name(wanted.stream).map_err(JournalError::from)?;
+        default_prefix(&self.root, wanted.stream, wanted.stream)?;
         let deleted = self.journal.recorded()?.deleted;
         if deleted.iter().any(|deleted| deleted.name == wanted.stream && deleted.purged_us.is_none()) {
             return Err(LifeError::Deleting { stream: wanted.stream.to_owned() });
@@ -292,14 +300,14 @@ impl Root {
     /// When the stream is not there or retired, a source does not fit, or something cannot be read or written; the
     /// error says what is loaded nevertheless.
     pub fn ingest(&mut self, load: &Load<'_>, progress: &mut dyn FnMut(Loading)) -> Result<Loaded, LoadError> {
-        let (record, current) = self.find(load.stream)?;
-        if current.document.retirement.is_some() {
+        let (_, document) = self.look(load.stream)?;
+        if document.retirement.is_some() {
             return Err(LifeError::Retired { stream: load.stream.to_owned() }.into());
         }
-        let live = &current.document.live_log;
-        let layout = finish::layout(load.stream, live)?;
+        let layout = finish::layout(load.stream, &document.live_log)?;
         let bytes_total = ingest::check(load, &layout)?;
-        self.add(load.stream)?;
+        let (record, current) = self.add(load.stream)?;
+        let live = &current.document.live_log;
         // Files follow each other in offsets, so what is in the journal goes first.
         self.empty_journal(&record)?;
         let log = self.lake.view(load.stream)?;
@@ -345,6 +353,12 @@ impl Root {
             }
             _ => Ok(None),
         }
+    }
+
+    /// One or the other, for what may still be refused.
+    fn look(&self, stream: &str) -> Result<(StreamRecord, Document), LifeError> {
+        self.untouched(stream)?
+            .map_or_else(|| self.find(stream).map(|(record, current)| (record, current.document)), Ok)
     }
 
     fn declared(&self, record: &StreamRecord) -> Declared<'_> {
