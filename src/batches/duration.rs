@@ -11,8 +11,8 @@ pub(super) const WHOLE: &str = "@duration";
 /// What a duration is.
 pub(super) const FORM: &str = "write numbers with the units h, m, s, ms, us or ns, as in 1h30m, in 128 bytes at most";
 
-/// Reading one counts as one step, and so must not take much longer.
-const MAX_BYTES: usize = 128;
+/// Bytes of the text of one. Of a longer one nothing is read.
+pub(super) const MAX_BYTES: usize = 128;
 
 /// The longer ones first.
 const UNITS: [&str; 6] = ["ms", "us", "ns", "h", "m", "s"];

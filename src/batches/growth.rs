@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use cel::IdedExpr;
 use cel::common::ast::{CallExpr, ComprehensionExpr, EntryExpr, Expr, LiteralValue};
 
+use super::duration;
 use crate::schema::json::Json;
 
 /// Bytes that a value takes besides those of its text, about.
@@ -14,6 +15,12 @@ const VALUE_BYTES: u64 = 48;
 
 /// Steps to compile a regular expression that an entry brings along, at most.
 const COMPILING: u64 = 5_000;
+
+/// Names that are looked for in a scope in the time of a step.
+const LOOKUPS_IN_A_STEP: usize = 8;
+
+/// The longest text of a number: doubles are written without an exponent.
+const NUMBER_BYTES: usize = 327;
 
 /// Operators and functions whose result is one small value whatever they are given.
 const SMALL: [&str; 33] = [
@@ -128,9 +135,9 @@ impl Size {
         }
     }
 
-    /// A list or map of these.
+    /// A list or map of these. What is taken out of nothing is a value too: an optional that has none.
     fn list(items: impl Iterator<Item = Amount>) -> Self {
-        items.fold(Self::ONE, |list, item| Self {
+        items.map(|item| item.or(Amount::ONE)).fold(Self::ONE, |list, item| Self {
             all: list.all.and(item),
             items: list.items + 1,
             item: list.item.or(item),
@@ -175,6 +182,11 @@ pub(super) fn taken(expression: &IdedExpr, variable: &str, entry: &Json) -> Take
     let mut growth = Growth { variable, entry, bound, sizes, held_bytes: 0, error_bytes: 0, memory_bytes: 0 };
     let (_, steps) = growth.visit(expression);
     Taken { memory_bytes: growth.memory_bytes, steps }
+}
+
+/// The members that an expression ends with: two in `a.b.c`.
+fn dots(expression: &IdedExpr) -> usize {
+    if let Expr::Select(select) = &expression.expr { 1 + dots(&select.operand) } else { 0 }
 }
 
 struct Growth<'e> {
@@ -229,7 +241,9 @@ impl<'e> Growth<'e> {
         };
         self.held_bytes = held_bytes;
         self.memory_bytes = self.memory_bytes.max(held_bytes.saturating_add(size.all.memory_bytes()));
-        (size, steps.saturating_add(1))
+        // Every beginning of a dotted name is looked for in every scope.
+        let lookups = (dots(expression) * self.bound.len() / LOOKUPS_IN_A_STEP) as u64;
+        (size, steps.saturating_add(1 + lookups))
     }
 
     fn size_of(&mut self, part: &Json) -> Size {
@@ -255,8 +269,10 @@ impl<'e> Growth<'e> {
                 let item = sizes.first().map_or(Amount::ONE, |size| size.item);
                 (Size::inside(item), item.steps())
             }
-            _ => {
+            name => {
+                let least = if name == "string" { Amount::text(NUMBER_BYTES) } else { Amount::default() };
                 let size = sizes.iter().copied().fold(Size::default(), Size::and);
+                let size = Size { all: size.all.or(least), ..size };
                 (size, size.all.steps())
             }
         };
@@ -305,6 +321,9 @@ impl<'e> Growth<'e> {
         // Functions read texts by the character, and so does who looks for a key. Other operators take them by the block.
         let read = match name {
             "@in" | "_[_]" | "_[?_]" => sizes.get(1 - place).map_or(0, |key| key.all.bytes),
+            // It may have a number for every two bytes, and is read twice. Rounds are summed up as if no cost had a ceiling.
+            "@duration" if is_written => all.bytes * 8,
+            "@duration" => duration::MAX_BYTES as u64 * 8,
             _ if name.starts_with(|first: char| first.is_ascii_alphabetic()) => all.bytes,
             _ => 0,
         };

@@ -5,6 +5,8 @@
 //! evaluated, and an entry that would cost too much fails. A deadline bounds all entries of a batch together.
 
 use std::collections::HashMap;
+use std::fmt::Display;
+use std::io::{Cursor, Write as _};
 use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 
@@ -146,7 +148,7 @@ impl Validator {
         }
         let program = STANDARD
             .compile(source)
-            .map_err(|error| refuse(format!("the validator does not compile: {}", shortened(error.to_string()))))?;
+            .map_err(|error| refuse(format!("the validator does not compile: {}", beginning(&error))))?;
         let mut measuring = Measuring { bound: vec![VARIABLE.to_owned()], ..Measuring::default() };
         measuring.visit(program.expression(), 0);
         if let Some(wrong) = measuring.wrong {
@@ -259,19 +261,19 @@ impl Validator {
             Ok(Value::Bool(true)) => Ok(()),
             Ok(Value::Bool(false)) => Err("the validator is false".to_owned()),
             Ok(_) => Err("the validator gives no boolean".to_owned()),
-            Err(error) => Err(format!("the validator fails: {}", shortened(error.to_string()))),
+            Err(error) => Err(format!("the validator fails: {}", beginning(&error))),
         }
     }
 }
 
-/// Errors of the interpreter may quote whole entries.
-fn shortened(mut text: String) -> String {
-    const MAX_CHARS: usize = 200;
-    if let Some((end, _)) = text.char_indices().nth(MAX_CHARS) {
-        text.truncate(end);
-        text.push('…');
-    }
-    text
+/// Errors of the interpreter may quote whole entries, and at many times their size: no more is written than is told.
+fn beginning(error: &impl Display) -> String {
+    let mut room = [0; 200];
+    let mut text = Cursor::new(&mut room[..]);
+    let is_cut = write!(text, "{error}").is_err();
+    let written = text.position() as usize;
+    let whole = room[..written].utf8_chunks().next().map_or("", |chunk| chunk.valid());
+    format!("{whole}{}", if is_cut { "…" } else { "" })
 }
 
 /// An entry as the interpreter knows values. Integers that fit no 64 bits become doubles.

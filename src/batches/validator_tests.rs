@@ -248,6 +248,27 @@ fn and_so_do_errors_that_wait() {
 }
 
 #[test]
+fn what_looks_small_is_counted() {
+    let list = |item: &str, items| format!("[{}]", vec![item; items].join(","));
+    let doubled = |list: &str, times| format!("size({list}{}) > 0", ".map(a,a+a)".repeat(times));
+    let twice = |step: String| format!("entry.l.all(x, entry.l.all(y, {step} != 0))");
+    let nothings = format!("[{{}}.?a].map(z,{})", list("z", 300));
+    let deep = format!("{}0{}", r#"{"a":"#.repeat(30), "}".repeat(30));
+    for (validator, items) in [
+        (doubled(&nothings, 13), 0),
+        (doubled("[string(5e-324)]", 18), 0),
+        (twice(list(&format!("entry.deep{}", ".a".repeat(30)), 8)), 950),
+        (twice(list("duration(entry.d)", 100)), 230),
+        (twice(list("duration(y)", 100)), 200),
+    ] {
+        let long = format!("{:?}", "1s".repeat(64));
+        let item = if validator.contains("(y)") { &long } else { "0" };
+        let entry = format!(r#"{{"l":{},"deep":{deep},"d":{long}}}"#, list(item, items));
+        assert_eq!(failing(&validator, &[&entry]), [0], "{validator}");
+    }
+}
+
+#[test]
 fn a_duration_is_short() {
     let entry = |seconds: usize| format!(r#"{{"s":"{}"}}"#, "1s".repeat(seconds));
     assert_eq!(failing("duration(entry.s) > duration('0')", &[&entry(64), &entry(65)]), [1]);
