@@ -7,6 +7,7 @@ mod access;
 mod activity;
 mod audit;
 mod batches;
+mod body;
 mod caller;
 mod coding;
 mod connection;

@@ -22,6 +22,7 @@ use crate::batches::pieces::{InsertedEntries, Lines, RecordBatches};
 use crate::batches::read::Wanted;
 use crate::batches::shared::Shared;
 use crate::batches::{ApiError, Stream, render};
+use crate::http::body::read_all;
 use crate::http::coding;
 use crate::http::errors::{json, typed};
 use crate::http::lookout::Lookout;
@@ -100,19 +101,12 @@ async fn read_with_room(
 /// The whole body of a call that needs no room of its own.
 pub async fn collect(call: &Call, body: Body, max_bytes: usize) -> Result<Bytes, ApiError> {
     refuse_coded(call)?;
-    read_all(body, max_bytes).await
+    read_all(body, max_bytes).await.map_err(|error| unread(&*error, max_bytes))
 }
 
 /// Refuses a body that is compressed or otherwise coded, before any of it is read.
 fn refuse_coded(call: &Call) -> Result<(), ApiError> {
     coding::of_body(&call.headers).map_or(Ok(()), |codings| Err(ApiError::coded(&codings)))
-}
-
-async fn read_all(body: Body, max_bytes: usize) -> Result<Bytes, ApiError> {
-    match Limited::new(body, max_bytes).collect().await {
-        Ok(collected) => Ok(collected.to_bytes()),
-        Err(error) => Err(unread(&*error, max_bytes)),
-    }
 }
 
 /// Why a body could not be read.

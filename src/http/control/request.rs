@@ -5,8 +5,9 @@ use std::borrow::Cow;
 use axum::body::Body;
 use axum::http::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderName};
 use axum::http::{HeaderMap, Request};
-use http_body_util::{BodyExt as _, LengthLimitError, Limited};
+use http_body_util::LengthLimitError;
 
+use crate::http::body::read_all;
 use crate::http::coding;
 use crate::registry::{Cursor, Fault};
 use crate::schema::json::{self, Json};
@@ -95,8 +96,8 @@ pub(super) async fn json_body(request: Request<Body>, max_bytes: usize) -> Resul
     if announced.is_some_and(|length| length > max_bytes as u64) {
         return Err(Fault::BodyTooLarge);
     }
-    match Limited::new(request.into_body(), max_bytes).collect().await {
-        Ok(body) => json::parse_unique(&body.to_bytes()).map_err(|_| Fault::InvalidJson),
+    match read_all(request.into_body(), max_bytes).await {
+        Ok(body) => json::parse_unique(&body).map_err(|_| Fault::InvalidJson),
         Err(error) if error.downcast_ref::<LengthLimitError>().is_some() => Err(Fault::BodyTooLarge),
         // The peer broke off in the middle, or its chunks are none.
         Err(_) => Err(Fault::InvalidJson),
