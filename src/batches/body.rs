@@ -12,6 +12,7 @@ use super::limits::{MAX_ENTRIES, MAX_ENTRY_BYTES, MAX_ENTRY_LEVELS, MAX_FAILURES
 use super::scan::{Broken, Scanner, Span};
 use crate::schema::Schema;
 use crate::schema::json::{self, Json};
+use crate::wire::reply::shortened;
 use crate::wire::{FrameParser, Numbering, Refusal, RowBatch};
 
 /// Bytes of entries that are read at once.
@@ -232,7 +233,7 @@ impl<'a> Pieces<'a> {
                             append(&mut self.rows, &frame.rows);
                             continue;
                         }
-                        Err(Refusal::BadFrame(why) | Refusal::Rejected(why)) => why,
+                        Err(Refusal::BadFrame(why) | Refusal::Rejected(why)) => shortened(&why).into_owned(),
                     },
                     other => format!("is {} and no object", other.kind()),
                 }

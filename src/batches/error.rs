@@ -2,6 +2,8 @@
 
 use serde_json::{Value, json};
 
+use crate::wire::reply::shortened;
+
 /// A refusal with its status.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 #[error("{code}: {message}")]
@@ -17,9 +19,9 @@ pub struct ApiError {
 }
 
 impl ApiError {
-    /// A refusal without details.
+    /// A refusal without details. The message may quote what was sent, and is cut to size.
     pub fn new(status: u16, code: &'static str, message: impl Into<String>) -> Self {
-        Self { status, code, message: message.into(), details: None }
+        Self { status, code, message: shortened(&message.into()).into_owned(), details: None }
     }
 
     /// The same with details.

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::atomic::AtomicI64;
 use std::sync::atomic::Ordering::{Acquire, Release};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 
 use bytes::Bytes;
 use serde_json::json;
@@ -24,6 +24,7 @@ use super::token::Tokens;
 use super::validator::Validator;
 use crate::journal::reader::ReaderHandle;
 use crate::journal::{Errand, Job, JobSender, JournalError, Office, Operation, Recorded};
+use crate::lake::columns::{ColumnsError, Layout};
 use crate::schema::json;
 use crate::session::ServedStream;
 use crate::telemetry::Telemetry;
@@ -40,6 +41,8 @@ pub struct Stream {
     pub tokens: Tokens,
     kept: Arc<Kept>,
     pub(super) pulse: Pulse,
+    /// Its columns as Arrow has them, once somebody has asked: of many nested ones that takes long.
+    pub(super) layout: OnceLock<Result<Layout, ColumnsError>>,
     /// Places for inserts that wait for its published table.
     pub(super) waiting_inserts: Arc<Semaphore>,
     /// Its share of the threads that check entries.
@@ -298,6 +301,7 @@ impl Service {
             tokens: Tokens::new(stream_id),
             kept,
             pulse: Pulse::default(),
+            layout: OnceLock::new(),
             validating: Arc::new(Semaphore::new(MAX_VALIDATING)),
             searching: Arc::default(),
             waiting_inserts: Arc::new(Semaphore::new(MAX_WAITING_INSERTS)),

@@ -21,9 +21,8 @@ impl Table {
     /// # Errors
     /// 503 if its columns have no form as a table; a stream with a log is not served then.
     pub fn new(stream: &Stream) -> Result<Self, ApiError> {
-        let any = Schema::any_object();
-        let layout = Layout::new(stream.served.schema.as_ref().unwrap_or(&any));
-        let lines = layout.and_then(|layout| IpcLines::new(&layout));
+        let layout = || Layout::new(stream.served.schema.as_ref().unwrap_or(&Schema::any_object()));
+        let lines = IpcLines::new(stream.layout.get_or_init(layout).as_ref().map_err(damaged)?);
         lines.map(|lines| Self { lines, next: i64::MIN }).map_err(|error| damaged(&error))
     }
 

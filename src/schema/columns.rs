@@ -1,6 +1,6 @@
 //! A compiled schema: the columns of a stream (wire.md section 12.2).
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use super::binary::Encoding;
@@ -189,10 +189,11 @@ impl Schema {
     /// The first of `sort_by` that files cannot be sorted by, and why.
     #[must_use]
     pub fn sort_problem<'a>(&self, sort_by: &'a [String]) -> Option<(&'a str, &'static str)> {
-        sort_by.iter().enumerate().find_map(|(index, name)| {
+        let mut places = HashSet::new();
+        sort_by.iter().find_map(|name| {
             let why = match self.find(name) {
                 None => "is no column of the schema",
-                Some(_) if sort_by[..index].contains(name) => "is there twice",
+                Some(place) if !places.insert(place) => "is there twice",
                 Some(place) if self.columns()[place].kind.is_nested() => "is an array or an object",
                 Some(_) => return None,
             };

@@ -1,5 +1,7 @@
 //! Replies to publish frames (wire.md section 4.3): payloads of text frames, exactly one per publish frame.
 
+use std::borrow::Cow;
+
 use super::publish::Seq;
 use crate::schema::json::{push_i64, push_string};
 
@@ -72,14 +74,19 @@ fn push_error(out: &mut Vec<u8>, error: &str, detail: &str) {
     out.extend_from_slice(b"{\"error\":\"");
     out.extend_from_slice(error.as_bytes());
     out.extend_from_slice(b"\",\"detail\":");
-    if detail.len() > 2 * DETAIL_END_BYTES {
-        let begin = &detail[..detail.floor_char_boundary(DETAIL_END_BYTES)];
-        let end = &detail[detail.ceil_char_boundary(detail.len() - DETAIL_END_BYTES)..];
-        push_string(out, &format!("{begin}…{end}"));
-    } else {
-        push_string(out, detail);
-    }
+    push_string(out, &shortened(detail));
     out.push(b'}');
+}
+
+/// What is told of the words of a refusal: 2 KiB, from both ends.
+#[must_use]
+pub fn shortened(detail: &str) -> Cow<'_, str> {
+    if detail.len() <= 2 * DETAIL_END_BYTES {
+        return detail.into();
+    }
+    let begin = &detail[..detail.floor_char_boundary(DETAIL_END_BYTES)];
+    let end = &detail[detail.ceil_char_boundary(detail.len() - DETAIL_END_BYTES)..];
+    format!("{begin}…{end}").into()
 }
 
 #[cfg(test)]

@@ -99,6 +99,18 @@ class Bounds(ApiCase):
         self.assertEqual(self.api.insert("s", [row]).status, 200)
         self.assertIn(json.dumps(row, separators=(",", ":")).encode(), self.api.read("s").body)
 
+    async def test_no_refusal_and_no_list_is_as_long_as_all_that_it_could_name(self):
+        columns = {f"{number:03}" + "x" * 997: {"type": "string"} for number in range(200)}
+        for name in "abcd":
+            self.assertEqual(self.api.create(name, schema={"properties": columns, "required": list(columns)}).status, 201)
+        for body, status, most in ({"entries": [{}] * 100}, 422, 250_000), ({"x" * 100_000: 1}, 400, 2_500):
+            answer = self.api.call("POST", ENTRIES.format("a"), body)
+            self.assertEqual(answer.status, status)
+            self.assertLess(len(answer.body), most)
+        first = self.api.get("/v1/streams").json
+        pages = first, self.api.get("/v1/streams", after=first["next"]).json
+        self.assertEqual([[stream["name"] for stream in page["streams"]] for page in pages], [["a", "b", "c"], ["d", "s"]])
+
     async def test_nothing_is_called_purged_while_another_process_reads_the_journal(self):
         self.api.insert("s", [{"a": 1, "text": "SECRET"}, {"a": 2}])
         with closing(sqlite3.connect(self.journal, isolation_level=None)) as reader:

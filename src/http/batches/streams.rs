@@ -28,6 +28,9 @@ const MAX_SMALL_BYTES: usize = 1 << 20;
 /// Streams on a page of the list that does not say how many.
 const DEFAULT_LISTED: usize = 100;
 
+/// A page of the list ends with the stream that brings its schemas to so many bytes: everybody waits while it is written.
+const MAX_LISTED_SCHEMA_BYTES: usize = 1 << 20;
+
 /// A page of the list of streams, by name.
 pub fn list(call: Call) -> Answer {
     let query = Query::read(call.query.as_deref(), &["limit", "after"])?;
@@ -38,7 +41,14 @@ pub fn list(call: Call) -> Answer {
         let name = stream.served.name.as_str();
         name > after && call.caller.allows(Action::DataRead, Resource::Stream(name))
     });
-    let page: Vec<Value> = visible.by_ref().take(limit).map(|stream| view(stream)).collect();
+    let (mut page, mut schema_bytes) = (Vec::new(), 0);
+    while page.len() < limit
+        && schema_bytes < MAX_LISTED_SCHEMA_BYTES
+        && let Some(stream) = visible.next()
+    {
+        schema_bytes += stream.served.schema.as_ref().map_or(0, |schema| schema.canonical().len());
+        page.push(view(stream));
+    }
     // The name to go on after, if there is more.
     let next = visible.next().and_then(|_| page.last()).map_or(Value::Null, |last| last["name"].clone());
     Ok(errors::json(StatusCode::OK, json!({"streams": page, "next": next}).to_string()))

@@ -191,10 +191,17 @@ const samples = {
 /** The streams by name alone, for those who may not see figures. */
 async function listByName() {
   if (session.may("data.read", SAMPLES)) return;
-  const { status, body } = await session.ask("GET", `${BATCHES}?limit=1000`);
-  if (status === 200) {
-    state.named = body.streams.map((stream) => ({ name: stream.name, durable: true, end_offset: stream.entryCount + 1 }));
-    showOptions({ streams: state.named });
+  const named = [];
+  for (let after = ""; ; ) {
+    const { status, body } = await session.ask("GET", `${BATCHES}?limit=1000${after}`);
+    if (status !== 200) break;
+    named.push(...body.streams.map((stream) => ({ name: stream.name, durable: true, end_offset: stream.entryCount + 1 })));
+    if (body.next === null || named.length >= 1000) {
+      state.named = named;
+      showOptions({ streams: named });
+      break;
+    }
+    after = `&after=${encodeURIComponent(body.next)}`;
   }
   clearTimeout(state.listing);
   state.listing = setTimeout(listByName, NAMES_POLL_MS);
