@@ -1,6 +1,7 @@
 """Finished logs: retention inside of one, erasures after a restore, and what readers leave out by statistics and bounds."""
 
 import json
+import shutil
 import sqlite3
 import unittest
 
@@ -69,6 +70,28 @@ class Finished(Case):
             broker.tool("maintain", "r")
             self.assertEqual(table(broker.home / "tables/r/r").scan().to_arrow()["id"].to_pylist(), [1, 3])
             self.assertEqual(await snapshot(broker), [1, 3])
+
+    async def test_and_after_one_from_a_backup_that_does_not_know_of_a_purge(self):
+        async def erase(number: int) -> None:
+            await broker.start()
+            answer = await http(broker.port, "POST", "/v1/streams/r/erasures", body=b'{"where":{"id":%d}}' % number)
+            self.assertIn('"erased":1', answer.text)
+            await broker.stop()
+            broker.tool("maintain", "r")
+
+        async with Broker(stream("r", A)) as broker:
+            await in_files(broker, rows(1, 5))
+            broker.tool("migrate", "r", "--schema", schema_file(broker, WIDER))
+            broker.config["streams"] = []
+            await broker.start()
+            await in_files(broker, rows(6, 1))
+            shutil.copytree(broker.root, broker.home / "backup")
+            await erase(2)
+            old, broker.root = broker.root, broker.home / "new"
+            broker.tool("restore", "r", "--published", f"file://{broker.home}/backup")
+            self.assertEqual(await snapshot(broker), [1, 3, 4, 5, 6])
+            await erase(4)
+            self.assertEqual(table(old / "r/r/published/r").scan().to_arrow()["id"].to_pylist(), [1, 3, 5])
 
     async def test_a_snapshot_as_of_a_time_inside_of_it_has_the_rows_until_then(self):
         async with Broker(stream("r", A)) as broker:

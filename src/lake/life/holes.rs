@@ -36,6 +36,19 @@ pub(super) async fn holes(
     Ok(complete(known, &rows, from, until))
 }
 
+/// Those of [`holes`] that are not `known`.
+pub(super) async fn unknown_holes(
+    store: &Store,
+    layout: &Layout,
+    known: &[Hole],
+    files: &[DataFile],
+    range: (i64, i64),
+) -> Result<Vec<Hole>, LifeError> {
+    let mut found = holes(store, layout, known.to_vec(), files, range).await?;
+    found.retain(|hole| known.binary_search_by_key(&hole.first, |known| known.first).is_err());
+    Ok(found)
+}
+
 async fn runs_of(
     store: &Store,
     layout: &Layout,

@@ -15,12 +15,14 @@ use super::holes::holes;
 use super::origin::{Origin, check_place, find, places};
 use super::retire::revived;
 use super::returned::returned;
-use super::successors::follow_tables;
+use super::successors::{follow_purges, follow_tables};
 use super::time;
 use crate::journal::{Adopted, RootLock};
 use crate::lake::catalog::NewLog;
-use crate::lake::columns::Layout;
-use crate::lake::documents::{Change, Current, Document, LiveLog, below, has_stream, in_the_way, lies_in, local_path};
+use crate::lake::columns::{Layout, LogStatistics};
+use crate::lake::documents::{
+    Change, Current, Document, Documents, LiveLog, below, has_stream, in_the_way, lies_in, local_path,
+};
 use crate::lake::steps::step;
 use crate::lake::store::{Store, is_same};
 use crate::lake::table::{Commit, Table};
@@ -170,6 +172,7 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     // With the table alone the stream goes on under another UUID.
     document.take_directory(estate.grounds.root)?;
     // Only now: the other server may have published until this moment.
+    let counted = follow_purges(estate.grounds.store, &document, &mut recorded.holes).await;
     let mut files = table.files().await?;
     let published_end = files.last().map_or(live.start_offset, |file| file.end);
     let last_ts_us = last_stamp(&document, &files, &recorded.erasures);
@@ -197,11 +200,7 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     step("files copied back");
     estate.grounds.catalog.append(log.id, &new)?;
     step("files in the catalog");
-    let manifest = if finished.is_empty() {
-        documents.manifest(&found).await?.map_or(Change::Clear, Change::Replace)
-    } else {
-        finish::written(&document, [finish::manifest_rows(&documents, &found).await?, finished].concat())?
-    };
+    let manifest = manifest(&documents, (&found, &document), &counted, finished).await?;
     let written = documents.commit_at_home(document.clone(), manifest).await?;
     step("document written");
     documents.take_over(&written).await?;
@@ -234,6 +233,29 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     let needs_former =
         former.as_ref().is_some_and(|root| document.tables().any(|(prefix, _)| lies_in(prefix, root, "")));
     Ok(Restored { log: live.name.clone(), rows, published_end, next_offset, former, needs_former, is_of_table_alone })
+}
+
+/// The manifest that was `found`, with the logs that were `finished` since, and with those as they were `counted` that have lost rows.
+async fn manifest(
+    documents: &Documents,
+    (found, document): (&Current, &Document),
+    counted: &[LogStatistics],
+    finished: Vec<LogStatistics>,
+) -> Result<Change, LifeError> {
+    let before = match finish::manifest_rows(documents, found).await {
+        // A damaged one holds up no restore that has nothing to add to it.
+        Err(_) if finished.is_empty() => Vec::new(),
+        before => before?,
+    };
+    let now = |row: &LogStatistics| {
+        let has_fewer = |now: &&LogStatistics| now.log == row.log && now.record_count < row.record_count;
+        counted.iter().find(has_fewer).unwrap_or(row).clone()
+    };
+    let rows: Vec<_> = before.iter().map(now).chain(finished).collect();
+    if rows != before {
+        return finish::written(document, rows);
+    }
+    Ok(documents.manifest(found).await?.map_or(Change::Clear, Change::Replace))
 }
 
 /// Makes sure that what the data root has under the stream's name, the document that is `there` included, is of the `found` stream or

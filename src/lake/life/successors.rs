@@ -1,13 +1,13 @@
-//! Logs that a document does not know of. Tables in a data root have no copy of the documents beside them,
+//! Logs and purges that a document does not know of. Tables in a data root have no copy of the documents beside them,
 //! and those of a backup may be from before a migration: the tables tell the rest.
 
 use std::path::PathBuf;
 
 use super::error::LifeError;
 use super::finish::{layout, stamps};
-use super::holes::holes;
+use super::holes::{holes, unknown_holes};
 use crate::lake::columns::{Layout, LogStatistics, log_statistics};
-use crate::lake::documents::{Document, LiveLog, local_path, system_schema};
+use crate::lake::documents::{Document, LiveLog, SealedLog, local_path, system_schema};
 use crate::lake::store::Store;
 use crate::lake::table::Table;
 use crate::schema::json;
@@ -51,6 +51,37 @@ pub(super) async fn follow_tables(
         document.sealed_logs.push(old.seal(end, ts_us.map(|ts| ts.0), ts_us.map(|ts| ts.1)));
     }
     Ok(finished)
+}
+
+/// Adds to `known` the holes in the finished logs of `document`, such as were purged since it was written: a purge finds the files that it has to
+/// write anew by counting rows and holes. Returns what the manifest has to say of these logs. One with a damaged file is passed over.
+pub(super) async fn follow_purges(store: &Store, document: &Document, known: &mut Vec<Hole>) -> Vec<LogStatistics> {
+    let mut counted = Vec::new();
+    for log in &document.sealed_logs {
+        match follow_purge(store, log, known).await {
+            Ok(statistics) => counted.extend(statistics),
+            Err(error) => tracing::warn!(log = log.name, %error, "the holes of a finished log are not known"),
+        }
+    }
+    counted
+}
+
+async fn follow_purge(
+    store: &Store,
+    log: &SealedLog,
+    known: &mut Vec<Hole>,
+) -> Result<Option<LogStatistics>, LifeError> {
+    let Some(mut table) = Table::look(store, &log.table()).await? else { return Ok(None) };
+    let (layout, files) = (Layout::from_document(&log.schema, &log.system_schema)?, table.files_with_columns().await?);
+    let Some((first, last)) = files.first().zip(files.last()) else { return Ok(None) };
+    let found =
+        unknown_holes(store, &layout, known, &files, (first.start.min(log.start_offset), log.end_offset)).await?;
+    // What is missing at its ends may have been cut off or lost. Readers tell that by the count, which stays then.
+    let (inside, at_ends): (Vec<_>, Vec<_>) =
+        found.into_iter().partition(|hole| (first.start..last.end).contains(&hole.first));
+    known.extend(inside);
+    known.sort_unstable_by_key(|hole| hole.first);
+    Ok(at_ends.is_empty().then(|| log_statistics(&layout, &log.name, log.start_offset, Some(log.end_offset), &files)))
 }
 
 /// A log with the columns and the order of its table.
