@@ -110,9 +110,11 @@ pub fn resolve<F: LogFacts>(request: &ResolveRequest, facts: &mut F) -> Result<R
         Requested::At(offset) | Requested::After(offset) => *offset,
         Requested::Beyond(digits) => return Ok(refuse_ahead(digits.clone(), frontier)),
     };
-    // Whoever has had the last row before a migration has missed nothing, also where erasures came after it.
+    // Whoever has had the last row before a migration has missed nothing, also where erasures came after it. A cursor
+    // asks for no row, and passes the gap of a restore as well.
+    let is_after = matches!(request.offset, Requested::After(_));
     if let Some(floor) = request.floor.filter(|floor| offset < *floor)
-        && !(facts.is_erased(offset)? && facts.skipped_between(offset, floor)? == floor.abs_diff(offset))
+        && !((is_after || facts.is_erased(offset)?) && facts.skipped_between(offset, floor)? == floor.abs_diff(offset))
     {
         return Ok(Resolution::Refuse(NotReplayable::Evicted { offset, earliest: floor }));
     }
@@ -133,7 +135,7 @@ pub fn resolve<F: LogFacts>(request: &ResolveRequest, facts: &mut F) -> Result<R
             return Ok(Resolution::Refuse(NotReplayable::TooOld { offset, behind, max_replay }));
         }
     }
-    if matches!(request.offset, Requested::After(_)) || (is_at && first != Some(offset) && facts.is_erased(offset)?) {
+    if is_after || (is_at && first != Some(offset) && facts.is_erased(offset)?) {
         let end = first.unwrap_or(frontier);
         return Ok(if facts.skipped_between(offset, end)? == end.abs_diff(offset) {
             Resolution::Serve { start: offset }
@@ -280,6 +282,17 @@ mod tests {
     fn a_migrated_stream_starts_at_its_floor() {
         check(&mut log([]), 21, Some(21), Some(100), &[(0, serve(21)), (20, evicted(20, 21)), (22, ahead("22", 21))]);
         check(&mut log(21..25), 25, Some(21), Some(100), &[(0, serve(21)), (1, evicted(1, 21)), (24, serve(24))]);
+    }
+
+    #[test]
+    fn a_cursor_passes_a_gap_that_ends_at_the_floor() {
+        let ask = |offset| {
+            let request = ResolveRequest { offset, frontier: 22, floor: Some(21), max_replay: None };
+            let Ok(resolution) = resolve(&request, &mut Log { rows: vec![21], skipped: vec![(5, 21)] });
+            resolution
+        };
+        let asked = [Requested::After(5), Requested::After(4), Requested::At(5)];
+        assert_eq!(asked.map(ask), [serve(5), evicted(4, 21), evicted(5, 21)]);
     }
 
     #[test]
