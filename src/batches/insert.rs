@@ -118,7 +118,7 @@ impl Service {
         body: Bytes,
         refusal: ApiError,
     ) -> Result<(Inserted, bool), ApiError> {
-        if !matches!(refusal.status, 409 | 422) {
+        if !matches!(refusal.status, 409 | 413 | 422 | 503) {
             return Err(refusal);
         }
         let Some(Signature { keyed, return_entry_ids }) = self.sign(Operation::Insert, body).await? else {

@@ -34,6 +34,16 @@ class Retries(ApiCase):
         self.told_again(first, api.insert("v", large, idempotencyKey="large"))
         self.assertEqual(len(api.everything("v")), 102)
 
+    async def test_nor_do_so_many_columns_that_they_would_be_too_large_now(self):
+        entries = [{"id": 1, "price": 1}] * 1000
+        made = self.api.insert("t", entries, idempotencyKey="k")
+        wider = A | {"properties": A["properties"] | {"x" * 70_000: {"type": ["string", "null"]}}}
+        (self.broker.home / "wider.json").write_text(json.dumps(wider))
+        self.broker.config["streams"] = [stream("t", wider)]
+        await self.offline("migrate", "t", "--schema", str(self.broker.home / "wider.json"))
+        self.assertEqual(self.api.insert("t", entries, idempotencyKey="new").code, (413, "request_too_large"))
+        self.told_again(made, self.api.insert("t", entries, idempotencyKey="k"))
+
     async def test_nor_do_other_columns_and_the_end_of_the_stream(self):
         api, row = self.api, {"id": 1, "price": 1, "name": "a"}
         made = api.insert("t", [row], idempotencyKey="k")
