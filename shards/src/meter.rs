@@ -31,7 +31,9 @@ pub struct Charge {
 }
 
 impl Charge {
-    pub(crate) fn bytes(&self) -> usize {
+    /// What it counts for.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
         self.bytes.get()
     }
 

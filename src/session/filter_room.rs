@@ -1,8 +1,10 @@
 //! Memory for the filters of one shard's subscribers. A list of thousands of values takes some seventy times its text.
 
+use std::rc::Rc;
+
 use streamcast_shards::{Charge, Meter};
 
-use crate::schema::Predicate;
+use crate::schema::{Filter, Predicate};
 
 /// A filter up to this size is never refused, in bytes: a connection may have as much for other things.
 const SMALL_BYTES: usize = 48 << 10;
@@ -22,12 +24,21 @@ impl FilterRoom {
         self.taken.bytes()
     }
 
-    /// Room for a subscriber's filter until it is dropped, or what to tell the subscriber.
-    pub(super) fn take(&self, predicate: &Predicate) -> Result<Charge, String> {
-        let bytes = predicate.memory_bytes();
+    /// Room for a subscriber's filter until it is dropped, or what to tell the subscriber. One that comes back has what it `left`.
+    pub(super) fn take(
+        &self,
+        filter: &Filter,
+        predicate: &Predicate,
+        left: Option<&Rc<Charge>>,
+    ) -> Result<Rc<Charge>, String> {
+        // The text may be long of a value that it repeats.
+        let bytes = filter.text().len() + predicate.memory_bytes();
+        if let Some(left) = left.filter(|left| left.bytes() >= bytes) {
+            return Ok(Rc::clone(left));
+        }
         if bytes > SMALL_BYTES && self.taken_bytes() + bytes as u64 > self.most_bytes {
             return Err("no room for so long a where now; name fewer values, or ask again later".to_owned());
         }
-        Ok(self.taken.charge(bytes))
+        Ok(Rc::new(self.taken.charge(bytes)))
     }
 }

@@ -2,11 +2,12 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, BinaryHeap, HashMap, VecDeque};
+use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
-use streamcast_shards::{Block, ConnId, Engine, FeedId, FeedLimits, Lagging};
+use streamcast_shards::{Block, Charge, ConnId, Engine, FeedId, FeedLimits, Lagging};
 
 use super::app::Session;
 use super::conflated::{Conflation, Latest};
@@ -34,9 +35,13 @@ pub(super) enum Interest {
 /// What tells the feeds of a stream apart: [`Predicate::key`], and whether only the latest rows are in it.
 type Key = (String, Option<Arc<Conflation>>);
 
+/// What is counted for a filter. That of a feed's first subscriber stays with the feed until its filter is forgotten.
+type Room = Option<Rc<Charge>>;
+
 struct FilteredFeed {
     feed: FeedId,
     predicate: Arc<Predicate>,
+    room: Room,
     /// Of conflated rows, those that wait.
     latest: Option<Latest>,
     /// The time under which it is among the hub's `timers`.
@@ -73,6 +78,8 @@ pub(super) struct Wanted {
     pub(super) predicate: Option<Arc<Predicate>>,
     /// Only the latest of them. There is a predicate then.
     pub(super) conflation: Option<Arc<Conflation>>,
+    /// The room for all that is made of its filter.
+    pub(super) room: Room,
 }
 
 impl Wanted {
@@ -135,7 +142,7 @@ pub(super) struct Hub {
     /// Places without one.
     free: Vec<u32>,
     /// Such places whose filters are still in `dispatch`: a thousand long lists take seconds to get out of it.
-    gone: Vec<(u32, Arc<Predicate>)>,
+    gone: Vec<(u32, Arc<Predicate>, Room)>,
     /// Where the feed of a filter is.
     by_key: HashMap<Key, u32>,
     /// How many of them are of conflated rows.
@@ -184,7 +191,7 @@ impl Hub {
     /// must be [sent](Hub::settle) before anybody joins.
     pub(super) fn feed(&mut self, engine: &mut Engine<Session>, wanted: &Wanted) -> FeedId {
         let limits = self.limits();
-        let Wanted { predicate, conflation } = wanted;
+        let Wanted { predicate, conflation, room } = wanted;
         match predicate.as_ref().zip(wanted.key()) {
             None => *self.feed.get_or_insert_with(|| engine.create_feed(limits)),
             Some((predicate, key)) => {
@@ -202,13 +209,18 @@ impl Hub {
                 }
                 self.by_key.insert(key, at as u32);
                 self.dispatch.insert(at as u32, predicate);
-                let predicate = Arc::clone(predicate);
+                let (predicate, room) = (Arc::clone(predicate), room.clone());
                 let (bytes, ends) = (Vec::new(), Vec::new());
                 self.filtered[at] =
-                    Some(FilteredFeed { feed, predicate, latest, timer: None, bytes, ends, part: None });
+                    Some(FilteredFeed { feed, predicate, room, latest, timer: None, bytes, ends, part: None });
                 feed
             }
         }
+    }
+
+    /// The room that the feed of what is wanted keeps of a subscriber who has gone.
+    pub(super) fn room_left(&self, wanted: &Wanted) -> Option<&Rc<Charge>> {
+        self.at(*self.by_key.get(&wanted.key()?)?)?.room.as_ref().filter(|room| Rc::strong_count(room) == 1)
     }
 
     /// What one feed may hold of conflated rows that wait.
@@ -353,7 +365,7 @@ impl Hub {
 
     /// Forgets one filter whose feed has gone; false if there is none.
     pub(super) fn forget_filter(&mut self) -> bool {
-        let Some((place, predicate)) = self.gone.pop() else { return false };
+        let Some((place, predicate, _room)) = self.gone.pop() else { return false };
         self.dispatch.remove(place, &predicate);
         self.free.push(place);
         true
@@ -366,7 +378,7 @@ impl Hub {
         for (place, slot) in self.filtered.iter_mut().enumerate() {
             if let Some(filtered) = slot.take_if(|filtered| engine.remove_feed(filtered.feed)) {
                 self.conflated -= usize::from(filtered.latest.is_some());
-                self.gone.push((place as u32, filtered.predicate));
+                self.gone.push((place as u32, filtered.predicate, filtered.room));
             }
         }
         if self.gone.len() > gone_before {

@@ -38,8 +38,8 @@ pub(super) const STALLED: Duration = Duration::from_secs(2);
 /// A connection that gets rows.
 pub struct Subscriber {
     stream: Arc<ServedStream>,
-    /// Its filter as the greeting has it, and the room for all that is made of it.
-    filter: Option<(Box<str>, Charge)>,
+    /// Its filter as the greeting has it.
+    filter: Option<Box<str>>,
     conflate: Option<Conflate>,
     wanted: Wanted,
     offset: Option<OffsetParam>,
@@ -145,14 +145,16 @@ impl SessionApp {
         target: Target,
     ) -> Result<(), CloseReason> {
         let Target { offset, filter, conflate, .. } = target;
-        let wanted = wanted(filter.as_ref(), conflate.as_ref(), stream.schema.as_ref())
+        let mut wanted = wanted(filter.as_ref(), conflate.as_ref(), stream.schema.as_ref())
             .map_err(|detail| CloseReason::BadRequest { detail })?;
         if offset.is_some() && !stream.durable() {
             return Err(CloseReason::NotDurable);
         }
-        let filter = filter.zip(wanted.predicate.as_ref());
-        let filter = filter.map(|(filter, predicate)| Ok((filter.text().into(), self.filter_room.take(predicate)?)));
-        let filter = filter.transpose().map_err(|detail| CloseReason::BadRequest { detail })?;
+        if let Some((filter, predicate)) = filter.as_ref().zip(wanted.predicate.as_ref()) {
+            let room = self.filter_room.take(filter, predicate, self.hubs[stream.index as usize].room_left(&wanted));
+            wanted.room = Some(room.map_err(|detail| CloseReason::BadRequest { detail })?);
+        }
+        let filter = filter.map(|filter| filter.text().into());
         let place = stream.index;
         if let Some(session) = engine.session(id) {
             let phase = Phase::Waiting { end: end_offset(&stream.counters.end_offset) };
@@ -244,7 +246,7 @@ impl SessionApp {
         let greeting = Greeting {
             end_offset: frontier.map(told),
             replay: replay.map(|(start, end)| (start, told(end))),
-            filter: session.filter.as_ref().map(|(text, _)| &**text),
+            filter: session.filter.as_deref(),
             conflate: session.conflate.as_ref().map(|conflate| (conflate.columns.as_slice(), conflate.every_ms)),
             ..session.stream.greeting()
         };
@@ -498,7 +500,7 @@ fn wanted(filter: Option<&Filter>, conflate: Option<&Conflate>, schema: Option<&
     let predicate = predicate.map_err(|error| error.to_string())?;
     let conflation = conflate.map(conflation).transpose()?;
     let predicate = predicate.or_else(|| conflation.is_some().then(Predicate::everything));
-    Ok(Wanted { predicate: predicate.map(Arc::new), conflation })
+    Ok(Wanted { predicate: predicate.map(Arc::new), conflation, room: None })
 }
 
 /// A page with other frames of the same rows.

@@ -153,6 +153,23 @@ class Filters(Case):
                     await asyncio.sleep(0.05)
             await broker.attach("r", where("again", 5_000))
 
+    async def test_one_that_has_most_of_the_room_can_come_back(self):
+        query = "?where=" + quote(json.dumps({"c": list(range(2_000))}, separators=(",", ":")), safe=",")
+        async with Broker(stream("r"), args=ONE_SHARD, max_shard_filter_bytes=1 << 20) as broker:
+            for _ in range(3):
+                peer, _ = await broker.attach("r", query)
+                peer.abort()
+                async with asyncio.timeout(PATIENCE_S):
+                    while await figure(broker, "connections") > 0:
+                        await asyncio.sleep(0.01)
+
+    async def test_one_that_repeats_a_value_counts_by_its_text(self):
+        query = "?where=" + quote('{"c":[%s]}' % ",".join(["1e15"] * 12_000), safe=",")
+        async with Broker(stream("r"), args=ONE_SHARD, max_shard_filter_bytes=1 << 20) as broker:
+            with self.assertRaises(Closed) as end:
+                _peers = [await broker.attach("r", query) for _ in range(5)]
+            self.assertIn("fewer values", end.exception.reason)
+
 
 if __name__ == "__main__":
     unittest.main()
