@@ -1,7 +1,7 @@
 //! Reading on and on: to the head of the moment and no further, or for as long as somebody reads.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::answers::Watch;
 use super::error::ApiError;
@@ -11,6 +11,9 @@ use super::shared::Shared;
 
 /// Bytes of frames that are read at once.
 const PIECE_BYTES: usize = 512 << 10;
+
+/// How long a row for which there was no room is not in memory either.
+const READ_AGAIN: Duration = Duration::from_secs(1);
 
 /// A read in pieces.
 pub struct Follower {
@@ -76,13 +79,20 @@ impl Follower {
                 }
                 None => {
                     self.service.still_served(&self.stream)?;
-                    self.read().await?
+                    self.read().await
                 }
                 Some(watch) => {
-                    let next = self.service.read_next(&self.stream, &self.wanted, watch, PIECE_BYTES, deadline).await?;
-                    self.wanted.after = next.next;
-                    next
+                    let next = self.service.read_next(&self.stream, &self.wanted, watch, PIECE_BYTES, deadline).await;
+                    next.inspect(|next| self.wanted.after = next.next)
                 }
+            };
+            let found = match found {
+                // A long row has found no room, and is read again: an answer that has begun cannot be refused.
+                Err(error) if error.status == 429 => {
+                    tokio::time::sleep(READ_AGAIN).await;
+                    Arc::default()
+                }
+                found => found?,
             };
             if found.rows > 0 || Instant::now() >= deadline {
                 return Ok(Some(found));

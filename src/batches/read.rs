@@ -64,15 +64,7 @@ pub struct Found {
 }
 
 impl Stream {
-    /// The row filter of a `where` document.
-    ///
-    /// # Errors
-    /// 400 if it is none, or does not suit the stream.
-    pub fn filter(&self, text: &str) -> Result<RowFilter, ApiError> {
-        self.predicate(text).map(row_filter)
-    }
-
-    /// As [`Stream::filter`], before it is made a function.
+    /// A `where` document, compiled: 400 if it is none, or does not suit the stream.
     pub(super) fn predicate(&self, text: &str) -> Result<Arc<Predicate>, ApiError> {
         let refuse = |error: &dyn std::error::Error| ApiError::new(400, "invalid_where", error.to_string());
         let filter = Filter::parse(text).map_err(|error| refuse(&error))?;
@@ -93,6 +85,20 @@ pub(super) fn row_filter(predicate: Arc<Predicate>) -> RowFilter {
 }
 
 impl Service {
+    /// The row filter of a `where` document. A long one has room for as long as anybody has the filter.
+    ///
+    /// # Errors
+    /// 400 if it is none, or does not suit the stream; 429 if there is no room.
+    pub fn filter(&self, stream: &Stream, text: &str) -> Result<RowFilter, ApiError> {
+        let predicate = stream.predicate(text)?;
+        let bytes = predicate.memory_bytes();
+        let room = (bytes > Predicate::SMALL_BYTES).then(|| self.filter_room.take_now(bytes)).transpose()?;
+        Ok(Arc::new(move |row: &[u8]| {
+            let _kept = &room;
+            predicate.matches(row)
+        }))
+    }
+
     /// Reads up to `wanted.limit` rows or `max_bytes`, before `until` or else the present head. A filter that lets little through
     /// ends the read after a while with the boundary it has come to.
     ///

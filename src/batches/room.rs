@@ -1,4 +1,4 @@
-//! Memory that requests share: of bodies, of the rows that they become, and of answers.
+//! Memory that requests share: of bodies, of the rows that they become, of answers, and of filters.
 //!
 //! A read takes room for its rows as they come, and whoever takes the answer away gives the room back. Where
 //! there is none, pages get shorter: a reader who is slow costs others a few more requests, and no refusals.
@@ -13,7 +13,7 @@ use super::limits::{FREE_ANSWER_BYTES, MAX_ANSWER_WAIT, MAX_QUEUE_WAIT};
 /// Bytes of a unit.
 const UNIT_BYTES: usize = 1 << 10;
 
-/// So much memory, for all requests: for their bodies, for their rows, or for their answers.
+/// So much memory, for all requests: for their bodies, their rows, their answers or their filters.
 #[derive(Debug)]
 pub struct Room {
     free: Arc<Semaphore>,
@@ -40,8 +40,13 @@ impl Room {
         let units = self.units(bytes).max(1) as u32;
         match tokio::time::timeout(MAX_QUEUE_WAIT, Arc::clone(&self.free).acquire_many_owned(units)).await {
             Ok(Ok(permit)) => Ok(permit),
-            Ok(Err(_)) | Err(_) => Err(ApiError::busy("too many large requests are under way; try again")),
+            Ok(Err(_)) | Err(_) => Err(full()),
         }
+    }
+
+    /// The same for what is in memory already, and so cannot wait.
+    pub(super) fn take_now(&self, bytes: usize) -> Result<OwnedSemaphorePermit, ApiError> {
+        Arc::clone(&self.free).try_acquire_many_owned(self.units(bytes) as u32).map_err(|_| full())
     }
 
     /// Units for so many bytes, but no more than there are.
@@ -110,6 +115,10 @@ impl Growing<'_> {
             None => self.taken = Some(more),
         }
     }
+}
+
+fn full() -> ApiError {
+    ApiError::busy("too many large requests are under way; try again")
 }
 
 /// What is kept of room that was taken, for so many bytes; the rest is free again.

@@ -147,6 +147,8 @@ pub struct Service {
     pub(super) rows: Room,
     /// Room for answers that were read and are not taken yet. Pages are shorter where there is no more.
     pub(super) answer_room: Room,
+    /// Room for long filters of readers.
+    pub(super) filter_room: Room,
     pub(super) waiting_inserts: Arc<Semaphore>,
     parsing: Arc<Semaphore>,
     changing: Arc<Semaphore>,
@@ -157,7 +159,7 @@ pub struct Service {
 }
 
 impl Service {
-    /// A service that asks these, with what was recorded at start, and `room_bytes` each for bodies, their rows and answers.
+    /// A service that asks these, with what was recorded at start, and `room_bytes` each for bodies, their rows, answers and filters.
     #[must_use]
     pub fn new(
         directory: Arc<dyn Directory>,
@@ -180,6 +182,7 @@ impl Service {
             bodies: Room::new(room_bytes),
             rows: Room::new(room_bytes),
             answer_room: Room::new(room_bytes),
+            filter_room: Room::new(room_bytes),
             waiting_inserts: Arc::new(Semaphore::new(MAX_WAITING_INSERTS)),
             parsing: Arc::new(Semaphore::new(MAX_PARSING)),
             changing: Arc::new(Semaphore::new(MAX_CHANGING)),

@@ -81,7 +81,7 @@ impl Memory {
         self.max_inbound_bytes.unwrap_or_else(|| self.share(32, 4, 64))
     }
 
-    /// For the bodies of HTTP requests, again for the rows that these become, and again for answers.
+    /// For the bodies of HTTP requests, and as much again for the rows that these become, for answers, and for filters.
     #[must_use]
     pub fn max_http_bytes(&self) -> u64 {
         self.share(16, 4, 256)
@@ -104,7 +104,7 @@ impl Memory {
     pub fn sum_bytes(&self) -> u64 {
         let shard = self.max_shard_backlog_bytes() + 2 * self.max_shard_buffer_bytes() + self.max_shard_filter_bytes();
         let files = 3 * self.max_replay_file_bytes() + 3 * self.max_row_group_bytes();
-        shard * self.shards as u64 + self.max_inbound_bytes() + 3 * self.max_http_bytes() + files
+        shard * self.shards as u64 + self.max_inbound_bytes() + 4 * self.max_http_bytes() + files
     }
 
     /// One of so many `parts` of what the broker may have; `usual_mib` where that is more, or has no bound.
@@ -149,7 +149,7 @@ mod tests {
     #[test]
     fn bounds_leave_a_part_of_the_limit_unless_there_are_too_many_shards() {
         let sum_mib = |mib: u64, shards| Memory::default().within(Some(mib << 20), shards).sum_bytes() >> 20;
-        assert_eq!([sum_mib(256, 1), sum_mib(1024, 7), sum_mib(256, 7)], [184, 735, 287]);
+        assert_eq!([sum_mib(256, 1), sum_mib(1024, 7), sum_mib(256, 7)], [200, 799, 303]);
     }
 
     #[test]

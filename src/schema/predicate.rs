@@ -52,6 +52,9 @@ pub(super) struct Term {
 }
 
 impl Predicate {
+    /// One that takes up to so much [memory](Predicate::memory_bytes) is never refused for that: a connection may have as much for other things.
+    pub const SMALL_BYTES: usize = 48 << 10;
+
     /// Compiles a filter for a stream.
     ///
     /// # Errors

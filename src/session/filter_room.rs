@@ -6,9 +6,6 @@ use streamcast_shards::{Charge, Meter};
 
 use crate::schema::{Filter, Predicate};
 
-/// A filter up to this size is never refused, in bytes: a connection may have as much for other things.
-const SMALL_BYTES: usize = 48 << 10;
-
 /// What the filters of a shard may take, and do.
 pub(super) struct FilterRoom {
     most_bytes: u64,
@@ -36,7 +33,7 @@ impl FilterRoom {
         if let Some(left) = left.filter(|left| left.bytes() >= bytes) {
             return Ok(Rc::clone(left));
         }
-        if bytes > SMALL_BYTES && self.taken_bytes() + bytes as u64 > self.most_bytes {
+        if bytes > Predicate::SMALL_BYTES && self.taken_bytes() + bytes as u64 > self.most_bytes {
             return Err("no room for so long a where now; name fewer values, or ask again later".to_owned());
         }
         Ok(Rc::new(self.taken.charge(bytes)))

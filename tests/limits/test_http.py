@@ -32,7 +32,10 @@ async def insert(broker: Broker, entries: str) -> bytes:
 
 
 class LittleMemory(Case):
-    """There is room for 4 MiB of bodies."""
+    """There is room for 4 MiB of bodies, and as much for answers and for filters."""
+
+    def setUp(self):
+        self.peers = []
 
     async def test_bodies_take_turns_and_those_that_do_not_come_take_nothing(self):
         async with Broker(stream("r", A), max_memory_bytes=64 << 20) as broker:
@@ -41,6 +44,54 @@ class LittleMemory(Case):
                 writer.write(INSERT % 100_000)
             self.assertEqual(set(await asyncio.gather(*(insert(broker, rows(0, 1, LONG)) for _ in range(100)))), {b"HTTP/1.1 200 OK"})
             self.assertEqual(await insert(broker, rows(0, 70, LONG)), b"HTTP/1.1 200 OK")
+
+    def stalled(self, broker: Broker, query: str, accept: str) -> bytes:
+        """The status of a read of which nothing more is taken."""
+        peer = socket.socket()
+        self.peers.append(peer)
+        self.addCleanup(peer.close)
+        peer.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+        peer.settimeout(PATIENCE_S)
+        peer.connect(("127.0.0.1", broker.port))
+        peer.sendall(f"GET /v1/streams/r/entries?{query} HTTP/1.1\r\nHost: localhost\r\nAccept: {accept}\r\n\r\n".encode())
+        return peer.recv(12)[-3:]
+
+    async def test_long_filters_of_readers_share_as_much(self):
+        def where(values: int) -> str:
+            return "where=%7B%22id%22:[" + ",".join(map(str, range(values))) + "]%7D"
+
+        async with Broker(stream("r", A), max_memory_bytes=64 << 20) as broker:
+            told = [self.stalled(broker, where(values), "text/event-stream") for values in (4_000, 4_000, 4_000, 50)]
+            self.assertEqual(told, [b"200", b"200", b"429", b"200"])
+
+    async def test_pages_get_short_where_downloads_are_not_taken(self):
+        async def is_short() -> bool:
+            return len((await http(broker.port, "GET", "/v1/streams/r/entries")).text) < 1 << 20
+
+        for accept in "text/event-stream", "application/x-ndjson", "application/vnd.apache.arrow.stream":
+            async with Broker(stream("r", A), max_memory_bytes=64 << 20) as broker:
+                await broker.publish("r", *[rows(0, 400, "x" * 2000)] * 12)
+                self.assertFalse(await is_short())
+                for _ in range(30):
+                    self.assertEqual(self.stalled(broker, "offset=0", accept), b"200")
+                # While they stand, and not only while they are read.
+                await asyncio.sleep(1)
+                self.assertTrue(await is_short(), accept)
+
+    async def test_events_that_have_begun_wait_for_room_for_a_long_row(self):
+        async with Broker(stream("r", A), max_memory_bytes=64 << 20) as broker:
+            await broker.publish("r", *[rows(0, 400, "x" * 2000)] * 12)
+            reader, writer = await asyncio.open_connection("127.0.0.1", broker.port)
+            writer.write(b"GET /v1/streams/r/entries?after=head HTTP/1.1\r\nHost: localhost\r\nAccept: text/event-stream\r\n\r\n")
+            await reader.readuntil(b": follows")
+            for _ in range(30):
+                self.stalled(broker, "offset=0", "application/x-ndjson")
+            await asyncio.sleep(1)
+            await broker.publish("r", rows(0, 1, "x" * 900_000))
+            await asyncio.sleep(1)
+            for peer in self.peers:
+                peer.close()
+            await asyncio.wait_for(reader.readuntil(b"\nid: "), PATIENCE_S)
 
     async def test_short_bodies_do_not_wait_for_long_ones(self):
         async with Broker(stream("r", A), max_memory_bytes=64 << 20) as broker:

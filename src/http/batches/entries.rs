@@ -125,7 +125,7 @@ pub async fn read(call: Call) -> Answer {
     let mut wanted = Wanted {
         after: start(&stream, &query)?,
         limit: query.count("limit", DEFAULT_PAGE_ROWS, MAX_PAGE_ROWS)?,
-        filter: query.get("where").map(|text| stream.filter(text)).transpose()?,
+        filter: query.get("where").map(|text| call.service.filter(&stream, text)).transpose()?,
     };
     let wait = Duration::from_secs_f64(query.seconds("wait", MAX_WAIT.as_secs_f64())?);
     if matches!(form, Form::Lines | Form::RecordBatches) && query.get("limit").is_none() && !wait.is_zero() {

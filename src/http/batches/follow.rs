@@ -12,6 +12,7 @@ use futures_util::{StreamExt as _, stream};
 
 use super::answer::Answer;
 use super::call::Call;
+use super::held::held_piece;
 use crate::auth::Action;
 use crate::batches::follow::Follower;
 use crate::batches::limits::MAX_PAGE_ROWS;
@@ -83,7 +84,7 @@ pub async fn events(call: &Call, stream: Arc<Stream>, wanted: Wanted) -> Answer 
                     found.frames.iter().for_each(|frames| render::events(&mut out, tokens, frames));
                     out
                 });
-                Some((Ok(events), Some(reader)))
+                Some((Ok(held_piece(events, &found.room)), Some(reader)))
             }
             Err(error) => Some((Ok(Bytes::from(format!("event: error\ndata: {}\n\n", error.body()))), None)),
         }
@@ -109,7 +110,7 @@ pub async fn lines(call: &Call, stream: Arc<Stream>, wanted: Wanted) -> Answer {
                 let mut out = Vec::new();
                 let tokens = &reader.follower.stream().tokens;
                 found.frames.iter().for_each(|frames| render::lines(&mut out, tokens, frames));
-                Some((Ok(Bytes::from(out)), Some(reader)))
+                Some((Ok(held_piece(out, &found.room)), Some(reader)))
             }
             // The answer ends without its end, which the reader sees.
             Err(error) => Some((Err(std::io::Error::other(error)), None)),
@@ -134,11 +135,13 @@ pub async fn record_batches(call: &Call, stream: Arc<Stream>, wanted: Wanted) ->
         };
         let piece = match found {
             Ok(None) => return Some((table.finish().map(Bytes::from).map_err(std::io::Error::other), None)),
-            Ok(Some(found)) => table.page(&found.frames).map(|(bytes, is_cut)| (bytes, is_cut.then_some(found))),
+            Ok(Some(found)) => table
+                .page(&found.frames)
+                .map(|(bytes, is_cut)| (held_piece(bytes, &found.room), is_cut.then_some(found))),
             Err(error) => Err(error),
         };
         match piece {
-            Ok((bytes, left)) => Some((Ok(Bytes::from(bytes)), Some((reader, table, left)))),
+            Ok((bytes, left)) => Some((Ok(bytes), Some((reader, table, left)))),
             // The answer ends without its end, which the reader sees.
             Err(error) => Some((Err(std::io::Error::other(error)), None)),
         }

@@ -13,6 +13,20 @@ pub fn held(answer: Bytes, room: Taken) -> Body {
     in_pieces(Body::from(answer), room)
 }
 
+/// The same of a piece of an answer that goes on.
+pub fn held_piece(piece: impl Into<Bytes>, room: &Taken) -> Bytes {
+    struct Held {
+        piece: Bytes,
+        _room: Taken,
+    }
+    impl AsRef<[u8]> for Held {
+        fn as_ref(&self) -> &[u8] {
+            &self.piece
+        }
+    }
+    if room.is_none() { piece.into() } else { Bytes::from_owner(Held { piece: piece.into(), _room: room.clone() }) }
+}
+
 /// An answer that is written while it is taken. One that goes wrong ends without its end, which the reader sees; what is wrong
 /// with its first piece is said.
 ///
