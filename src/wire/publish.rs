@@ -266,6 +266,11 @@ fn frame<'a, N: Node<'a>>(
         }
         _ => return Err(wrong()),
     }
+    // Rows that wait count by their length, and a frame may be mostly space.
+    let body = &mut encoder.batch.body;
+    if body.capacity() > 4 * body.len() + 256 {
+        body.shrink_to_fit();
+    }
     Ok(PublishFrame { first_seq, rows: encoder.batch })
 }
 

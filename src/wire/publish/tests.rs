@@ -33,6 +33,15 @@ fn check(schema: Option<&Schema>, numbering: Numbering, table: &[(&str, Result<&
 }
 
 #[test]
+fn a_row_keeps_no_room_for_the_space_around_it() {
+    let frame = format!(r#"{{"id":1,"price":2}}{}"#, " ".repeat(100_000));
+    for schema in [Some(&appendix_a()), None] {
+        let rows = FrameParser::new().parse(schema, Numbering::Plain, frame.as_bytes()).unwrap().rows;
+        assert!(rows.body.capacity() < 500);
+    }
+}
+
+#[test]
 fn frames_of_appendix_a() {
     let schema = appendix_a();
     check(
