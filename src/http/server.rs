@@ -24,6 +24,9 @@ const BUSY: &[u8] =
 /// How long accepting pauses after it failed, which is mostly for want of descriptors.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 
+/// The stack of every thread that may compile or run a validator. The longest chain of operators takes up to 1.4 MB of it on x86-64.
+const STACK_BYTES: usize = 4 << 20;
+
 /// The HTTP side of a running broker. Clones are the same one; cheap, and usable on every thread.
 #[derive(Clone)]
 pub struct HttpHandle(Arc<Inner>);
@@ -63,10 +66,10 @@ pub fn start(
     let app = App::new(settings, telemetry)?;
     let (adopted, arrivals) = mpsc::unbounded_channel();
     let (stopping, stop) = watch::channel(None);
-    let runtime = Builder::new_current_thread().enable_all().build()?;
+    let runtime = Builder::new_current_thread().thread_stack_size(STACK_BYTES).enable_all().build()?;
     let handle = runtime.handle().clone();
     let served = app.clone();
-    let thread = std::thread::Builder::new().name("http".to_owned()).spawn(move || {
+    let thread = std::thread::Builder::new().name("http".to_owned()).stack_size(STACK_BYTES).spawn(move || {
         settle();
         runtime.block_on(run(served, arrivals, stop));
         runtime.shutdown_background();

@@ -2,12 +2,14 @@
 
 import asyncio
 import json
+import os
 import random
 import sqlite3
 import subprocess
 import time
 from contextlib import closing
 from http.client import IncompleteRead
+from unittest import mock
 
 from api import ENTRIES, Api, apart, until
 from api_case import ApiCase
@@ -110,6 +112,14 @@ class Bounds(ApiCase):
         first = self.api.get("/v1/streams").json
         pages = first, self.api.get("/v1/streams", after=first["next"]).json
         self.assertEqual([[stream["name"] for stream in page["streams"]] for page in pages], [["a", "b", "c"], ["d", "s"]])
+
+    async def test_the_longest_chains_in_a_validator_fit_the_stack(self):
+        with mock.patch.dict(os.environ, RUST_MIN_STACK="1000000"):
+            await self.change_journal("")
+        for source in "1" + "<1" * 2047, "[" * 94 + "entry" + ".a" * 1950 + "]" * 94:
+            self.assertEqual(self.api.create("v", validator=source).code, (400, "invalid_validator"))
+        self.assertEqual(self.api.create("v", validator="entry" + ".size()" * 510).status, 201)
+        self.assertEqual(self.api.insert("v", [{}]).code, (422, "validation_failed"))
 
     async def test_nothing_is_called_purged_while_another_process_reads_the_journal(self):
         self.api.insert("s", [{"a": 1, "text": "SECRET"}, {"a": 2}])
