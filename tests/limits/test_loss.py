@@ -193,6 +193,38 @@ class Loss(Case):
             await broker.start()
             self.assertEqual(await kept(broker), [(1, 1), (3, 3), (5, 5), (6, 6)])
 
+    async def test_and_so_is_an_erasure_that_only_a_file_knows_of(self):
+        async with Broker(stream("r", A)) as broker:
+            await broker.publish("r", rows(1, 3))
+            broker.kill()
+            for file in broker.root.glob("journal.db*"):
+                shutil.copy(file, broker.home)
+            await broker.start()
+            await erase(broker, 2)
+            await flushed(broker)
+            for file in broker.home.glob("journal.db*"):
+                shutil.copy(file, broker.root)
+            (broker.root / "r/r.metadata/holes.json").unlink()
+            broker.tool("accept-loss")
+            await broker.start()
+            await broker.publish("r", row(9))
+            self.assertEqual([number for _, number in await kept(broker)], [1, 3, 9])
+
+    async def test_files_of_a_later_journal_are_not_taken_for_a_bulk_load(self):
+        async with Broker(stream("r", A)) as broker:
+            await broker.publish("r", rows(1, 3))
+            await flushed(broker)
+            earlier = [shutil.copy(broker.root / name, broker.home) for name in ("journal.db", "journal.ends")]
+            await broker.start()
+            await broker.publish("r", rows(4, 2))
+            await flushed(broker)
+            for file in earlier:
+                shutil.copy(file, broker.root)
+            with self.assertRaisesRegex(StartFailed, "of different times"):
+                await broker.start()
+            self.assertIn(f"the next row gets {6 + FENCE}", broker.tool("accept-loss"))
+            await broker.start()
+
     async def test_rows_before_an_erasure_are_told(self):
         async with Broker(stream("r", A)) as broker:
             await broker.publish("r", rows(1, 3))

@@ -3,7 +3,7 @@
 use super::error::LifeError;
 use super::estate::Grounds;
 use super::finish::{layout, table_spec};
-use super::holes::holes;
+use super::holes::{holes, unknown_holes};
 use super::restore::{FENCE, last_stamp};
 use crate::journal::{Lost, Mended, StreamRecord};
 use crate::lake::DataFile;
@@ -24,12 +24,12 @@ pub struct GivenUp {
     pub next_offset: i64,
 }
 
-/// What the journal has to record to agree with the files and the documents of a stream, and what that comes to. Nothing is
+/// What the journal has to record, beside the holes that are `recorded` in it, to agree with the files and the documents of a stream, and what that comes to. Nothing is
 /// changed but the table, which learns first of offsets that are left out: this data root may be lost as well.
 pub(super) async fn mend(
     grounds: Grounds<'_>,
     (record, current): (&StreamRecord, &Current),
-    lost: &Lost,
+    (lost, recorded): (&Lost, Vec<Hole>),
 ) -> Result<(Mended, GivenUp), LifeError> {
     let live = &current.document.live_log;
     let log = grounds.catalog.find(&record.name, &live.name).ok().filter(|log| log.is_of(&record.stream_id));
@@ -73,6 +73,17 @@ pub(super) async fn mend(
         // Somebody else's takes no rows from here.
         if table.check_owner(current.document.owner.as_ref()).is_ok() {
             table.issue_through(next_offset - 1).await?;
+        }
+    }
+    // A seal leaves erased rows out at once, and may have done so before the document of holes was written.
+    let sealed = log.iter().flat_map(|log| &log.files).filter(|file| file.start < from);
+    let sealed: Vec<DataFile> = sealed.map(|file| readable(file)).collect();
+    if let Some(first) = sealed.first() {
+        let mut told = [recorded, holes.clone()].concat();
+        told.sort_unstable_by_key(|hole| hole.first);
+        match unknown_holes(grounds.store, &layout, &told, &sealed, (first.start, from.min(sealed_end))).await {
+            Ok(earlier) => holes.extend(earlier),
+            Err(error) => tracing::warn!(stream = record.name, %error, "the holes of its older files are not known"),
         }
     }
     let last_ts_us = last_stamp(&current.document, &files, &known.erasures);

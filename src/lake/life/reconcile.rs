@@ -6,7 +6,7 @@ use super::error::LifeError;
 use super::ledger::Ledger;
 use crate::journal::Journal;
 use crate::lake::UNKNOWN_STAMPS;
-use crate::lake::catalog::Catalog;
+use crate::lake::catalog::{Catalog, LogView, Tier};
 use crate::lake::documents::{Document, Documents, at_home};
 use crate::lake::error::LakeError;
 use crate::schema::Schema;
@@ -55,7 +55,9 @@ pub fn follow_files(root: &Path, catalog: &Catalog, journal: &mut Journal) -> Re
             // It was another stream's, which had the name before.
             continue;
         }
-        let Some(last) = log.files.last().filter(|last| last.end > record.end_offset) else { continue };
+        // Of the others the lake is going to tell.
+        let last = log.files.last().filter(|last| last.end > record.end_offset && !is_of_later_journal(&log, &record));
+        let Some(last) = last else { continue };
         if Documents::read_home(root, &record.name)?
             .is_some_and(|current| current.document.stream_id == record.stream_id)
         {
@@ -65,6 +67,12 @@ pub fn follow_files(root: &Path, catalog: &Catalog, journal: &mut Journal) -> Re
         }
     }
     Ok(())
+}
+
+/// Whether the log of a stream has files of rows that its journal never had, and that were not loaded.
+pub(super) fn is_of_later_journal(log: &LogView, record: &StreamRecord) -> bool {
+    let mut beyond = log.files.iter().rev().take_while(|file| file.end > record.end_offset);
+    log.is_of(&record.stream_id) && beyond.any(|file| file.tier != Tier::Ingested)
 }
 
 /// Brings one stream's record to what its document says. Rows of a log that is finished are in its table.

@@ -16,7 +16,7 @@ use super::restore::{Restored, Wanted, restore};
 use super::retain::{Passed, preview, retain, retention_pass};
 use super::retire::{retire, revive};
 use super::{finish, plan, reconcile};
-use crate::journal::{self, JOURNAL_FILE, Journal, JournalError, JournalSettings, LOCK_FILE};
+use crate::journal::{self, JOURNAL_FILE, Journal, JournalError, JournalSettings, LOCK_FILE, Lost, RowReader};
 use crate::lake::catalog::CATALOG_FILE;
 use crate::lake::columns::Layout;
 use crate::lake::documents::{
@@ -107,10 +107,11 @@ impl Root {
     /// # Errors
     /// When the catalog has lost commits, too, or something cannot be read or written.
     pub fn accept_loss(mut self, tell: &mut dyn FnMut(&GivenUp)) -> Result<(), LifeError> {
-        for lost in self.journal.lost()? {
+        for lost in self.lost()? {
             let (record, current) = self.find(&lost.name)?;
+            let (holes, _) = RowReader::open(self.journal.path())?.holes(record.id)?;
             let (mended, given_up) =
-                self.with(async |estate| mend(estate.grounds, (&record, &current), &lost).await)?;
+                self.with(async |estate| mend(estate.grounds, (&record, &current), (&lost, holes)).await)?;
             self.journal.mend(record.id, &mended)?;
             tell(&given_up);
             if current.document.retirement.is_none()
@@ -120,6 +121,25 @@ impl Root {
             }
         }
         Ok(())
+    }
+
+    /// The streams of which the journal knows that it has lost commits, and those of which only files tell.
+    fn lost(&self) -> Result<Vec<Lost>, LifeError> {
+        let mut lost = self.journal.lost()?;
+        for record in self.journal.streams() {
+            let log = self.lake.catalog().find(&record.name, &record.log);
+            if log.is_ok_and(|log| reconcile::is_of_later_journal(&log, &record))
+                && lost.iter().all(|lost| lost.name != record.name)
+            {
+                lost.push(Lost {
+                    stream: record.id,
+                    name: record.name,
+                    first: record.end_offset,
+                    end: record.end_offset,
+                });
+            }
+        }
+        Ok(lost)
     }
 
     /// Publishes all rows of a stream, so that the hole behind them, up to `end`, is not counted as rows that wait.

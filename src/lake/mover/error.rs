@@ -156,7 +156,8 @@ pub enum MoverError {
     /// The journal is older than the catalog.
     #[error(
         "lake.db has everything of stream {stream:?} before offset {sealed_end} in files, and the next row in journal.db gets \
-         {end}: they are of different times. Stop the broker, and put both back from the same backup"
+         {end}: they are of different times. Stop the broker, and put both back from the same backup; without \
+         one, `accept-loss` goes on with what the files have"
     )]
     Ahead {
         /// The stream.
