@@ -144,8 +144,8 @@ pub enum LoggingError {
 /// If the variable makes no sense, or logging was set up before.
 pub fn init(level: &str, form: LogForm) -> Result<(), LoggingError> {
     let directives = std::env::var(FILTER_VARIABLE).ok().filter(|text| !text.is_empty());
-    // The executor warns of buffers that it may not lock, and that nobody uses.
-    let filter = EnvFilter::try_new(directives.unwrap_or_else(|| format!("{level},glommio=off")))?;
+    // The executor warns of buffers that it may not lock, and that nobody uses. rustls quotes what strangers send, at any length.
+    let filter = EnvFilter::try_new(directives.unwrap_or_else(|| format!("{level},glommio=off,rustls=error")))?;
     let terminal = std::io::stderr().is_terminal();
     // Errors of the subscriber would go to standard error past its writer, and could wait or panic there.
     let builder = tracing_subscriber::fmt()

@@ -1,5 +1,8 @@
 //! The audit log: who changed what, and who tried to. Target `audit` of the log; never a query or a body.
 
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
 use axum::http::{Method, Request, Response};
 
 use super::caller::{Caller, head};
@@ -18,6 +21,35 @@ const MAX_PATH_BYTES: usize = 512;
 
 /// The status of a request whose connection ended before its answer, as nginx logs it.
 const UNANSWERED: u16 = 499;
+
+/// Lines in a second for requests that are refused before anybody is known. More would push those of others out of the log.
+const STRANGERS_A_SECOND: u32 = 20;
+
+/// Of the process, as the log is.
+static STRANGERS: Mutex<Strangers> = Mutex::new(Strangers { since: None, told: 0, left_out: 0 });
+
+/// Their lines in the second that began last.
+#[derive(Default)]
+struct Strangers {
+    since: Option<Instant>,
+    told: u32,
+    left_out: u64,
+}
+
+impl Strangers {
+    /// How many lines were left out before this one, unless it is too.
+    fn tell(&mut self, now: Instant) -> Option<u64> {
+        if self.since.is_none_or(|since| now >= since + Duration::from_secs(1)) {
+            (self.since, self.told) = (Some(now), 0);
+        }
+        if self.told == STRANGERS_A_SECOND {
+            self.left_out += 1;
+            return None;
+        }
+        self.told += 1;
+        Some(std::mem::take(&mut self.left_out))
+    }
+}
 
 /// A request that is under way. Its line is written however it ends: a change may be carried out although nobody is told.
 pub struct Pending<'a> {
@@ -69,6 +101,12 @@ impl Record {
     }
 
     fn write(&self, caller: &Caller, status: u16, created: Option<&Created>) {
+        let mut left_out = 0;
+        if caller.name().is_empty() || caller.principal().is_anonymous() && status == 401 {
+            let told = STRANGERS.lock().unwrap_or_else(PoisonError::into_inner).tell(Instant::now());
+            let Some(before) = told else { return };
+            left_out = before;
+        }
         let principal = if caller.name().is_empty() { "-" } else { caller.name() };
         let peer = self.peer.map_or_else(|| "-".to_owned(), |peer| peer.to_string());
         tracing::info!(
@@ -79,6 +117,7 @@ impl Record {
             path = self.path,
             status,
             created = created.map(|created| created.0.as_str()),
+            left_out = (left_out > 0).then_some(left_out),
             "control"
         );
     }
@@ -102,6 +141,13 @@ mod tests {
             let record = Record::of(&request.body(()).expect("a request"), &gate).expect("a record");
             assert_eq!(record.peer.map(|peer| peer.to_string()).as_deref(), Some(logged));
         }
+    }
+
+    #[test]
+    fn strangers_get_few_lines_and_the_next_counts_the_others() {
+        let (mut strangers, now) = (Strangers::default(), Instant::now());
+        assert_eq!((0..1000).filter_map(|_| strangers.tell(now)).collect::<Vec<_>>(), [0; 20]);
+        assert_eq!([(); 2].map(|()| strangers.tell(now + Duration::from_secs(1))), [Some(980), Some(0)]);
     }
 
     #[test]

@@ -456,3 +456,19 @@ class ClientCertificates(Secured):
             except (ssl.SSLError, ConnectionError):
                 found = b""
             self.assertEqual(found, b"")
+
+
+class Strangers(Secured):
+    async def test_what_they_send_does_not_fill_the_log(self):
+        def sized(data: bytes, width: int = 2) -> bytes:
+            return len(data).to_bytes(width, "big") + data
+
+        self.broker.adapter.settings["log"] = "info"
+        await self.broker.restart()
+        name = b"\0\0" + sized(sized(b"\0" + sized(b"\x7f" * 16_000)))
+        hello = b"\1" + sized(b"\3\3" + bytes(32) + b"\0" + sized(b"\x13\x01") + b"\1\0" + sized(name), 3)
+        before = self.broker.log_path.stat().st_size
+        with socket.create_connection(("127.0.0.1", self.port), PATIENCE_S) as peer:
+            peer.sendall(b"\x16\3\1" + sized(hello))
+            self.assertEqual(peer.recv(1), b"\x15")
+        self.assertLess(self.broker.log_path.stat().st_size - before, 10_000)
