@@ -8,7 +8,7 @@ use super::credential::Fingerprint;
 use super::principal::Principal;
 use super::token::Unfit;
 
-/// Credentials that are remembered; the oldest go.
+/// Right credentials that are remembered, and as many others; the oldest go.
 const MAX_REMEMBERED: usize = 16_384;
 /// How long a wrong credential is remembered.
 const WRONG_FOR: Duration = Duration::from_secs(10);
@@ -18,7 +18,8 @@ const UNKNOWN_FOR: Duration = Duration::from_secs(1);
 
 /// What is known of credentials, by fingerprint. It belongs to one policy and goes with it.
 pub struct Cache {
-    known: Mutex<Known>,
+    /// The right ones and the others, apart: anybody can show any number of those.
+    known: Mutex<[Known; 2]>,
     right_for: Duration,
 }
 
@@ -37,7 +38,7 @@ impl Cache {
     /// The principal of a credential, `Some(None)` for one that is wrong, `None` for one that must be checked.
     pub fn get(&self, fingerprint: &Fingerprint, now: Instant) -> Option<Option<Principal>> {
         let known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        let (found, until) = known.entries.get(fingerprint)?;
+        let (found, until) = known.iter().find_map(|known| known.entries.get(fingerprint))?;
         (now < *until).then(|| found.clone())
     }
 
@@ -48,7 +49,9 @@ impl Cache {
             Err(Unfit::Wrong | Unfit::Expired) => WRONG_FOR,
             Err(Unfit::KeyUnknown | Unfit::KeysAwaited) => UNKNOWN_FOR,
         };
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let [right, wrong] = &mut *self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let (known, other) = if found.is_ok() { (right, wrong) } else { (wrong, right) };
+        other.entries.remove(&fingerprint);
         if known.entries.insert(fingerprint, (found.ok(), now + keep)).is_none() {
             known.order.push_back(fingerprint);
         }
@@ -81,13 +84,16 @@ mod tests {
     #[test]
     fn it_does_not_grow_without_end() {
         let (cache, now) = (Cache::new(Duration::from_secs(300)), Instant::now());
+        cache.put([1; 32], Err(Unfit::KeyUnknown), now);
+        cache.put([1; 32], Ok(Principal::public()), now);
         for number in 0..MAX_REMEMBERED as u64 + 10 {
             let mut fingerprint = [0; 32];
             fingerprint[..8].copy_from_slice(&number.to_le_bytes());
             cache.put(fingerprint, Err(Unfit::Wrong), now);
             cache.put(fingerprint, Err(Unfit::Wrong), now);
         }
-        let known = cache.known.lock().unwrap();
+        assert_eq!(cache.get(&[1; 32], now), Some(Some(Principal::public())));
+        let [_, known] = &*cache.known.lock().unwrap();
         assert_eq!((known.entries.len(), known.order.len()), (MAX_REMEMBERED, MAX_REMEMBERED));
     }
 }
