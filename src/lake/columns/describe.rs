@@ -106,7 +106,11 @@ impl Layout {
 
 /// The schema in an IPC message that has its length in front. Arrow's own function stops at 64 levels, of which a map takes two.
 fn schema_of_message(bytes: &[u8]) -> Result<ArrowSchema, String> {
-    let message = bytes.strip_prefix(&[0xff; 4]).unwrap_or(bytes).get(4..).ok_or("it is too short")?;
+    let (length, message) =
+        bytes.strip_prefix(&[0xff; 4]).unwrap_or(bytes).split_first_chunk().ok_or("it is too short")?;
+    if u32::from_le_bytes(*length) as usize > message.len() {
+        return Err("it is shorter than it says".to_owned());
+    }
     let options = VerifierOptions { max_depth: 128, ..VerifierOptions::default() };
     let message = root_as_message_with_opts(&options, message).map_err(|error| error.to_string())?;
     Ok(convert::fb_to_schema(message.header_as_schema().ok_or("it is no schema")?))

@@ -132,6 +132,9 @@ fn the_recorded_arrow_schema_is_that_of_the_reference() {
     let ours = layout.arrow_schema_hex().expect("written");
     assert!(ours.starts_with("ffffffff") && ours.len().is_multiple_of(16));
     assert!(Layout::from_arrow_schema_hex(&ours).expect("read") == layout);
+    for length in ["ffffff7f", "00000080"] {
+        assert!(Layout::from_arrow_schema_hex(&format!("ffffffff{length}{}", &ours[16..])).is_err(), "{length}");
+    }
     for damaged in ["", "zz", "ffffffff", &reference[..200], &format!("00{reference}")] {
         assert!(Layout::from_arrow_schema_hex(damaged).is_err(), "{damaged}");
     }
