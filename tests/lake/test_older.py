@@ -62,6 +62,11 @@ def call(broker: Served, method: str, path: str, body: dict) -> int:
         return api.call(method, path, body, {}).status
 
 
+def is_purged(broker: Served) -> bool:
+    with closing(Api(broker.port)) as api:
+        return bool(api.get("/v1/streams/t/erasures").json["erasures"][0]["purgedAt"])
+
+
 class Ended(Case):
     def done(self, broker: Served, *words, **how) -> None:
         done = command(broker, *words, **how)
@@ -117,6 +122,25 @@ class OnDisk(Ended):
             broker.stop()
             done = command(broker, "restore", "t", "--published", f"file://{broker.home}/backup", root=broker.home / "new")
             self.assertIn("t-v2 has 2 rows", done.stdout, done)
+
+    async def test_no_erasure_counts_as_purged_while_the_table_has_the_row_in_a_file_of_later_times(self):
+        lake = "clean_every_s = 0.2, snapshot_retention_s = 1"
+        with tempfile.TemporaryDirectory() as tables, Served(lake, stream=f'published = "file://{tables}"') as broker:
+            await broker.publish(0, 3)
+            broker.kill()
+            shutil.copytree(broker.root, broker.home / "backup")
+            self.done(broker, "flush", "t")
+            put_back(broker)
+            broker.start()
+            self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": 1}}), 200)
+            until(lambda: OLDER in broker.log() or is_purged(broker), "nothing comes of the erasure")
+            self.assertFalse(is_purged(broker), f"the table has {offsets_of(f'{tables}/t/t')}")
+            broker.stop()
+            broker.root.rename(broker.home / "away")
+            self.done(broker, "restore", "t", "--published", f"file://{tables}/t")
+            broker.start()
+            until(lambda: is_purged(broker), "it is not purged")
+            self.assertEqual(offsets_of(f"{tables}/t/t"), [1, 3])
 
     async def test_a_stream_whose_documents_are_lost_can_be_retired_again(self):
         with Served() as broker:

@@ -85,6 +85,15 @@ pub enum MoverError {
         /// One of the files.
         uri: String,
     },
+    /// The table has erased rows in a file that the catalog does not know.
+    #[error(
+        "{uri} has rows that were erased, and lake.db does not know it: this data root was put back from an older copy, or somebody \
+         else has written the table. With the broker stopped, move the data root away, and `restore` the stream from its table"
+    )]
+    Unpurgeable {
+        /// The file.
+        uri: String,
+    },
     /// Attempts to purge have failed, and their files cannot be given up yet.
     #[error(
         "{attempts} files that were written anew have not got into the table {location}, and the log tells why; the next attempt \

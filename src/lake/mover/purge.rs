@@ -7,6 +7,7 @@
 //! is when no reader can be using them any more. The rows are gone when the last condemned file is.
 
 use std::collections::HashSet;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, PoisonError};
@@ -24,6 +25,7 @@ use super::seal::{delete_failed, view_numbers};
 use super::shared::{Shared, blocking};
 use super::source::source_of;
 use super::stream::Moved;
+use crate::journal::RowReader;
 use crate::lake::catalog::{Intent, SealedFile, Tier};
 use crate::lake::columns::omit;
 use crate::lake::data_file::DataFile;
@@ -40,13 +42,13 @@ const MAX_UNSETTLED: usize = 3;
 pub(super) async fn purge(shared: &Arc<Shared>, stream: &Arc<Moved>, look: bool) -> Result<bool, MoverError> {
     let id = stream.id;
     let Some(newest) = shared.read(|reader| Ok(reader.last_unpurged(id)?))? else { return Ok(false) };
-    let Finished { logs, is_retired, has_dropped } = finished::find(shared, stream, newest).await?;
+    let Finished { logs, is_retired, has_dropped, cut_below } = finished::find(shared, stream, newest).await?;
     let mut through = newest;
     let over = logs.into_iter().map(|log| (log, true));
     for (log, is_over) in [(Arc::clone(stream), is_retired)].into_iter().chain(over) {
         // Its table may get another state, which leaves something behind.
         stream.cleared().remove(&log.log_name);
-        through = through.min(purge_log(shared, &log, newest, (look, is_over)).await?);
+        through = through.min(purge_log(shared, &log, (newest, cut_below), (look, is_over)).await?);
     }
     // Logs that retention has dropped are neither searched nor written anew: what they have goes when they are deleted.
     if has_dropped {
@@ -67,7 +69,7 @@ pub(super) async fn purge(shared: &Arc<Shared>, stream: &Arc<Moved>, look: bool)
 async fn purge_log(
     shared: &Arc<Shared>,
     stream: &Arc<Moved>,
-    newest: i64,
+    (newest, cut_below): (i64, Option<i64>),
     (look, is_over): (bool, bool),
 ) -> Result<i64, MoverError> {
     let log = stream.log;
@@ -81,7 +83,7 @@ async fn purge_log(
             drop(rewriting);
             finished::after(shared, stream, changed).await?;
         }
-        condemn(shared, stream, newest).await?;
+        condemn(shared, stream, newest, cut_below).await?;
     }
     if (look || !begun) && shared.catalog.first_condemned(log)?.is_some() {
         // What a failed attempt has written is condemned, and kept for a while. Where no rows move nobody else comes back for it.
@@ -118,7 +120,13 @@ async fn rewrite_all(shared: &Arc<Shared>, stream: &Arc<Moved>, is_over: bool) -
     }
 }
 
-/// The next published file that reaches beyond `from` and has more rows than offsets that are no holes.
+/// Whether a file has more `rows` than `offsets` that are no holes.
+fn has_erased(reader: &RowReader, stream: &Moved, offsets: Range<i64>, rows: u64) -> Result<bool, MoverError> {
+    let holes = reader.skipped_between(stream.id, offsets.start, offsets.end)?;
+    Ok(rows.saturating_add(holes) > offsets.end.abs_diff(offsets.start))
+}
+
+/// The next published file that reaches beyond `from` and has erased rows.
 async fn next_with_holes(
     shared: &Arc<Shared>,
     stream: &Arc<Moved>,
@@ -129,8 +137,7 @@ async fn next_with_holes(
         let view = stream.view(&shared.catalog)?;
         shared.read(|reader| {
             for file in view.files.iter().filter(|file| file.end > from && file.published) {
-                let holes = reader.skipped_between(stream.id, file.start, file.end)?;
-                if file.rows.saturating_add(holes) > file.end.abs_diff(file.start) {
+                if has_erased(reader, &stream, file.start..file.end, file.rows)? {
                     return Ok(Some(Arc::clone(file)));
                 }
             }
@@ -223,11 +230,19 @@ async fn write_rest(
 }
 
 /// Notes which files may hold rows that erasures up to `newest` took: all that are not the log's any more.
-async fn condemn(shared: &Arc<Shared>, stream: &Arc<Moved>, newest: i64) -> Result<(), MoverError> {
+async fn condemn(
+    shared: &Arc<Shared>,
+    stream: &Arc<Moved>,
+    newest: i64,
+    cut_below: Option<i64>,
+) -> Result<(), MoverError> {
     let _rewriting = stream.rewriting.lock().await;
     // Nothing is gathered meanwhile.
     let mut slot = stream.table.lock().await;
     let mut found = lying_about(shared, stream, &mut slot).await?;
+    if let Some(table) = slot.as_mut() {
+        check_unknown(shared, stream, table.files().await?, cut_below).await?;
+    }
     // Asked afterwards: a file is noted before it has its name.
     let view = stream.view(&shared.catalog)?;
     let mut needed: HashSet<String> =
@@ -243,6 +258,30 @@ async fn condemn(shared: &Arc<Shared>, stream: &Arc<Moved>, newest: i64) -> Resu
     shared.catalog.condemn(stream.log, newest, &found)?;
     step("purge: what may hold erased rows is noted");
     Ok(())
+}
+
+/// Makes sure that those `files` of the table which the catalog does not know, and which so were not written anew, have no erased
+/// rows. A data root that was set back seals rows again that the table has, and the table keeps its own file of them.
+async fn check_unknown(
+    shared: &Arc<Shared>,
+    stream: &Arc<Moved>,
+    mut files: Vec<DataFile>,
+    cut_below: Option<i64>,
+) -> Result<(), MoverError> {
+    let (shared, stream) = (Arc::clone(shared), Arc::clone(stream));
+    blocking(move || {
+        let known = claimed(&shared, &stream)?;
+        files.retain(|file| !known.contains(&file.uri) && cut_below.is_none_or(|floor| file.end > floor));
+        shared.read(|reader| {
+            for file in files {
+                if has_erased(reader, &stream, file.start..file.end, file.rows)? {
+                    return Err(MoverError::Unpurgeable { uri: file.uri });
+                }
+            }
+            Ok(())
+        })
+    })
+    .await
 }
 
 /// Forgets condemned files that are deleted.
