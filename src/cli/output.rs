@@ -120,8 +120,10 @@ fn write(target: &mut Target, lines: &Lines, cursor: Option<&Cursor>) -> Result<
     if let (Some(cursor), Some(position)) = (cursor, &lines.position) {
         target.sync().map_err(OutputError::Write)?;
         if let Err(error) = cursor.save(position) {
-            // The next run prints them again. If they cannot be taken back, they are there twice, and none is missing.
-            let _ = target.take_back(lines.bytes.len() as u64);
+            // The next run prints them again, unless the cursor has moved all the same. If they stay, none is missing.
+            if cursor.load().is_ok_and(|saved| saved.is_none_or(|saved| saved.offset != position.offset)) {
+                let _ = target.take_back(lines.bytes.len() as u64);
+            }
             return Err(error.into());
         }
     }

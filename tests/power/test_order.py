@@ -109,6 +109,17 @@ class Commands(Traced):
             for words in ("publish", uri, "--refused", "other"), ("subscribe", uri, "--limit", "1", "--cursor", "cursor"):
                 subprocess.run([*refusing, *words], input=b'{"id":2}\n', cwd=self.top, capture_output=True, timeout=PATIENCE, check=True)
 
+    def test_rows_stay_in_a_file_whose_cursor_has_moved_and_could_not_be_synced(self):
+        with Served() as broker:
+            asyncio.run(broker.publish(1, 3))
+            subscribe = BINARY, "subscribe", f"ws://127.0.0.1:{broker.port}/t", "--offset", "1", "--limit", "1", "--cursor", "cursor"
+            for failing in None, 1, 2:
+                faults = [*STRACE, "-o", os.devnull, "-e", f"inject=fsync:error=EIO:when={failing}"] if failing else []
+                with open(self.top / "printed", "a") as printed:
+                    subprocess.run([*faults, *subscribe], cwd=self.top, stdout=printed, stderr=subprocess.DEVNULL, timeout=PATIENCE)
+                offsets = [json.loads(line)[0] for line in (self.top / "printed").read_text().splitlines()]
+                self.assertEqual(offsets, list(range(1, int((self.top / "cursor").read_text()) + 1)))
+
 
 class Broker(Traced):
     def start(self, broker: Served) -> None:
