@@ -484,6 +484,7 @@ fn files_that_fail_end_with_4() {
     let uri = "ws://127.0.0.1:9/r";
     check(&[], &["publish", uri, "none"], 4, "", "none: No such file");
     check(&[("rows", "{}\n")], &["publish", uri, "rows", "--refused", "./rows"], 2, "", "names the input");
+    check(&[], &["publish", uri, "--publisher", "p", "--refused", "/dev/null"], 2, "", "so name a file");
     check(&[("c", "no cursor")], &["subscribe", uri, "--cursor", "c"], 4, "", "c is no cursor file");
     check(
         &[("f", "?\n"), ("rows", "{}\n")],

@@ -21,6 +21,8 @@ pub struct Aside {
     continued: bool,
     /// Lines of this input that were set aside before.
     pub before: SetAside,
+    /// `stream_id` of the stream that has refused them, and then of the one that is connected.
+    pub stream_id: Option<String>,
     /// Rows that were added.
     added: u64,
 }
@@ -32,7 +34,7 @@ impl Aside {
         let Some(path) = path else { return Ok(Self::default()) };
         let told = |error: io::Error| format!("{}: {error}", path.display());
         let mut file = OpenOptions::new().read(true).append(true).create(true).open(path).map_err(told)?;
-        let mut before = SetAside::new();
+        let (mut before, mut stream_id) = (SetAside::new(), None);
         let is_file = file.metadata().map_err(told)?.is_file();
         if is_file {
             // As /dev/fd/3 it is in a directory that is on no disk.
@@ -49,11 +51,12 @@ impl Aside {
                 if is_ours && !continued {
                     let row = entry.get("row").and_then(Value::as_str).unwrap_or_default();
                     before.entry(line).or_default().push(row.to_owned());
+                    stream_id = entry.get("stream_id").and_then(Value::as_str).map(str::to_owned).or(stream_id);
                 }
             }
         }
         let (path, stream, publisher) = (path.to_owned(), stream.to_owned(), publisher.map(str::to_owned));
-        Ok(Self { file: Some(file), is_file, path, stream, publisher, continued, before, added: 0 })
+        Ok(Self { file: Some(file), is_file, path, stream, publisher, continued, before, stream_id, added: 0 })
     }
 
     /// Whether there is a file.
@@ -67,6 +70,7 @@ impl Aside {
         let Refused { line, detail } = refused;
         let mut entry = json!({ "line": line.number, "detail": detail, "row": line.text, "publisher": self.publisher });
         entry["stream"] = self.stream.as_str().into();
+        entry["stream_id"] = self.stream_id.as_deref().into();
         if self.continued {
             entry["continued"] = Value::Bool(true);
         }

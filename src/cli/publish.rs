@@ -51,8 +51,8 @@ pub struct Args {
     /// With --publisher: the input goes on after the rows the broker has, instead of beginning with the first of them
     #[arg(long = "continue", requires = "publisher")]
     continued: bool,
-    /// File that refused rows are added to, one JSON object a line with line, detail, row, stream and publisher. With --publisher
-    /// the lines that it lists for this stream and publisher are left out of the input: name it in every later run [default: none]
+    /// File that refused rows are added to, one JSON object a line with line, detail, row, stream, stream_id and publisher. With
+    /// --publisher the lines that it lists for this stream and publisher are left out of the input: name it in every later run [default: none]
     #[arg(long, value_name = "FILE")]
     refused: Option<PathBuf>,
     /// Seconds to try for the first connection; 0 tries once
@@ -85,6 +85,12 @@ pub fn run(args: Args) -> Exit {
     if args.refused.as_deref().is_some_and(|refused| is_input(refused, &args.file)) {
         return Exit::Usage.because("--refused names the input, which would never end; name another file");
     }
+    let is_device = |path: &Path| path.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir());
+    if publisher.is_some() && !args.continued && args.refused.as_deref().is_some_and(is_device) {
+        return Exit::Usage.because(
+            "--refused names a device or a pipe; with --publisher the next run has to read it, so name a file",
+        );
+    }
     let mut aside = match Aside::open(args.refused.as_deref(), &address.stream(), publisher.as_deref(), args.continued)
     {
         Ok(aside) => aside,
@@ -102,6 +108,7 @@ pub fn run(args: Args) -> Exit {
     let plan = Feed {
         address,
         publisher,
+        stream_id: aside.stream_id.clone(),
         continued: args.continued,
         window_frames: args.window as usize,
         wait: args.wait,
@@ -143,6 +150,7 @@ fn tell(
         FeedEvent::Connected(greeting) => {
             progress.connected = true;
             progress.durable = greeting.durable;
+            aside.stream_id.clone_from(&greeting.stream_id);
         }
         FeedEvent::Known(rows) => {
             progress.known += rows;

@@ -24,6 +24,8 @@ pub struct Feed {
     pub address: Address,
     /// Publisher id: rows are numbered and stored once (wire.md section 5).
     pub publisher: Option<String>,
+    /// `stream_id` of the stream that earlier runs have numbered this input for, if that is known.
+    pub stream_id: Option<String>,
     /// The input continues what was published before, instead of beginning with the publisher's first row.
     pub continued: bool,
     /// Most frames unanswered.
@@ -87,6 +89,8 @@ struct Feeder<'f, F> {
     window: Window,
     backoff: Backoff,
     begun: bool,
+    /// Of the stream that rows are numbered for.
+    stream_id: Option<String>,
     /// When the connection was made, if no row waited for it.
     idle_since: Option<Instant>,
     /// No more input is taken.
@@ -106,8 +110,18 @@ where
 {
     let window = Window::new(feed.publisher.is_some(), feed.window_frames);
     let backoff = Backoff::new(Some(feed.wait), seed());
-    let mut feeder =
-        Feeder { feed, batches, window, backoff, begun: false, idle_since: None, ended: false, stopped: None, report };
+    let mut feeder = Feeder {
+        feed,
+        batches,
+        window,
+        backoff,
+        begun: false,
+        stream_id: feed.stream_id.clone(),
+        idle_since: None,
+        ended: false,
+        stopped: None,
+        report,
+    };
     loop {
         let error = match feeder.connect().await {
             Ok(mut publisher) => match feeder.run(&mut publisher).await {
@@ -133,6 +147,15 @@ where
     async fn connect(&mut self) -> Result<Publisher, ClientError> {
         let Feed { address, options, publisher, .. } = self.feed;
         let publisher = Publisher::open(address, options, publisher.as_deref()).await?;
+        if let Some(found) = publisher.mark().and(publisher.greeting().stream_id.as_ref())
+            && let known = self.stream_id.get_or_insert_with(|| found.clone())
+            && known != found
+        {
+            return Err(ClientError::Mark(format!(
+                "another stream: it is {found}, and the rows were numbered for {known}. If it was made anew, publish the input from \
+                 its beginning, and set refused rows aside in another file"
+            )));
+        }
         let _ = (self.report)(FeedEvent::Connected(publisher.greeting()));
         match (publisher.mark(), self.begun) {
             (Some(mark), false) => {

@@ -48,6 +48,19 @@ fn a_line_that_was_set_aside_is_left_out_of_its_own_input_alone() {
 }
 
 #[test]
+fn lines_that_another_stream_of_the_name_has_refused_are_not_left_out_in_silence() {
+    let (first, second) = (Broker::start(), Broker::with(&CONFIG.replace("integer", "number")));
+    let aside = first.directory.path().join("aside");
+    let options = ["--publisher", "p", "--refused", aside.to_str().expect("text")];
+    let input = "{\"id\":1}\n{\"id\":2.5}\n{\"id\":3}\n";
+    assert_eq!(first.publish("once", &options, input).0, 1);
+    let (code, told) = second.publish("once", &options, input);
+    assert!(code == 3 && told.contains("another stream"), "{code} {told}");
+    let (code, told) = second.publish("once", &["--publisher", "p", "--refused", "other"], input);
+    assert!(code == 0 && told.contains("3 rows stored"), "{code} {told}");
+}
+
+#[test]
 fn a_file_that_could_not_take_all_rows_has_each_of_them_once_in_the_end() {
     let broker = Broker::start();
     assert_eq!(broker.publish("r", &[], &rows(1..=500)).0, 0);
