@@ -46,7 +46,8 @@ impl Default for Options {
             ping: Duration::from_secs(20),
             pong_timeout: Duration::from_secs(20),
             close_timeout: Duration::from_secs(10),
-            max_message_bytes: 256 << 20,
+            // Written out, a row may take four times the largest message that a broker can be told to take.
+            max_message_bytes: 1 << 30,
             trust: Trust::default(),
         }
     }
