@@ -122,6 +122,15 @@ class OnDisk(Ended):
             broker.stop()
             done = command(broker, "restore", "t", "--published", f"file://{broker.home}/backup", root=broker.home / "new")
             self.assertIn("t-v2 has 2 rows", done.stdout, done)
+    async def test_a_restore_from_it_goes_on_in_a_log_that_has_no_table_yet(self):
+        with Served() as broker:
+            await broker.publish(0, 3)
+            broker.stop()
+            self.done(broker, *ways_to_end(broker)["migrate"])
+            shutil.copytree(broker.root, broker.home / "backup")
+            broker.config.write_text(re.sub("schema = .*", "durable = true", broker.config.read_text()))
+            self.done(broker, "restore", "t", "--published", f"file://{broker.home}/backup", root=broker.home / "new")
+
 
     async def test_no_erasure_counts_as_purged_while_the_table_has_the_row_in_a_file_of_later_times(self):
         lake = "clean_every_s = 0.2, snapshot_retention_s = 1"

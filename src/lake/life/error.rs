@@ -184,7 +184,7 @@ pub enum LifeError {
     /// Its document was moved away from where it says that the table is.
     #[error(
         "the document at {published} says that the table is at {table}, and there is none; tables name their files by absolute \
-         paths: put it back, or a link in its old place, and restore from there"
+         paths: put it back, or a link in its old place, and restore from there. If it never had a table, name its own data root"
     )]
     TableElsewhere {
         /// Where the document was found.

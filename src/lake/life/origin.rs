@@ -108,5 +108,11 @@ pub(super) async fn check_place(store: &Store, wanted: &Wanted<'_>, document: &D
     if !is_in_root || is_below(wanted.published) || Table::open(store, &table).await?.is_some() {
         return Ok(());
     }
+    // With the table before it in its place nothing was moved, and retention has not come this far.
+    if let Some(before) = document.sealed_logs.last()
+        && Table::open(store, &before.table()).await?.is_some()
+    {
+        return Ok(());
+    }
     Err(LifeError::TableElsewhere { published: wanted.published.to_owned(), table })
 }
