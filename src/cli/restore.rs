@@ -21,7 +21,8 @@ pub struct Args {
     /// where it was published, or file:///DIR of the old data root or of a backup of that
     #[arg(long, value_name = "URI", required = true)]
     published: String,
-    /// Take up a stream that was retired, at exactly the offset where it ended
+    /// Take up a stream that was retired, at exactly the offset where it ended; far above that if a backup is named and the tables
+    /// are in its data root
     #[arg(long)]
     revive: bool,
     /// Let publishers name themselves and number their rows from now on

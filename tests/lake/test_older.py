@@ -122,6 +122,7 @@ class OnDisk(Ended):
             broker.stop()
             done = command(broker, "restore", "t", "--published", f"file://{broker.home}/backup", root=broker.home / "new")
             self.assertIn("t-v2 has 2 rows", done.stdout, done)
+
     async def test_a_restore_from_it_goes_on_in_a_log_that_has_no_table_yet(self):
         with Served() as broker:
             await broker.publish(0, 3)
@@ -131,6 +132,18 @@ class OnDisk(Ended):
             broker.config.write_text(re.sub("schema = .*", "durable = true", broker.config.read_text()))
             self.done(broker, "restore", "t", "--published", f"file://{broker.home}/backup", root=broker.home / "new")
 
+    async def test_a_stream_that_is_revived_from_it_gives_no_row_the_offset_of_an_erasure(self):
+        with Served() as broker:
+            await broker.publish(0, 3)
+            broker.stop()
+            self.done(broker, "retire", "t")
+            shutil.copytree(broker.root, broker.home / "backup")
+            self.done(broker, "revive", "t")
+            broker.start()
+            self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": 1}}), 200)
+            broker.stop()
+            done = command(broker, "restore", "t", "--revive", "--published", f"file://{broker.home}/backup", root=broker.home / "new")
+            self.assertIn(f"the next row gets offset {4 + 2**40}\n", done.stdout, done)
 
     async def test_no_erasure_counts_as_purged_while_the_table_has_the_row_in_a_file_of_later_times(self):
         lake = "clean_every_s = 0.2, snapshot_retention_s = 1"

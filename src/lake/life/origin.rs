@@ -99,6 +99,16 @@ async fn of_table(store: &Store, wanted: &Wanted<'_>) -> Result<Current, LifeErr
     Err(LifeError::NothingThere { stream: stream.to_owned(), published: wanted.published.to_owned() })
 }
 
+/// Whether `document` is that of a backup, and no copy beside the tables tells what came after it: the data root may have revived the
+/// stream since, or given offsets to erasures.
+pub(super) fn may_be_old(root: &Path, wanted: &Wanted<'_>, document: &Document) -> bool {
+    let is_named = |own: &str| {
+        let home = Path::new(own).join(wanted.stream);
+        places(wanted).iter().filter_map(|place| local_path(place)).any(|place| is_same(&place, &home))
+    };
+    !document.has_copy(root) && document.data_root.as_deref().is_some_and(|own| !is_named(own))
+}
+
 /// A table that is missing is taken for one that was never made, but not that of a data root whose document was found in another
 /// place: then both were moved, and the stream would begin again without its rows.
 pub(super) async fn check_place(store: &Store, wanted: &Wanted<'_>, document: &Document) -> Result<(), LifeError> {

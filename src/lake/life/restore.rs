@@ -12,7 +12,7 @@ use super::error::LifeError;
 use super::estate::{Estate, Grounds};
 use super::finish::{self, layout, table_spec};
 use super::holes::holes;
-use super::origin::{Origin, check_place, find, places};
+use super::origin::{Origin, check_place, find, may_be_old, places};
 use super::retire::revived;
 use super::returned::returned;
 use super::successors::{follow_purges, follow_tables};
@@ -154,7 +154,8 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     }
     let exhausted = || LifeError::Exhausted { stream: stream.to_owned() };
     // A log that begins now was never written by anybody else.
-    let begins = resumes && finished.is_empty() && table.is_none();
+    let begins =
+        resumes && finished.is_empty() && table.is_none() && !may_be_old(estate.grounds.root, wanted, &found.document);
     let next_offset = if begins { issued + 1 } else { (issued + 1).checked_add(FENCE).ok_or_else(exhausted)? };
     let layout = layout(stream, live)?;
     let mut table = match table {
