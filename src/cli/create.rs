@@ -11,7 +11,7 @@ use crate::broker::clear_name;
 use crate::config::load_schema;
 use crate::journal::{self, JournalError, JournalSettings, StreamSpec};
 use crate::lake::columns::Layout;
-use crate::lake::documents::{Declared, prepare_new};
+use crate::lake::documents::{Declared, check_unused, prepare_new};
 use crate::registry;
 use crate::schema::Schema;
 use crate::stream::name::check_durable_name;
@@ -119,11 +119,16 @@ fn check_declared(place: &PlaceArgs, root: &Path, spec: &StreamSpec) -> Result<(
     }
     let config = place.config_if_meant()?;
     config.as_ref().map_or(Ok(()), |config| super::life::refuse_guarded(config, name))?;
-    match config.iter().flat_map(|config| &config.streams).find(|declared| declared.name == *name) {
-        Some(declared) if !declared.durable && !declared.open => refuse("in the configuration", "without a log"),
-        Some(declared) if !declared.may_migrate() => {
-            check("in the configuration", declared.schema.as_ref(), &declared.sort_by)
-        }
-        _ => Ok(()),
+    let Some(declared) = config.iter().flat_map(|config| &config.streams).find(|declared| declared.name == *name)
+    else {
+        return Ok(());
+    };
+    if !declared.durable && !declared.open {
+        return refuse("in the configuration", "without a log");
     }
+    if !declared.may_migrate() {
+        check("in the configuration", declared.schema.as_ref(), &declared.sort_by)?;
+    }
+    let unused = |published| check_unused(root, name, published).map_err(|error| Exit::File.because(error));
+    declared.published.as_deref().map_or(Ok(()), unused)
 }

@@ -7,7 +7,7 @@ use super::common::{LogArgs, start_logging};
 use super::exit::Exit;
 use super::place::{PlaceArgs, check_there};
 use crate::broker::open_root;
-use crate::config::{Config, Log, LogLevel};
+use crate::config::{Config, Log, LogLevel, StreamConfig};
 use crate::journal::JournalError;
 use crate::lake::life::{LifeError, Root};
 use crate::registry::{self, Desired, Record};
@@ -30,6 +30,11 @@ impl RootArgs {
     /// How a stream of the data root is declared over the control API, if it is.
     pub fn declared(&self, stream: &str) -> Result<Option<Record>, Exit> {
         registry::declared(&self.path()?, stream).map_err(|error| Exit::File.because(error))
+    }
+
+    /// How the configuration declares a stream, if one is meant and does.
+    pub fn stream_config(&self, stream: &str) -> Result<Option<StreamConfig>, Exit> {
+        Ok(self.place.config_if_meant()?.and_then(|config| config.streams.into_iter().find(|it| it.name == stream)))
     }
 
     /// Refuses to revive a stream that the broker would retire again.

@@ -1,8 +1,11 @@
 //! `restore`: a stream from its published tables, where nothing else of it is left.
 
+use serde_json::Value;
+
 use super::exit::Exit;
 use super::life::{RootArgs, failed};
 use super::tell::{counted, note, tell};
+use crate::config::StreamConfig;
 use crate::lake::life::{Shape, Wanted};
 use crate::registry::{self, Record};
 use crate::schema::Schema;
@@ -39,18 +42,31 @@ pub struct Args {
     root: RootArgs,
 }
 
-/// What the control API has declared of the stream, which could not be declared anew if the stream turned out to be otherwise.
-fn declared(args: &Args) -> Result<Option<Shape>, Exit> {
+/// What is declared of the stream. If it turned out to be otherwise, its tables would have been taken from their owner by a data
+/// root that cannot serve it.
+fn declared(args: &Args) -> Result<Shape, Exit> {
     if args.revive {
         args.root.refuse_retired(&args.name)?;
     }
     // An operation that has not ended may be a migration, which has reached the tables.
     let record =
         args.root.declared(&args.name)?.filter(|record| record.stream_id.is_none() || record.pending.is_none());
-    Ok(record.and_then(|Record { definition, .. }| {
-        let schema = Schema::compile(&definition.schema_value(), true).ok()?;
-        Some(Shape { schema_canonical: schema.canonical().to_owned(), sort_by: definition.sort_by })
-    }))
+    let canonical = |schema: &Value| Some(Schema::compile(schema, true).ok()?.canonical().to_owned());
+    if let Some(Record { definition, .. }) = record {
+        let schema_canonical = canonical(&definition.schema_value());
+        return Ok(Shape { schema_canonical, sort_by: definition.sort_by, published: None });
+    }
+    match args.root.stream_config(&args.name)? {
+        None => Ok(Shape::default()),
+        Some(it) if !it.durable && !it.open => Err(Exit::Usage.because(format_args!(
+            "stream {:?} is declared in the configuration without a log; nothing was restored. Give it one there",
+            it.name
+        ))),
+        Some(it) if it.may_migrate() => Ok(Shape { published: it.published, ..Shape::default() }),
+        Some(StreamConfig { schema, sort_by, published, .. }) => {
+            Ok(Shape { schema_canonical: schema.as_ref().and_then(canonical), sort_by, published })
+        }
+    }
 }
 
 /// Runs the command.
@@ -70,7 +86,7 @@ pub fn run(args: Args) -> Exit {
         exactly_once: args.exactly_once,
         ignore_replica: args.ignore_replica,
         table_alone: args.table_alone,
-        declared: declared.as_ref(),
+        declared: &declared,
     };
     let outcome = root.restore(&wanted);
     // Also if a restore that was cut off has left only this to do.

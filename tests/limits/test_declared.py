@@ -126,6 +126,21 @@ class Declared(Commands):
             self.assertIn("with other columns", told)
             await self.offline(old, "flush", "r")
 
+    async def test_no_stream_is_restored_or_made_against_the_configuration(self):
+        async with publishing() as old:
+            await old.publish("r", row(0))
+            await old.stop()
+            config, tables = old.home / "other.toml", f"file://{old.home}/tables"
+            place = "--config", config, "--root", old.home / "new"
+            for keys, code, why in ((f"schema = {json.dumps(json.dumps(WIDER))}", 2, "with other columns"), ("durable = false", 2, "without a log"),
+                                    (f'durable = true\npublished = "{tables}-2"', 4, "tables-2")):
+                config.write_text(f'[[stream]]\nname = "r"\n{keys}\n')
+                self.assertIn(why, await self.command("restore", "r", "--published", tables, *place, code=code))
+            config.write_text(f'[[stream]]\nname = "r"\ndurable = true\npublished = "{tables}"\n')
+            self.assertIn("publish elsewhere", await self.command("create", "r", "--schema", schema_file(old, A), *place, code=4))
+            await self.offline(old, "flush", "r")
+            await self.command("restore", "r", "--published", tables, *place)
+
     async def test_a_restore_revives_no_stream_that_the_broker_would_retire_again(self):
         async with Broker(registry={}) as broker:
             await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))

@@ -141,8 +141,8 @@ pub enum LifeError {
     },
     /// It could never be served here.
     #[error(
-        "stream {stream:?} is declared over the control API with other columns or another order than its tables have; nothing was restored. \
-         Restore it into a data root that does not declare it, and declare it afterwards"
+        "stream {stream:?} is declared, in the configuration or over the control API, with other columns or another order than its \
+         tables have; nothing was restored. Restore it where it is not declared, and declare it afterwards"
     )]
     NotAsDeclared {
         /// The stream.

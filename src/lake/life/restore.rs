@@ -21,7 +21,7 @@ use crate::journal::{Adopted, RootLock};
 use crate::lake::catalog::NewLog;
 use crate::lake::columns::{Layout, LogStatistics};
 use crate::lake::documents::{
-    Change, Current, Document, Documents, LiveLog, below, has_stream, in_the_way, lies_in, local_path,
+    Change, Current, Document, Documents, LiveLog, below, check_published, has_stream, in_the_way, lies_in, local_path,
 };
 use crate::lake::steps::step;
 use crate::lake::store::{Store, is_same};
@@ -50,16 +50,18 @@ pub struct Wanted<'a> {
     /// Whether a table on disk will do where there is no document. Nothing tells then whether its broker still runs.
     pub table_alone: bool,
     /// What it has to be like.
-    pub declared: Option<&'a Shape>,
+    pub declared: &'a Shape,
 }
 
-/// The columns and the order that are declared of a stream.
-#[derive(Debug, Clone)]
+/// What is declared of a stream; by default, nothing.
+#[derive(Debug, Clone, Default)]
 pub struct Shape {
     /// Its columns in the canonical form of wire.md section 12.4.
-    pub schema_canonical: String,
+    pub schema_canonical: Option<String>,
     /// Columns its files are sorted by; any if empty.
     pub sort_by: Vec<String>,
+    /// The prefix below which its tables are.
+    pub published: Option<String>,
 }
 
 #[cfg(test)]
@@ -73,7 +75,7 @@ impl<'a> Wanted<'a> {
             exactly_once: false,
             ignore_replica: false,
             table_alone: false,
-            declared: None,
+            declared: const { &Shape { schema_canonical: None, sort_by: Vec::new(), published: None } },
         }
     }
 }
@@ -130,11 +132,13 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     let live = &document.live_log;
     let refused = |why: String| LifeError::Schema { stream: stream.to_owned(), why };
     let schema = Schema::compile(&live.schema, true).map_err(|error| refused(error.to_string()))?;
-    if let Some(Shape { schema_canonical, sort_by }) = wanted.declared
-        && (schema_canonical != schema.canonical() || !sort_by.is_empty() && live.sort_by.as_ref() != Some(sort_by))
+    let Shape { schema_canonical, sort_by, published } = wanted.declared;
+    if schema_canonical.as_ref().is_some_and(|declared| declared != schema.canonical())
+        || !sort_by.is_empty() && live.sort_by.as_ref() != Some(sort_by)
     {
         return Err(LifeError::NotAsDeclared { stream: stream.to_owned() });
     }
+    check_published(&document, published.as_deref())?;
     let mut table = Table::open_unknown(estate.grounds.store, &live.table()).await?;
     check_replica(estate.grounds.store, wanted, live).await?;
     let mut issued = recorded.holes.last().map_or(0, |last| last.end - 1).max(live.start_offset - 1);
