@@ -130,7 +130,8 @@ impl Definition {
                 _ => {}
             }
         }
-        Self::read(&Json::Object(members), rules)
+        // Its limits stay, whatever the ceiling is by now: connections have the lower of the two.
+        Self::read(&Json::Object(members), &Rules { transport_max_bytes: u32::MAX, ..rules.clone() })
     }
 }
 

@@ -141,6 +141,15 @@ class Declared(Commands):
             await self.offline(old, "flush", "r")
             await self.command("restore", "r", "--published", tables, *place)
 
+    async def test_a_stream_can_be_migrated_after_the_largest_message_was_lowered(self):
+        async with Broker(registry={}) as broker:
+            await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
+            await self.remote(broker, "stop", "r")
+            await broker.stop()
+            broker.adapter.settings["transport_max_bytes"] = 65536
+            await broker.start()
+            await self.remote(broker, "migrate", "r", "--schema", schema_file(broker, WIDER))
+
     async def test_a_restore_revives_no_stream_that_the_broker_would_retire_again(self):
         async with Broker(registry={}) as broker:
             await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
