@@ -25,6 +25,7 @@ pub struct Follower {
     /// Where it ends; it does not if absent.
     until: Option<i64>,
     watch: Option<Watch>,
+    lacks_room: bool,
 }
 
 impl Follower {
@@ -34,7 +35,7 @@ impl Follower {
     /// As [`Service::read_until`].
     pub async fn to_head(service: Arc<Service>, stream: Arc<Stream>, wanted: Wanted) -> Result<Self, ApiError> {
         let until = Some(stream.end());
-        let mut follower = Self { service, stream, wanted, first: None, until, watch: None };
+        let mut follower = Self { service, stream, wanted, first: None, until, watch: None, lacks_room: false };
         follower.first = Some(follower.read().await?);
         Ok(follower)
     }
@@ -45,7 +46,7 @@ impl Follower {
     /// As [`Service::read_until`], and 429 when too many follow already.
     pub async fn for_ever(service: Arc<Service>, stream: Arc<Stream>, wanted: Wanted) -> Result<Self, ApiError> {
         let watch = Some(service.watch(&stream)?);
-        let mut follower = Self { service, stream, wanted, first: None, until: None, watch };
+        let mut follower = Self { service, stream, wanted, first: None, until: None, watch, lacks_room: false };
         follower.first = Some(follower.read().await?);
         Ok(follower)
     }
@@ -60,6 +61,12 @@ impl Follower {
     #[must_use]
     pub fn until(&self) -> Option<i64> {
         self.until.filter(|until| *until > self.stream.served.first_offset)
+    }
+
+    /// Whether the last piece was empty because there was no room for its first row.
+    #[must_use]
+    pub fn lacks_room(&self) -> bool {
+        self.lacks_room
     }
 
     /// The next piece; without rows once `deadline` has passed and none has come. `None` at the end.
@@ -86,13 +93,13 @@ impl Follower {
                     next.inspect(|next| self.wanted.after = next.next)
                 }
             };
-            let found = match found {
-                // A long row has found no room, and is read again: an answer that has begun cannot be refused.
-                Err(error) if error.status == 429 => {
-                    tokio::time::sleep(READ_AGAIN).await;
-                    Arc::default()
-                }
-                found => found?,
+            // A long row that has found no room is read again: an answer that has begun cannot be refused.
+            self.lacks_room = found.as_ref().is_err_and(|error| error.status == 429);
+            let found = if self.lacks_room {
+                tokio::time::sleep(READ_AGAIN).await;
+                Arc::default()
+            } else {
+                found?
             };
             if found.rows > 0 || Instant::now() >= deadline {
                 return Ok(Some(found));

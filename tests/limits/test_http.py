@@ -93,6 +93,19 @@ class LittleMemory(Case):
                 peer.close()
             await asyncio.wait_for(reader.readuntil(b"\nid: "), PATIENCE_S)
 
+    async def test_a_download_that_waits_for_room_ends_when_its_reader_leaves(self):
+        async with Broker(stream("r", A), max_memory_bytes=64 << 20) as broker:
+            await broker.publish("r", *[rows(0, 400, "x" * 2000)] * 12, rows(0, 1, "short"), rows(0, 1, "x" * 900_000))
+            for _ in range(30):
+                self.stalled(broker, "offset=0", "application/x-ndjson")
+            await asyncio.sleep(1)
+            reader, writer = await asyncio.open_connection("127.0.0.1", broker.port)
+            self.addCleanup(writer.close)
+            writer.write(b"GET /v1/streams/r/entries?offset=4801 HTTP/1.1\r\nHost: localhost\r\nAccept: application/x-ndjson\r\n\r\n")
+            await reader.readuntil(b"short")
+            writer.write_eof()
+            self.assertLess(len(await asyncio.wait_for(reader.read(), PATIENCE_S)), 900_000)
+
     async def test_short_bodies_do_not_wait_for_long_ones(self):
         async with Broker(stream("r", A), max_memory_bytes=64 << 20) as broker:
             _, stalled = await asyncio.open_connection("127.0.0.1", broker.port)

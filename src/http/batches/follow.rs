@@ -59,6 +59,8 @@ impl Reader {
         if let Some(activity) = &self.activity {
             // A filter may let nothing through for minutes; the reader is not idle meanwhile.
             activity.sent(Instant::now());
+            // Nothing is written while it waits for room, so only the end of its side tells that the reader has left.
+            activity.becomes_endless(self.follower.lacks_room());
         }
         Ok(found)
     }
