@@ -97,7 +97,8 @@ impl Service {
     /// Erases entries. From the answer on nobody reads them; their bytes go in the background.
     ///
     /// # Errors
-    /// 409 for a key that was used for another body and for a stream whose history is guarded, 413 for too many entries.
+    /// 409 for a key that was used for another body and for a stream whose history is guarded, 413 for too many entries, 429
+    /// for a long filter that finds no room.
     pub async fn erase(self: &Arc<Self>, stream: &Arc<Stream>, body: Bytes) -> Result<Marker, ApiError> {
         self.directory().check_unguarded(&stream.served.name)?;
         let (of, text) = (Arc::clone(stream), body.clone());
@@ -106,8 +107,9 @@ impl Service {
             Err(refusal) => return self.erased_before(stream, body, refusal).await,
         };
         let keyed = key.map(|key| Keyed { operation: Operation::Erase, key, body_hash: Sha256::digest(&body).into() });
-        let mut turn = None;
-        if let Erasure::Matching(_) = erasure {
+        let (mut turn, mut room) = (None, None);
+        if let Erasure::Matching(predicate) = &erasure {
+            room = self.room_for_filter(predicate)?;
             turn = Arc::clone(&stream.searching).try_lock_owned().ok();
             loop {
                 // Looking for entries may take minutes, and whoever asks again wants to know what came of it.
@@ -124,6 +126,7 @@ impl Service {
         let (service, stream) = (Arc::clone(self), Arc::clone(stream));
         Self::to_the_end(async move {
             let outcome = service.carry_out_erasure(&stream, erasure, keyed).await;
+            drop(room);
             // After a search its request may have been answered long ago.
             if let (Some(_turn), Err(refusal)) = (turn, &outcome) {
                 let (stream, code) = (&stream.served.name, refusal.code);

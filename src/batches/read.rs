@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicUsize, fence};
 use std::time::Instant;
 
-use tokio::sync::oneshot;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::answers::Watch;
 use super::error::ApiError;
@@ -91,12 +91,17 @@ impl Service {
     /// 400 if it is none, or does not suit the stream; 429 if there is no room.
     pub fn filter(&self, stream: &Stream, text: &str) -> Result<RowFilter, ApiError> {
         let predicate = stream.predicate(text)?;
-        let bytes = predicate.memory_bytes();
-        let room = (bytes > Predicate::SMALL_BYTES).then(|| self.filter_room.take_now(bytes)).transpose()?;
+        let room = self.room_for_filter(&predicate)?;
         Ok(Arc::new(move |row: &[u8]| {
             let _kept = &room;
             predicate.matches(row)
         }))
+    }
+
+    /// The room of a long filter: 429 if there is none.
+    pub(super) fn room_for_filter(&self, predicate: &Predicate) -> Result<Option<OwnedSemaphorePermit>, ApiError> {
+        let bytes = predicate.memory_bytes();
+        (bytes > Predicate::SMALL_BYTES).then(|| self.filter_room.take_now(bytes)).transpose()
     }
 
     /// Reads up to `wanted.limit` rows or `max_bytes`, before `until` or else the present head. A filter that lets little through

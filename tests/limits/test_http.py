@@ -63,6 +63,8 @@ class LittleMemory(Case):
         async with Broker(stream("r", A), max_memory_bytes=64 << 20) as broker:
             told = [self.stalled(broker, where(values), "text/event-stream") for values in (4_000, 4_000, 4_000, 50)]
             self.assertEqual(told, [b"200", b"200", b"429", b"200"])
+            body = b'{"where":{"id":%a}}' % list(range(4_000))
+            self.assertEqual((await http(broker.port, "POST", "/v1/streams/r/erasures", body=body)).code, 429)
 
     async def test_pages_get_short_where_downloads_are_not_taken(self):
         async def is_short() -> bool:
