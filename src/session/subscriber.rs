@@ -24,7 +24,7 @@ use crate::wire::{CloseReason, Conflate, Greeting, OffsetParam, Target};
 const LONG_REPLAY_BYTES: i64 = 4 << 20;
 
 /// A replay that moves is not ended by what comes live meanwhile; it goes on from the log. But a `max_backlog` up to this asks for
-/// subscribers to be dropped early, and binds a replay until it has run for [`SETTLED_REPLAY`] (wire.md section 8).
+/// subscribers to be dropped early, and binds a replay that was asked for until it has run for [`SETTLED_REPLAY`] (wire.md section 8).
 const STRICT_BACKLOG_FRAMES: u32 = 256;
 const SETTLED_REPLAY: Duration = Duration::from_secs(1);
 
@@ -80,7 +80,8 @@ struct Replay {
     plain: bool,
     /// Whether such a peer had next to nothing left to take when the last page came.
     awaited: bool,
-    begun: Instant,
+    /// When the subscriber asked for it; `None` if it was sent to the log.
+    asked: Option<Instant>,
 }
 
 impl Replay {
@@ -94,7 +95,7 @@ impl Replay {
             erased: i64::MAX,
             plain: false,
             awaited: false,
-            begun: Instant::now(),
+            asked: None,
         }
     }
 }
@@ -125,7 +126,7 @@ impl Subscriber {
     fn is_catching_up(&self) -> bool {
         let is_strict = self.stream.settings.max_backlog_frames <= STRICT_BACKLOG_FRAMES;
         match &self.phase {
-            Phase::Replay(replay) => !is_strict || replay.begun.elapsed() > SETTLED_REPLAY,
+            Phase::Replay(replay) => !is_strict || replay.asked.is_none_or(|at| at.elapsed() > SETTLED_REPLAY),
             _ => !is_strict && self.replayed.is_some_and(|at| at.elapsed() < DRAINING_REPLAY),
         }
     }
@@ -255,7 +256,9 @@ impl SessionApp {
         session.counted = true;
         let empty = replay.is_none_or(|(start, frontier)| start >= frontier);
         session.phase = match replay {
-            Some((next, until)) if !empty => Phase::Replay(Replay { attached: true, ..Replay::new(next, until) }),
+            Some((next, until)) if !empty => {
+                Phase::Replay(Replay { attached: true, asked: Some(Instant::now()), ..Replay::new(next, until) })
+            }
             _ => Phase::Live,
         };
         let wanted = session.wanted.clone();

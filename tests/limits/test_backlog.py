@@ -93,6 +93,34 @@ class Backlog(Case):
             self.assertEqual((offsets, end.code), (list(range(1, len(offsets) + 1)), 4429))
             self.assertLess(len(offsets), 8192)
 
+    async def test_whom_erasures_send_to_the_log_is_not_dropped_for_a_large_batch(self):
+        async def publish(count: int, pause_s: float):
+            peer, _ = await broker.attach("r", "?publish")
+            while True:
+                peer.send(rows(0, count).encode())
+                await peer.first()
+                await asyncio.sleep(pause_s)
+
+        async def keep_readers_busy():
+            while True:
+                peer, _ = await broker.attach("long", "?offset=1&where=%7B%22id%22:89999%7D")
+                await peer.first()
+                peer.transport.close()
+
+        async with Broker(stream("r", A, max_backlog=100), stream("long", A)) as broker:
+            await broker.publish("long", *(rows(first, 5_000, "x" * 50) for first in range(0, 90_000, 5_000)))
+            peer, _ = await broker.attach("r", "?conflate=id&every_ms=10")
+            tasks = [asyncio.create_task(it) for it in (drain(peer), publish(1, 0.0005), publish(200, 0.02), keep_readers_busy())]
+            for _ in range(150):
+                inserted = await http(broker.port, "POST", "/v1/streams/r/entries", body=b'{"entries":%s}' % rows(-1, 1).encode())
+                erasure = json.dumps({"entryIds": [json.loads(inserted.text)["entries"][0]["id"]]})
+                self.assertEqual((await http(broker.port, "POST", "/v1/streams/r/erasures", body=erasure.encode())).code, 200)
+                await asyncio.sleep(0.02)
+            ended = [task.result()[1] for task in tasks if task.done()]
+            for task in tasks:
+                task.cancel()
+            self.assertEqual(ended, [])
+
     async def test_one_batch_beyond_the_backlog_drops_nobody_that_reads(self):
         async with Broker(stream("r", A, max_backlog=4)) as broker:
             peer, _ = await broker.attach("r")
