@@ -66,6 +66,14 @@ pub enum Session {
     Subscriber(Box<Subscriber>),
     /// Refused: the close is on its way.
     Refused,
+    /// The same for a subscriber that was dropped before, and counted as closed then.
+    Dropped,
+}
+
+impl Session {
+    fn is_dropped(&self) -> bool {
+        matches!(self, Self::Subscriber(subscriber) if subscriber.is_dropped) || matches!(self, Self::Dropped)
+    }
 }
 
 /// The sessions of one shard.
@@ -185,9 +193,9 @@ impl SessionApp {
 
     /// Leaves a connection nothing but its close; gives what it had if it was a subscriber.
     fn end_session(&mut self, engine: &mut Engine<Session>, id: ConnId) -> Option<Box<Subscriber>> {
-        let Session::Subscriber(subscriber) = std::mem::replace(engine.session(id)?, Session::Refused) else {
-            return None;
-        };
+        let session = engine.session(id)?;
+        let ended = if session.is_dropped() { Session::Dropped } else { Session::Refused };
+        let Session::Subscriber(subscriber) = std::mem::replace(session, ended) else { return None };
         self.hubs[subscriber.stream().index as usize].subscribers.remove(&id);
         Some(subscriber)
     }
@@ -416,7 +424,7 @@ impl App for SessionApp {
 
     fn closed(&mut self, engine: &mut Engine<Session>, id: ConnId, session: Session, ended: Ended) {
         self.passes.forget(id);
-        if !matches!(&session, Session::Subscriber(subscriber) if subscriber.is_dropped) {
+        if !session.is_dropped() {
             self.count_closed(cause_of(ended));
         }
         match session {
@@ -425,7 +433,7 @@ impl App for SessionApp {
                 self.hubs[subscriber.stream().index as usize].subscribers.remove(&id);
                 subscriber.leaves_stream();
             }
-            Session::Opening(_) | Session::Refused => {}
+            Session::Opening(_) | Session::Refused | Session::Dropped => {}
         }
     }
 

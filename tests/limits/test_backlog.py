@@ -93,6 +93,21 @@ class Backlog(Case):
             self.assertEqual((offsets, end.code), (list(range(1, len(offsets) + 1)), 4429))
             self.assertLess(len(offsets), 8192)
 
+    async def test_who_was_dropped_in_its_replay_is_counted_once_when_its_stream_is_deleted(self):
+        async with Broker() as broker:
+            await http(broker.port, "POST", "/v1/streams", body=b'{"name":"r"}')
+            await self.fill(broker, "r", 150)
+            stalled, _ = await broker.attach("r", "?offset=1", receive_buffer=TINY)
+            stalled.transport.pause_reading()
+            await asyncio.sleep(2.5)
+            await until_dropped(broker, rows(0, 5_000))
+            self.assertLess((await http(broker.port, "DELETE", "/v1/streams/r")).code, 300)
+            stalled.transport.resume_reading()
+            self.assertEqual((await drain(stalled))[1].code, 4429)
+            stalled.transport.close()
+            await asyncio.sleep(0.5)
+            self.assertEqual(sum(count for name, count in (await broker.metrics()).items() if "too_slow" in name), 1)
+
     async def test_whom_erasures_send_to_the_log_is_not_dropped_for_a_large_batch(self):
         async def publish(count: int, pause_s: float):
             peer, _ = await broker.attach("r", "?publish")
