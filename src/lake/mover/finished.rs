@@ -24,7 +24,7 @@ pub(super) struct Finished {
     pub is_retired: bool,
     /// Whether retention has dropped logs or files that are still there.
     pub has_dropped: bool,
-    /// The offset below which retention is about to delete files, if it is.
+    /// The offset below which retention is deleting files, if it is.
     pub cut_below: Option<i64>,
 }
 
@@ -48,8 +48,8 @@ pub(super) async fn find(shared: &Arc<Shared>, stream: &Arc<Moved>, newest: i64)
         }
     }
     // Files that are being deleted leave the catalog before they leave the table.
-    let cut_below = document.pending.as_ref().map(|pending| pending.floor);
-    let has_dropped = document.pending.is_some_and(|pending| !pending.dropped.is_empty() || pending.is_due(now_us()));
+    let cut_below = document.pending.as_ref().filter(|pending| pending.is_due(now_us())).map(|pending| pending.floor);
+    let has_dropped = document.pending.is_some_and(|pending| !pending.dropped.is_empty()) || cut_below.is_some();
     Ok(Finished { logs, is_retired: document.retirement.is_some(), has_dropped, cut_below })
 }
 
