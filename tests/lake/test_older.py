@@ -132,6 +132,17 @@ class OnDisk(Ended):
             broker.config.write_text(re.sub("schema = .*", "durable = true", broker.config.read_text()))
             self.done(broker, "restore", "t", "--published", f"file://{broker.home}/backup", root=broker.home / "new")
 
+    async def test_a_restore_from_it_leaves_no_rows_behind_that_only_it_has(self):
+        with Served() as broker:
+            await broker.publish(0, 3)
+            broker.stop()
+            self.done(broker, *ways_to_end(broker)["migrate"])
+            broker.config.write_text(re.sub("schema = .*", "durable = true", broker.config.read_text()))
+            broker.start()
+            await backed_up(broker)
+            shutil.rmtree(broker.root / "t/t-v2")
+            self.refused(broker, "restore", "t", "--published", f"file://{broker.home}/backup", root=broker.home / "new", why="put it back")
+
     async def test_a_stream_that_is_revived_from_it_gives_no_row_the_offset_of_an_erasure(self):
         with Served() as broker:
             await broker.publish(0, 3)

@@ -28,6 +28,6 @@ pub(in crate::lake) use home::in_the_way;
 pub use home::vacate;
 pub(in crate::lake) use model::log_number;
 pub use model::{Document, Dropped, LiveLog, Pending, Retirement, SealedLog, system_schema};
-pub(in crate::lake) use place::{has_stream, lies_in, lies_in_log};
+pub(in crate::lake) use place::{has_stream, has_table, lies_in, lies_in_log};
 pub use remote::Objects;
 pub use uri::{local_path, uris};

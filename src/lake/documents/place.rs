@@ -135,7 +135,7 @@ pub(super) fn check_neighbours(root: &Path, prefix: &Path) -> Result<(), LakeErr
 }
 
 /// Whether there is a table of `log` below the local prefix `published`. What is in a bucket does not move.
-pub(super) fn has_table(published: &str, log: &str) -> bool {
+pub(in crate::lake) fn has_table(published: &str, log: &str) -> bool {
     local_path(published).is_none_or(|path| path.join(log).join("metadata/version-hint.text").exists())
 }
 

@@ -6,7 +6,9 @@ use super::error::LifeError;
 use super::estate::Grounds;
 use super::restore::Wanted;
 use super::successors::as_table_has_it;
-use crate::lake::documents::{Current, Document, Documents, Holes, below, is_later, local_path, unless_damaged};
+use crate::lake::documents::{
+    Current, Document, Documents, Holes, below, has_table, is_later, local_path, unless_damaged,
+};
 use crate::lake::store::{Store, is_same};
 use crate::lake::table::Table;
 
@@ -119,7 +121,9 @@ pub(super) async fn check_place(store: &Store, wanted: &Wanted<'_>, document: &D
         return Ok(());
     }
     // With the table before it in its place nothing was moved, and retention has not come this far.
+    let log = &document.live_log.name;
     if let Some(before) = document.sealed_logs.last()
+        && !places(wanted).iter().any(|home| has_table(&format!("{home}/{log}/published"), log))
         && Table::open(store, &before.table()).await?.is_some()
     {
         return Ok(());
