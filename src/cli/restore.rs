@@ -77,7 +77,12 @@ pub fn run(args: Args) -> Exit {
     };
     let declared = match declared(&args) {
         Ok(declared) => declared,
-        Err(exit) => return exit,
+        Err(exit) => {
+            if is_made {
+                root.unmake();
+            }
+            return exit;
+        }
     };
     let wanted = Wanted {
         stream: &args.name,

@@ -136,6 +136,7 @@ class Declared(Commands):
                                     (f'durable = true\npublished = "{tables}-2"', 4, "tables-2")):
                 config.write_text(f'[[stream]]\nname = "r"\n{keys}\n')
                 self.assertIn(why, await self.command("restore", "r", "--published", tables, *place, code=code))
+                self.assertFalse((old.home / "new").exists())
             config.write_text(f'[[stream]]\nname = "r"\ndurable = true\npublished = "{tables}"\n')
             self.assertIn("publish elsewhere", await self.command("create", "r", "--schema", schema_file(old, A), *place, code=4))
             await self.offline(old, "flush", "r")
