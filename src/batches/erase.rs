@@ -109,7 +109,10 @@ impl Service {
         let keyed = key.map(|key| Keyed { operation: Operation::Erase, key, body_hash: Sha256::digest(&body).into() });
         let (mut turn, mut room) = (None, None);
         if let Erasure::Matching(predicate) = &erasure {
-            room = self.room_for_filter(predicate)?;
+            room = match self.room_for_filter(predicate) {
+                Ok(room) => room,
+                Err(refusal) => return self.earlier(stream, keyed).await?.ok_or(refusal),
+            };
             turn = Arc::clone(&stream.searching).try_lock_owned().ok();
             loop {
                 // Looking for entries may take minutes, and whoever asks again wants to know what came of it.

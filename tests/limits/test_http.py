@@ -60,11 +60,16 @@ class LittleMemory(Case):
         def where(values: int) -> str:
             return "where=%7B%22id%22:[" + ",".join(map(str, range(values))) + "]%7D"
 
+        async def erase(key: str) -> int:
+            body = f'{{"idempotencyKey":"{key}","where":{{"id":{list(range(4_000))}}}}}'
+            return (await http(broker.port, "POST", "/v1/streams/r/erasures", body=body.encode())).code
+
         async with Broker(stream("r", A), max_memory_bytes=64 << 20) as broker:
+            await broker.publish("r", row(0))
+            self.assertEqual(await erase("before"), 200)
             told = [self.stalled(broker, where(values), "text/event-stream") for values in (4_000, 4_000, 4_000, 50)]
             self.assertEqual(told, [b"200", b"200", b"429", b"200"])
-            body = b'{"where":{"id":%a}}' % list(range(4_000))
-            self.assertEqual((await http(broker.port, "POST", "/v1/streams/r/erasures", body=body)).code, 429)
+            self.assertEqual([await erase("now"), await erase("before")], [429, 200])
 
     async def test_pages_get_short_where_downloads_are_not_taken(self):
         async def is_short() -> bool:
