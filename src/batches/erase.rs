@@ -189,7 +189,14 @@ impl Service {
     /// The offsets of all entries that match, up to the present head, wherever they are.
     async fn matching(self: &Arc<Self>, stream: &Arc<Stream>, filter: Arc<Predicate>) -> Result<Vec<i64>, ApiError> {
         self.still_served(stream)?;
-        let mut offsets = self.matching_replayed(stream, row_filter(Arc::clone(&filter))).await?;
+        let (end, mut offsets) = (stream.end(), Vec::new());
+        while let Err(error) = self.matching_replayed(stream, row_filter(Arc::clone(&filter)), &mut offsets).await {
+            // The rows that were next have left this machine. It goes on with those that are still here.
+            let earliest = error.details.as_ref().and_then(|details| details["earliestOffset"].as_i64());
+            if earliest.ok_or(error)? >= end {
+                break;
+            }
+        }
         // Afterwards: what leaves this machine meanwhile is then there.
         let (directory, id) = (self.directory(), stream.journal_id);
         let others = self.in_store_of(stream, move || directory.find_unreplayed(id, filter, MAX_ERASED + 1)).await;
@@ -202,15 +209,15 @@ impl Service {
         Ok(offsets)
     }
 
-    /// Those that replays give.
+    /// Adds those that replays give to `offsets`.
     async fn matching_replayed(
         self: &Arc<Self>,
         stream: &Arc<Stream>,
         filter: RowFilter,
-    ) -> Result<Vec<i64>, ApiError> {
+        offsets: &mut Vec<i64>,
+    ) -> Result<(), ApiError> {
         let wanted = Wanted { after: None, limit: MAX_PAGE_ROWS, filter: Some(filter) };
         let mut follower = Follower::to_head(Arc::clone(self), Arc::clone(stream), wanted).await?;
-        let mut offsets = Vec::new();
         while let Some(found) = follower.next(Instant::now()).await? {
             for frames in &found.frames {
                 render::rows(frames, |offset, _, _| {
@@ -222,7 +229,7 @@ impl Service {
                 return Err(too_many());
             }
         }
-        Ok(offsets)
+        Ok(())
     }
 
     /// The latest erasures of a stream, newest first.
