@@ -91,6 +91,9 @@ impl Office<'_> {
         {
             return Ok(erased);
         }
+        if self.streams[place].is_leaving() {
+            return Ok(Erased::NotServed);
+        }
         if keyed.is_some() && !self.receipts.has_room(self.connection, 0, now_us) {
             return Ok(Erased::ReceiptsFull);
         }

@@ -1,7 +1,5 @@
 //! Inserts of the batch API in a plan: frames that may have a receipt (docs/batches.md, "Idempotency").
 
-use std::sync::atomic::Ordering::SeqCst;
-
 use super::job::Append;
 use super::plan::{Fate, OUT_OF_SERVICE, Place, Plan, StreamState};
 use super::receipts::{Keyed, Pending, Receipt};
@@ -55,7 +53,7 @@ impl Plan {
                 Err(error) => return Fate::Failed(format!("cannot read the receipts: {error}")),
             }
         }
-        if !state.is_in(append.service) || state.counters.as_ref().is_some_and(|it| it.is_leaving.load(SeqCst)) {
+        if !state.is_in(append.service) || state.is_leaving() {
             return Fate::Failed(OUT_OF_SERVICE.to_owned());
         }
         if insert.validator_version != state.validator_version {

@@ -127,6 +127,11 @@ impl Office<'_> {
         }
     }
 
+    /// Takes no more inserts and erasures for any stream; those that are repeated are still answered.
+    pub fn close_all(&mut self) {
+        self.streams.iter_mut().for_each(|state| state.is_closed = true);
+    }
+
     /// Records whether publishers of a stream that is not served may number their rows. Marks are kept either way.
     ///
     /// # Errors

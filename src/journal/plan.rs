@@ -5,7 +5,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 
 use super::ends::Tag;
 use super::holes::Tails;
@@ -40,6 +40,8 @@ pub(super) struct StreamState {
     pub insert_sql: String,
     /// Which validator inserts have to have passed (docs/batches.md); 0 before there was one.
     pub validator_version: u64,
+    /// Whether the broker stops, and has begun to publish for the last time.
+    pub is_closed: bool,
 }
 
 impl StreamState {
@@ -70,6 +72,7 @@ impl StreamState {
                 super::checksum::COLUMNS
             ),
             validator_version: 0,
+            is_closed: false,
         }
     }
 
@@ -82,6 +85,11 @@ impl StreamState {
     /// stream may have other columns, or be retired.
     pub(super) fn is_in(&self, service: u64) -> bool {
         self.counters.as_ref().is_none_or(|counters| counters.service == service)
+    }
+
+    /// Whether an insert or an erasure would come too late for its table.
+    pub(super) fn is_leaving(&self) -> bool {
+        self.is_closed || self.counters.as_ref().is_some_and(|counters| counters.is_leaving.load(SeqCst))
     }
 }
 

@@ -86,8 +86,9 @@ impl Broker {
 
     /// Has everything that is committed sealed and published, within the time that is left.
     fn finish_tables(&self, deadline: Instant) {
-        // What was queued is committed when the errand is run.
-        if let Err(error) = self.streams.errand_within(deadline.saturating_duration_since(Instant::now()), |_| ()) {
+        // What was queued is committed when the errand is run. Connections of HTTP are served to the end, and may bring more.
+        let patience = deadline.saturating_duration_since(Instant::now());
+        if let Err(error) = self.streams.errand_within(patience, |office| office.close_all()) {
             tracing::warn!(%error, "the last rows may stay in the journal");
         }
         for left in self.lake.stop(deadline) {

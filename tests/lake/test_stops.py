@@ -1,0 +1,59 @@
+"""What is answered while a stream or the broker stops is in the table afterwards."""
+
+import asyncio
+import http.client
+import json
+import socket
+import subprocess
+import time
+import unittest
+from contextlib import closing, suppress
+
+from api import Api
+from served import BINARY, PATIENCE, Served, offsets_of
+from test_mover import Case
+
+
+class Stops(Case):
+    async def test_every_insert_that_is_answered_before_the_end_is_published(self):
+        def insert() -> None:
+            with closing(Api(broker.port)) as api, suppress(OSError, http.client.HTTPException):
+                while (answer := api.insert("t", [{"id": 1}])).status == 200:
+                    answered.append(answer.json["offset"])
+
+        with Served(lake="", head="stop_timeout_s = 60") as broker:
+            answered = []
+            inserting = asyncio.create_task(asyncio.to_thread(insert))
+            while len(answered) < 10 and not inserting.done():
+                await asyncio.sleep(0.05)
+            broker.stop()
+            await inserting
+            self.assertEqual(broker.published(), answered)
+
+    async def test_no_erasure_that_is_answered_while_its_stream_stops_leaves_its_row_in_the_table(self):
+        def remote(*words) -> None:
+            subprocess.run([BINARY, "remote", "--broker", f"http://127.0.0.1:{broker.port}", *words], check=True, capture_output=True)
+
+        with Served(lake="", head="[registry]") as broker, closing(Api(broker.port)) as api:
+            (broker.home / "schema").write_text('{"properties":{"id":{"type":"integer"}},"required":["id"]}')
+            remote("create", "s", "--schema", broker.home / "schema")
+            peers = []
+            for entry in api.insert("s", [{"id": id} for id in range(101)]).json["entries"][1:]:
+                body = json.dumps({"entryIds": [entry["id"]]}).encode()
+                peers.append(self.enterContext(socket.create_connection(("127.0.0.1", broker.port), PATIENCE)))
+                peers[-1].sendall(b"POST /v1/streams/s/erasures HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n" % len(body) + body[:-1])
+            time.sleep(0.3)
+            headers = {"If-Match": api.get("/control/v1/streams/s").headers["etag"], "Idempotency-Key": "stop", "Content-Type": "application/json"}
+            self.assertEqual(api.call("PUT", "/control/v1/streams/s/desired", {"state": "stopped"}, headers).status, 202)
+            erased = 0
+            for peer in peers:
+                peer.sendall(b"}")
+                erased += peer.recv(4096).startswith(b"HTTP/1.1 200")
+                time.sleep(0.002)
+            remote("stop", "s")
+            broker.stop()
+            self.assertEqual(len(offsets_of(broker.root / "s/s/published/s")), 101 - erased)
+
+
+if __name__ == "__main__":
+    unittest.main()
