@@ -9,7 +9,9 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
 
+use crossbeam_channel::{Receiver, RecvTimeoutError};
 use rusqlite::config::DbConfig;
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{Connection, ErrorCode, OptionalExtension as _, ToSql, params};
@@ -25,6 +27,9 @@ use crate::stream::offsets::CommitProof;
 
 /// A transaction that overwrites what a failed COMMIT has left in the write-ahead log.
 pub(super) const VOID: &str = "UPDATE voided SET commits = commits + 1";
+
+/// How often an idle writer tries that again.
+const VOID_AGAIN: Duration = Duration::from_millis(200);
 
 /// The writer's side of the journal's file.
 pub(super) struct Store {
@@ -273,6 +278,17 @@ impl Store {
         })?;
         tracing::warn!(busy, pages, moved, "a commit that reported an error is in the log");
         Ok(Some(CommitProof::after_commit()))
+    }
+
+    /// Waits for the next of `queue`. A failed commit, which a crash would bring back, is made void meanwhile when the disk allows.
+    pub(super) fn idle_until<T>(&mut self, queue: &Receiver<T>) -> Option<T> {
+        while self.unsure && self.make_void().is_err() {
+            match queue.recv_timeout(VOID_AGAIN) {
+                Err(RecvTimeoutError::Timeout) => {}
+                next => return next.ok(),
+            }
+        }
+        queue.recv().ok()
     }
 
     /// Commits a transaction that overwrites whatever a failed COMMIT left in the write-ahead log, on a new

@@ -236,7 +236,7 @@ impl Worker {
                 }
                 Err(RecvTimeoutError::Timeout) => {
                     self.checkpointer.when_idle();
-                    self.queue.recv().ok()?
+                    self.store.idle_until(&self.queue)?
                 }
             };
             self.shared.works();

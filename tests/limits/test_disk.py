@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 import os
+import resource
 import shutil
 import subprocess
 import tempfile
@@ -67,6 +68,20 @@ async def fill_all(disk: Path, broker: Broker) -> None:
 class Full(Case):
     # Nobody is dropped here for reading slowly.
     STREAMS = (stream("r", A, max_replay=None, max_backlog=1_000_000), stream("x", A, max_replay=None, exactly_once=True))
+
+    async def test_a_log_that_cannot_grow_starts_over_when_nothing_comes(self):
+        async def is_stored() -> bool:
+            peer.send(rows(0, 1).encode())
+            return "ok" in json.loads(await peer.first())
+
+        async with Broker(stream("r", A)) as broker:
+            peer, _ = await broker.attach("r", "?publish")
+            resource.prlimit(broker.process.pid, resource.RLIMIT_FSIZE, (600_000, resource.RLIM_INFINITY))
+            async with asyncio.timeout(PATIENCE_S):
+                while await is_stored():
+                    pass
+                while not await is_stored():
+                    await asyncio.sleep(1)
 
     async def until_failed(self, broker: Broker, query: str, name: str) -> tuple[list[int], int]:
         """Publish until a commit fails; the offsets acked, and the first sequence number that was not."""

@@ -181,6 +181,23 @@ fn nothing_is_committed_while_a_failed_commit_cannot_be_made_void() {
 }
 
 #[test]
+fn a_failed_commit_that_cannot_be_made_void_is_tried_again_though_nothing_comes() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let rig = Rig::start(dir.path(), &[spec("a")]);
+    let log = dir.path().join("journal.db-wal");
+    let fault = arm(Call::Sync, &log, libc::EIO, ALWAYS);
+    rig.append(1, 1, 0, &["{}"]);
+    assert!(failed(&rig.outcomes(1)));
+    let (answered, begun) = (fault.left(), std::time::Instant::now());
+    while answered - fault.left() < 4 {
+        assert!(begun.elapsed() < PATIENCE, "it is not tried again");
+        std::thread::sleep(std::time::Duration::from_millis(10));
+    }
+    drop(fault);
+    rig.stop();
+}
+
+#[test]
 fn a_failed_sync_of_the_file_keeps_the_log_for_the_next_start() {
     let dir = tempfile::tempdir().expect("a directory");
     let eager = JournalSettings { wal_step_bytes: 1 << 16, wal_checkpoint_bytes: 1 << 18, ..settings() };
