@@ -13,6 +13,18 @@ pub enum AuthError {
         /// The system's words.
         source: std::io::Error,
     },
+    /// A file was replaced, and that may not last.
+    #[error(
+        "{path} is changed, but may be as before after a loss of power: {source}. `keys list` shows what it has; send SIGHUP to a \
+         running broker",
+        path = path.display()
+    )]
+    Unsynced {
+        /// The file.
+        path: PathBuf,
+        /// The system's words.
+        source: std::io::Error,
+    },
     /// A file says something that is not understood.
     #[error("{path}: {detail}", path = path.display())]
     Content {

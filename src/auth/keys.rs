@@ -183,13 +183,14 @@ impl KeyFile {
             file.set_permissions(std::fs::Permissions::from_mode(mode))?;
             file.write_all(text.as_bytes())?;
             file.sync_all()?;
-            std::fs::rename(&temporary, path)?;
-            std::fs::File::open(directory)?.sync_all()
+            std::fs::rename(&temporary, path)
         })();
         if written.is_err() {
             let _ = std::fs::remove_file(&temporary);
         }
-        written.map_err(failed)
+        written.map_err(failed)?;
+        let synced = std::fs::File::open(directory).and_then(|directory| directory.sync_all());
+        synced.map_err(|source| AuthError::Unsynced { path: path.to_owned(), source })
     }
 }
 

@@ -23,8 +23,8 @@ use super::tables::{self, Place};
 use crate::batches::{Answers, FirstValidator};
 use crate::config::{Config, StreamConfig};
 use crate::journal::reader::{Page, PageRequest, ReaderHandle};
-use crate::journal::{Errand, Job, JobSender, Office, StreamRecord};
-use crate::lake::documents::check_new;
+use crate::journal::{Deleted, Errand, Job, JobSender, Office, StreamRecord};
+use crate::lake::documents::{check_new, may_have_claimed};
 use crate::lake::mover::Lake;
 use crate::registry::Registry;
 use crate::session::{Catalog, CatalogCell, Remote, ServedStream};
@@ -300,8 +300,9 @@ impl Streams {
             Ok(documents) => documents,
             Err(error) => {
                 if let Some(record) = record {
-                    // Without documents nothing is left of a new stream, and its name stays free.
-                    let forgets = is_new && !tables::has_documents(&self.root, &record);
+                    // Without documents and a claim nothing is left of a new stream, and its name stays free.
+                    let has_claim = declared.published.as_deref().is_some_and(|place| may_have_claimed(&record, place));
+                    let forgets = is_new && !has_claim && !tables::has_documents(&self.root, &record);
                     let forgotten = self.errand(move |office| {
                         office.detach(record.id);
                         if forgets { office.forget(record.id) } else { Ok(()) }

@@ -105,9 +105,11 @@ fn with(
     let lake = Arc::clone(streams.lake());
     let missing = || LifeError::NoStream { stream: name.to_owned() };
     let record = streams.record(name)?.ok_or_else(missing)?;
-    let current = lake.block_on(lake.grounds().documents(name).current())?.ok_or_else(missing)?;
+    let documents = lake.grounds().documents(name);
+    let current = lake.block_on(documents.current())?.ok_or_else(missing)?;
     let mut ledger = WritersLedger(streams);
     // A change that was cut off may have left the journal behind the document.
+    documents.sync_home()?;
     life::follow(&mut ledger, &record, &current.document)?;
     let record = streams.record(name)?.ok_or_else(missing)?;
     life::add(&lake, &record, &current.document.live_log, &MoverSettings::default(), false)?;

@@ -45,6 +45,9 @@ pub fn run(args: Args) -> Exit {
         return exit;
     }
     if let Err(error) = root.retain(&args.name, window_us.flatten()) {
+        if root.report(&args.name).is_ok_and(|report| report.retention_us == window_us.flatten()) {
+            note("the retention is in force all the same; run the command again to complete it");
+        }
         return failed(&error);
     }
     if let Some(floor) = root.report(&args.name).ok().and_then(|report| report.pending_floor) {

@@ -46,7 +46,9 @@ pub fn make_directory_below(required: Option<&Path>, path: &Path) -> io::Result<
         |directory: &&Path| !directory.as_os_str().is_empty() && Some(*directory) != required && !directory.is_dir();
     let missing: Vec<&Path> = path.ancestors().take_while(is_to_make).collect();
     for directory in missing.into_iter().rev() {
-        match fs::create_dir(directory) {
+        let made = fs::create_dir(directory);
+        let is_made = made.is_ok();
+        match made {
             Ok(()) => hand_over(directory),
             // Somebody else was faster.
             Err(error) if error.kind() == ErrorKind::AlreadyExists && directory.is_dir() => {}
@@ -57,7 +59,13 @@ pub fn make_directory_below(required: Option<&Path>, path: &Path) -> io::Result<
             Err(error) => return Err(error),
         }
         let above = directory.parent().filter(|above| !above.as_os_str().is_empty()).unwrap_or(Path::new("."));
-        sync_directory(above)?;
+        sync_directory(above).inspect_err(|error| {
+            // The next attempt would find it, and take it for synced. That is as well where it never can be.
+            let never = [ErrorKind::PermissionDenied, ErrorKind::InvalidInput, ErrorKind::Unsupported];
+            if is_made && !never.contains(&error.kind()) {
+                let _ = fs::remove_dir(directory);
+            }
+        })?;
     }
     Ok(())
 }

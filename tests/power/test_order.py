@@ -121,6 +121,56 @@ class Commands(Traced):
                 self.assertEqual(offsets, list(range(1, int((self.top / "cursor").read_text()) + 1)))
 
 
+class FailedSyncs(Traced):
+    """What a failed sync has left is visible, and not on disk."""
+
+    def failing(self, directory: Path, turn: int = 1) -> list:
+        return [*STRACE, "-o", os.devnull, "-P", directory, "-e", f"inject=fsync:error=EIO:when={turn}"]
+
+    def told(self, *command, code: int = 4) -> str:
+        done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE)
+        self.assertEqual(done.returncode, code, done.stderr)
+        return done.stderr
+
+    def synced(self, *command) -> str:
+        return self.told("strace", "-f", "-y", "-e", "trace=fsync", *command, code=0)
+
+    def on_stream(self, verb: str, *words) -> tuple:
+        return BINARY, verb, "r", *words, "--root", self.root
+
+    def loaded(self) -> None:
+        self.told(*self.on_stream("create", "--schema", self.file("a", json.dumps(A))), code=0)
+        self.told(*self.on_stream("ingest", self.file("rows", f"{row(1)}\n")), code=0)
+
+    def test_a_directory_is_made_and_synced_once_more(self):
+        create = BINARY, "create", "r", "--schema", self.file("a", json.dumps(A)), "--root", self.top / "above/root"
+        self.told(*self.failing(self.top), *create)
+        self.assertIn(f"<{self.top}>", self.synced(*create))
+
+    def test_the_journal_follows_no_document_that_is_not_on_disk(self):
+        self.loaded()
+        versions, migrate = self.root / "r/r.metadata", self.on_stream("migrate", "--schema", self.file("b", json.dumps(OTHER)))
+        self.told(*self.failing(versions, 3), *migrate)
+        self.assertIn(f"<{versions}>", self.synced(*migrate))
+
+    def test_a_retention_that_is_in_force_is_told(self):
+        self.loaded()
+        self.assertIn("in force", self.told(*self.failing(self.root / "r"), *self.on_stream("retain", "--max-age", "1s")))
+
+    def test_keys_that_are_changed_are_told(self):
+        self.assertIn("SIGHUP", self.told(*self.failing(self.top), BINARY, "keys", "add", "somebody", "--file", self.top / "keys.json"))
+
+    def test_a_new_stream_is_not_kept_out_by_its_own_claim(self):
+        broker = Served(head=f'[registry.profiles.far]\nrevision = "1"\npublished = "file://{self.top}"')
+        self.addCleanup(broker.__exit__, None)
+        broker.start(self.failing(self.top / "r"))
+        remote = BINARY, "remote", "--broker", f"http://127.0.0.1:{broker.port}"
+        self.told(*remote, "create", "r", "--schema", self.file("a", json.dumps(A)), "--profile", "far", code=3)
+        broker.kill()
+        broker.start()
+        self.told(*remote, "serve", "r", code=0)
+
+
 class Broker(Traced):
     def start(self, broker: Served) -> None:
         self.trace = Trace(self.top, Path(tempfile.mkdtemp(dir=self.home), "trace"), in_sequence=False)

@@ -9,11 +9,13 @@ use serde::Deserialize;
 use super::files;
 use super::model::Document;
 use super::place::lies_in;
+use super::uri::local_path;
 use crate::journal::remove_for_good;
 use crate::lake::error::LakeError;
 use crate::lake::owner::host_name;
 use crate::lake::store::{check_mounted, put_file_if_absent};
 use crate::schema::json;
+use crate::stream::record::StreamRecord;
 
 /// The file in `PREFIX/NAME`. No log is called like it.
 const FILE: &str = ".claim";
@@ -57,6 +59,14 @@ pub(super) fn check_claim(directory: &Path, stream: &str, stream_id: Option<&str
         }
         None => Ok(()),
     }
+}
+
+/// Whether a stream has claimed its directory below `published`, or nobody can tell. Under another UUID it would be refused there.
+#[must_use]
+pub fn may_have_claimed(stream: &StreamRecord, published: &str) -> bool {
+    let Some(prefix) = local_path(published) else { return false };
+    read(&prefix.join(&stream.name).join(FILE))
+        .map_or(true, |found| found.is_some_and(|found| found.stream_id == stream.stream_id))
 }
 
 impl Document {

@@ -292,6 +292,15 @@ impl Documents {
         Ok((uri, bytes))
     }
 
+    /// Waits until the current version in the data root is that after a loss of power, too. Whoever wrote it may not have come so far.
+    ///
+    /// # Errors
+    /// When the disk refuses.
+    pub fn sync_home(&self) -> Result<(), LakeError> {
+        let versions = PathBuf::from(self.shelf_at_home()?.places.versions);
+        if versions.is_dir() { files::sync_directory(&versions) } else { Ok(()) }
+    }
+
     pub(super) fn shelf_at_home(&self) -> Result<Shelf<'static>, LakeError> {
         self.shelf_in(&self.root.join(&self.stream))
     }

@@ -217,7 +217,7 @@ pub(super) async fn lock(versions: &Path) -> Result<File, LakeError> {
     }
 }
 
-fn sync_directory(path: &Path) -> Result<(), LakeError> {
+pub(super) fn sync_directory(path: &Path) -> Result<(), LakeError> {
     journal::sync_directory(path).map_err(|source| LakeError::Io { action: "sync", path: path.to_owned(), source })
 }
 

@@ -17,6 +17,7 @@ mod remote;
 mod remove;
 mod uri;
 
+pub use claim::may_have_claimed;
 pub use commit::{Change, Current, Documents, Order};
 pub use copy::{Standing, is_later, unless_damaged};
 pub use ensure::{Declared, check_new, check_published, check_unused, ensure, prepare_new};

@@ -31,6 +31,9 @@ pub fn reconcile(root: &Path, journal: &mut Journal) -> Result<(), LifeError> {
                 path: root.to_owned(),
                 source,
             })??;
+            if record.log != current.document.live_log.name {
+                documents.sync_home()?;
+            }
             follow(journal, &record, &current.document)?;
         }
     }
