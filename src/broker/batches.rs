@@ -238,8 +238,8 @@ impl Directory for Streams {
 
     fn clear(&self, deleted: &Deleted) -> Result<(), ApiError> {
         let claim = self.claim_for_request(&deleted.name)?;
-        let is_recorded = self.record(&deleted.name).map_err(|error| failed(&error))?.is_some();
-        remains::move_away(self.root(), deleted, is_recorded).map_err(|error| failed(&error))?;
+        let (deletions, is_recorded) = self.holders_of(&deleted.name).map_err(|error| failed(&error))?;
+        remains::move_away(self.root(), &deletions, is_recorded).map_err(|error| failed(&error))?;
         drop(claim);
         let trash = remains::trash(self.root(), deleted);
         let gone = Gone { stream: &deleted.name, stream_id: &deleted.stream_id, home: &trash, root: self.root() };

@@ -41,7 +41,7 @@ pub(super) fn clear_the_way<'a>(
     if deletions.peek().is_some() && !is_recorded {
         forget_files(catalog, name)?;
     }
-    deletions.filter(|deleted| deleted.purged_us.is_none()).try_for_each(|one| move_away(root, one, is_recorded))
+    move_away(root, deletions, is_recorded)
 }
 
 /// Takes the logs of deleted streams called `name` out of the catalog, where none of that name is recorded: the next has other files.
@@ -60,7 +60,7 @@ pub(super) fn forget_files(catalog: &Catalog, name: &str) -> Result<(), BrokerEr
 /// # Errors
 /// When the disk refuses.
 pub fn clear_name(journal: &Journal, name: &str) -> Result<(), BrokerError> {
-    unfinished(journal, name)?.iter().try_for_each(|one| move_away(journal.root(), one, false))
+    move_away(journal.root(), &unfinished(journal, name)?, false)
 }
 
 /// The deleted streams called `name` of which something may be left.
@@ -110,20 +110,26 @@ pub(super) fn tell_unrecorded(journal: &Journal, deletions: &[Deleted]) {
     }
 }
 
-/// Takes what a deleted stream has in its directory out of the way, unless that is the next one's by now. Where streams
-/// are served, the caller has the claim of its name.
+/// Takes what the deleted streams of one name have in its directory out of the way, unless that is the next one's by now. Where streams
+/// are served, the caller has the claim of the name.
 ///
 /// # Errors
 /// When the disk refuses.
-pub(super) fn move_away(root: &Path, deleted: &Deleted, is_recorded: bool) -> Result<(), BrokerError> {
-    let (name, trash) = (&deleted.name, trash(root, deleted));
-    let is_its_own = match Documents::read_home(root, name) {
-        Ok(Some(current)) => current.document.stream_id == deleted.stream_id,
-        _ => !is_recorded,
+pub(super) fn move_away<'a>(
+    root: &Path,
+    deletions: impl IntoIterator<Item = &'a Deleted>,
+    is_recorded: bool,
+) -> Result<(), BrokerError> {
+    let mut unfinished = deletions.into_iter().filter(|deleted| deleted.purged_us.is_none()).peekable();
+    let Some(&Deleted { name, .. }) = unfinished.peek() else { return Ok(()) };
+    let owner = match Documents::read_home(root, name) {
+        Ok(Some(current)) => unfinished.find(|deleted| deleted.stream_id == current.document.stream_id),
+        // Each was out of the way before the next was made.
+        _ => unfinished.max_by_key(|deleted| deleted.stream).filter(|_| !is_recorded),
     };
-    if !is_its_own || trash.join(name).exists() {
+    let Some(trash) = owner.map(|deleted| trash(root, deleted)).filter(|trash| !trash.join(name).exists()) else {
         return Ok(());
-    }
+    };
     let failed = |source| LakeError::Io { action: "move away", path: root.join(name), source };
     Ok(vacate(root, name, &trash).map_err(failed)?)
 }
@@ -142,6 +148,21 @@ mod tests {
     use std::os::fd::AsRawFd as _;
 
     use super::*;
+
+    #[test]
+    fn a_directory_without_documents_is_of_the_last_stream_that_had_the_name() {
+        let root = tempfile::tempdir().expect("a directory");
+        fs::create_dir_all(root.path().join("t/t/data")).expect("made");
+        let deleted = |stream: u32| Deleted {
+            stream_id: stream.to_string(),
+            stream,
+            name: "t".to_owned(),
+            deleted_us: 1,
+            purged_us: None,
+        };
+        move_away(root.path(), &[deleted(1), deleted(3), deleted(2)], false).expect("moved");
+        assert!(trash(root.path(), &deleted(3)).join("t/t/data").is_dir());
+    }
 
     #[test]
     fn no_document_is_deleted_where_the_next_attempt_would_read_the_others() {

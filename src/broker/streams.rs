@@ -328,11 +328,16 @@ impl Streams {
 
     /// Takes what deleted streams called `name` may have left out of the way of the next one. Returns whether the name is free.
     pub(super) fn clear_the_way(&self, name: &str) -> Result<bool, BrokerError> {
-        let known = name.to_owned();
-        let (deletions, recorded) = self.errand(move |office| (office.deletions_of(&known), office.record(&known)))?;
-        let (deletions, is_recorded) = (deletions?, recorded?.is_some());
+        let (deletions, is_recorded) = self.holders_of(name)?;
         remains::clear_the_way(&self.root, self.lake.catalog(), name, &deletions, is_recorded)?;
         Ok(!is_recorded)
+    }
+
+    /// The deleted streams called `name`, and whether one of that name is recorded.
+    pub(super) fn holders_of(&self, name: &str) -> Result<(Vec<Deleted>, bool), BrokerError> {
+        let known = name.to_owned();
+        let (deletions, recorded) = self.errand(move |office| (office.deletions_of(&known), office.record(&known)))?;
+        Ok((deletions?, recorded?.is_some()))
     }
 
     /// Takes a stream out of service: who comes from now on is told that it is unknown, who is connected gets a
