@@ -80,6 +80,8 @@ impl Journal {
                 ],
                 |row| row.get(0),
             )?;
+            // It may be a stream that was deleted here, and has come back from a backup.
+            transaction.execute("DELETE FROM deleted WHERE stream_id = ?1", [&adopted.stream_id])?;
             write_holes(&transaction, id, &adopted.holes, &adopted.erasures)?;
             let there = self.streams.iter().any(|record| i64::from(record.id) == id);
             if let (false, Ok(id)) = (there, u32::try_from(id)) {

@@ -1,5 +1,6 @@
 """Commands on a data root and what is declared for its streams, in the configuration or over the control API."""
 
+import asyncio
 import json
 import re
 import shutil
@@ -7,7 +8,7 @@ import sqlite3
 import unittest
 from contextlib import closing
 
-from broker import A, Broker, StartFailed, http, row, stream
+from broker import A, PATIENCE_S, Broker, StartFailed, http, row, stream
 from test_commands import Commands, lines
 from test_places import WIDER, ids, publishing, schema_file
 
@@ -103,6 +104,26 @@ class Declared(Commands):
             wider = f"schema = {json.dumps(json.dumps(WIDER))}\nmigrate = true"
             config.write_text(re.sub("(?m)^schema(_file)? = .*$", lambda _: wider, before))
             self.assertIn("is guarded", await self.offline(broker, "serve", "--listen", "127.0.0.1:0", code=2))
+
+    async def test_a_stream_that_has_come_back_from_a_backup_is_not_said_to_be_deleted(self):
+        async with Broker(registry={}) as broker:
+            made = await http(broker.port, "POST", "/v1/streams", body=json.dumps({"name": "r", "schema": A}).encode())
+            by_id = f"/v1/streams/{json.loads(made.text)['id']}"
+            await broker.publish("r", row(0))
+            await broker.stop()
+            await self.offline(broker, "flush", "r")
+            shutil.copytree(broker.root, broker.home / "backup")
+            await broker.start()
+            await http(broker.port, "DELETE", by_id)
+            async with asyncio.timeout(PATIENCE_S):
+                while json.loads((await http(broker.port, "GET", by_id)).text)["error"]["details"]["state"] != "deleted":
+                    await asyncio.sleep(0.05)
+            await broker.stop()
+            shutil.copytree(broker.home / "backup/r", broker.root / "r")
+            await self.offline(broker, "restore", "r", "--published", f"file://{broker.home}/backup")
+            await broker.start()
+            await self.remote(broker, "create", "r", "--schema", schema_file(broker, A), "--open-existing")
+            self.assertIn("stream_is_declared", (await http(broker.port, "DELETE", by_id)).text)
 
     async def test_a_second_declaration_is_checked_as_the_first(self):
         broker = Broker(**{"registry.profiles.far.revision": "1", "registry.profiles.local.revision": "1"})
