@@ -218,7 +218,9 @@ impl Directory for Streams {
     }
 
     fn retain(&self, stream: &ServedStream, max_age_us: Option<i64>) -> Result<(), ApiError> {
-        self.check_unguarded(&stream.name)?;
+        if max_age_us.is_some() {
+            self.check_unguarded(&stream.name)?;
+        }
         let _claim = self.claim_of(stream)?;
         self.lake().check_copy(&stream.name).map_err(|error| ApiError::unavailable(error.to_string()))?;
         let documents = self.lake().grounds().documents(&stream.name);

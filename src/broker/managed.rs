@@ -113,10 +113,12 @@ impl Managed {
             document.stream_id == guard.stream_id
                 && document.sealed_logs.is_empty()
                 && document.live_log.start_offset == 1
-                && document.retention.is_none()
                 && document.pending.is_none()
         });
         let Some(document) = kept else { return fail("was migrated, trimmed, or has no documents") };
+        if document.retention.is_some() {
+            return fail("has a retention; stop the broker and take that back with `retain --max-age none`");
+        }
         let row = succession::row(&self.streams, record, &document.live_log, guard.known_offset);
         let row = row.map_err(RuntimeError::new)?;
         match row.and_then(|row| json::parse(row.as_bytes()).ok()) {
@@ -224,11 +226,18 @@ impl StreamRuntime for Managed {
 
     fn retire(&self, stream: &Serve) -> Result<(), RuntimeError> {
         self.record(stream)?;
+        if stream.guard.is_some() && !self.is_retired(&stream.name) {
+            return Err(guarded_since(stream, "retired"));
+        }
         succession::retire(&self.streams, &stream.name).map_err(RuntimeError::new)
     }
 
     fn migrate(&self, stream: &Serve, target: &Definition) -> Result<(), RuntimeError> {
         self.record(stream)?;
+        // One that has begun its new log is completed.
+        if stream.guard.is_some() && self.document(&stream.name).is_none_or(|it| it.sealed_logs.is_empty()) {
+            return Err(guarded_since(stream, "migrated"));
+        }
         let schema = Schema::compile(&target.schema_value(), true).map_err(RuntimeError::new)?;
         let sort_by = changed_order(&stream.definition, target);
         succession::migrate(&self.streams, &stream.name, &schema, sort_by).map_err(RuntimeError::new)
@@ -241,6 +250,14 @@ impl StreamRuntime for Managed {
     fn maintenance_ready(&self) -> bool {
         true
     }
+}
+
+/// The refusal of what was accepted for a stream before it had its guard.
+fn guarded_since(stream: &Serve, done: &str) -> RuntimeError {
+    RuntimeError(format!(
+        "the whole history of {:?} is guarded by now, so it is not {done}; a start without the guard does it",
+        stream.name
+    ))
 }
 
 /// The order that a migration brings; `None` where it stays as it is recorded, which a declaration need not say.

@@ -198,5 +198,6 @@ pub(super) fn lake_settings(config: &Config, plan: Option<&CorePlan>) -> LakeSet
         shares_cores,
         max_replay_file_bytes: Some(memory.max_replay_file_bytes() as usize),
         max_row_group_bytes: Some(memory.max_row_group_bytes()),
+        guarded: config.registry.iter().flat_map(|it| &it.history_guards).map(|guard| guard.name.clone()).collect(),
     }
 }

@@ -12,6 +12,14 @@ from broker import A, PATIENCE_S, Broker, StartFailed, http, row, stream
 from test_commands import Commands, lines
 from test_places import WIDER, ids, publishing, schema_file
 
+GUARD = {f"registry.history_guards.r.{key}": value for key, value in (("stream_id", "x"), ("known_offset", 1), ("known_row.id", 0))}
+
+
+def declare(broker: Broker, name: str, schema: dict):
+    body = json.dumps({"schema": schema, "storage_profile": "local", "initialization": "create_if_absent"})
+    headers = {"If-None-Match": "*", "Idempotency-Key": name, "Content-Type": "application/json"}
+    return http(broker.port, "PUT", f"/control/v1/streams/{name}", headers=headers, body=body.encode())
+
 
 class Declared(Commands):
     def offline(self, broker: Broker, *words, **how):
@@ -104,6 +112,38 @@ class Declared(Commands):
             wider = f"schema = {json.dumps(json.dumps(WIDER))}\nmigrate = true"
             config.write_text(re.sub("(?m)^schema(_file)? = .*$", lambda _: wider, before))
             self.assertIn("is guarded", await self.offline(broker, "serve", "--listen", "127.0.0.1:0", code=2))
+
+    async def test_a_retention_from_before_its_guard_cuts_nothing_off_and_can_be_taken_back(self):
+        async with Broker(registry={}) as broker:
+            await http(broker.port, "POST", "/v1/streams", body=json.dumps({"name": "r", "schema": A}).encode())
+            await broker.publish("r", row(0))
+            await broker.stop()
+            await self.offline(broker, "retain", "r", "--max-age", "1ms")
+            broker.adapter.settings = GUARD
+            await broker.start()
+            await broker.stop()
+            self.assertNotIn("cut off", await self.offline(broker, "maintain"))
+            await broker.start()
+            answer = await http(broker.port, "PUT", "/v1/streams/r/retention", body=b'{"maxAgeS":null}')
+            self.assertEqual((answer.code, json.loads(answer.text).get("pendingFloor")), (200, None), answer.text)
+
+    async def test_what_was_accepted_before_its_guard_does_not_end_a_log(self):
+        for verb in "migrate", "retire":
+            async with Broker(registry={}) as broker:
+                await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
+                await broker.publish("r", row(0))
+                await self.remote(broker, "stop", "r")
+                # It fails for want of the documents, and every start takes it up again.
+                (broker.root / "r").rename(broker.home / "away")
+                await self.remote(broker, verb, "r", *["--schema", schema_file(broker, WIDER)] * (verb == "migrate"), code=3)
+                await broker.stop()
+                (broker.home / "away").rename(broker.root / "r")
+                broker.adapter.settings = GUARD
+                await broker.start()
+                async with asyncio.timeout(PATIENCE_S):
+                    while "is guarded by now" not in broker.log_path.read_text():
+                        await asyncio.sleep(0.05)
+                self.assertEqual(json.loads((broker.root / "r/r.metadata.json").read_text())["sealed_logs"], [])
 
     async def test_a_stream_that_has_come_back_from_a_backup_is_not_said_to_be_deleted(self):
         async with Broker(registry={}) as broker:

@@ -28,6 +28,8 @@ pub struct Grounds<'a> {
     pub store: &'a Store,
     /// The files of every log.
     pub catalog: &'a Catalog,
+    /// The streams of which nothing is cut off, whatever retention was set before they were guarded.
+    pub guarded: &'a [String],
 }
 
 /// A data root, as the steps need it. The stream that a step is about takes no rows meanwhile.

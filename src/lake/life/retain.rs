@@ -161,7 +161,8 @@ async fn pass(
         }
         return Ok(Passed::Nothing);
     }
-    let Some(window_us) = current.document.retention.filter(|_| current.document.retirement.is_none()) else {
+    let is_cut = current.document.retirement.is_none() && !grounds.guarded.contains(&current.document.stream);
+    let Some(window_us) = current.document.retention.filter(|_| is_cut) else {
         return Ok(Passed::Nothing);
     };
     cut_off(grounds, documents, current, now_us, now_us.saturating_sub(window_us), dry_run).await

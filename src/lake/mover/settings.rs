@@ -71,4 +71,6 @@ pub struct LakeSettings {
     pub max_replay_file_bytes: Option<usize>,
     /// Bytes of a row group as Arrow, if the usual may be too many.
     pub max_row_group_bytes: Option<u64>,
+    /// The streams whose whole history is guarded.
+    pub guarded: Vec<String>,
 }

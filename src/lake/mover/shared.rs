@@ -56,6 +56,7 @@ pub(super) struct Shared {
     pub asked_buckets: Mutex<Waited>,
     pub cursors: Cursors,
     pub max_row_group_bytes: u64,
+    guarded: Vec<String>,
     readers: Mutex<Vec<RowReader>>,
     sealing: Mutex<HashMap<LogId, Arc<Mutex<()>>>>,
 }
@@ -81,6 +82,7 @@ impl Shared {
             asked_buckets: Mutex::default(),
             cursors: Cursors::new(settings.max_replay_file_bytes),
             max_row_group_bytes: settings.max_row_group_bytes.unwrap_or(u64::MAX),
+            guarded: settings.guarded.clone(),
             readers: Mutex::default(),
             sealing: Mutex::default(),
         })
@@ -110,7 +112,7 @@ impl Shared {
 
     /// What the steps of a stream's life work on.
     pub(super) fn grounds(&self) -> Grounds<'_> {
-        Grounds { root: &self.root, store: &self.store, catalog: &self.catalog }
+        Grounds { root: &self.root, store: &self.store, catalog: &self.catalog, guarded: &self.guarded }
     }
 
     pub(super) fn stream(&self, id: u32) -> Option<Arc<Moved>> {
