@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::claims::Claim;
 use super::error::BrokerError;
 use super::streams::{Streams, all_left};
-use super::{build, remains};
+use super::{build, remains, tables};
 use crate::batches::retention::Retention;
 use crate::batches::{ApiError, Directory, FirstValidator};
 use crate::config::StreamConfig;
@@ -107,7 +107,11 @@ impl Directory for Streams {
                 format!("the broker's configuration guards the history of the stream {name:?}"),
             ));
         }
-        if self.is_managed(name) {
+        let (Some(journal_id), Some(stream_id)) = (stream.journal_id, stream.stream_id.clone()) else {
+            return Err(ApiError::new(409, "stream_not_durable", "the stream has no log"));
+        };
+        let _claim = self.claim_of(stream)?;
+        if self.is_managed(name) || tables::is_declared_unheeded(self.config(), name) {
             // Its declaration would stay, bound to a stream that is no more, and no other one could have the name.
             return Err(ApiError::new(
                 409,
@@ -117,10 +121,6 @@ impl Directory for Streams {
                 ),
             ));
         }
-        let (Some(journal_id), Some(stream_id)) = (stream.journal_id, stream.stream_id.clone()) else {
-            return Err(ApiError::new(409, "stream_not_durable", "the stream has no log"));
-        };
-        let _claim = self.claim_of(stream)?;
         self.lake().block_on(life::check_own_directory(self.lake().store(), self.root(), name)).map_err(|error| {
             if !matches!(error, LifeError::Table(TableError::Owned { .. })) {
                 return ApiError::unavailable(format!(

@@ -23,6 +23,9 @@ use crate::schema::json::{self, Json};
 /// How long the peers of a stream that stops may take to leave.
 const STOP_PATIENCE: Duration = Duration::from_secs(10);
 
+/// How long a first declaration waits for another change of its name. All other calls of the registry wait meanwhile.
+const RESERVE_PATIENCE: Duration = Duration::from_secs(10);
+
 /// Opens the registry of a data root, if the configuration has one.
 pub(super) fn open(config: &Config, root: &Path) -> Result<Registry, BrokerError> {
     let mut settings = RegistrySettings::new(config.transport_max_bytes);
@@ -135,6 +138,10 @@ impl StreamRuntime for Managed {
 
     fn release(&self, name: &str) {
         self.streams.release(name);
+    }
+
+    fn reserve(&self, name: &str) -> Result<Box<dyn Send + '_>, Fault> {
+        Ok(Box::new(self.streams.claim_within(name, RESERVE_PATIENCE).ok_or(Fault::BrokerUnavailable)?))
     }
 
     fn fits(&self, name: &str, definition: &Definition, profile: &Profile) -> Result<(), Fault> {

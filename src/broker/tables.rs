@@ -97,6 +97,14 @@ pub(super) fn migrate_declared(config: &Config) -> Result<(), BrokerError> {
                 );
                 return Err(Refusal { setting: Setting::stream(&declared.name, "migrate"), message }.into());
             }
+            Outstanding::NewLog if is_declared_unheeded(config, &declared.name) => {
+                let message = format!(
+                    "{:?} is declared over the control API, and its declaration would not know of a migration; start with [registry], \
+                     and use `streamcast-uring remote migrate`",
+                    declared.name
+                );
+                return Err(Refusal { setting: Setting::stream(&declared.name, "migrate"), message }.into());
+            }
             Outstanding::NewLog => begins_log = true,
         }
         due.push((declared, schema));
@@ -118,6 +126,11 @@ pub(super) fn migrate_declared(config: &Config) -> Result<(), BrokerError> {
         }
     }
     Ok(())
+}
+
+/// Whether a stream is declared in a registry that the configuration passes over, and that can be read.
+pub(super) fn is_declared_unheeded(config: &Config, stream: &str) -> bool {
+    config.registry.is_none() && registry::declared(&config.root, stream).is_ok_and(|record| record.is_some())
 }
 
 /// Opens the data root at `root` for work on streams that are not served, with what `config` chooses for them.

@@ -307,7 +307,7 @@ impl Registry {
         }
         let id = uuid::Uuid::new_v4().simple().to_string();
         let closing = inner.queue().closing;
-        let accepted = {
+        let (accepted, is_first) = {
             let book = inner.book();
             let record = book.records.get(name);
             let known = Known {
@@ -320,8 +320,10 @@ impl Registry {
                 max_pending: inner.settings.max_pending,
                 closing,
             };
-            judge(call.change, known, id)?
+            (judge(call.change, known, id)?, record.is_none())
         };
+        // Until the book has it, the name could become another stream's than the one that it is checked against.
+        let _reserved = inner.runtime.get().filter(|_| is_first).map(|runtime| runtime.reserve(name)).transpose()?;
         inner.check(&accepted)?;
         let key = ReceiptKey { principal: call.principal, key: call.key, digest };
         if let Err(error) = store.accept(&accepted.record, &accepted.operation, key, accepted.no_op) {
@@ -356,8 +358,12 @@ impl Inner {
             self.profile(record)?;
         }
         let Some(runtime) = self.runtime.get() else { return Ok(()) };
-        if operation.kind == Kind::Definition && record.stream_id.is_none() {
-            return runtime.fits(&record.name, &record.definition, self.profile(record)?);
+        if operation.kind == Kind::Definition {
+            return match runtime.fits(&record.name, &record.definition, self.profile(record)?) {
+                // Of a stream that is bound, only the place of its profile can have changed.
+                Err(fault) if record.stream_id.is_some() && fault != Fault::ImmutableStorage => Ok(()),
+                fits => fits,
+            };
         }
         if operation.kind == Kind::Migration
             && !runtime.may_become(

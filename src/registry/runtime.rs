@@ -73,6 +73,14 @@ pub trait StreamRuntime: Send + Sync {
         }
     }
 
+    /// Keeps others from making or deleting a stream of this name until what is returned is dropped.
+    ///
+    /// # Errors
+    /// When somebody else is at it, and takes long.
+    fn reserve(&self, _name: &str) -> Result<Box<dyn Send + '_>, Fault> {
+        Ok(Box::new(()))
+    }
+
     /// Whether a stream can be served by its first declaration. One may be there under this name without having been declared:
     /// if it is another, it would go out of service for good. Asks the disk and the journal, and no bucket.
     ///

@@ -145,6 +145,41 @@ class Declared(Commands):
                         await asyncio.sleep(0.05)
                 self.assertEqual(json.loads((broker.root / "r/r.metadata.json").read_text())["sealed_logs"], [])
 
+    async def test_a_start_without_the_registry_leaves_its_streams_as_they_are_declared(self):
+        async with Broker(registry={}) as broker:
+            await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
+            await broker.stop()
+            broker.adapter.settings = {"stop_timeout_s": 60}
+            await broker.start()
+            self.assertIn("stream_is_declared", (await http(broker.port, "DELETE", "/v1/streams/r")).text)
+            await broker.stop()
+            broker.config["streams"] = [stream("r", WIDER, migrate=True)]
+            with self.assertRaisesRegex(StartFailed, "remote migrate"):
+                await broker.start()
+
+    async def test_of_a_stream_and_a_declaration_with_other_columns_that_come_at_once_one_is_refused(self):
+        async def made(name: str, after_s: float):
+            await asyncio.sleep(after_s)
+            return await http(broker.port, "POST", "/v1/streams", body=json.dumps({"name": name, "schema": A}).encode())
+
+        async with Broker(registry={}) as broker:
+            for turn in range(24):
+                answers = await asyncio.gather(made(f"s{turn}", turn % 8 * 0.0003), declare(broker, f"s{turn}", WIDER))
+                self.assertIn([answer.code for answer in answers], ([201, 409], [409, 202]))
+
+    async def test_no_stream_is_declared_again_under_a_profile_that_has_another_place(self):
+        broker = Broker(**{"registry.profiles.far.revision": "1"})
+        broker.adapter.settings["registry.profiles.far.published"] = f"file://{broker.home}/tables"
+        async with broker:
+            await self.remote(broker, "create", "r", "--schema", schema_file(broker, A), "--profile", "far")
+            view = json.loads((await http(broker.port, "GET", "/control/v1/streams/r")).text)
+            await broker.stop()
+            broker.adapter.settings = {"registry.profiles.far.revision": "2", "registry.profiles.far.published": f"file://{broker.home}/new"}
+            await broker.start()
+            headers = {"If-Match": f'"{view["revision"]}"', "Idempotency-Key": "again", "Content-Type": "application/json"}
+            answer = await http(broker.port, "PUT", "/control/v1/streams/r", headers=headers, body=json.dumps(view["definition"]).encode())
+            self.assertIn("immutable_storage", answer.text)
+
     async def test_a_stream_that_has_come_back_from_a_backup_is_not_said_to_be_deleted(self):
         async with Broker(registry={}) as broker:
             made = await http(broker.port, "POST", "/v1/streams", body=json.dumps({"name": "r", "schema": A}).encode())
