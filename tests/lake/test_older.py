@@ -22,6 +22,20 @@ def command(broker: Served, *words, root=None) -> subprocess.CompletedProcess:
     return subprocess.run(words, capture_output=True, text=True, env=broker.env, timeout=PATIENCE)
 
 
+def killed_at(broker: Served, step: str, *words, root=None) -> None:
+    """Runs a command that is killed after a step. A first run, which is undone, tells its number."""
+    env = broker.env
+    with tempfile.TemporaryDirectory() as before:
+        shutil.copytree(broker.home, before, dirs_exist_ok=True)
+        broker.env = env | {"STREAMCAST_STEPS": "print"}
+        number = re.search(rf"step (\d+): {step}", command(broker, *words, root=root).stderr)[1]
+        shutil.rmtree(broker.home)
+        shutil.copytree(before, broker.home)
+    broker.env = env | {"STREAMCAST_STEPS": number}
+    assert command(broker, *words, root=root).returncode == -9
+    broker.env = env
+
+
 def ways_to_end(broker: Served) -> dict[str, tuple]:
     wider = broker.home / "wider.json"
     columns = {"id": {"type": "integer"}} | {name: {"type": ["string", "null"]} for name in ("note", "more")}
@@ -122,6 +136,28 @@ class OnDisk(Ended):
             broker.stop()
             done = command(broker, "restore", "t", "--published", f"file://{broker.home}/backup", root=broker.home / "new")
             self.assertIn("t-v2 has 2 rows", done.stdout, done)
+
+    async def test_a_restore_from_it_finds_the_log_of_a_migration_that_was_killed_before_its_mark(self):
+        with Served() as broker:
+            broker.config.write_text(re.sub("schema = .*", "durable = true", broker.config.read_text()))
+            await backed_up(broker)
+            killed_at(broker, "document committed", *ways_to_end(broker)["migrate"])
+            broker.start()
+            await broker.publish(3, 2)
+            broker.stop()
+            done = command(broker, "restore", "t", "--published", f"file://{broker.home}/backup", root=broker.home / "new")
+            self.assertIn("t-v2 has 2 rows", done.stdout, done)
+
+    async def test_no_stream_is_revived_whose_next_table_a_restore_has_taken(self):
+        broker = Served()
+        tables = broker.home / "tables"
+        broker.config.write_text(broker.config.read_text() + f'published = "file://{tables}"')
+        with broker:
+            await broker.publish(0, 3)
+            broker.stop()
+            self.done(broker, "retire", "t")
+            killed_at(broker, "table taken over", "restore", "t", "--revive", "--published", f"file://{tables}", root=broker.home / "new")
+            self.refused(broker, "revive", "t", why="belongs to")
 
     async def test_a_restore_from_it_goes_on_in_a_log_that_has_no_table_yet(self):
         with Served() as broker:

@@ -6,6 +6,7 @@ use super::estate::{Estate, Grounds};
 use super::{finish, reconcile};
 use crate::lake::documents::{Change, Document, LiveLog, Order, Retirement, system_schema};
 use crate::lake::steps::step;
+use crate::lake::table::Table;
 use crate::telemetry::now_us;
 
 /// Ends a stream: no row follows. One that is retired already stays as it is.
@@ -56,6 +57,10 @@ pub async fn revive(estate: &mut Estate<'_>, stream: &str) -> Result<LiveLog, Li
     documents.complete_current().await?;
     finish::mark_finished(estate.grounds.store, &current.document, now_us()).await?;
     let document = revived(estate.grounds, &current.document)?;
+    // A restore that was cut off may have taken this one alone.
+    if let Some(table) = Table::remains(estate.grounds.store, &document.live_log.table()).await? {
+        table.check_owner(document.owner.as_ref())?;
+    }
     let done = documents.commit(document, Change::Keep, Some(&current), Order::HomeFirst).await?;
     step("document committed");
     reconcile::follow(estate.ledger, &record, &done.document)?;

@@ -7,13 +7,13 @@ use super::error::LifeError;
 use super::finish::{layout, stamps};
 use super::holes::{holes, unknown_holes};
 use crate::lake::columns::{Layout, LogStatistics, log_statistics};
-use crate::lake::documents::{Document, LiveLog, SealedLog, local_path, system_schema};
+use crate::lake::documents::{Document, LiveLog, SealedLog, has_table, local_path, system_schema};
 use crate::lake::store::Store;
 use crate::lake::table::Table;
 use crate::schema::json;
 use crate::stream::holes::Hole;
 
-/// Ends the last log of `document` for as long as its table is marked as finished, and goes on with the next. One that has no table
+/// Ends the last log of `document` for as long as its table is marked as finished or has a successor, and goes on with that. One that has no table
 /// gets the columns of the log before it: it may have had rows, so the stream does not count as retired. Adds the holes of these logs
 /// to `known`, and returns what the manifest has to say of them.
 ///
@@ -26,11 +26,19 @@ pub(super) async fn follow_tables(
     let mut finished = Vec::new();
     let is_on_disk = local_path(&document.live_log.table()).is_some();
     let Some(root) = document.data_root.as_ref().filter(|_| is_on_disk).map(PathBuf::from) else { return Ok(finished) };
-    while let Some(mut table) = Table::open_unknown(store, &document.live_log.table()).await?
-        && let Some(mark) = table.retired()
-    {
-        let (old, name) = (document.live_log.clone(), document.next_log_name());
-        let end = mark.through.max(table.issued_through()).map_or(1, |last| last + 1).max(old.start_offset);
+    while let Some(mut table) = Table::open_unknown(store, &document.live_log.table()).await? {
+        let (name, mark) = (document.next_log_name(), table.retired());
+        // A crash may have come between the document and the mark.
+        let is_followed = || document.next_prefix(&root, &name).is_ok_and(|prefix| has_table(&prefix, &name));
+        if mark.is_none() && (document.has_copy(&root) || !is_followed()) {
+            break;
+        }
+        let old = document.live_log.clone();
+        let end = mark
+            .and_then(|mark| mark.through)
+            .max(table.issued_through())
+            .map_or(1, |last| last + 1)
+            .max(old.start_offset);
         let (layout, files) = (layout(&document.stream, &old)?, table.files_with_columns().await?);
         *known = holes(store, &layout, std::mem::take(known), &files, (old.start_offset, end)).await?;
         finished.push(log_statistics(&layout, &old.name, old.start_offset, Some(end), &files));
