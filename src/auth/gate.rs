@@ -131,7 +131,7 @@ impl Gate {
         if !sources.any() {
             return Ok(Self::public());
         }
-        let policy = Policy::load(sources, None)?;
+        let policy = Policy::load(sources)?;
         let threads = policy.limits.threads;
         let mut failed = None;
         let inner = Arc::new_cyclic(|weak: &Weak<Inner>| {
@@ -162,15 +162,16 @@ impl Gate {
     /// Reads the policy again. What was found out about credentials is forgotten.
     ///
     /// # Errors
-    /// When it cannot be read; the one from before stays in force.
+    /// When a file cannot be read; what that one said before stays in force.
     pub fn reload(&self) -> Result<(), AuthError> {
-        if !self.has_policy() {
-            return Ok(());
+        let Some(before) = self.0.policy().filter(|_| self.has_policy()) else { return Ok(()) };
+        let (files, outcome) = before.files.again(&self.0.sources);
+        if outcome.is_ok() || files != before.files {
+            let policy = Policy::of(files, &self.0.sources, Some(&before))?;
+            *self.0.policy.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(policy));
+            self.0.generation.fetch_add(1, Ordering::Release);
         }
-        let policy = Policy::load(&self.0.sources, self.0.policy().as_deref())?;
-        *self.0.policy.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(policy));
-        self.0.generation.fetch_add(1, Ordering::Release);
-        Ok(())
+        outcome
     }
 
     /// A number that changes when another policy comes into force.

@@ -119,7 +119,9 @@ impl Keyring {
         };
         match found.and_then(|text| parse(&text)) {
             Ok(keys) => self.state.lock().unwrap_or_else(PoisonError::into_inner).keys = Arc::new(keys),
-            Err(error) => tracing::warn!(%error, "the keys of a token issuer cannot be read; those from before stay"),
+            Err(error) => {
+                tracing::warn!(%error, "the keys of a token issuer cannot be read; any that it had from there stay")
+            }
         }
     }
 

@@ -37,8 +37,36 @@ impl PolicySources {
     }
 }
 
+/// What the files of a policy say.
+#[derive(Clone, PartialEq)]
+pub(super) struct Files {
+    policy: PolicyFile,
+    keys: KeyFile,
+}
+
+impl Files {
+    /// Reads them again. One that cannot be read counts as it was, so that it holds up no change of the other; its error is given too.
+    pub(super) fn again(&self, sources: &PolicySources) -> (Self, Result<(), AuthError>) {
+        let mut now = self.clone();
+        let policy = read_again(sources.policy.as_deref(), PolicyFile::load, &mut now.policy);
+        let keys = read_again(sources.keys.as_deref(), KeyFile::load, &mut now.keys);
+        (now, policy.and(keys))
+    }
+}
+
+fn read_again<T>(path: Option<&Path>, load: fn(&Path) -> Result<T, AuthError>, into: &mut T) -> Result<(), AuthError> {
+    let Some(path) = path else { return Ok(()) };
+    // A pipe would be waited for, or be taken for an empty file.
+    if path.metadata().is_ok_and(|found| !found.is_file()) {
+        return Err(AuthError::content(path, "it is not a regular file, and is read only at the start"));
+    }
+    *into = load(path)?;
+    Ok(())
+}
+
 /// A policy in force.
 pub struct Policy {
+    pub(super) files: Files,
     /// What was found out about credentials under this policy.
     pub cache: Cache,
     /// Bounds on attempts.
@@ -65,10 +93,16 @@ impl Policy {
     /// Reads a policy and the keys of issuers.
     ///
     /// # Errors
-    /// The first thing wrong with a file. Keys of issuers that cannot be read are only reported; those that the policy from
-    /// `before` has stay then.
-    pub fn load(sources: &PolicySources, before: Option<&Self>) -> Result<Self, AuthError> {
-        let file = sources.policy.as_deref().map(PolicyFile::load).transpose()?.unwrap_or_default();
+    /// The first thing wrong with a file. Keys of issuers that cannot be read are only reported.
+    pub fn load(sources: &PolicySources) -> Result<Self, AuthError> {
+        let policy = sources.policy.as_deref().map(PolicyFile::load).transpose()?.unwrap_or_default();
+        let keys = sources.keys.as_deref().map(KeyFile::load).transpose()?.unwrap_or_default();
+        Self::of(Files { policy, keys }, sources, None)
+    }
+
+    /// The same of files that were read. An issuer whose keys cannot be read keeps those that it had from there `before`.
+    pub(super) fn of(files: Files, sources: &PolicySources, before: Option<&Self>) -> Result<Self, AuthError> {
+        let file = &files.policy;
         let nameless = PathBuf::from("policy");
         let policy_path = sources.policy.as_ref().unwrap_or(&nameless);
         let wrong = |detail: String| AuthError::content(policy_path, detail);
@@ -78,7 +112,7 @@ impl Policy {
             people.insert(text.name.clone(), Person { hashes, grants: text.grants.grants().map_err(wrong)? });
         }
         let keys = match &sources.keys {
-            Some(path) => keys(path, &people)?,
+            Some(path) => keys(path, &files.keys, &people)?,
             None => HashMap::new(),
         };
         let issuers = file.issuers.iter().map(Issuer::new).collect::<Result<Vec<_>, _>>().map_err(wrong)?;
@@ -102,13 +136,14 @@ impl Policy {
         Ok(Self {
             cache: Cache::new(Duration::from_secs(u64::from(file.limits.remember_s))),
             limits: file.limits,
-            origins: file.origins,
-            trusted_proxies: file.trusted_proxies,
+            origins: file.origins.clone(),
+            trusted_proxies: file.trusted_proxies.clone(),
             issuers,
             anonymous,
             people,
             keys,
             decoy,
+            files,
         })
     }
 
@@ -235,9 +270,13 @@ impl Policy {
     }
 }
 
-fn keys(path: &Path, people: &HashMap<String, Person>) -> Result<HashMap<String, (Key, Principal)>, AuthError> {
+fn keys(
+    path: &Path,
+    file: &KeyFile,
+    people: &HashMap<String, Person>,
+) -> Result<HashMap<String, (Key, Principal)>, AuthError> {
     let mut keys = HashMap::new();
-    for key in KeyFile::load(path)?.keys {
+    for key in &file.keys {
         let grants = match &key.grants {
             Some(own) => {
                 own.grants().map_err(|detail| AuthError::content(path, format!("key {}: {detail}", key.id)))?
@@ -245,7 +284,7 @@ fn keys(path: &Path, people: &HashMap<String, Person>) -> Result<HashMap<String,
             None => people.get(&key.name).map(|person| person.grants.clone()).unwrap_or_default(),
         };
         let principal = Principal::new(&key.name, grants, key.expires_at()).from(Origin::Key(key.id.clone()));
-        keys.insert(key.id.clone(), (key, principal));
+        keys.insert(key.id.clone(), (key.clone(), principal));
     }
     Ok(keys)
 }

@@ -252,7 +252,7 @@ mod tests {
 
     #[test]
     fn tokens_have_room_of_their_own_and_go_before_passwords() {
-        let policy = Arc::new(Policy::load(&PolicySources::default(), None).unwrap());
+        let policy = Arc::new(Policy::load(&PolicySources::default()).unwrap());
         let pool = Pool::start(1, Arc::new(Limiter::new()), || None).unwrap();
         // The thread waits until it is heard.
         let (tell, told) = bounded(0);
@@ -273,7 +273,7 @@ mod tests {
     #[test]
     fn keys_are_looked_after_between_checks_however_many_wait() {
         const CHECKS: u8 = 50;
-        let policy = Arc::new(Policy::load(&PolicySources::default(), None).unwrap());
+        let policy = Arc::new(Policy::load(&PolicySources::default()).unwrap());
         let (looks, told) = (Arc::new(AtomicUsize::new(0)), crossbeam_channel::unbounded());
         let counted = Arc::clone(&looks);
         let current = move || {

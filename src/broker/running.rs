@@ -387,7 +387,9 @@ pub fn run(config: &Config) -> Result<(), BrokerError> {
     notify::notify("READY=1");
     while broker.dead_part().is_none() {
         broker = broker.while_on_its_disk().inspect_err(|_| notify::notify("STOPPING=1"))?;
-        match signals.recv_timeout(LOOK_EVERY) {
+        // A reload may take seconds. One does for all that were asked for meanwhile, and a stop waits for none of them.
+        let foremost = |first| signals.try_iter().find(|next| *next != signals::RELOAD).unwrap_or(first);
+        match signals.recv_timeout(LOOK_EVERY).map(foremost) {
             Ok(signals::RELOAD) if access::can_reload(&broker.gate, &broker.certificates) => {
                 access::reload(&broker.gate, &broker.certificates);
             }

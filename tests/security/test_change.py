@@ -39,6 +39,14 @@ class Change(Guarded):
             self.assertEqual(await self.closed(ann), 4401)
             self.assertEqual(await self.codes(upgrade("/r", basic())), [403])
 
+    async def test_a_policy_that_cannot_be_read_holds_up_no_revocation(self):
+        self.rules.unlink()
+        os.mkfifo(self.rules)
+        tool("keys", "revoke", self.key.split("_")[1], "--file", self.keys)
+        await self.reload("it is not a regular file")
+        self.assertEqual(await self.codes(upgrade("/r?publish", {"Authorization": f"Bearer {self.key}"})), [401])
+        self.assertEqual(await self.codes(upgrade("/r", basic())), [101])
+
     async def test_readers_over_http_get_no_more_either(self):
         target = "/v1/streams/r/entries?after=head"
         asked = [
