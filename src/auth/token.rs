@@ -20,7 +20,7 @@ const MAX_NAME_BYTES: usize = 512;
 pub enum Unfit {
     /// It is wrong.
     Wrong,
-    /// It is its issuer's, and its time is over. That is no guess.
+    /// It is its issuer's, and its time is over, or that of its audience. That is no guess.
     Expired,
     /// It is signed with a key that its issuer does not show, or not yet.
     KeyUnknown,
@@ -98,7 +98,9 @@ impl Issuer {
             match decode::<Map<String, Value>>(token, &key.key, &validation) {
                 Ok(found) => return self.principal(&found.claims).ok_or(Unfit::Wrong),
                 // Claims are looked at after the signature.
-                Err(error) if matches!(error.kind(), ErrorKind::ExpiredSignature) => return Err(Unfit::Expired),
+                Err(error) if matches!(error.kind(), ErrorKind::ExpiredSignature | ErrorKind::InvalidAudience) => {
+                    return Err(Unfit::Expired);
+                }
                 Err(_) => {}
             }
         }
