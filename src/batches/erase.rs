@@ -98,8 +98,13 @@ impl Service {
     ///
     /// # Errors
     /// 409 for a key that was used for another body and for a stream whose history is guarded, 413 for too many entries, 429
-    /// for a long filter that finds no room.
-    pub async fn erase(self: &Arc<Self>, stream: &Arc<Stream>, body: Bytes) -> Result<Marker, ApiError> {
+    /// for a long filter that finds no room; and that of `still_may`, which is asked when its turn has come.
+    pub async fn erase(
+        self: &Arc<Self>,
+        stream: &Arc<Stream>,
+        body: Bytes,
+        still_may: impl FnOnce() -> Result<(), ApiError>,
+    ) -> Result<Marker, ApiError> {
         self.directory().check_unguarded(&stream.served.name)?;
         let (of, text) = (Arc::clone(stream), body.clone());
         let ErasureBody { key, erasure } = match self.apart(move || ErasureBody::read(&of, &text)).await {
@@ -126,6 +131,7 @@ impl Service {
                 turn = Some(Arc::clone(&stream.searching).lock_owned().await);
             }
         }
+        still_may()?;
         let (service, stream) = (Arc::clone(self), Arc::clone(stream));
         Self::to_the_end(async move {
             let outcome = service.carry_out_erasure(&stream, erasure, keyed).await;

@@ -21,7 +21,7 @@ pub async fn erase(call: Call, body: Body) -> Answer {
     let mut lookout = Lookout::new(&call.caller, Action::ControlMutate);
     let (_room, body) = collect_large(&call, body).await?;
     lookout.look(&stream.served.name)?;
-    let marker = call.service.erase(&stream, body).await?;
+    let marker = call.service.erase(&stream, body, || lookout.look(&stream.served.name)).await?;
     Ok(errors::json(StatusCode::OK, view_erasure(&stream, &marker).to_string()))
 }
 
