@@ -53,6 +53,8 @@ pub struct Office<'a> {
     pub(super) checkpointer: &'a mut Checkpointer,
     pub(super) reserve: &'a mut Reserve,
     pub(super) ends: &'a mut Ends,
+    /// Whether [`Office::close_all`] was called.
+    pub(super) is_closed: &'a mut bool,
     pub(super) settings: &'a JournalSettings,
     /// To be set when a COMMIT has failed.
     pub(super) commit_failed: &'a mut bool,
@@ -104,6 +106,7 @@ impl Office<'_> {
         registry::note_rows(self.connection, &record, &counters).map_err(fail)?;
         let state = StreamState {
             validator_version,
+            is_closed: *self.is_closed,
             ..StreamState::new(&record, last_ts_us, spec.group_commit, Some(counters))
         };
         match self.index.get(&record.id) {
@@ -127,8 +130,9 @@ impl Office<'_> {
         }
     }
 
-    /// Takes no more inserts and erasures for any stream; those that are repeated are still answered.
+    /// Takes no more inserts and erasures for any stream, present or to come; those that are repeated are still answered.
     pub fn close_all(&mut self) {
+        *self.is_closed = true;
         self.streams.iter_mut().for_each(|state| state.is_closed = true);
     }
 

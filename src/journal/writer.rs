@@ -87,6 +87,7 @@ impl Writer {
             queue,
             backlog,
             alone: Alone::new(),
+            is_closed: false,
             evictions,
             gathering,
             awake,
@@ -172,6 +173,7 @@ struct Worker {
     /// Jobs of the last [`Command::Jobs`] that are still to be taken.
     backlog: VecDeque<Job>,
     alone: Alone,
+    is_closed: bool,
     evictions: Evictions,
     gathering: Gathering,
     awake: Awake,
@@ -407,6 +409,7 @@ impl Worker {
                 checkpointer,
                 reserve: &mut self.reserve,
                 ends: &mut self.ends,
+                is_closed: &mut self.is_closed,
                 settings,
                 commit_failed,
                 receipts,
