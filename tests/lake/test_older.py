@@ -148,6 +148,18 @@ class OnDisk(Ended):
             done = command(broker, "restore", "t", "--published", f"file://{broker.home}/backup", root=broker.home / "new")
             self.assertIn("t-v2 has 2 rows", done.stdout, done)
 
+    async def test_a_data_root_whose_tables_were_taken_changes_nothing_that_a_restore_goes_by(self):
+        with Served() as broker:
+            await broker.publish(0, 3)
+            broker.stop()
+            self.done(broker, "restore", "t", "--published", f"file://{broker.root}", root=broker.home / "new")
+            self.refused(broker, "retain", "t", "--max-age", "1s", why="belongs to")
+            broker.start()
+            self.assertEqual(call(broker, "PUT", "/v1/streams/t/retention", {"maxAgeS": 1}), 503)
+            call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": 1}})
+            broker.stop()
+            self.assertFalse((broker.root / "t/t.metadata/holes.json").exists())
+
     async def test_no_stream_is_revived_whose_next_table_a_restore_has_taken(self):
         broker = Served()
         tables = broker.home / "tables"

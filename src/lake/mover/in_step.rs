@@ -15,6 +15,7 @@ use crate::journal::{self, StreamRecord};
 use crate::lake::LakeError;
 use crate::lake::catalog::LogView;
 use crate::lake::documents::{Current, Documents, Standing, lies_in};
+use crate::lake::life::{LifeError, check_own_directory};
 use crate::lake::store::StoreError;
 use crate::lake::table::{Table, TableError};
 
@@ -187,8 +188,15 @@ async fn look_and_compare(shared: &Shared, stream: &Moved) -> Result<(), MoverEr
 }
 
 /// The same before the copy gets documents of this data root. A table that is damaged, or a disk that is away, is for publishing to tell of.
+/// Without a copy its own documents are those that a restore goes by, and are not changed once the tables are somebody else's.
 pub(super) async fn check_copy(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {
-    if !stream.has_copy || stream.is_compared() {
+    if !stream.has_copy {
+        return check_own_directory(&shared.store, &shared.root, &stream.name).await.map_err(|error| match error {
+            LifeError::Table(error) => error.into(),
+            error => MoverError::documents(error),
+        });
+    }
+    if stream.is_compared() {
         return Ok(());
     }
     match look_and_compare(shared, stream).await {
