@@ -160,6 +160,20 @@ class OnDisk(Ended):
             broker.stop()
             self.assertFalse((broker.root / "t/t.metadata/holes.json").exists())
 
+    async def test_a_stream_that_is_revived_from_it_has_the_rows_of_an_earlier_revival(self):
+        with Served() as broker:
+            await broker.publish(0, 3)
+            broker.stop()
+            self.done(broker, "retire", "t")
+            shutil.copytree(broker.root, broker.home / "backup")
+            self.done(broker, "revive", "t")
+            broker.start()
+            await broker.publish(3, 2)
+            broker.stop()
+            done = command(broker, "restore", "t", "--revive", "--published", f"file://{broker.home}/backup", root=broker.home / "new")
+            self.assertIn("t-v2 has 2 rows", done.stdout, done)
+            self.refused(broker, "flush", "t", why="belongs to")
+
     async def test_no_stream_is_revived_whose_next_table_a_restore_has_taken(self):
         broker = Served()
         tables = broker.home / "tables"

@@ -1,7 +1,7 @@
 //! Logs and purges that a document does not know of. Tables in a data root have no copy of the documents beside them,
 //! and those of a backup may be from before a migration: the tables tell the rest.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::error::LifeError;
 use super::finish::{layout, stamps};
@@ -59,6 +59,16 @@ pub(super) async fn follow_tables(
         document.sealed_logs.push(old.seal(end, ts_us.map(|ts| ts.0), ts_us.map(|ts| ts.1)));
     }
     Ok(finished)
+}
+
+/// The `revived` document of one that was `found` retired, with the table that its data root has begun, if that has revived it since.
+pub(super) fn as_revived_there(mut revived: Document, found: &Document) -> Result<Document, LifeError> {
+    let live = &mut revived.live_log;
+    let there = found.data_root.as_ref().map(|root| found.next_prefix(Path::new(root), &live.name)).transpose()?;
+    if let Some(prefix) = there.filter(|prefix| has_table(prefix, &live.name)) {
+        live.published = Some(prefix);
+    }
+    Ok(revived)
 }
 
 /// Adds to `known` the holes in the finished logs of `document`, such as were purged since it was written: a purge finds the files that it has to
