@@ -31,7 +31,7 @@ pub fn reconcile(root: &Path, journal: &mut Journal) -> Result<(), LifeError> {
                 path: root.to_owned(),
                 source,
             })??;
-            if record.log != current.document.live_log.name {
+            if record.log != current.document.live_log.name || current.document.retirement.is_some() {
                 documents.sync_home()?;
             }
             follow(journal, &record, &current.document)?;
