@@ -17,6 +17,7 @@ use crate::journal::{Deleted, JournalError};
 use crate::lake::LakeError;
 use crate::lake::life::{self, Gone, LifeError, delete_published};
 use crate::lake::table::TableError;
+use crate::registry::Record;
 use crate::schema::Predicate;
 use crate::session::{Catalog, ServedStream};
 use crate::telemetry::now_us;
@@ -26,7 +27,7 @@ use crate::telemetry::now_us;
 const STOP_PATIENCE: Duration = Duration::from_millis(200);
 
 /// How long a request waits for another change of its stream, which may wait for a bucket. It has one of few threads meanwhile.
-const CLAIM_PATIENCE: Duration = Duration::from_secs(10);
+pub(super) const CLAIM_PATIENCE: Duration = Duration::from_secs(10);
 
 /// What a stream was to be created with.
 #[derive(Clone, PartialEq)]
@@ -54,7 +55,8 @@ impl Directory for Streams {
         // Whoever deletes a stream of this name frees it first.
         let _claim = self.claim_for_request(name)?;
         // Of a name that the registry has, only the registry brings a stream back after a start.
-        if self.is_managed(name) || Streams::catalog(self).find(name).is_some() || Streams::catalog(self).holds(name) {
+        let is_declared = self.is_managed(name) || tables::unheeded(self.config(), name).is_some();
+        if is_declared || Streams::catalog(self).find(name).is_some() || Streams::catalog(self).holds(name) {
             return Err(taken());
         }
         let declared = StreamConfig { durable: true, ..StreamConfig::new(name, schema.cloned()) };
@@ -111,7 +113,8 @@ impl Directory for Streams {
             return Err(ApiError::new(409, "stream_not_durable", "the stream has no log"));
         };
         let _claim = self.claim_of(stream)?;
-        if self.is_managed(name) || tables::is_declared_unheeded(self.config(), name) {
+        let is_bound = |record: Record| record.stream_id == stream.stream_id;
+        if self.is_managed(name) || tables::unheeded(self.config(), name).is_some_and(is_bound) {
             // Its declaration would stay, bound to a stream that is no more, and no other one could have the name.
             return Err(ApiError::new(
                 409,

@@ -5,13 +5,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::batches::CLAIM_PATIENCE;
 use super::error::BrokerError;
 use super::streams::Streams;
 use super::succession;
 use crate::config::{self, Config, Limits, StreamConfig};
 use crate::journal::{StreamRecord, hand_over};
 use crate::lake::columns::Layout;
-use crate::lake::documents::{Document, Documents, below};
+use crate::lake::documents::{Document, Documents, check_published};
 use crate::lake::life;
 use crate::registry::{
     Admission, Definition, Fault, HistoryGuard, Profile, REGISTRY_FILE, Registry, RegistrySettings, RuntimeError,
@@ -22,9 +23,6 @@ use crate::schema::json::{self, Json};
 
 /// How long the peers of a stream that stops may take to leave.
 const STOP_PATIENCE: Duration = Duration::from_secs(10);
-
-/// How long a first declaration waits for another change of its name. All other calls of the registry wait meanwhile.
-const RESERVE_PATIENCE: Duration = Duration::from_secs(10);
 
 /// Opens the registry of a data root, if the configuration has one.
 pub(super) fn open(config: &Config, root: &Path) -> Result<Registry, BrokerError> {
@@ -141,7 +139,7 @@ impl StreamRuntime for Managed {
     }
 
     fn reserve(&self, name: &str) -> Result<Box<dyn Send + '_>, Fault> {
-        Ok(Box::new(self.streams.claim_within(name, RESERVE_PATIENCE).ok_or(Fault::BrokerUnavailable)?))
+        Ok(Box::new(self.streams.claim_within(name, CLAIM_PATIENCE).ok_or(Fault::BrokerUnavailable)?))
     }
 
     fn fits(&self, name: &str, definition: &Definition, profile: &Profile) -> Result<(), Fault> {
@@ -167,16 +165,20 @@ impl StreamRuntime for Managed {
         if is_other {
             return Err(Fault::MigrationRequired);
         }
-        let Some(Document { live_log, .. }) = self.document(name) else { return Ok(()) };
+        let order = self.document(name).and_then(|document| document.live_log.sort_by);
         // One that is not given is the recorded one.
-        if !definition.sort_by.is_empty() && live_log.sort_by.is_some_and(|has| has != definition.sort_by) {
+        if !definition.sort_by.is_empty() && order.is_some_and(|has| has != definition.sort_by) {
             return Err(Fault::MigrationRequired);
         }
-        match &profile.published {
-            Some(prefix) if live_log.published.is_some_and(|has| has != below(prefix, name)) => {
-                Err(Fault::ImmutableStorage)
+        self.is_in_place(name, profile)
+    }
+
+    fn is_in_place(&self, name: &str, profile: &Profile) -> Result<(), Fault> {
+        match self.document(name).filter(|document| document.live_log.published.is_some()) {
+            Some(document) => {
+                check_published(&document, profile.published.as_deref()).map_err(|_| Fault::ImmutableStorage)
             }
-            _ => Ok(()),
+            None => Ok(()),
         }
     }
 

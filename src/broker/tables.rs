@@ -97,7 +97,7 @@ pub(super) fn migrate_declared(config: &Config) -> Result<(), BrokerError> {
                 );
                 return Err(Refusal { setting: Setting::stream(&declared.name, "migrate"), message }.into());
             }
-            Outstanding::NewLog if is_declared_unheeded(config, &declared.name) => {
+            Outstanding::NewLog if unheeded(config, &declared.name).is_some() => {
                 let message = format!(
                     "{:?} is declared over the control API, and its declaration would not know of a migration; start with [registry], \
                      and use `streamcast-uring remote migrate`",
@@ -128,9 +128,9 @@ pub(super) fn migrate_declared(config: &Config) -> Result<(), BrokerError> {
     Ok(())
 }
 
-/// Whether a stream is declared in a registry that the configuration passes over, and that can be read.
-pub(super) fn is_declared_unheeded(config: &Config, stream: &str) -> bool {
-    config.registry.is_none() && registry::declared(&config.root, stream).is_ok_and(|record| record.is_some())
+/// The declaration of a stream in a registry that the configuration passes over, and that can be read.
+pub(super) fn unheeded(config: &Config, stream: &str) -> Option<Record> {
+    config.registry.is_none().then(|| registry::declared(&config.root, stream).ok()?)?
 }
 
 /// Opens the data root at `root` for work on streams that are not served, with what `config` chooses for them.
@@ -166,7 +166,7 @@ fn by_profiles(root: &Path, config: &Config) -> Vec<(String, Chosen)> {
         Vec::new()
     });
     let chosen = |record: Record| {
-        let profile = registry.profiles.iter().find(|profile| profile.name == record.definition.storage_profile)?;
+        let profile = registry.profile(&record.definition.storage_profile)?;
         Some((record.name, Chosen { published: profile.published.clone(), moving: mover_settings(&config.lake) }))
     };
     records.into_iter().filter_map(chosen).collect()

@@ -37,6 +37,11 @@ impl RootArgs {
         Ok(self.place.config_if_meant()?.and_then(|config| config.streams.into_iter().find(|it| it.name == stream)))
     }
 
+    /// Where a profile of the configuration has tables, if it says.
+    pub fn place_of(&self, profile: &str) -> Result<Option<String>, Exit> {
+        Ok(self.place.config_if_meant()?.and_then(|config| config.registry?.profile(profile)?.published.clone()))
+    }
+
     /// Refuses to revive a stream that the broker would retire again.
     pub fn refuse_retired(&self, stream: &str) -> Result<(), Exit> {
         if self.declared(stream)?.is_none_or(|record| record.desired != Desired::Retired) {

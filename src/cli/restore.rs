@@ -54,7 +54,8 @@ fn declared(args: &Args) -> Result<Shape, Exit> {
     let canonical = |schema: &Value| Some(Schema::compile(schema, true).ok()?.canonical().to_owned());
     if let Some(Record { definition, .. }) = record {
         let schema_canonical = canonical(&definition.schema_value());
-        return Ok(Shape { schema_canonical, sort_by: definition.sort_by, published: None });
+        let published = args.root.place_of(&definition.storage_profile)?;
+        return Ok(Shape { schema_canonical, sort_by: definition.sort_by, published });
     }
     match args.root.stream_config(&args.name)? {
         None => Ok(Shape::default()),

@@ -23,6 +23,14 @@ pub struct Registry {
     pub history_guards: Vec<HistoryGuard>,
 }
 
+impl Registry {
+    /// The profile of a name.
+    #[must_use]
+    pub fn profile(&self, name: &str) -> Option<&StorageProfile> {
+        self.profiles.iter().find(|profile| profile.name == name)
+    }
+}
+
 impl Default for Registry {
     fn default() -> Self {
         Self {

@@ -359,10 +359,9 @@ impl Inner {
         }
         let Some(runtime) = self.runtime.get() else { return Ok(()) };
         if operation.kind == Kind::Definition {
-            return match runtime.fits(&record.name, &record.definition, self.profile(record)?) {
-                // Of a stream that is bound, only the place of its profile can have changed.
-                Err(fault) if record.stream_id.is_some() && fault != Fault::ImmutableStorage => Ok(()),
-                fits => fits,
+            return match record.stream_id {
+                None => runtime.fits(&record.name, &record.definition, self.profile(record)?),
+                Some(_) => runtime.is_in_place(&record.name, self.profile(record)?),
             };
         }
         if operation.kind == Kind::Migration

@@ -90,6 +90,14 @@ pub trait StreamRuntime: Send + Sync {
         Ok(())
     }
 
+    /// Whether the tables of a stream are where a profile has them. Reads the disk at most.
+    ///
+    /// # Errors
+    /// [`Fault::ImmutableStorage`].
+    fn is_in_place(&self, _name: &str, _profile: &Profile) -> Result<(), Fault> {
+        Ok(())
+    }
+
     /// Whether a stream may be migrated from `present` to `target`: what can never succeed would stand in the way of all other
     /// changes. Reads the disk at most.
     fn may_become(&self, _name: &str, _present: &Definition, _target: &Definition) -> bool {

@@ -148,9 +148,11 @@ class Declared(Commands):
     async def test_a_start_without_the_registry_leaves_its_streams_as_they_are_declared(self):
         async with Broker(registry={}) as broker:
             await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
+            await self.remote(broker, "create", "s", "--schema", schema_file(broker, A), "--stopped")
             await broker.stop()
             broker.adapter.settings = {"stop_timeout_s": 60}
             await broker.start()
+            self.assertEqual((await http(broker.port, "POST", "/v1/streams", body=b'{"name":"s"}')).code, 409)
             self.assertIn("stream_is_declared", (await http(broker.port, "DELETE", "/v1/streams/r")).text)
             await broker.stop()
             broker.config["streams"] = [stream("r", WIDER, migrate=True)]
@@ -221,6 +223,15 @@ class Declared(Commands):
             told = await self.offline(new, "restore", "r", "--published", f"file://{old.home}/tables", code=2)
             self.assertIn("with other columns", told)
             await self.offline(old, "flush", "r")
+
+    async def test_no_stream_is_restored_whose_profile_has_another_place(self):
+        new = Broker(**{"registry.profiles.far.revision": "1"})
+        new.adapter.settings["registry.profiles.far.published"] = f"file://{new.home}/elsewhere"
+        async with publishing() as old, new:
+            await old.stop()
+            await self.remote(new, "create", "r", "--schema", schema_file(new, A), "--profile", "far", "--stopped")
+            await new.stop()
+            self.assertIn("elsewhere", await self.offline(new, "restore", "r", "--published", f"file://{old.home}/tables", code=4))
 
     async def test_no_stream_is_restored_or_made_against_the_configuration(self):
         async with publishing() as old:
