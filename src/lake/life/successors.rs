@@ -27,10 +27,9 @@ pub(super) async fn follow_tables(
     let is_on_disk = local_path(&document.live_log.table()).is_some();
     let Some(root) = document.data_root.as_ref().filter(|_| is_on_disk).map(PathBuf::from) else { return Ok(finished) };
     while let Some(mut table) = Table::open_unknown(store, &document.live_log.table()).await? {
-        let (name, mark) = (document.next_log_name(), table.retired());
+        let (name, mark, made) = (document.next_log_name(), table.retired(), next_table(document)?);
         // A crash may have come between the document and the mark.
-        let is_followed = || document.next_prefix(&root, &name).is_ok_and(|prefix| has_table(&prefix, &name));
-        if mark.is_none() && (document.has_copy(&root) || !is_followed()) {
+        if mark.is_none() && (made.is_none() || document.has_copy(&root)) {
             break;
         }
         let old = document.live_log.clone();
@@ -42,7 +41,7 @@ pub(super) async fn follow_tables(
         let (layout, files) = (layout(&document.stream, &old)?, table.files_with_columns().await?);
         *known = holes(store, &layout, std::mem::take(known), &files, (old.start_offset, end)).await?;
         finished.push(log_statistics(&layout, &old.name, old.start_offset, Some(end), &files));
-        let published = Some(document.next_prefix(&root, &name)?);
+        let published = Some(made.map_or_else(|| document.next_prefix(&root, &name), Ok)?);
         let next = LiveLog {
             name,
             published,
@@ -61,14 +60,12 @@ pub(super) async fn follow_tables(
     Ok(finished)
 }
 
-/// The `revived` document of one that was `found` retired, with the table that its data root has begun, if that has revived it since.
-pub(super) fn as_revived_there(mut revived: Document, found: &Document) -> Result<Document, LifeError> {
-    let live = &mut revived.live_log;
-    let there = found.data_root.as_ref().map(|root| found.next_prefix(Path::new(root), &live.name)).transpose()?;
-    if let Some(prefix) = there.filter(|prefix| has_table(prefix, &live.name)) {
-        live.published = Some(prefix);
-    }
-    Ok(revived)
+/// The prefix below which somebody has made the table of the log after the last of `document`. A data root that has restored the stream
+/// makes it beside that log's, and has the stream; the document's own makes it in a directory of its own.
+pub(super) fn next_table(document: &Document) -> Result<Option<String>, LifeError> {
+    let name = document.next_log_name();
+    let own = document.data_root.as_ref().map(|root| document.next_prefix(Path::new(root), &name)).transpose()?;
+    Ok([document.live_log.published.clone(), own].into_iter().flatten().find(|prefix| has_table(prefix, &name)))
 }
 
 /// Adds to `known` the holes in the finished logs of `document`, such as were purged since it was written: a purge finds the files that it has to
