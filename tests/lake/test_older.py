@@ -156,9 +156,27 @@ class OnDisk(Ended):
             self.refused(broker, "retain", "t", "--max-age", "1s", why="belongs to")
             broker.start()
             self.assertEqual(call(broker, "PUT", "/v1/streams/t/retention", {"maxAgeS": 1}), 503)
-            call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": 1}})
+            self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": 1}}), 200)
             broker.stop()
             self.assertFalse((broker.root / "t/t.metadata/holes.json").exists())
+            broker.config.write_text(broker.config.read_text() + "migrate = true")
+            broker.start()
+            broker.stop()
+            self.done(broker, "restore", "t", "--published", f"file://{broker.root}", root=broker.home / "third")
+            self.refused(broker, "retain", "t", "--max-age", "1s", root=broker.home / "new", why="belongs to")
+
+    async def test_a_restore_finds_the_log_that_another_has_begun_after_its_own(self):
+        with Served() as broker:
+            await broker.publish(0, 3)
+            broker.stop()
+            broker.config.write_text(re.sub("schema = .*", "durable = true", broker.config.read_text()))
+            (broker.home / "rows.ndjson").write_text('{"id":9}\n')
+            restore = "restore", "t", "--published", f"file://{broker.root}"
+            for words in restore, ways_to_end(broker)["migrate"], ("ingest", "t", broker.home / "rows.ndjson"), ("flush", "t"):
+                self.done(broker, *words, root=broker.home / "new")
+            done = command(broker, *restore, root=broker.home / "third")
+            self.assertIn("t-v2 has 1 row", done.stdout, done)
+            self.refused(broker, "flush", "t", root=broker.home / "new", why="belongs to")
 
     async def test_a_stream_that_is_revived_from_it_has_the_rows_of_an_earlier_revival(self):
         with Served() as broker:

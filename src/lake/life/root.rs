@@ -178,8 +178,11 @@ impl Root {
         schema: &Schema,
         sort_by: Option<&[String]>,
     ) -> Result<Migrated, LifeError> {
-        self.outstanding(stream, schema, sort_by)?;
-        self.add_to_change(stream)?;
+        match self.outstanding(stream, schema, sort_by)? {
+            // Every start comes here, also with a stream that was restored elsewhere.
+            Outstanding::Completion => drop(self.add(stream)?),
+            Outstanding::Nothing | Outstanding::NewLog => self.add_to_change(stream)?,
+        }
         self.with(async |estate| migrate(estate, stream, schema, sort_by).await)
     }
 

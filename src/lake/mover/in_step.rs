@@ -15,7 +15,6 @@ use crate::journal::{self, StreamRecord};
 use crate::lake::LakeError;
 use crate::lake::catalog::LogView;
 use crate::lake::documents::{Current, Documents, Standing, lies_in};
-use crate::lake::life::{LifeError, check_own_directory};
 use crate::lake::store::StoreError;
 use crate::lake::table::{Table, TableError};
 
@@ -191,10 +190,7 @@ async fn look_and_compare(shared: &Shared, stream: &Moved) -> Result<(), MoverEr
 /// Without a copy its own documents are those that a restore goes by, and are not changed once the tables are somebody else's.
 pub(super) async fn check_copy(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {
     if !stream.has_copy {
-        return check_own_directory(&shared.store, &shared.root, &stream.name).await.map_err(|error| match error {
-            LifeError::Table(error) => error.into(),
-            error => MoverError::documents(error),
-        });
+        return Ok(Table::check_owner_at(&shared.store, &stream.location, stream.owner.as_ref()).await?);
     }
     if stream.is_compared() {
         return Ok(());
