@@ -49,8 +49,10 @@ impl Files {
     pub(super) fn again(&self, sources: &PolicySources) -> (Self, Result<(), AuthError>) {
         let mut now = self.clone();
         let policy = read_again(sources.policy.as_deref(), PolicyFile::load, &mut now.policy);
-        let keys = read_again(sources.keys.as_deref(), KeyFile::load, &mut now.keys);
-        (now, policy.and(keys))
+        let checked =
+            |path: &Path| KeyFile::load(path).and_then(|file| keys(path, &file, &HashMap::new()).and(Ok(file)));
+        let outcome = policy.and(read_again(sources.keys.as_deref(), checked, &mut now.keys));
+        (now, outcome)
     }
 }
 

@@ -85,7 +85,9 @@ pub(super) fn reload(gate: &Gate, certificates: &Option<Certificates>) {
     match gate.reload() {
         Ok(()) if gate.has_policy() => tracing::info!(target: "audit", "the policy was read again"),
         Ok(()) => {}
-        Err(error) => tracing::error!(target: "audit", %error, "the policy cannot be read; the one from before stays"),
+        Err(error) => {
+            tracing::error!(target: "audit", %error, "a file of the policy cannot be read; the one from before stays, and the other counts as it is now")
+        }
     }
     match certificates.as_ref().map(Certificates::reload) {
         None => {}
