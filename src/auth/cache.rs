@@ -46,7 +46,7 @@ impl Cache {
     pub fn put(&self, fingerprint: Fingerprint, found: Result<Principal, Unfit>, now: Instant) {
         let keep = match &found {
             Ok(_) => self.right_for,
-            Err(Unfit::Wrong | Unfit::Expired) => WRONG_FOR,
+            Err(Unfit::Wrong | Unfit::Stale) => WRONG_FOR,
             Err(Unfit::KeyUnknown | Unfit::KeysAwaited) => UNKNOWN_FOR,
         };
         let [right, wrong] = &mut *self.known.lock().unwrap_or_else(PoisonError::into_inner);

@@ -21,7 +21,7 @@ pub enum Unfit {
     /// It is wrong.
     Wrong,
     /// It is its issuer's, and its time is over, or that of its audience. That is no guess.
-    Expired,
+    Stale,
     /// It is signed with a key that its issuer does not show, or not yet.
     KeyUnknown,
     /// The same, but the issuer's keys are being fetched: it is to be checked again when they are there.
@@ -99,7 +99,7 @@ impl Issuer {
                 Ok(found) => return self.principal(&found.claims).ok_or(Unfit::Wrong),
                 // Claims are looked at after the signature.
                 Err(error) if matches!(error.kind(), ErrorKind::ExpiredSignature | ErrorKind::InvalidAudience) => {
-                    return Err(Unfit::Expired);
+                    return Err(Unfit::Stale);
                 }
                 Err(_) => {}
             }

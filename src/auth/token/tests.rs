@@ -84,10 +84,10 @@ fn a_token_that_has_expired_is_no_guess_unless_it_is_forged() {
     let mut over = claims();
     over["exp"] = json!(in_seconds(-31));
     let [expired, good] = [over, claims()].map(|claims| signed(Algorithm::ES256, None, &claims));
-    assert_eq!(verify(&issuers, &expired, Instant::now()), Err(Unfit::Expired));
+    assert_eq!(verify(&issuers, &expired, Instant::now()), Err(Unfit::Stale));
     let mut former = claims();
     former["aud"] = json!("what it was called before");
-    assert_eq!(verify(&issuers, &signed(Algorithm::ES256, None, &former), Instant::now()), Err(Unfit::Expired));
+    assert_eq!(verify(&issuers, &signed(Algorithm::ES256, None, &former), Instant::now()), Err(Unfit::Stale));
     let forged = format!("{}.{}", expired.rsplit_once('.').unwrap().0, good.rsplit_once('.').unwrap().1);
     assert_eq!(verify(&issuers, &forged, Instant::now()), Err(Unfit::Wrong));
 }
