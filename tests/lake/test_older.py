@@ -165,6 +165,20 @@ class OnDisk(Ended):
             self.done(broker, "restore", "t", "--published", f"file://{broker.root}", root=broker.home / "third")
             self.refused(broker, "retain", "t", "--max-age", "1s", root=broker.home / "new", why="belongs to")
 
+    async def test_a_restore_makes_no_second_table_for_a_log(self):
+        with Served() as broker:
+            await broker.publish(0, 3)
+            broker.stop()
+            self.done(broker, "retire", "t")
+            shutil.copytree(broker.root, broker.home / "backup")
+            self.done(broker, "revive", "t")
+            (broker.home / "rows.ndjson").write_text('{"id":9}\n')
+            restore = "restore", "t", "--revive", "--published", f"file://{broker.home}/backup"
+            for words in restore, ("ingest", "t", broker.home / "rows.ndjson"), ("flush", "t"):
+                self.done(broker, *words, root=broker.home / "new")
+            done = command(broker, "restore", "t", "--published", f"file://{broker.root}", root=broker.home / "third")
+            self.assertIn("t-v2 has 1 row", done.stdout, done)
+
     async def test_a_restore_finds_the_log_that_another_has_begun_after_its_own(self):
         with Served() as broker:
             await broker.publish(0, 3)

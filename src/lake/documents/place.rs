@@ -67,6 +67,13 @@ impl Document {
         }
     }
 
+    /// The prefix below which somebody has made the table of `log`, after a log whose prefix is `before`: one of the two that
+    /// [`Document::next_prefix`] gives. Where both have one, that of the data root which has restored the stream.
+    pub(in crate::lake) fn made_after(&self, before: Option<&str>, log: &str) -> Option<String> {
+        let own = root_of(before?, &self.stream).and_then(|root| default_prefix(&root, &self.stream, log).ok());
+        before.map(str::to_owned).into_iter().chain(own).find(|prefix| has_table(prefix, log))
+    }
+
     /// Whether the tables below `published` are in the directories of another data root, from which `root` has not taken
     /// them over.
     #[must_use]

@@ -15,7 +15,7 @@ use super::holes::holes;
 use super::origin::{Origin, check_place, find, may_be_old, places};
 use super::retire::revived;
 use super::returned::returned;
-use super::successors::{follow_purges, follow_tables, next_table};
+use super::successors::{follow_purges, follow_tables, take_made_table};
 use super::time;
 use crate::journal::{Adopted, RootLock};
 use crate::lake::catalog::NewLog;
@@ -120,16 +120,12 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
         .as_ref()
         .is_some_and(|there| there.document.owner.is_some() && there.document.owner == found.document.owner);
     let (mut document, resumes) = match (&found.document.retirement, wanted.revive) {
-        (Some(_), true) => {
-            let mut document = revived(estate.grounds, &found.document)?;
-            // It may have been revived since.
-            document.live_log.published = next_table(&found.document)?.or(document.live_log.published);
-            (document, true)
-        }
+        (Some(_), true) => (revived(estate.grounds, &found.document)?, true),
         (Some(_), false) => return Err(LifeError::RetiredThere { stream: stream.to_owned() }),
         (None, true) if !is_begun => return Err(LifeError::NotRetired { stream: stream.to_owned() }),
         (None, _) => (found.document.clone(), false),
     };
+    take_made_table(&mut document, resumes);
     let finished = follow_tables(estate.grounds.store, &mut document, &mut recorded.holes).await?;
     document.data_root = estate.grounds.root.to_str().map(str::to_owned);
     let owner = Owner::new(estate.grounds.root, time::iso(now_us()));

@@ -1,7 +1,7 @@
 //! Logs and purges that a document does not know of. Tables in a data root have no copy of the documents beside them,
 //! and those of a backup may be from before a migration: the tables tell the rest.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use super::error::LifeError;
 use super::finish::{layout, stamps};
@@ -13,8 +13,8 @@ use crate::lake::table::Table;
 use crate::schema::json;
 use crate::stream::holes::Hole;
 
-/// Ends the last log of `document` for as long as its table is marked as finished or has a successor, and goes on with that. One that has no table
-/// gets the columns of the log before it: it may have had rows, so the stream does not count as retired. Adds the holes of these logs
+/// Ends the last log of `document` for as long as its table is marked as finished or has a successor, and goes on with that. One that has
+/// no table gets the columns of the log before it: it may have had rows, so the stream does not count as retired. Adds the holes of these logs
 /// to `known`, and returns what the manifest has to say of them.
 ///
 /// Only for documents of this program: another may mark a table first, and be about to write its document.
@@ -27,7 +27,8 @@ pub(super) async fn follow_tables(
     let is_on_disk = local_path(&document.live_log.table()).is_some();
     let Some(root) = document.data_root.as_ref().filter(|_| is_on_disk).map(PathBuf::from) else { return Ok(finished) };
     while let Some(mut table) = Table::open_unknown(store, &document.live_log.table()).await? {
-        let (name, mark, made) = (document.next_log_name(), table.retired(), next_table(document)?);
+        let (name, mark) = (document.next_log_name(), table.retired());
+        let made = document.made_after(document.live_log.published.as_deref(), &name);
         // A crash may have come between the document and the mark.
         if mark.is_none() && (made.is_none() || document.has_copy(&root)) {
             break;
@@ -60,12 +61,15 @@ pub(super) async fn follow_tables(
     Ok(finished)
 }
 
-/// The prefix below which somebody has made the table of the log after the last of `document`. A data root that has restored the stream
-/// makes it beside that log's, and has the stream; the document's own makes it in a directory of its own.
-pub(super) fn next_table(document: &Document) -> Result<Option<String>, LifeError> {
-    let name = document.next_log_name();
-    let own = document.data_root.as_ref().map(|root| document.next_prefix(Path::new(root), &name)).transpose()?;
-    Ok([document.live_log.published.clone(), own].into_iter().flatten().find(|prefix| has_table(prefix, &name)))
+/// Gives the last log of `document` the table that another data root has made for it, if it has none or `is_new` in the document.
+pub(super) fn take_made_table(document: &mut Document, is_new: bool) {
+    let live = &document.live_log;
+    if (is_new || live.published.as_deref().is_some_and(|prefix| !has_table(prefix, &live.name)))
+        && let Some(before) = document.sealed_logs.last()
+        && let Some(made) = document.made_after(before.published.as_deref(), &live.name)
+    {
+        document.live_log.published = Some(made);
+    }
 }
 
 /// Adds to `known` the holes in the finished logs of `document`, such as were purged since it was written: a purge finds the files that it has to
