@@ -11,7 +11,7 @@ use super::{build, managed, remains};
 use crate::config::{self, Config, Refusal, Setting, StreamConfig};
 use crate::journal::{JOURNAL_FILE, StreamRecord};
 use crate::lake::documents::{self, Declared, Documents, Objects};
-use crate::lake::life::{Chosen, GivenUp, LifeError, Outstanding, Root};
+use crate::lake::life::{Chosen, GivenUp, LifeError, Migrated, Outstanding, Root};
 use crate::lake::mover::{Lake, LakeSettings, LakeStream, MoverSettings};
 use crate::lake::store::{S3Config, StoreConfig};
 use crate::registry::{self, REGISTRY_FILE, Record};
@@ -87,7 +87,8 @@ pub(super) fn migrate_declared(config: &Config) -> Result<(), BrokerError> {
     let (known, mut due, mut begins_log) = (root.names(), Vec::new(), false);
     for declared in wanted.into_iter().filter(|declared| known.contains(&declared.name)) {
         let Some(schema) = build::compile(declared, false)? else { continue };
-        match root.outstanding(&declared.name, &schema, declared.order())? {
+        let outstanding = root.outstanding(&declared.name, &schema, declared.order())?;
+        match outstanding {
             Outstanding::Nothing => continue,
             Outstanding::Completion => {}
             Outstanding::NewLog if config.guards(&declared.name) => {
@@ -107,7 +108,7 @@ pub(super) fn migrate_declared(config: &Config) -> Result<(), BrokerError> {
             }
             Outstanding::NewLog => begins_log = true,
         }
-        due.push((declared, schema));
+        due.push((declared, schema, outstanding));
     }
     if begins_log {
         let (journal, lake) = (root.journal(), root.lake());
@@ -118,11 +119,17 @@ pub(super) fn migrate_declared(config: &Config) -> Result<(), BrokerError> {
         remains::clear_all_ways(config, lake, journal, &journal.recorded()?.deleted)?;
         admit_all(config, journal, lake.store(), Migrations::Due)?;
     }
-    for (declared, schema) in due {
-        let migrated = root.migrate(&declared.name, &schema, declared.order())?;
-        if migrated.changed {
-            let (log, offset) = (migrated.log, migrated.start_offset);
-            tracing::info!(stream = declared.name, log, offset, "migrated to the declared columns");
+    for (declared, schema, outstanding) in due {
+        match root.migrate(&declared.name, &schema, declared.order()) {
+            Ok(Migrated { changed: true, log, start_offset: offset }) => {
+                tracing::info!(stream = declared.name, log, offset, "migrated to the declared columns");
+            }
+            Ok(_) => {}
+            // It has its columns. That its tables are somebody else's by now is no reason to serve no stream.
+            Err(error) if outstanding == Outstanding::Completion => {
+                tracing::warn!(stream = declared.name, %error, "what its last migration may have left is not done");
+            }
+            Err(error) => return Err(error.into()),
         }
     }
     Ok(())

@@ -178,11 +178,8 @@ impl Root {
         schema: &Schema,
         sort_by: Option<&[String]>,
     ) -> Result<Migrated, LifeError> {
-        match self.outstanding(stream, schema, sort_by)? {
-            // Every start comes here, also with a stream that was restored elsewhere.
-            Outstanding::Completion => drop(self.add(stream)?),
-            Outstanding::Nothing | Outstanding::NewLog => self.add_to_change(stream)?,
-        }
+        self.outstanding(stream, schema, sort_by)?;
+        self.add_to_change(stream)?;
         self.with(async |estate| migrate(estate, stream, schema, sort_by).await)
     }
 
