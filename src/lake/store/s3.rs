@@ -101,7 +101,7 @@ fn settle(config: &S3Config, ambient: &Ambient) -> Result<Settled, StoreError> {
             });
         }
     };
-    Ok(Settled {
+    let settled = Settled {
         endpoint: config
             .endpoint
             .clone()
@@ -116,7 +116,16 @@ fn settle(config: &S3Config, ambient: &Ambient) -> Result<Settled, StoreError> {
             .or_else(|| of_profile("region"))
             .unwrap_or_else(|| "us-east-1".to_owned()),
         keys,
-    })
+    };
+    let refuse = |why: String| Err(StoreError::Config { why });
+    if !settled.region.bytes().all(|byte| byte.is_ascii_graphic() && !b"/?#".contains(&byte)) {
+        return refuse(format!("the S3 region {:?} is no name such as \"eu-west-1\"", settled.region));
+    }
+    let is_broken = |key: &Secret| key.expose().contains(char::is_control);
+    if settled.keys.iter().flat_map(|(id, key, token)| [id, key].into_iter().chain(token)).any(is_broken) {
+        return refuse("a key for S3 has a line end or another control character in it; take that out".to_owned());
+    }
+    Ok(settled)
 }
 
 fn keys_of(profile: &Profile) -> Option<(Secret, Secret, Option<Secret>)> {
@@ -133,6 +142,12 @@ fn check_endpoint(endpoint: &str, allow_http: bool) -> Result<bool, StoreError> 
     let authority = rest.split('/').next().unwrap_or_default();
     if authority.contains('@') {
         return refuse("has credentials in it; give them as keys");
+    }
+    let (host, port) = authority.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')).unwrap_or((authority, ""));
+    let is_host =
+        !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._[:]".contains(&byte));
+    if !is_host || !port.is_empty() && port.parse::<u16>().is_err() || rest.contains(['?', '#']) {
+        return refuse("is no URL such as https://s3.example.org:9000");
     }
     match scheme {
         "https" => Ok(false),

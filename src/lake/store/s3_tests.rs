@@ -50,6 +50,17 @@ fn half_a_pair_of_keys_and_an_empty_profile_are_refused() {
 }
 
 #[test]
+fn a_region_or_a_key_that_no_request_can_carry_is_refused() {
+    for (variables, named) in [
+        (&[("AWS_REGION", "eu west")][..], "region"),
+        (&[("AWS_ACCESS_KEY_ID", "ID"), ("AWS_SECRET_ACCESS_KEY", "hidden\r")], "line end"),
+    ] {
+        let error = settled(&S3Config::default(), variables).expect_err("refused").to_string();
+        assert!(error.contains(named) && !error.contains("hidden"), "{error}");
+    }
+}
+
+#[test]
 fn endpoints_are_encrypted_unless_said_otherwise() {
     for (endpoint, allow_http, unencrypted) in [
         ("https://s3.example", false, Some(false)),
@@ -65,6 +76,12 @@ fn endpoints_are_encrypted_unless_said_otherwise() {
         ("https://key:secret@s3.example", true, None),
         ("s3.example", true, None),
         ("ftp://s3.example", true, None),
+        ("https://s3.example:9000/below", false, Some(false)),
+        ("https://s3 .example", false, None),
+        ("https://s3.example:99999", false, None),
+        ("https://s3.example:port", false, None),
+        ("https://:9000", false, None),
+        ("https://s3.example?region=x", false, None),
     ] {
         let checked = check_endpoint(endpoint, allow_http);
         assert_eq!(checked.as_ref().ok().copied(), unencrypted, "{endpoint}");
