@@ -109,6 +109,23 @@ fn column(path: &str, why: impl Into<String>) -> SchemaError {
     SchemaError::Column { path: path.to_owned(), why: why.into() }
 }
 
+/// What is wrong with a part of a schema. Its path is put together on the way out: one for every field would copy a long name as
+/// often as there are fields below it.
+struct Fault {
+    path: String,
+    why: String,
+}
+
+fn fault(why: impl Into<String>) -> Fault {
+    Fault { path: String::new(), why: why.into() }
+}
+
+impl Fault {
+    fn within(self, step: impl std::fmt::Display) -> Self {
+        Self { path: format!("{step}{}", self.path), ..self }
+    }
+}
+
 impl Rules {
     fn schema(self, document: &Value) -> Result<Schema, SchemaError> {
         if !self.strict && is_any_object(document) {
@@ -123,9 +140,9 @@ impl Rules {
         if self.strict {
             keywords::check_root(document).map_err(root)?;
         }
-        let parts = self.properties(document, "", 0).map_err(|why| match why {
-            SchemaError::Column { path, why } if path.is_empty() => root(why),
-            other => other,
+        let parts = self.properties(document, 0).map_err(|Fault { path, why }| match path.strip_prefix('.') {
+            Some(path) => column(path, why),
+            None => root(why),
         })?;
         self.check_names(&parts)?;
         let columns = Columns::new(parts);
@@ -170,15 +187,10 @@ impl Rules {
     }
 
     /// The members of the root or a struct.
-    fn properties(
-        self,
-        object: &Map<String, Value>,
-        path: &str,
-        depth: usize,
-    ) -> Result<Vec<(String, ColumnKind, bool)>, SchemaError> {
+    fn properties(self, object: &Map<String, Value>, depth: usize) -> Result<Vec<(String, ColumnKind, bool)>, Fault> {
         let properties = match object.get("properties") {
             Some(Value::Object(properties)) if !properties.is_empty() => properties,
-            _ => return Err(column(path, "must declare its columns in a non-empty object \"properties\"")),
+            _ => return Err(fault("must declare its columns in a non-empty object \"properties\"")),
         };
         let mut required = HashSet::new();
         match object.get("required") {
@@ -187,24 +199,23 @@ impl Rules {
                 for name in names {
                     match name {
                         Value::String(name) if properties.contains_key(name) => required.insert(name.as_str()),
-                        other => return Err(column(path, format!("\"required\" names {other}, which is no property"))),
+                        other => return Err(fault(format!("\"required\" names {other}, which is no property"))),
                     };
                 }
             }
-            Some(_) => return Err(column(path, "\"required\" must be an array of names")),
+            Some(_) => return Err(fault("\"required\" must be an array of names")),
         }
         let mut parts = Vec::with_capacity(properties.len());
         for (name, spec) in properties {
-            let path = if path.is_empty() { name.clone() } else { format!("{path}.{name}") };
+            let within = |fault: Fault| fault.within(format_args!(".{name}"));
             if name == RESERVED_KEY {
-                return Err(column(&path, "the name is reserved; choose another"));
+                return Err(within(fault("the name is reserved; choose another")));
             }
-            let (kind, nullable) = self.element(spec, &path, depth)?;
+            let (kind, nullable) = self.element(spec, depth).map_err(within)?;
             if !nullable && !required.contains(name.as_str()) {
-                return Err(column(
-                    &path,
+                return Err(within(fault(
                     "may be absent but not null; list it in \"required\" or add \"null\" to its type",
-                ));
+                )));
             }
             parts.push((name.clone(), kind, nullable));
         }
@@ -212,60 +223,59 @@ impl Rules {
     }
 
     /// One column, field, map value or list item, and whether it may be null.
-    fn element(self, spec: &Value, path: &str, depth: usize) -> Result<(ColumnKind, bool), SchemaError> {
-        let Value::Object(spec) = spec else { return Err(column(path, "must be described by an object")) };
+    fn element(self, spec: &Value, depth: usize) -> Result<(ColumnKind, bool), Fault> {
+        let Value::Object(spec) = spec else { return Err(fault("must be described by an object")) };
         if depth > MAX_NESTING {
-            return Err(column(path, format!("is nested more than {MAX_NESTING} levels deep")));
+            return Err(fault(format!("is nested more than {MAX_NESTING} levels deep")));
         }
-        let (word, nullable) = type_word(spec).map_err(|why| column(path, why))?;
+        let (word, nullable) = type_word(spec).map_err(fault)?;
         if self.strict {
-            keywords::check_element(spec, word).map_err(|why| column(path, why))?;
+            keywords::check_element(spec, word).map_err(fault)?;
         }
         let kind = match word {
             "boolean" => match format(spec) {
                 None => ColumnKind::Bool,
-                Some(other) => return Err(unknown_format(path, word, other)),
+                Some(other) => return Err(unknown_format(word, other)),
             },
             "integer" => match format(spec) {
                 None | Some("int64") => ColumnKind::Int64,
                 Some("int32") => ColumnKind::Int32,
-                Some(other) => return Err(unknown_format(path, word, other)),
+                Some(other) => return Err(unknown_format(word, other)),
             },
             "number" => match format(spec) {
                 None | Some("double") => ColumnKind::Float64,
                 Some("float") => ColumnKind::Float32,
-                Some(other) => return Err(unknown_format(path, word, other)),
+                Some(other) => return Err(unknown_format(word, other)),
             },
-            "string" => string_kind(spec, path)?,
-            "object" => self.object_kind(spec, path, depth)?,
+            "string" => string_kind(spec)?,
+            "object" => self.object_kind(spec, depth)?,
             "array" => match spec.get("items") {
                 Some(items @ Value::Object(_)) => {
-                    let (kind, nullable) = self.element(items, &format!("{path}[]"), depth + 1)?;
+                    let (kind, nullable) = self.element(items, depth + 1).map_err(|fault| fault.within("[]"))?;
                     ColumnKind::List(Box::new(Element { kind, nullable }))
                 }
-                _ => return Err(column(path, "an array needs an object \"items\" that describes its items")),
+                _ => return Err(fault("an array needs an object \"items\" that describes its items")),
             },
             other => {
                 let known = "types are string, integer, number, boolean, object and array";
-                return Err(column(path, format!("has the unknown type \"{other}\"; {known}")));
+                return Err(fault(format!("has the unknown type \"{other}\"; {known}")));
             }
         };
         Ok((kind, nullable))
     }
 
-    fn object_kind(self, spec: &Map<String, Value>, path: &str, depth: usize) -> Result<ColumnKind, SchemaError> {
+    fn object_kind(self, spec: &Map<String, Value>, depth: usize) -> Result<ColumnKind, Fault> {
         let fields = matches!(spec.get("properties"), Some(Value::Object(properties)) if !properties.is_empty());
         match (fields, spec.get("additionalProperties")) {
             (true, Some(Value::Object(_))) => {
-                Err(column(path, "has both \"properties\" and a schema for other values; choose one"))
+                Err(fault("has both \"properties\" and a schema for other values; choose one"))
             }
-            (true, _) => Ok(ColumnKind::Struct(Columns::new(self.properties(spec, path, depth + 1)?))),
+            (true, _) => Ok(ColumnKind::Struct(Columns::new(self.properties(spec, depth + 1)?))),
             (false, Some(values @ Value::Object(_))) => {
-                let (kind, nullable) = self.element(values, &format!("{path}{{}}"), depth + 1)?;
+                let (kind, nullable) = self.element(values, depth + 1).map_err(|fault| fault.within("{}"))?;
                 Ok(ColumnKind::Map(Box::new(Element { kind, nullable })))
             }
-            (false, _) => Err(column(
-                path,
+            (false, _) => Err(fault(
                 "an object needs non-empty \"properties\" (a struct) or an object \"additionalProperties\" (a map)",
             )),
         }
@@ -298,30 +308,29 @@ fn format(spec: &Map<String, Value>) -> Option<&str> {
     spec.get("format").and_then(Value::as_str)
 }
 
-fn unknown_format(path: &str, word: &str, format: &str) -> SchemaError {
+fn unknown_format(word: &str, format: &str) -> Fault {
     let known = match word {
         "integer" => "\"int64\" and \"int32\"",
         "number" => "\"double\" and \"float\"",
         _ => "no format",
     };
-    column(path, format!("has the unknown format \"{format}\"; the type {word} knows {known}"))
+    fault(format!("has the unknown format \"{format}\"; the type {word} knows {known}"))
 }
 
-fn string_kind(spec: &Map<String, Value>, path: &str) -> Result<ColumnKind, SchemaError> {
+fn string_kind(spec: &Map<String, Value>) -> Result<ColumnKind, Fault> {
     let encoding = match spec.get("contentEncoding") {
         None => match format(spec) {
             None => return Ok(ColumnKind::String),
             Some(other) => {
-                return Err(column(
-                    path,
-                    format!("has the format \"{other}\"; a string has none, bytes need a \"contentEncoding\""),
-                ));
+                return Err(fault(format!(
+                    "has the format \"{other}\"; a string has none, bytes need a \"contentEncoding\""
+                )));
             }
         },
         Some(Value::String(word)) if word == "base16" => Encoding::Base16,
         Some(Value::String(word)) if word == "base64" => Encoding::Base64,
         Some(other) => {
-            return Err(column(path, format!("has the contentEncoding {other}; known are \"base16\" and \"base64\"")));
+            return Err(fault(format!("has the contentEncoding {other}; known are \"base16\" and \"base64\"")));
         }
     };
     let width_bytes = match spec.get("format") {
@@ -329,10 +338,7 @@ fn string_kind(spec: &Map<String, Value>, path: &str) -> Result<ColumnKind, Sche
         Some(format) => match format.as_str().and_then(width) {
             Some(width) => Some(width),
             None => {
-                return Err(column(
-                    path,
-                    format!("has the format {format}; bytes know only \"bytesN\", such as \"bytes16\""),
-                ));
+                return Err(fault(format!("has the format {format}; bytes know only \"bytesN\", such as \"bytes16\"")));
             }
         },
     };
