@@ -2,9 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
-use serde_json::Value;
-
 use super::exit::Exit;
+use super::life::{configured_shape, refuse_guarded};
 use super::place::PlaceArgs;
 use super::tell::tell;
 use crate::broker::clear_name;
@@ -12,7 +11,8 @@ use crate::config::load_schema;
 use crate::journal::{self, JournalError, JournalSettings, StreamSpec};
 use crate::lake::columns::Layout;
 use crate::lake::documents::{Declared, check_unused, prepare_new};
-use crate::registry;
+use crate::lake::life::Shape;
+use crate::registry::{self, Record};
 use crate::schema::Schema;
 use crate::stream::name::check_durable_name;
 
@@ -99,36 +99,22 @@ pub fn run(args: Args) -> Exit {
 /// Refuses to make a stream that could not be served as the configuration or the control API has declared it.
 fn check_declared(place: &PlaceArgs, root: &Path, spec: &StreamSpec) -> Result<(), Exit> {
     let name = &spec.name;
-    let refuse = |by: &str, how: &str| {
-        Err(Exit::Usage.because(format_args!(
+    let check = |by: &str, shape: &Shape| match shape.misfit(&spec.schema_canonical, &spec.sort_by) {
+        Some(how) => Err(Exit::Usage.because(format_args!(
             "stream {name:?} is declared {by} {how}; make it as it is declared, or under another name"
-        )))
+        ))),
+        None => Ok(()),
     };
-    let check = |by: &str, schema: Option<&Value>, sort_by: &[String]| {
-        let columns = schema.and_then(|schema| Schema::compile(schema, true).ok());
-        if columns.is_some_and(|columns| columns.canonical() != spec.schema_canonical) {
-            refuse(by, "with other columns")
-        } else if !sort_by.is_empty() && sort_by != spec.sort_by {
-            refuse(by, &format!("with --sort-by {}", sort_by.join(",")))
-        } else {
-            Ok(())
-        }
-    };
-    if let Some(record) = registry::declared(root, name).map_err(|error| Exit::File.because(error))? {
-        check("over the control API", Some(&record.definition.schema_value()), &record.definition.sort_by)?;
+    if let Some(Record { definition, .. }) =
+        registry::declared(root, name).map_err(|error| Exit::File.because(error))?
+    {
+        check("over the control API", &Shape::new(Some(&definition.schema_value()), definition.sort_by, None))?;
     }
-    let config = place.config_if_meant()?;
-    config.as_ref().map_or(Ok(()), |config| super::life::refuse_guarded(config, name))?;
-    let Some(declared) = config.iter().flat_map(|config| &config.streams).find(|declared| declared.name == *name)
-    else {
-        return Ok(());
-    };
-    if !declared.durable && !declared.open {
-        return refuse("in the configuration", "without a log");
-    }
-    if !declared.may_migrate() {
-        check("in the configuration", declared.schema.as_ref(), &declared.sort_by)?;
-    }
+    let Some(config) = place.config_if_meant()? else { return Ok(()) };
+    refuse_guarded(&config, name)?;
+    let Some(declared) = config.streams.into_iter().find(|declared| declared.name == *name) else { return Ok(()) };
+    let shape = configured_shape(declared)?;
+    check("in the configuration", &shape)?;
     let unused = |published| check_unused(root, name, published).map_err(|error| Exit::File.because(error));
-    declared.published.as_deref().map_or(Ok(()), unused)
+    shape.published.as_deref().map_or(Ok(()), unused)
 }

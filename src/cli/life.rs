@@ -9,7 +9,7 @@ use super::place::{PlaceArgs, check_there};
 use crate::broker::open_root;
 use crate::config::{Config, Log, LogLevel, StreamConfig};
 use crate::journal::JournalError;
-use crate::lake::life::{LifeError, Root};
+use crate::lake::life::{LifeError, Root, Shape};
 use crate::registry::{self, Desired, Record};
 
 /// The data root of a broker that does not run.
@@ -100,6 +100,21 @@ pub fn refuse_guarded(config: &Config, stream: &str) -> Result<(), Exit> {
     Err(Exit::Usage.because(format_args!(
         "the whole history of {stream:?} is guarded; take [registry.history_guards.{stream}] out of the configuration first"
     )))
+}
+
+/// What the configuration demands of a stream that is to be made or restored. Refuses one that it gives no log.
+pub fn configured_shape(declared: StreamConfig) -> Result<Shape, Exit> {
+    if !declared.durable && !declared.open {
+        return Err(Exit::Usage.because(format_args!(
+            "stream {:?} is declared in the configuration without a log; give it one there",
+            declared.name
+        )));
+    }
+    Ok(if declared.may_migrate() {
+        Shape::new(None, Vec::new(), declared.published)
+    } else {
+        Shape::new(declared.schema.as_ref(), declared.sort_by, declared.published)
+    })
 }
 
 /// Opens the data root of a configuration.

@@ -1,14 +1,10 @@
 //! `restore`: a stream from its published tables, where nothing else of it is left.
 
-use serde_json::Value;
-
 use super::exit::Exit;
-use super::life::{RootArgs, failed};
+use super::life::{RootArgs, configured_shape, failed};
 use super::tell::{counted, note, tell};
-use crate::config::StreamConfig;
 use crate::lake::life::{Shape, Wanted};
 use crate::registry::{self, Record};
-use crate::schema::Schema;
 
 /// Take up a stream from its published tables, on a data root that has nothing of it
 ///
@@ -51,23 +47,11 @@ fn declared(args: &Args) -> Result<Shape, Exit> {
     // An operation that has not ended may be a migration, which has reached the tables.
     let record =
         args.root.declared(&args.name)?.filter(|record| record.stream_id.is_none() || record.pending.is_none());
-    let canonical = |schema: &Value| Some(Schema::compile(schema, true).ok()?.canonical().to_owned());
     if let Some(Record { definition, .. }) = record {
-        let schema_canonical = canonical(&definition.schema_value());
         let published = args.root.place_of(&definition.storage_profile)?;
-        return Ok(Shape { schema_canonical, sort_by: definition.sort_by, published });
+        return Ok(Shape::new(Some(&definition.schema_value()), definition.sort_by, published));
     }
-    match args.root.stream_config(&args.name)? {
-        None => Ok(Shape::default()),
-        Some(it) if !it.durable && !it.open => Err(Exit::Usage.because(format_args!(
-            "stream {:?} is declared in the configuration without a log; nothing was restored. Give it one there",
-            it.name
-        ))),
-        Some(it) if it.may_migrate() => Ok(Shape { published: it.published, ..Shape::default() }),
-        Some(StreamConfig { schema, sort_by, published, .. }) => {
-            Ok(Shape { schema_canonical: schema.as_ref().and_then(canonical), sort_by, published })
-        }
-    }
+    args.root.stream_config(&args.name)?.map_or(Ok(Shape::default()), configured_shape)
 }
 
 /// Runs the command.

@@ -64,6 +64,25 @@ pub struct Shape {
     pub published: Option<String>,
 }
 
+impl Shape {
+    /// Of a declaration. A schema that no log can have says nothing.
+    #[must_use]
+    pub fn new(schema: Option<&serde_json::Value>, sort_by: Vec<String>, published: Option<String>) -> Self {
+        let canonical = |schema| Some(Schema::compile(schema, true).ok()?.canonical().to_owned());
+        Self { schema_canonical: schema.and_then(canonical), sort_by, published }
+    }
+
+    /// How it is declared, if that is otherwise than a stream with these columns and this order is.
+    #[must_use]
+    pub fn misfit(&self, schema_canonical: &str, sort_by: &[String]) -> Option<String> {
+        if self.schema_canonical.as_ref().is_some_and(|declared| declared != schema_canonical) {
+            return Some("with other columns".to_owned());
+        }
+        (!self.sort_by.is_empty() && self.sort_by != sort_by)
+            .then(|| format!("with --sort-by {}", self.sort_by.join(",")))
+    }
+}
+
 #[cfg(test)]
 impl<'a> Wanted<'a> {
     /// A restore without any option.
@@ -133,13 +152,10 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     let live = &document.live_log;
     let refused = |why: String| LifeError::Schema { stream: stream.to_owned(), why };
     let schema = Schema::compile(&live.schema, true).map_err(|error| refused(error.to_string()))?;
-    let Shape { schema_canonical, sort_by, published } = wanted.declared;
-    if schema_canonical.as_ref().is_some_and(|declared| declared != schema.canonical())
-        || !sort_by.is_empty() && live.sort_by.as_ref() != Some(sort_by)
-    {
+    if wanted.declared.misfit(schema.canonical(), live.sort_by.as_deref().unwrap_or_default()).is_some() {
         return Err(LifeError::NotAsDeclared { stream: stream.to_owned() });
     }
-    check_published(&document, published.as_deref())?;
+    check_published(&document, wanted.declared.published.as_deref())?;
     let mut table = Table::open_unknown(estate.grounds.store, &live.table()).await?;
     check_replica(estate.grounds.store, wanted, live).await?;
     let mut issued = recorded.holes.last().map_or(0, |last| last.end - 1).max(live.start_offset - 1);
