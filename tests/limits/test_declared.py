@@ -40,6 +40,20 @@ class Declared(Commands):
         await broker.start()
         self.assertEqual(await broker.publish("r", row(0)), [{"ok": [1]}])
 
+    async def test_a_command_that_fails_behind_its_change_says_that_the_change_holds(self):
+        async with publishing() as broker:
+            await broker.publish("r", row(0))
+            await broker.stop()
+            await self.offline(broker, "flush", "r")
+            [plain] = (broker.home / "tables/r").glob(".documents-*/r.metadata.json")
+            plain.unlink()
+            plain.mkdir()
+            self.assertIn("holds all the same", await self.offline(broker, "retire", "r", code=4))
+            self.assertNotIn("holds all the same", await self.offline(broker, "revive", "r", code=4))
+            plain.rmdir()
+            await broker.start()
+            self.assertEqual(await ids(broker), [0])
+
     async def test_a_start_that_the_registry_refuses_migrates_nothing(self):
         async with Broker(registry={}) as broker:
             await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))

@@ -47,6 +47,16 @@ pub enum LifeError {
         /// The stream.
         stream: String,
     },
+    /// The document of the data root has a change, and something behind it failed.
+    #[error(
+        "{cause}; the change of stream {stream:?} holds all the same, and a broker that serves it does what is left"
+    )]
+    Incomplete {
+        /// The stream.
+        stream: String,
+        /// What failed.
+        cause: Box<LifeError>,
+    },
     /// There is nothing to revive.
     #[error("stream {stream:?} is not retired, so there is nothing to revive")]
     NotRetired {

@@ -179,8 +179,7 @@ impl Root {
         sort_by: Option<&[String]>,
     ) -> Result<Migrated, LifeError> {
         self.outstanding(stream, schema, sort_by)?;
-        self.add_to_change(stream)?;
-        self.with(async |estate| migrate(estate, stream, schema, sort_by).await)
+        self.change(stream, |root| root.with(async |estate| migrate(estate, stream, schema, sort_by).await))
     }
 
     /// What [`Root::migrate`] has to do for a stream before that is served.
@@ -207,11 +206,12 @@ impl Root {
     /// # Errors
     /// As there.
     pub fn retire(&mut self, stream: &str) -> Result<Retirement, LifeError> {
-        self.add_to_change(stream)?;
-        let retirement = self.with(async |estate| retire(estate, stream).await)?;
-        // The table has everything, and replays read it from there.
-        self.lake.evict(stream)?;
-        Ok(retirement)
+        self.change(stream, |root| {
+            let retirement = root.with(async |estate| retire(estate, stream).await)?;
+            // The table has everything, and replays read it from there.
+            root.lake.evict(stream)?;
+            Ok(retirement)
+        })
     }
 
     /// As [`revive`].
@@ -222,8 +222,7 @@ impl Root {
         if self.untouched(stream)?.is_some() {
             return Err(LifeError::NotRetired { stream: stream.to_owned() });
         }
-        self.add_to_change(stream)?;
-        self.with(async |estate| revive(estate, stream).await)
+        self.change(stream, |root| root.with(async |estate| revive(estate, stream).await))
     }
 
     /// As [`restore`].
@@ -266,8 +265,9 @@ impl Root {
     /// # Errors
     /// As there.
     pub fn retain(&mut self, stream: &str, window_us: Option<i64>) -> Result<(), LifeError> {
-        self.add_to_change(stream)?;
-        self.with(async |estate| retain(&estate.grounds.documents(stream), stream, window_us).await)
+        self.change(stream, |root| {
+            root.with(async |estate| retain(&estate.grounds.documents(stream), stream, window_us).await)
+        })
     }
 
     /// What a retention pass would do now, under `window_us` or what is set.
@@ -402,10 +402,21 @@ impl Root {
         Ok((record, current))
     }
 
-    /// The same before its document is changed, which replaces the copy beside its tables.
-    fn add_to_change(&self, stream: &str) -> Result<(), LifeError> {
-        self.add(stream)?;
-        Ok(self.lake.check_copy(stream)?)
+    /// Has `work` change a stream's document, which replaces the copy beside its tables. An error says so if the change holds.
+    fn change<T>(
+        &mut self,
+        stream: &str,
+        work: impl FnOnce(&mut Self) -> Result<T, LifeError>,
+    ) -> Result<T, LifeError> {
+        let (_, before) = self.add(stream)?;
+        self.lake.check_copy(stream)?;
+        let state = |Current { document, .. }| (document.live_log.name, document.retirement, document.retention);
+        work(self).map_err(|cause| match self.document(stream) {
+            Ok(Some(now)) if state(now.clone()) != state(before) => {
+                LifeError::Incomplete { stream: stream.to_owned(), cause: Box::new(cause) }
+            }
+            _ => cause,
+        })
     }
 
     fn with<T>(&mut self, work: impl AsyncFnOnce(&mut Estate<'_>) -> Result<T, LifeError>) -> Result<T, LifeError> {
