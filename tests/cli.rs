@@ -508,3 +508,30 @@ fn a_key_that_cannot_be_shown_is_not_kept() {
     let listed = run(directory.path(), &["keys", "list", "--file", "keys.json"]);
     assert!(listed.status.success() && !text(&listed.stdout).contains("lost"));
 }
+
+#[test]
+fn no_key_is_revoked_in_a_link_and_left_in_its_file() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let key = text(&run(directory.path(), &["keys", "add", "leaked", "--file", "real.json"]).stdout);
+    std::os::unix::fs::symlink("real.json", directory.path().join("keys.json")).expect("a link");
+    let refused = run(directory.path(), &["keys", "revoke", key.split('_').nth(1).expect("an id")]);
+    assert_eq!(refused.status.code(), Some(4));
+    assert!(text(&refused.stderr).contains("--file real.json"), "{}", text(&refused.stderr));
+    assert!(text(&run(directory.path(), &["keys", "list"]).stdout).contains("leaked"));
+}
+
+#[test]
+fn no_table_is_begun_where_readers_would_find_no_rows() {
+    for root in ["a#b", "a\"b", "a\tb"] {
+        check(&[("s.json", SCHEMA)], &["create", "t", "--schema", "s.json", "--root", root], 4, "", "readers");
+        for has_document in [false, true] {
+            let directory = tempfile::tempdir().expect("a directory");
+            std::fs::write(directory.path().join("s.json"), SCHEMA).expect("a file");
+            assert!(run(directory.path(), &["create", "t", "--schema", "s.json"]).status.success());
+            assert!(!has_document || run(directory.path(), &["retain", "t", "--max-age", "1d"]).status.success());
+            std::fs::rename(directory.path().join("data"), directory.path().join(root)).expect("moved");
+            let refused = text(&run(directory.path(), &["flush", "t", "--root", root]).stderr);
+            assert!(refused.contains("readers"), "{root:?} {has_document}: {refused}");
+        }
+    }
+}

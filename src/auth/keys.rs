@@ -134,8 +134,16 @@ impl KeyFile {
     /// broker has the lock on that, if it is the data root.
     ///
     /// # Errors
-    /// When that file cannot be made.
+    /// When that file cannot be made, and for a link: it would be replaced, and the file behind it would keep a revoked key. Nor is it
+    /// followed, for it could lead root to any file.
     pub fn lock(path: &Path) -> Result<std::fs::File, AuthError> {
+        if let Ok(target) = path.read_link() {
+            let target = path.parent().unwrap_or(path).join(target);
+            return Err(AuthError::content(
+                path,
+                format!("it is a link; name the file itself: --file {}", target.display()),
+            ));
+        }
         let lock = path.with_added_extension("lock");
         // It is empty, and whoever can read it can lock it: root may have made it, under any umask.
         let opened = std::fs::File::open(&lock).or_else(|_| {

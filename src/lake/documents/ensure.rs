@@ -17,7 +17,7 @@ use super::remote::Objects;
 use super::uri::local_path;
 use crate::journal;
 use crate::lake::error::LakeError;
-use crate::lake::store::StoreError;
+use crate::lake::store::{StoreError, local_uri};
 use crate::schema::json;
 use crate::stream::place::is_in_bucket;
 use crate::stream::record::StreamRecord;
@@ -172,7 +172,7 @@ pub(in crate::lake) fn first_document(
 ) -> Result<Document, LakeError> {
     let published = match declared.published {
         Some(prefix) => check_prefix(&below(prefix, &stream.name))?,
-        None => default_prefix(root, &stream.name, &stream.log)?,
+        None => new_default_prefix(root, &stream.name, &stream.log)?,
     };
     let live = live_log(stream, published, declared.first_ts_us)?;
     let data_root = root.to_str().map(str::to_owned);
@@ -229,6 +229,12 @@ pub(crate) fn default_prefix(root: &Path, stream: &str, log: &str) -> Result<Str
         return Err(fail("contains a percent sign"));
     }
     Ok(format!("file://{}/{stream}/{log}/published", root_text.trim_end_matches('/')))
+}
+
+/// The same for a stream that has no table yet, and whose data root may have been moved since it was made.
+pub(super) fn new_default_prefix(root: &Path, stream: &str, log: &str) -> Result<String, LakeError> {
+    let prefix = default_prefix(root, stream, log)?;
+    check_prefix(&local_uri(root)).map(|_| prefix)
 }
 
 /// Refuses a place for the tables of a new stream that readers could not open, and a directory with something that would be deleted
@@ -326,6 +332,9 @@ fn check_prefix(prefix: &str) -> Result<String, LakeError> {
         // Streams that were made before this was known stay as they are.
         _ if prefix.contains(['#', '?']) => {
             "has a `#` or `?` in it, where readers take the URI to end; call the stream, or the directory, something else"
+        }
+        _ if prefix.contains(|character: char| character == '"' || character.is_control()) => {
+            "has a `\"` or a control character in it, which readers cannot open; call the directory something else"
         }
         _ => return Ok(prefix.to_owned()),
     };

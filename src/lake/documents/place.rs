@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use super::commit::{Change, Current, Documents};
-use super::ensure::default_prefix;
+use super::ensure::{default_prefix, new_default_prefix};
 use super::model::{Document, SealedLog, log_number};
 use super::uri::local_path;
 use crate::journal::JOURNAL_FILE;
@@ -121,7 +121,7 @@ pub(super) fn take_along(document: &mut Document, root: &Path) -> Result<bool, L
         if has_table(&default, &live.name) || document.sealed_logs.iter().any(gone) {
             return Err(LakeError::Moved { stream, was: other, is: root.to_owned() });
         }
-        document.live_log.published = Some(default);
+        document.live_log.published = Some(new_default_prefix(root, &stream, &live.name)?);
     }
     if changed {
         document.data_root = root.to_str().map(str::to_owned);
