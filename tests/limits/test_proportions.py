@@ -72,7 +72,8 @@ class Proportions(Case):
     async def test_so_have_the_widths_and_the_paths_of_a_table(self):
         nested = of(**{"n" * 50_000: many(100, NUMBER) | {"type": ["object", "null"]}})
         async with Broker() as broker:
-            for schema, words in (many(65, MEBIBYTE), "wide together"), (nested, "shorter names"):
+            cut = of(s={"type": ["array", "null"], "items": {"type": "object", "properties": {"a\0": {"type": ["integer", "null"]}}}})
+            for schema, words in (many(65, MEBIBYTE), "wide together"), (nested, "shorter names"), (cut, "at its NUL"):
                 answer = await post(broker, "", name="r", schema=schema)
                 self.assertEqual((answer.code, words in answer.text), (422, True), answer.text[:300])
 

@@ -82,7 +82,7 @@ impl Layout {
     /// The same for a log that is yet to be made. One that is there is served, however much that takes.
     ///
     /// # Errors
-    /// As [`Layout::new`], and if the widths or the paths of all columns are too much together.
+    /// As [`Layout::new`], and if the widths or the paths of all columns are too much together, or a field has NUL in its name.
     pub fn of_new_log(schema: &Schema) -> Result<Self, ColumnsError> {
         if schema.slot_bits() / 8 > MAX_SLOT_BYTES {
             return Err(ColumnsError::Layout(format!(
@@ -93,6 +93,9 @@ impl Layout {
             return Err(ColumnsError::Layout(format!(
                 "the paths of its fields take over {MAX_PATH_BYTES} bytes; give objects shorter names"
             )));
+        }
+        if let Some(name) = schema.columns().iter().find_map(|column| name_with_nul(&column.kind)) {
+            return Err(ColumnsError::Layout(format!("readers end the name {name:?} at its NUL; choose another")));
         }
         Self::new(schema)
     }
@@ -180,6 +183,18 @@ fn paths_bytes(columns: &[Column], above: usize) -> usize {
         }
     }
     columns.iter().map(|column| of(&column.kind, above + column.name.len())).sum()
+}
+
+/// The first name of a field inside of a column that has NUL in it.
+fn name_with_nul(kind: &ColumnKind) -> Option<&str> {
+    match kind {
+        ColumnKind::Struct(fields) => fields
+            .as_slice()
+            .iter()
+            .find_map(|field| if field.name.contains('\0') { Some(&*field.name) } else { name_with_nul(&field.kind) }),
+        ColumnKind::Map(element) | ColumnKind::List(element) => name_with_nul(&element.kind),
+        _ => None,
+    }
 }
 
 /// The place of the field `name`. In files of ours it is where it is `expected`, and thousands need not be searched for each.
