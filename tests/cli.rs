@@ -307,6 +307,7 @@ fn the_doctor_reports_in_text_and_json() {
         "kernel tls",
         "memlock",
         "nofile",
+        "threads",
         "cores",
         "isolation",
         "governor",

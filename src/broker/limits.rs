@@ -4,6 +4,7 @@ use std::sync::RwLock;
 use std::thread;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use streamcast_shards::cores::CorePlan;
 
 use super::error::BrokerError;
 use crate::config::Config;
@@ -19,6 +20,9 @@ const SHARD_DESCRIPTORS: u64 = 11;
 
 /// The executor of a shard, and the thread that glommio keeps beside it.
 const SHARD_THREADS: usize = 2;
+
+/// Threads for replays where nobody says how many and there are as many cores for them.
+const MOST_READERS: usize = 2;
 
 /// The threads beside those of shards and readers: half of them are always there, the others come for work that blocks.
 const OTHER_THREADS: usize = 22;
@@ -46,13 +50,18 @@ pub(super) fn raise(shards: usize) -> Result<(), BrokerError> {
     }
 }
 
+/// How many threads read for replays.
+pub(super) fn readers(config: &Config, plan: &CorePlan) -> usize {
+    config.reader_threads.map_or_else(|| plan.background.len().clamp(1, MOST_READERS), |threads| threads as usize)
+}
+
 /// Makes sure that the threads of a broker can be there at once, by starting as many: what is left of a limit depends on the user's
 /// other processes and on every control group above. glommio and tokio panic where they get no thread, some of them only at a request.
 ///
 /// # Errors
 /// When they cannot.
-pub(super) fn try_threads(shards: usize, readers: usize) -> Result<(), BrokerError> {
-    let needed = shards * SHARD_THREADS + readers + OTHER_THREADS;
+pub fn try_threads(config: &Config, plan: &CorePlan) -> Result<(), BrokerError> {
+    let needed = plan.shards.len() * SHARD_THREADS + readers(config, plan) + OTHER_THREADS;
     let gate = RwLock::new(());
     thread::scope(|scope| {
         let closed = gate.write();

@@ -5,7 +5,7 @@ use std::path::Path;
 use streamcast_shards::quota::memory_limit;
 
 use super::limits;
-use crate::config::{Config, LEAST_MEMORY_BYTES, Memory};
+use crate::config::{Config, Memory};
 
 /// The bounds of a configuration within the limit of the process's control group.
 pub(super) fn bounds(config: &Config, shards: usize) -> Memory {
@@ -37,7 +37,7 @@ pub(super) fn report(memory: &Memory) {
         max_inbound_bytes = memory.max_inbound_bytes(),
         "memory has a limit: bounds that are not set are fitted into it"
     );
-    let needed_bytes = memory.sum_bytes().max(LEAST_MEMORY_BYTES);
+    let needed_bytes = memory.needed_bytes();
     if max_memory_bytes < needed_bytes {
         tracing::warn!(
             max_memory_bytes,

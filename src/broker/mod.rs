@@ -31,7 +31,7 @@ mod tables;
 pub use check::{check, doubts};
 pub use directories::nearest_directory;
 pub use error::BrokerError;
-pub use limits::locked_bytes_needed;
+pub use limits::{locked_bytes_needed, try_threads};
 pub use remains::clear_name;
 pub use running::{Broker, announce, run};
 pub use signals::{ignores_hangups, survive_file_limit, uninterrupted};

@@ -47,9 +47,6 @@ const MAX_SHARDS: usize = HTTP_SHARD as usize;
 /// How often a broker that serves looks whether all of it is alive.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
-/// Threads for replays where nobody says how many and there are as many cores for them.
-const MOST_READERS: usize = 2;
-
 type ShardThread = JoinHandle<std::io::Result<()>>;
 
 /// Where a shard lets peers in, and where it says that it does.
@@ -102,10 +99,8 @@ impl Broker {
         let config = &Config { memory: memory::bounds(config, shards), ..config.clone() };
         memory::report(&config.memory);
         limits::raise(shards)?;
-        let reader_threads = config
-            .reader_threads
-            .map_or_else(|| plan.background.len().clamp(1, MOST_READERS), |threads| threads as usize);
-        limits::try_threads(shards, reader_threads)?;
+        let reader_threads = limits::readers(config, &plan);
+        limits::try_threads(config, &plan)?;
         let most = limits::connections(config, shards);
         if most < config.max_connections as usize {
             tracing::info!(most, "the limit of open files leaves room for fewer connections than max_connections");

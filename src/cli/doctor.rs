@@ -8,12 +8,13 @@ mod limits;
 mod network;
 mod report;
 
-use streamcast_shards::cores::{self, CoreRequest};
+use streamcast_shards::cores;
 
 use super::common::CoreArgs;
 use super::exit::Exit;
 use super::place::PlaceArgs;
 use super::tell::tell;
+use crate::config::Config;
 use host::Host;
 use report::{Finding, Level};
 
@@ -40,7 +41,7 @@ pub fn run(args: Args) -> Exit {
         Err(exit) => return exit,
     };
     args.cores.apply(&mut config.cores);
-    let findings = examine(&Host::new("/"), &config.cores, &config.root);
+    let findings = examine(&Host::new("/"), &config);
     let told = if args.json { tell(report::as_json(&findings)) } else { tell(report::as_text(&findings)) };
     match report::worst(&findings) {
         Level::Fail => Exit::Failed,
@@ -48,14 +49,13 @@ pub fn run(args: Args) -> Exit {
     }
 }
 
-fn examine(host: &Host, request: &CoreRequest, root: &std::path::Path) -> Vec<Finding> {
+fn examine(host: &Host, config: &Config) -> Vec<Finding> {
     let allowed = cores::allowed_cores();
     let mut findings = kernel::check(host);
     // Where the cores are wrong, the next finding says so.
-    let shards = cores::plan(request, &allowed).map_or(1, |plan| plan.shards.len());
-    findings.extend(limits::check(host, shards));
-    findings.extend(cpu::check(host, request, &allowed));
+    findings.extend(limits::check(host, config, cores::plan(&config.cores, &allowed).ok().as_ref()));
+    findings.extend(cpu::check(host, &config.cores, &allowed));
     findings.extend(network::check(host));
-    findings.extend(disk::check(root));
+    findings.extend(disk::check(&config.root));
     findings
 }

@@ -4,7 +4,7 @@ use super::error::ConfigError;
 use super::table::Table;
 
 /// With less than this, merging files and what every broker needs may not fit, however small the bounds are.
-pub const LEAST_MEMORY_BYTES: u64 = 256 << 20;
+const LEAST_MEMORY_BYTES: u64 = 256 << 20;
 
 /// The keys as they are written, in bytes. The methods of the same names tell what holds.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -81,6 +81,12 @@ impl Memory {
         self.max_inbound_bytes.unwrap_or_else(|| self.share(32, 4, 64))
     }
 
+    /// For rows on their way from the writer to a shard that is late. Shards share them.
+    #[must_use]
+    pub fn max_inbox_bytes(&self) -> u64 {
+        self.share(8, 16, 256)
+    }
+
     /// For the bodies of HTTP requests, and as much again for the rows that these become, for answers, and for filters.
     #[must_use]
     pub fn max_http_bytes(&self) -> u64 {
@@ -104,7 +110,17 @@ impl Memory {
     pub fn sum_bytes(&self) -> u64 {
         let shard = self.max_shard_backlog_bytes() + 2 * self.max_shard_buffer_bytes() + self.max_shard_filter_bytes();
         let files = 3 * self.max_replay_file_bytes() + 3 * self.max_row_group_bytes();
-        shard * self.shards as u64 + self.max_inbound_bytes() + 4 * self.max_http_bytes() + files
+        shard * self.shards as u64
+            + self.max_inbound_bytes()
+            + self.max_inbox_bytes()
+            + 4 * self.max_http_bytes()
+            + files
+    }
+
+    /// With less than this the broker may run out of memory before its bounds are reached.
+    #[must_use]
+    pub fn needed_bytes(&self) -> u64 {
+        self.sum_bytes().max(LEAST_MEMORY_BYTES)
     }
 
     /// One of so many `parts` of what the broker may have; `usual_mib` where that is more, or has no bound.
@@ -149,7 +165,7 @@ mod tests {
     #[test]
     fn bounds_leave_a_part_of_the_limit_unless_there_are_too_many_shards() {
         let sum_mib = |mib: u64, shards| Memory::default().within(Some(mib << 20), shards).sum_bytes() >> 20;
-        assert_eq!([sum_mib(256, 1), sum_mib(1024, 7), sum_mib(256, 7)], [200, 799, 303]);
+        assert_eq!([sum_mib(256, 1), sum_mib(1024, 7), sum_mib(256, 7)], [232, 927, 335]);
     }
 
     #[test]

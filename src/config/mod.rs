@@ -18,7 +18,7 @@ pub use check::{EXAMPLE, load_schema};
 pub use error::ConfigError;
 pub use file::{MAX_CORE, parse_cores, parse_level, parse_listen};
 pub use lake::{Lake, S3};
-pub use memory::{LEAST_MEMORY_BYTES, Memory};
+pub use memory::Memory;
 pub use model::{Config, Keepalive, Limits, Log, LogLevel, Slow, Stats, StreamConfig};
 pub use registry::{HistoryGuard, Registry, StorageProfile};
 pub use setting::{ConfigFile, Refusal, Setting};

@@ -51,7 +51,7 @@ fn cores(plan: &CorePlan, allowed: &[usize]) -> Finding {
 fn siblings(host: &Host, busy: &[usize]) -> Finding {
     for core in busy {
         let file = format!("sys/devices/system/cpu/cpu{core}/topology/thread_siblings_list");
-        let together = host.cores(&file).unwrap_or_default();
+        let Some(together) = host.cores(&file) else { return Finding::ok("siblings", "not told by this machine") };
         let others: Vec<usize> =
             busy.iter().copied().filter(|other| other > core && together.contains(other)).collect();
         if !others.is_empty() {

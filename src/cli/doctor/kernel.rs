@@ -15,7 +15,7 @@ pub fn check(host: &Host) -> Vec<Finding> {
 }
 
 fn version(host: &Host) -> Finding {
-    let found = host.sysctl("kernel.osrelease").unwrap_or_default();
+    let Some(found) = host.sysctl("kernel.osrelease") else { return Finding::ok("kernel", "not told by this machine") };
     let mut numbers = found.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse().unwrap_or(0));
     let version: (u32, u32) = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
     if version >= OLDEST_KERNEL {
@@ -85,7 +85,7 @@ fn judge_clock(state: i32) -> Finding {
 
 fn huge_pages(host: &Host) -> Finding {
     let found = host.read("sys/kernel/mm/transparent_hugepage/enabled").unwrap_or_default();
-    let chosen = found.split(['[', ']']).nth(1).unwrap_or("not built in").to_owned();
+    let chosen = found.split(['[', ']']).nth(1).unwrap_or("not told by this machine").to_owned();
     if chosen == "always" {
         let fix = "echo madvise > /sys/kernel/mm/transparent_hugepage/enabled";
         return Finding::warn("huge pages", "always: small buffers take 2 MiB of memory each", fix);
@@ -112,6 +112,7 @@ mod tests {
             let (_kept, host) = made_up(&[("proc/sys/kernel/osrelease", release)]);
             assert_eq!(version(&host).level, level, "{release}");
         }
+        assert_eq!(version(&made_up(&[]).1).level, Level::Ok, "/proc may hide it");
     }
 
     #[test]

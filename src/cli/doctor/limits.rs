@@ -1,32 +1,46 @@
 //! Limits of the process.
 
 use rustix::process::{Resource, getrlimit};
+use streamcast_shards::cores::CorePlan;
 use streamcast_shards::quota::{MemoryLimit, memory_limit};
 
 use super::host::Host;
 use super::report::Finding;
-use crate::broker::locked_bytes_needed;
-use crate::config::LEAST_MEMORY_BYTES;
+use crate::broker::{locked_bytes_needed, try_threads};
+use crate::config::{Config, Memory};
 
 /// Descriptors that make room for many subscribers.
 const PLENTY_OF_FILES: u64 = 65_536;
 
 /// The broker raises its own limits to the hard ones.
-pub fn check(host: &Host, shards: usize) -> Vec<Finding> {
-    let limit_of_group = memory_limit(host.root());
-    vec![files(hard_limit(Resource::Nofile)), locked(hard_limit(Resource::Memlock), shards), memory(limit_of_group)]
+pub fn check(host: &Host, config: &Config, plan: Option<&CorePlan>) -> Vec<Finding> {
+    let shards = plan.map_or(1, |plan| plan.shards.len());
+    let memory = memory(&config.memory, memory_limit(host.root()), shards);
+    let limits = [files(hard_limit(Resource::Nofile)), locked(hard_limit(Resource::Memlock), shards), memory];
+    limits.into_iter().chain(plan.map(|plan| threads(config, plan))).collect()
 }
 
-fn memory(limit: Option<MemoryLimit>) -> Finding {
-    let Some(MemoryLimit { bytes, file }) = limit else { return Finding::ok("memory", "no control group limits it") };
-    let found =
-        format!("{} allows {} MiB, and bounds that are not set are fitted into that", file.display(), bytes >> 20);
-    if bytes >= LEAST_MEMORY_BYTES {
+fn threads(config: &Config, plan: &CorePlan) -> Finding {
+    let Err(error) = try_threads(config, plan) else {
+        return Finding::ok("threads", "there is room for those of a broker");
+    };
+    let error = error.to_string();
+    let (found, fix) = error.rsplit_once("; ").unwrap_or((&error, "raise the limit on processes"));
+    Finding::fail("threads", found, fix)
+}
+
+fn memory(chosen: &Memory, group: Option<MemoryLimit>, shards: usize) -> Finding {
+    let bounds = chosen.within(group.as_ref().map(|group| group.bytes), shards);
+    let Some(bytes) = bounds.max_memory_bytes() else { return Finding::ok("memory", "no limit is heeded") };
+    let by = group.filter(|_| chosen.max_memory_bytes.is_none());
+    let by = by.map_or_else(|| "max_memory_bytes".to_owned(), |group| group.file.display().to_string());
+    let found = format!("{by} allows {} MiB, and bounds that are not set are fitted into that", bytes >> 20);
+    if bytes >= bounds.needed_bytes() {
         return Finding::ok("memory", found);
     }
     let fix = format!(
-        "give it {} MiB or more (MemoryMax=, docker --memory, Kubernetes limits.memory)",
-        LEAST_MEMORY_BYTES >> 20
+        "give it {} MiB or more (max_memory_bytes, MemoryMax=, docker --memory, Kubernetes limits.memory), fewer shards, or lower bounds",
+        bounds.needed_bytes().div_ceil(1 << 20)
     );
     Finding::warn("memory", found, fix)
 }
@@ -83,7 +97,9 @@ mod tests {
             assert_eq!(locked(hard, shards).level, level, "{hard} {shards}");
         }
         for (bytes, level) in [(None, Level::Ok), (Some(256 << 20), Level::Ok), (Some(128 << 20), Level::Warn)] {
-            assert_eq!(memory(bytes.map(|bytes| MemoryLimit { bytes, file: "/memory.max".into() })).level, level);
+            let group = bytes.map(|bytes| MemoryLimit { bytes, file: "/memory.max".into() });
+            assert_eq!(memory(&Memory::default(), group, 1).level, level);
+            assert_eq!(memory(&Memory { max_memory_bytes: bytes, ..Memory::default() }, None, 1).level, level);
         }
         let soft = getrlimit(Resource::Nofile).current.expect("descriptors have a limit");
         assert!(soft > 0 && soft <= hard_limit(Resource::Nofile));
