@@ -264,11 +264,13 @@ pub enum CloseCause {
     Stopping,
     /// 1013.
     Unfinished,
+    /// 1011, the log cannot be read.
+    Failed,
 }
 
 impl CloseCause {
     /// Every cause with its label in metrics.
-    pub const ALL: [(CloseCause, &'static str); 8] = [
+    pub const ALL: [(CloseCause, &'static str); 9] = [
         (CloseCause::Peer, "peer"),
         (CloseCause::TooSlow, "too_slow"),
         (CloseCause::Keepalive, "keepalive"),
@@ -277,6 +279,7 @@ impl CloseCause {
         (CloseCause::Superseded, "superseded"),
         (CloseCause::Stopping, "stopping"),
         (CloseCause::Unfinished, "unfinished"),
+        (CloseCause::Failed, "failed"),
     ];
 }
 

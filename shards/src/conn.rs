@@ -106,6 +106,8 @@ pub(crate) struct Conn<S> {
     pub(crate) want_drained: bool,
     /// A ping is unanswered.
     pub(crate) awaiting_pong: bool,
+    /// It is closed for that. The application may close with the same code.
+    pub(crate) missed_pong: bool,
     /// Bytes that were read since its last deadline.
     pub(crate) heard_bytes: u32,
     /// It was still on its way when its time was over.
@@ -174,6 +176,7 @@ impl<S> Conn<S> {
             paging: false,
             want_drained: false,
             awaiting_pong: false,
+            missed_pong: false,
             heard_bytes: 0,
             ping_late: false,
             ping_end: 0,

@@ -518,7 +518,8 @@ impl<S> Engine<S> {
         self.gone.push((id, conn.room_watched));
         // Whoever was sent away and goes without a word has not left of its own accord.
         let sent_away = conn.sent_close.filter(|_| ended == Ended::Peer && conn.peer_close.is_none());
-        self.ended.push((id, conn.session.take(), sent_away.map_or(ended, Ended::Closed)));
+        let why = if conn.missed_pong { Ended::TimedOut } else { sent_away.map_or(ended, Ended::Closed) };
+        self.ended.push((id, conn.session.take(), why));
         if ended == Ended::Peer && conn.peer_close.is_some() {
             self.lingering.keep(conn.socket, self.wheel.now_s());
         }

@@ -70,6 +70,7 @@ impl<S> Engine<S> {
             Phase::Open if conn.awaiting_pong => {
                 // The frames before the close will hardly be taken: what matters is that the peer is let go.
                 conn.discard_queued(false);
+                conn.missed_pong = true;
                 self.close(id, 1011, PING_TIMEOUT_REASON);
             }
             Phase::Open => {

@@ -345,7 +345,8 @@ impl SessionApp {
 fn cause_of(ended: Ended) -> CloseCause {
     match ended {
         Ended::Peer | Ended::HandedOver => CloseCause::Peer,
-        Ended::TimedOut | Ended::Closed(1011) => CloseCause::Keepalive,
+        Ended::TimedOut => CloseCause::Keepalive,
+        Ended::Closed(1011) => CloseCause::Failed,
         Ended::Closed(1001) => CloseCause::Stopping,
         Ended::Closed(1013) => CloseCause::Unfinished,
         Ended::Closed(4409) => CloseCause::Superseded,

@@ -4,12 +4,14 @@ import asyncio
 import json
 import os
 import random
+import re
 import sqlite3
 import subprocess
 import time
 from contextlib import closing
 from http.client import IncompleteRead
 from unittest import mock
+from urllib.request import urlopen
 
 from api import ENTRIES, Api, apart, until
 from api_case import ApiCase
@@ -176,6 +178,8 @@ class Bounds(ApiCase):
             api.get(ENTRIES.format("s"), {"Accept": "application/x-ndjson"})
         with self.assertRaisesRegex(Closed, "1011"):
             await self.broker.log_of("s")
+        failed = re.compile(r'cause="failed"\} [1-9]')
+        await apart(until, lambda: failed.search(urlopen(f"http://127.0.0.1:{self.broker.port}/metrics").read().decode()))
         self.assertEqual(api.erase("s", where={"v": "row-1"}).code, UNAVAILABLE)
         # A purge writes the batch anew, and does not make it look whole.
         api.erase("s", entryIds=[ids[4]])

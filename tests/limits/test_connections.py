@@ -11,6 +11,7 @@ import unittest
 from broker import A, PATIENCE_S, Broker, Case, Closed, Conn, Peer, Refused, eventually, http, row, rows, stream
 from harness.server import free_port
 from peer import CLOSE, PING, frame, upgrade
+from test_causes import comes_to
 
 
 async def ends(reader, within: float) -> tuple[bytes, float]:
@@ -144,6 +145,8 @@ class Connections(Case):
                 event = await peer.recv(PATIENCE_S)
                 self.assertEqual((event.kind, event.code, event.text), ("close", 1011, "keepalive ping timeout"))
                 self.assertLess(time.monotonic() - began, 20)
+                peer.abort()
+            await comes_to(broker, 'cause="keepalive"', lambda closed: closed == 2)
             self.assertEqual((await living).kind, "timeout")
             await broker.publish("r", row(1))
             self.assertEqual((await alive.recv()).kind, "text")

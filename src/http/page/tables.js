@@ -105,6 +105,7 @@ const CAUSES = {
   superseded: ["superseded (4409)", "A newer publisher took the id over", ""],
   stopping: ["stopping (1001)", "The stream or the broker stopped", ""],
   unfinished: ["unfinished message (1013)", "A peer sat on half a message while others waited for room", "warn"],
+  failed: ["failed (1011)", "The log could not be read; the broker's own log says why", "bad"],
 };
 
 function dropsGrid() {
