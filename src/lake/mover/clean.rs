@@ -97,6 +97,10 @@ pub(super) async fn expire(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<
     Ok(())
 }
 
+/// The two kinds of work of retention, as a stream's figures name them when they fail.
+const CUTTING: &str = "retention";
+const DELETING_CUT_OFF: &str = "deleting what retention has cut off";
+
 /// How long retention in a bucket waits for its turn, before it is left to the next cleaning.
 const TURN_PATIENCE: Duration = Duration::from_secs(2);
 
@@ -118,23 +122,27 @@ pub(super) async fn retain(shared: &Arc<Shared>, stream: &Arc<Moved>) {
         }
         // The retention of an older copy may be one that was given up.
         if let Err(error) = check_copy(shared, stream).await {
-            return tell(stream, Err(error.into()));
+            return tell(stream, CUTTING, Err(error.into()));
         }
     }
     // Nobody else takes files out of the log meanwhile, or changes its table.
     let _rewriting = stream.rewriting.lock().await;
     let _table = stream.table.lock().await;
-    tell(stream, cutting_pass(shared.grounds(), &stream.name, now_us()).await);
+    tell(stream, CUTTING, cutting_pass(shared.grounds(), &stream.name, now_us()).await);
 }
 
 /// Deletes what was cut off an hour ago, also of a stream that was retired since. What fails is tried again as well.
 pub(super) async fn delete_cut_off(shared: &Arc<Shared>, stream: &Arc<Moved>) {
     let _rewriting = stream.rewriting.lock().await;
     let _table = stream.table.lock().await;
-    tell(stream, deletion_pass(shared.grounds(), &stream.name, now_us()).await);
+    tell(stream, DELETING_CUT_OFF, deletion_pass(shared.grounds(), &stream.name, now_us()).await);
 }
 
-fn tell(stream: &Moved, passed: Result<Passed, LifeError>) {
+fn tell(stream: &Moved, what: &'static str, passed: Result<Passed, LifeError>) {
+    match &passed {
+        Ok(_) => stream.counters.lake.went_well(what),
+        Err(error) => stream.counters.lake.failed(what, error.to_string()),
+    }
     match passed {
         Ok(Passed::Nothing) => {}
         Ok(Passed::CutOff { floor, dropped }) => {

@@ -101,3 +101,19 @@ fn no_merge_puts_rows_that_go_soon_into_a_file_with_later_ones() {
         assert_eq!(here.lake.catalog().find("t", "t").expect("known").files.len(), files);
     }
 }
+
+#[test]
+fn the_figures_of_a_stream_tell_while_its_retention_fails() {
+    let dir = tempfile::tempdir().expect("a directory");
+    drop(kept_briefly(dir.path(), &[]));
+    let here = rig(dir.path(), &[], None, true);
+    let (shared, stream) = (here.lake.shared(), here.lake.moved("t"));
+    let hint = dir.path().join("t/t.metadata/version-hint.text");
+    let kept = std::fs::read(&hint).expect("read");
+    std::fs::remove_file(&hint).and_then(|()| std::fs::create_dir(&hint)).expect("damaged");
+    here.lake.block_on(clean::retain(&shared, &stream));
+    assert!(stream.counters.lake.last_error().is_some_and(|(_, error)| error.starts_with("retention: ")));
+    std::fs::remove_dir(&hint).and_then(|()| std::fs::write(&hint, kept)).expect("mended");
+    here.lake.block_on(clean::retain(&shared, &stream));
+    assert_eq!(stream.counters.lake.last_error(), None);
+}
