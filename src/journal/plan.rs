@@ -208,6 +208,17 @@ impl Plan {
         self.batches.is_empty()
     }
 
+    /// The frames and inserts of which it writes rows.
+    pub(super) fn stored_frames(&self) -> usize {
+        let is_stored = |fate: &Fate| {
+            matches!(
+                fate,
+                Fate::Taken { first: Some(_), .. } | Fate::Inserted { first: Place::Now(_), duplicate: false, .. }
+            )
+        };
+        self.fates.iter().filter(|(_, _, fate)| is_stored(fate)).count()
+    }
+
     /// Streams whose marks the transaction has to write.
     pub(super) fn marking(&self) -> &[usize] {
         &self.marking

@@ -463,7 +463,7 @@ impl Worker {
         match committed {
             Ok(proof) => {
                 counters.commits_total.fetch_add(1, Relaxed);
-                counters.frames_total.fetch_add(frames as u64, Relaxed);
+                counters.frames_total.fetch_add(plan.stored_frames() as u64, Relaxed);
                 counters.commit_us.record(elapsed.as_micros() as u64);
                 self.deliver(plan, &proof);
                 self.gathering.answered(elapsed, started + elapsed);

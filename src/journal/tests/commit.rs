@@ -233,6 +233,11 @@ fn an_exactly_once_publisher_is_judged_in_queue_order() {
         (5, Outcome::Gap { expected: 5, got: Seq::Small(6) }),
     ];
     assert_eq!(rig.outcomes(6), expected);
+    assert_eq!(
+        rig.telemetry.writer.frames_total.load(std::sync::atomic::Ordering::Relaxed),
+        4,
+        "two have stored nothing"
+    );
     rig.stop();
     let rig = Rig::start(dir.path(), &[spec("a")]);
     rig.claim("p", 6);
