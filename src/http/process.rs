@@ -34,9 +34,7 @@ pub fn read() -> ProcessReading {
         .ok()
         .and_then(|stat| parse_stat(&stat, ticks_per_s, page_bytes))
         .unwrap_or_default();
-    if let (Some(after_boot_s), Some(boot_s)) = (reading.started_s, boot_time_s()) {
-        reading.started_s = Some(boot_s + after_boot_s);
-    }
+    reading.started_s = reading.started_s.zip(boot_time_s()).map(|(after_boot_s, boot_s)| boot_s + after_boot_s);
     reading.open_fds = fs::read_dir("/proc/self/fd").ok().map(|entries| entries.count().saturating_sub(1) as u64);
     reading.max_fds = getrlimit(Resource::Nofile).current;
     reading

@@ -121,6 +121,7 @@ fn describe_stream(stream: &StreamCounters, rows: u64, rates: [f64; 2], now: Ins
         "name": stream.name,
         "durable": stream.durable,
         "end_offset": stream.durable.then(|| stream.end_offset.load(Relaxed)),
+        "rows_end": stream.durable.then(|| stream.rows_end(stream.end_offset.load(Relaxed))),
         "rows": rows,
         "rows_per_s": rates[0],
         "bytes_per_s": rates[1],

@@ -14,11 +14,11 @@ function lakeGrid(choose) {
   return new Grid(byId("lake-table"), [
     { title: "Stream", make: (name) => el("button", { type: "button", class: "name", title: `Show ${shown(name)} below`, text: shown(name), click: () => choose(name, true) }) },
     { title: "Next offset", number: true, text: (item) => count(item.end_offset) },
-    { title: "Sealed to", hint: "Rows before it are in files", number: true, fill: (cell, item) => behind(cell, item.end_offset, item.sealed_end) },
-    { title: "Published to", hint: "Rows before it are in the table", number: true, fill: (cell, item) => behind(cell, item.end_offset, item.published_end) },
+    { title: "Sealed to", hint: "Rows before it are in files", number: true, fill: (cell, item) => behind(cell, item.rows_end, item.sealed_end) },
+    { title: "Published to", hint: "Rows before it are in the table", number: true, fill: (cell, item) => behind(cell, item.rows_end, item.published_end) },
     { title: "Journal from", hint: "Rows before it have left the journal", number: true, text: (item) => count(item.evicted_end) },
     { title: "Oldest unpublished", hint: "Age of the oldest row that is not in the table", number: true, fill: (cell, item) => {
-      const waits = item.published_end === null ? null : item.end_offset > item.published_end ? Math.max(1, item.unpublished_s) : 0;
+      const waits = item.published_end === null ? null : item.rows_end > item.published_end ? Math.max(1, item.unpublished_s) : 0;
       setText(cell, waits === null ? "–" : waits === 0 ? "none" : span(waits));
       cell.classList.toggle("hot", waits > LATE_S);
     } },
