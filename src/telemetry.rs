@@ -24,6 +24,8 @@ pub struct Telemetry {
     pub shards: Vec<ShardCounters>,
     /// The writer core.
     pub writer: WriterCounters,
+    /// How many connections may be open, which the limit of descriptors has a say in.
+    pub max_connections: AtomicU64,
     /// The streams in the order they came into service.
     streams: RwLock<Vec<Arc<StreamCounters>>>,
 }
@@ -35,6 +37,7 @@ impl Telemetry {
         Self {
             shards: (0..shards).map(|_| ShardCounters::default()).collect(),
             writer: WriterCounters::default(),
+            max_connections: AtomicU64::new(0),
             streams: RwLock::default(),
         }
     }

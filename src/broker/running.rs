@@ -108,6 +108,7 @@ impl Broker {
         probe::probe_io_uring()?;
         let sockets = Sockets::open(config, shards)?;
         let telemetry = Arc::new(Telemetry::new(shards));
+        telemetry.max_connections.store(most as u64, Relaxed);
         for (counters, core) in telemetry.shards.iter().zip(&plan.shards) {
             counters.core_plus_one.store(*core as u64 + 1, Relaxed);
         }

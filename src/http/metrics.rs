@@ -69,6 +69,7 @@ impl Families {
             let metrics = each_shard(telemetry, |labels, shard| gauge(labels, level(read(shard))));
             self.add(MetricType::GAUGE, name, help, metrics);
         }
+        self.gauge("streamcast_max_connections", "Connections that may be open.", total(&telemetry.max_connections));
         let cores = each_shard(telemetry, |labels, shard| gauge(labels, total(&shard.core_plus_one) - 1.0));
         self.add(MetricType::GAUGE, "streamcast_shard_core", "Processor a shard is pinned to; -1 before.", cores);
         let longest = each_shard(telemetry, |labels, shard| gauge(labels, total(&shard.longest_turn_us) / 1e6));

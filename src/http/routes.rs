@@ -244,10 +244,18 @@ impl App {
     fn metrics(&self) -> Response<Body> {
         let mut own = self.answers.collect();
         own.extend(self.refused.collect());
-        let help = "HTTP connections open.";
-        if let Ok(gauge) = prometheus::IntGauge::new("streamcast_http_connections", help) {
-            gauge.set(i64::try_from(self.connections()).unwrap_or(i64::MAX));
-            own.extend(gauge.collect());
+        for (name, help, value) in [
+            ("streamcast_http_connections", "HTTP connections open.", self.connections()),
+            (
+                "streamcast_failed_streams",
+                "Declared streams that are not as they shall be.",
+                self.settings.registry.failed(),
+            ),
+        ] {
+            if let Ok(gauge) = prometheus::IntGauge::new(name, help) {
+                gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
+                own.extend(gauge.collect());
+            }
         }
         match metrics::render(&self.telemetry, self.health.readiness() == Readiness::Ready, own) {
             Ok(text) => typed(StatusCode::OK, metrics::MEDIA_TYPE, text),

@@ -14,7 +14,7 @@ use super::error::RegistryError;
 use super::fault::Fault;
 use super::judge::{Accepted, Change, Known, judge};
 use super::profile::Profile;
-use super::record::{self, Kind, Record, Status, number};
+use super::record::{self, Kind, Record, State, Status, number};
 use super::runtime::StreamRuntime;
 use super::settings::RegistrySettings;
 use super::store::{Receipt, ReceiptKey, Store};
@@ -128,6 +128,13 @@ impl Registry {
     #[must_use]
     pub fn names(&self) -> Vec<String> {
         self.0.book().records.keys().cloned().collect()
+    }
+
+    /// How many declared streams are not what they shall be, because an operation or their recovery has failed.
+    #[must_use]
+    pub fn failed(&self) -> usize {
+        let has_failed = |state| matches!(state, State::TransitionFailed | State::RecoveryFailed);
+        self.0.book().observed.values().filter(|observed| has_failed(observed.state)).count()
     }
 
     /// Whether a stream of this name is declared, served or not.

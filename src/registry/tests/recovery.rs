@@ -74,8 +74,10 @@ fn what_cannot_be_brought_back_says_so_and_does_not_stop_the_others() {
         rig.desire(name, "serving", 1).expect("accepted");
         rig.work();
     }
+    assert_eq!(rig.registry.failed(), 0);
     rig.fleet.state().stored.remove("a");
     rig.again();
+    assert_eq!(rig.registry.failed(), 1);
     assert_eq!(rig.settled("a"), ("serving".to_owned(), "error".to_owned()));
     assert!(rig.view("a").ends_with(r#""error":"recovery_failed"}}"#), "{}", rig.view("a"));
     assert_eq!(rig.settled("b"), ("serving".to_owned(), "serving".to_owned()));
