@@ -316,6 +316,8 @@ pub struct ShardCounters {
     pub undeflated_frames_total: AtomicU64,
     /// Bytes read from sockets.
     pub received_bytes_total: AtomicU64,
+    /// Blocks that it has done without, because it was late.
+    pub skipped_blocks_total: AtomicU64,
     /// Times that a connection had to wait for its turn in the middle of a message.
     pub read_waits_total: AtomicU64,
     /// Bytes that were read and are not passed on yet.

@@ -56,6 +56,10 @@ pub trait App: Sized + 'static {
     fn alarm(&mut self, engine: &mut Engine<Self::Session>) {
         let _ = engine;
     }
+    /// The shard is about to send, however many messages still wait for it.
+    fn sends(&mut self, engine: &mut Engine<Self::Session>) {
+        let _ = engine;
+    }
     /// Everybody who had something to say has been heard: pass on what was held back to go together.
     fn heard(&mut self);
     /// A turn of the shard's loop has ended; it `took` all the time since the last one but for waiting.
@@ -393,6 +397,7 @@ impl<A: App> Core<A> {
             self.app.alarm(&mut self.engine);
         }
         self.dispatch();
+        self.app.sends(&mut self.engine);
         self.engine.send_turn(since, self.shared.as_deref())?;
         self.dispatch();
         self.app.heard();

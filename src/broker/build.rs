@@ -202,6 +202,7 @@ pub(super) fn served(
         counters: parts.counters,
         waiting_shards: Default::default(),
         sleepers: AtomicUsize::new(0),
+        erased: Default::default(),
         arrears_bytes: AtomicUsize::new(0),
         is_over: AtomicBool::new(false),
     }

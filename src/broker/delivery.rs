@@ -26,6 +26,7 @@ pub(super) struct Delivery {
     seen: Arc<Catalog>,
     version: u64,
     inboxes: Vec<InboxSender<Command<Remote>>>,
+    max_inbox_bytes: u64,
     /// By stream: its end, and the shards that get its blocks.
     streams: Vec<(Option<i64>, Vec<usize>)>,
     parcels: Vec<Parcel>,
@@ -34,10 +35,15 @@ pub(super) struct Delivery {
 }
 
 impl Delivery {
-    pub(super) fn new(catalog: Arc<CatalogCell>, inboxes: Vec<InboxSender<Command<Remote>>>, answers: Answers) -> Self {
+    pub(super) fn new(
+        catalog: Arc<CatalogCell>,
+        inboxes: Vec<InboxSender<Command<Remote>>>,
+        max_inbox_bytes: u64,
+        answers: Answers,
+    ) -> Self {
         let parcels = inboxes.iter().map(|_| Parcel::default()).collect();
         let seen = catalog.current();
-        Self { catalog, seen, version: 0, inboxes, streams: Vec::new(), parcels, answers }
+        Self { catalog, seen, version: 0, inboxes, max_inbox_bytes, streams: Vec::new(), parcels, answers }
     }
 
     /// Sees streams that have come. What is said of a stream is said after it is in the catalog.
@@ -79,6 +85,7 @@ impl CommitSink for Delivery {
             if served.sleepers.load(Relaxed) > 0 {
                 news.grown.push(journal_id);
             }
+            self.catalog.announce_erasure(served, &block);
             let (end, shards) = &mut self.streams[stream as usize];
             *end = block.end_offset;
             for &shard in shards.iter() {
@@ -95,7 +102,7 @@ impl CommitSink for Delivery {
         for shard in 0..self.parcels.len() {
             let Parcel { blocks, outcomes } = std::mem::take(&mut self.parcels[shard]);
             if !blocks.is_empty() || !outcomes.is_empty() {
-                send_commit(&self.inboxes[shard], blocks, outcomes);
+                send_commit(&self.inboxes[shard], self.max_inbox_bytes, blocks, outcomes);
             }
         }
         self.answers.deliver(news);

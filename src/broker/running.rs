@@ -146,7 +146,8 @@ impl Broker {
         let Built { catalog, console } = built;
         let catalog = Arc::new(CatalogCell::new(catalog));
         let answers = Answers::default();
-        let delivery = Delivery::new(Arc::clone(&catalog), senders.clone(), answers.clone());
+        let delivery =
+            Delivery::new(Arc::clone(&catalog), senders.clone(), config.memory.max_inbox_bytes(), answers.clone());
         let writer = journal.start(Box::new(delivery), Arc::clone(&telemetry), Some(plan.writer))?;
         lake.start(writer.sender(), Arc::clone(&telemetry));
         let (jobs, all) = (writer.sender(), senders.clone());

@@ -221,7 +221,7 @@ type EachStream<'a> = dyn Fn(&dyn Fn(Labels, &StreamCounters) -> Option<Metric>)
 
 type Read<T, C> = (&'static str, &'static str, fn(&T) -> &C);
 
-const SHARD_COUNTERS: [Read<ShardCounters, AtomicU64>; 15] = [
+const SHARD_COUNTERS: [Read<ShardCounters, AtomicU64>; 16] = [
     ("streamcast_connections_accepted_total", "Connections accepted.", |shard| &shard.accepted_total),
     ("streamcast_accept_errors_total", "Accepts that failed.", |shard| &shard.accept_errors_total),
     ("streamcast_delivered_frames_total", "Live row frames handed to sockets.", |shard| &shard.delivered_frames_total),
@@ -244,6 +244,9 @@ const SHARD_COUNTERS: [Read<ShardCounters, AtomicU64>; 15] = [
     ("streamcast_stalls_total", "Turns that took longer than 10 ms.", |shard| &shard.stalls_total),
     ("streamcast_demoted_subscribers_total", "Subscribers sent back to the log.", |shard| &shard.demoted_total),
     ("streamcast_shed_subscribers_total", "Subscribers that a shard had no room for.", |shard| &shard.shed_total),
+    ("streamcast_skipped_blocks_total", "Commits that a late shard left to the log.", |shard| {
+        &shard.skipped_blocks_total
+    }),
     ("streamcast_read_waits_total", "Large messages that waited for their turn.", |shard| &shard.read_waits_total),
 ];
 

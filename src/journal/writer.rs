@@ -416,12 +416,12 @@ impl Worker {
                 moved,
             });
         });
-        self.tend_log();
         if !moved.is_empty() {
             let blocks = moved.into_iter().map(|(stream, block, ts_us)| (stream, Arc::new(block), 0, ts_us));
             let blocks = blocks.collect();
             self.sink.deliver(GroupCommit { blocks, outcomes: Vec::new() });
         }
+        self.tend_log();
     }
 
     fn plan(&mut self, plan: &mut Plan, index: usize, mut append: Append, admitted: bool) {

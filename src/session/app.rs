@@ -82,6 +82,8 @@ pub struct SessionApp {
     /// The streams as this shard last saw them; every one has its hub.
     pub(super) catalog: Arc<Catalog>,
     catalog_version: u64,
+    /// How many erasures the broker had made when the shard last looked.
+    pub(super) erasures_seen: u64,
     pub(super) hubs: Vec<Hub>,
     /// The streams whose hubs may have something [to do at an alarm](Hub::is_timed).
     pub(super) timed: BTreeSet<u32>,
@@ -110,6 +112,7 @@ impl SessionApp {
             links,
             catalog,
             catalog_version: 0,
+            erasures_seen: 0,
             hubs: Vec::new(),
             timed: BTreeSet::new(),
             parser: FrameParser::new(),
@@ -449,30 +452,25 @@ impl App for SessionApp {
     fn remote(&mut self, engine: &mut Engine<Session>, message: Remote) {
         self.look_up();
         match message {
-            Remote::Commit { blocks, outcomes } => {
+            Remote::Commit { blocks, outcomes, sent } => {
                 for (stream, block) in blocks {
                     let Some(is_durable) = self.hubs.get(stream as usize).map(|hub| hub.stream.durable()) else {
                         continue;
                     };
-                    self.append(engine, stream, &block);
-                    if !is_durable {
+                    if is_durable {
+                        self.offer(engine, stream, &block, sent);
+                    } else {
+                        self.append(engine, stream, &block);
                         self.note_arrears(engine, stream, block.frames.len());
                         self.pay(stream, block.frames.len());
-                    }
-                    if !block.taken_back.is_empty() {
-                        self.take_back(engine, stream, &block.taken_back);
                     }
                     self.attach_waiting(engine, stream);
                 }
                 self.settle(engine, outcomes);
             }
             Remote::Skipped { stream, end_offset } => {
-                self.send_conflated(engine, stream);
-                if let Some(hub) = self.hubs.get(stream as usize) {
-                    // Whoever goes on from the log starts at the frontier before the gap.
-                    let lagging = hub.overrun(engine);
-                    self.lagging(engine, lagging);
-                    self.hubs[stream as usize].frontier = end_offset;
+                if (stream as usize) < self.hubs.len() {
+                    self.skip(engine, stream, end_offset);
                     self.attach_waiting(engine, stream);
                 }
             }
@@ -520,6 +518,10 @@ impl App for SessionApp {
     fn alarm(&mut self, engine: &mut Engine<Session>) {
         self.send_due(engine);
         self.forget_filters(engine);
+    }
+
+    fn sends(&mut self, engine: &mut Engine<Session>) {
+        self.heed_erasures(engine);
     }
 
     fn heard(&mut self) {

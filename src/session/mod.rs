@@ -11,6 +11,7 @@ mod conflated;
 mod filter_room;
 mod greeting;
 mod hub;
+mod late;
 mod outbox;
 mod passes;
 mod publisher;

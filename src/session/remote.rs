@@ -1,6 +1,7 @@
 //! What other cores tell a shard's sessions.
 
 use std::sync::{Arc, mpsc};
+use std::time::Instant;
 
 use streamcast_shards::inbox::InboxSender;
 use streamcast_shards::{Block, Command, ConnId};
@@ -9,10 +10,6 @@ use crate::journal::Outcome;
 use crate::journal::reader::Page;
 use crate::stream::replay::Resolution;
 use crate::wire::RowBatch;
-
-/// Bytes that may wait in a shard's inbox before blocks are left out for it. Its subscribers then go on from
-/// the log, or are dropped if their sockets are full.
-const MAX_INBOX_BYTES: u64 = 256 << 20;
 
 /// A connection anywhere in the process: its shard and its id there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,6 +59,8 @@ pub enum Remote {
         blocks: Vec<(u32, Arc<Block>)>,
         /// Connection of this shard and what became of its oldest unanswered frame.
         outcomes: Vec<(ConnId, Outcome)>,
+        /// Since when it waits for the shard.
+        sent: Instant,
     },
     /// A block was left out because this shard is too far behind; the stream's end after it.
     Skipped {
@@ -147,13 +146,15 @@ pub enum Remote {
     },
 }
 
-/// Sends a shard blocks and outcomes. Where too much waits for it already it only hears that there were blocks.
+/// Sends a shard blocks and outcomes. Where over `max_inbox_bytes` wait for it already it only hears that there were blocks:
+/// its subscribers then go on from the log, or are dropped if their sockets are full.
 pub fn send_commit(
     inbox: &InboxSender<Command<Remote>>,
+    max_inbox_bytes: u64,
     mut blocks: Vec<(u32, Arc<Block>)>,
     outcomes: Vec<(ConnId, Outcome)>,
 ) {
-    if !blocks.is_empty() && inbox.queued_bytes() > MAX_INBOX_BYTES {
+    if !blocks.is_empty() && inbox.queued_bytes() > max_inbox_bytes {
         // Those without frames take nothing, and say what was erased.
         blocks.retain(|(stream, block)| {
             if !block.frames.is_empty() {
@@ -163,7 +164,7 @@ pub fn send_commit(
         });
     }
     let bytes = blocks.iter().map(|(_, block)| block.frames.len()).sum();
-    inbox.send(Command::App(Remote::Commit { blocks, outcomes }), bytes);
+    inbox.send(Command::App(Remote::Commit { blocks, outcomes, sent: Instant::now() }), bytes);
 }
 
 #[cfg(test)]
@@ -171,6 +172,8 @@ mod tests {
     use streamcast_shards::inbox::inbox;
 
     use super::*;
+
+    const MAX_INBOX_BYTES: u64 = 1 << 20;
 
     #[test]
     fn a_token_survives_being_one_word() {
@@ -187,10 +190,10 @@ mod tests {
         let conn = ConnId { index: 1, generation: 1 };
         let send = || {
             let outcomes = vec![(conn, Outcome::Ok { prior: Vec::new(), first: 7, count: 1 })];
-            send_commit(&sender, vec![(3, Arc::clone(&block))], outcomes);
+            send_commit(&sender, MAX_INBOX_BYTES, vec![(3, Arc::clone(&block))], outcomes);
         };
         let take = || match inbox.take() {
-            Some(Command::App(Remote::Commit { blocks, outcomes })) => (blocks.len(), outcomes.len()),
+            Some(Command::App(Remote::Commit { blocks, outcomes, .. })) => (blocks.len(), outcomes.len()),
             _ => panic!("neither blocks nor outcomes"),
         };
         sender.send(Command::App(Remote::StopSubscribers { stream: None }), MAX_INBOX_BYTES as usize);
@@ -211,7 +214,12 @@ mod tests {
     fn it_still_hears_of_what_was_erased() {
         let (sender, inbox) = inbox().unwrap();
         sender.send(Command::App(Remote::StopSubscribers { stream: None }), MAX_INBOX_BYTES as usize + 1);
-        send_commit(&sender, vec![(3, Arc::new(Block { taken_back: vec![7], ..Block::default() }))], Vec::new());
+        send_commit(
+            &sender,
+            MAX_INBOX_BYTES,
+            vec![(3, Arc::new(Block { taken_back: vec![7], ..Block::default() }))],
+            Vec::new(),
+        );
         inbox.take();
         let Some(Command::App(Remote::Commit { blocks, .. })) = inbox.take() else { panic!("no commit") };
         assert_eq!(

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender};
 
+use super::late::Erased;
 use crate::schema::Schema;
 use crate::telemetry::StreamCounters;
 
@@ -75,6 +76,8 @@ pub struct ServedStream {
     pub arrears_bytes: AtomicUsize,
     /// Requests that sleep until it has another row: nobody is to be told of one as long as there are none.
     pub sleepers: AtomicUsize,
+    /// What shards know of its erasures before they come to them.
+    pub erased: Erased,
     /// Whether it has gone out of service, and sleepers are to wake for that. One that is deleted says so only once that
     /// is recorded, so that they learn it.
     pub is_over: AtomicBool,
@@ -234,6 +237,7 @@ impl Catalog {
             waiting_shards: Default::default(),
             arrears_bytes: AtomicUsize::new(0),
             sleepers: AtomicUsize::new(0),
+            erased: Erased::default(),
             is_over: AtomicBool::new(true),
             ..*over
         });
@@ -344,13 +348,15 @@ impl Catalog {
 pub struct CatalogCell {
     version: AtomicU64,
     current: Mutex<Arc<Catalog>>,
+    /// How many erasures its streams have had.
+    pub(super) erasures: AtomicU64,
 }
 
 impl CatalogCell {
     /// A cell with its first catalog.
     #[must_use]
     pub fn new(catalog: Catalog) -> Self {
-        Self { version: AtomicU64::new(1), current: Mutex::new(Arc::new(catalog)) }
+        Self { version: AtomicU64::new(1), current: Mutex::new(Arc::new(catalog)), erasures: AtomicU64::new(0) }
     }
 
     /// The present catalog.

@@ -11,6 +11,7 @@ import time
 import unittest
 from http.client import HTTPConnection
 from pathlib import Path
+from urllib.parse import quote
 
 from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, Closed, Peer, eventually, row, rows, stream, tcp_queues
 from harness.ws import CLOSE, TEXT, frame, upgrade
@@ -101,6 +102,62 @@ class LateShard(Late):
                 await broker.publish(name, row(1))
             self.assertEqual(await asyncio.gather(drain(skipped, 6), drain(quiet, 1)), [([1, 2, 3, 4, 5, 6], None), ([1], None)])
             self.assertGreater((await broker.metrics())['streamcast_demoted_subscribers_total{shard="0"}'], 0)
+
+    async def test_a_row_that_is_erased_while_it_waits_for_it_is_not_sent(self):
+        async with Broker(stream("r", A), stream("between", A), args=TWO_CORES) as broker:
+            call = self.caller(broker)
+            self.assertEqual(call("GET", "/readyz"), 200)
+            subscriber, _ = await broker.attach("r")
+            await broker.attach("between", "?where=" + quote('{"id":0}'))
+            with held(broker, "shard-0"):
+                self.assertEqual(call("POST", "/v1/streams/r/entries", entries=[{"id": id, "price": 1} for id in (1, 2, 3)]), 200)
+                # More than it takes in one turn.
+                for _ in range(64):
+                    self.assertEqual(call("POST", "/v1/streams/between/entries", entries=[{"id": 1, "price": 1}] * 5000), 200)
+                self.assertEqual(call("POST", "/v1/streams/r/erasures", where={"id": 2}), 200)
+            await broker.publish("r", row(4))
+            self.assertEqual(await drain(subscriber, 5), ([1, 3, 5], None))
+
+    async def test_nor_is_one_that_a_feed_has_when_the_erasure_waits(self):
+        async with Broker(stream("r", A), stream("between", A), args=TWO_CORES) as broker:
+            call = self.caller(broker)
+            subscriber, _ = await broker.attach("r")
+            subscriber.transport.pause_reading()
+            # Its rows take many turns, in each of which the other subscriber is sent more.
+            for number in range(300):
+                await broker.attach("between", "?where=" + quote(json.dumps({"id": [1, 10 + number], "price": [1, 10 + number]})))
+            for id in range(1, 17):
+                self.assertEqual(call("POST", "/v1/streams/r/entries", entries=[{"id": id, "price": 1, "name": "x" * 65_536}] * 16), 200)
+            await broker.publish("r", row(17))
+            with held(broker, "shard-0"):
+                for _ in range(1000):
+                    self.assertEqual(call("POST", "/v1/streams/between/entries", entries=[{"id": 1, "price": 0}, {"id": 0, "price": 1}] * 25), 200)
+                self.assertEqual(call("POST", "/v1/streams/r/erasures", where={"id": 16}), 200)
+            subscriber.transport.resume_reading()
+            self.assertEqual(await drain(subscriber, 257), ([*range(1, 241), 257], None))
+
+    async def test_it_leaves_rows_to_the_log_that_would_keep_it_for_long_and_only_those(self):
+        async with Broker(stream("dear", A), stream("cheap", A), args=TWO_CORES) as broker:
+            call = self.caller(broker)
+            self.assertEqual(call("GET", "/readyz"), 200)
+            # Each is asked about every row, and lets none through.
+            filters = (json.dumps({"id": [1, 10 + number], "price": [1, 10 + number]}) for number in range(1000))
+            dear = [(await broker.attach("dear", "?where=" + quote(where)))[0] for where in filters]
+            witness, _ = await broker.attach("dear", "?where=" + quote('{"id":7}'))
+            cheap, _ = await broker.attach("cheap")
+            entries = [{"id": number % 2, "price": 1 - number % 2} for number in range(1999)] + [{"id": 7, "price": 7}]
+            with held(broker, "shard-0"):
+                for _ in range(300):
+                    self.assertEqual(call("POST", "/v1/streams/dear/entries", entries=entries), 200)
+                self.assertEqual(call("POST", "/v1/streams/cheap/entries", entries=entries[:1]), 200)
+                await asyncio.sleep(1)
+            self.assertEqual(await drain(cheap, 1), ([1], None))
+            figures = await broker.metrics()
+            self.assertGreater(figures['streamcast_skipped_blocks_total{shard="0"}'], 0)
+            self.assertEqual(figures['streamcast_demoted_subscribers_total{shard="0"}'], len(dear) + 1)
+            for peer in dear:
+                peer.abort()
+            self.assertEqual(await drain(witness, 600_000), (list(range(2000, 600_001, 2000)), None))
 
     async def test_a_row_that_was_read_before_a_deletion_ends_its_publisher_and_is_in_no_other_stream(self):
         async with Broker(args=TWO_CORES, prefix=CALM_ALLOCATOR) as broker:
