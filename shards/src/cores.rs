@@ -135,7 +135,15 @@ pub fn allowed_cores() -> Vec<usize> {
     let mut cores: Vec<usize> =
         core_affinity::get_core_ids().unwrap_or_default().into_iter().map(|core| core.id).collect();
     cores.sort_unstable();
-    if cores.is_empty() { vec![0] } else { cores }
+    if cores.is_empty() { listed_cores().unwrap_or_else(|| vec![0]) } else { cores }
+}
+
+/// The same from /proc, as far as threads can be pinned to them: where a kernel has room for more, it refuses the usual call.
+fn listed_cores() -> Option<Vec<usize>> {
+    let status = std::fs::read_to_string("/proc/thread-self/status").ok()?;
+    let mut cores = parse_list(status.lines().find_map(|line| line.strip_prefix("Cpus_allowed_list:"))?, &[]).ok()?;
+    cores.retain(|core| *core < libc::CPU_SETSIZE as usize);
+    (!cores.is_empty()).then_some(cores)
 }
 
 /// Decides who runs where. The last core given is the writer's and the others run a shard each; with one core
@@ -419,5 +427,10 @@ mod tests {
         })
         .join()
         .unwrap();
+    }
+
+    #[test]
+    fn proc_lists_the_cores_that_the_call_gives() {
+        assert_eq!(listed_cores(), Some(allowed_cores()));
     }
 }
