@@ -183,7 +183,7 @@ impl Service {
             // Whoever has gone does not want to know.
             let _ = reply.send(resolution);
         };
-        self.readers.resolve(stream.journal_id, request, Box::new(reply));
+        let _asker = self.readers.resolve(stream.journal_id, request, Box::new(reply));
         let answer = answer.await;
         // A stream that goes out of service seems to have no files, and the read would begin behind them.
         self.still_served(stream)?;

@@ -117,13 +117,13 @@ pub enum Page {
 
 enum Request {
     Stop,
-    Resolve { stream: u32, request: ResolveRequest, reply: Box<dyn FnOnce(Resolution) + Send> },
+    Resolve { stream: u32, request: ResolveRequest, asker: Weak<()>, reply: Box<dyn FnOnce(Resolution) + Send> },
     Page(PageRequest),
 }
 
 impl Request {
     fn is_abandoned(&self) -> bool {
-        matches!(self, Self::Page(PageRequest { asker: Some(asker), .. }) if asker.strong_count() == 0)
+        matches!(self, Self::Resolve { asker, .. } | Self::Page(PageRequest { asker: Some(asker), .. }) if asker.strong_count() == 0)
     }
 
     fn lane(&self) -> Lane {
@@ -282,9 +282,13 @@ impl Drop for Readers {
 }
 
 impl ReaderHandle {
-    /// Finds out where a replay starts (wire.md sections 7.2 to 7.5). `reply` is called once, on a reader thread.
-    pub fn resolve(&self, stream: u32, request: ResolveRequest, reply: Box<dyn FnOnce(Resolution) + Send>) {
-        self.send(Request::Resolve { stream, request, reply });
+    /// Finds out where a replay starts (wire.md sections 7.2 to 7.5). `reply` is called once, on a reader thread. Nothing is looked up
+    /// for one who has dropped what is returned: it can take a sum over all holes, and peers come and go faster than that.
+    #[must_use]
+    pub fn resolve(&self, stream: u32, request: ResolveRequest, reply: Box<dyn FnOnce(Resolution) + Send>) -> Arc<()> {
+        let asker = Arc::new(());
+        self.send(Request::Resolve { stream, request, asker: Arc::downgrade(&asker), reply });
+        asker
     }
 
     /// Reads one page.
@@ -364,7 +368,7 @@ impl Reader {
             request if self.closing.load(Relaxed) => refuse(request, CLOSED),
             request if request.is_abandoned() => refuse(request, "nobody wants it any more"),
             Request::Stop => {}
-            Request::Resolve { stream, request, reply } => {
+            Request::Resolve { stream, request, reply, .. } => {
                 let archive = Arc::clone(&self.archive);
                 let resolution = self.ask(stream, |connection| page::resolve(connection, &*archive, stream, &request));
                 reply(resolution.unwrap_or_else(Resolution::Failed));

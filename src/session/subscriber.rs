@@ -55,8 +55,8 @@ enum Phase {
     /// The shard does not get the stream's blocks yet, or has not had those before `end`. That is where the log ended when the
     /// subscriber came, who may know of these rows from another core.
     Waiting { end: Option<i64> },
-    /// The readers find out where the replay starts.
-    Resolving,
+    /// The readers find out where the replay starts, as long as this is there.
+    Resolving { _asker: Arc<()> },
     /// Rows come from the log.
     Replay(Replay),
     /// Rows come from the feed.
@@ -191,7 +191,6 @@ impl SessionApp {
             return hub.waiting.push(id);
         }
         let Some(offset) = session.offset.take() else { return self.join(engine, id, None) };
-        session.phase = Phase::Resolving;
         let (Some(journal_id), Some(frontier)) = (stream.journal_id, hub.frontier) else {
             return self.close(engine, id, &CloseReason::NotDurable);
         };
@@ -207,7 +206,7 @@ impl SessionApp {
         };
         let inbox = self.links.inboxes[self.links.shard].clone();
         let reply = move |resolution| inbox.send(Command::App(Remote::Resolved { conn: id, resolution }), 0);
-        self.links.readers.resolve(journal_id, request, Box::new(reply));
+        session.phase = Phase::Resolving { _asker: self.links.readers.resolve(journal_id, request, Box::new(reply)) };
     }
 
     /// The shard has more of a stream, or knows that it has: whoever waited for that is attached.

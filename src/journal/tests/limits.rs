@@ -12,6 +12,7 @@ use crate::journal::reader::{MAX_WAITING_REQUESTS, Page, PageRequest};
 use crate::journal::{
     Append, CommitSink, Errand, GroupCommit, JOURNAL_FILE, Job, JournalError, JournalSettings, StreamSpec, open,
 };
+use crate::stream::replay::{Requested, Resolution, ResolveRequest};
 use crate::telemetry::Telemetry;
 
 fn wal_bytes(rig: &Rig) -> u64 {
@@ -149,6 +150,22 @@ fn a_page_is_not_read_for_somebody_who_has_gone() {
         answer.recv_timeout(PATIENCE).expect("answered either way");
         assert_eq!(rig.telemetry.writer.replay_pages_total.load(Relaxed), pages);
     }
+    rig.stop();
+}
+
+#[test]
+fn nor_is_it_found_out_where_a_replay_of_such_a_one_would_start() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let rig = Rig::start(dir.path(), &[spec("a")]);
+    let (turn, turns) = bounded::<()>(0);
+    rig.reader.page(request(1, 1..1, Box::new(move |_| turns.iter().for_each(drop))));
+    turn.send(()).expect("the reader is busy");
+    let (sender, answer) = bounded(1);
+    let reply = Box::new(move |resolution| sender.send(resolution).unwrap_or_default());
+    let request = ResolveRequest { offset: Requested::At(1), frontier: 1, floor: None, max_replay: None };
+    drop(rig.reader.resolve(1, request, reply));
+    drop(turn);
+    assert!(matches!(answer.recv_timeout(PATIENCE), Ok(Resolution::Failed(_))));
     rig.stop();
 }
 

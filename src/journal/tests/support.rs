@@ -237,7 +237,7 @@ impl Rig {
     pub fn resolve(&self, stream: u32, request: ResolveRequest) -> Resolution {
         let (reply, answer) = bounded(1);
         let reply = Box::new(move |resolution| reply.send(resolution).unwrap_or_default());
-        self.reader.resolve(stream, request, reply);
+        let _asker = self.reader.resolve(stream, request, reply);
         answer.recv_timeout(PATIENCE).expect("the reader answers")
     }
 

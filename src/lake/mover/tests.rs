@@ -210,7 +210,7 @@ impl Rig {
         let offset = if offset == 0 { Requested::Earliest } else { Requested::At(offset) };
         let request = ResolveRequest { offset, frontier: self.record.end_offset, floor: None, max_replay: Some(5_000) };
         let readers = self.readers();
-        readers.handle().resolve(
+        let _asker = readers.handle().resolve(
             self.record.id,
             request,
             Box::new(move |answer| reply.send(answer).unwrap_or_default()),
