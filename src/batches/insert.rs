@@ -41,22 +41,35 @@ struct Parsed {
     _room: Option<OwnedSemaphorePermit>,
 }
 
+fn changed_validator() -> ApiError {
+    ApiError::unavailable("the stream's validator changes too often; try again")
+}
+
 impl Service {
     /// Inserts the entries of a body. Returns what it did and whether the answer lists the entries.
     ///
     /// # Errors
-    /// Everything in docs/batches.md, "Inserting".
-    pub async fn insert(&self, stream: &Arc<Stream>, body: Bytes) -> Result<(Inserted, bool), ApiError> {
+    /// Everything in docs/batches.md, "Inserting"; and that of `still_may`, which is asked after it has waited for the validator.
+    pub async fn insert(
+        &self,
+        stream: &Arc<Stream>,
+        body: Bytes,
+        mut still_may: impl FnMut() -> Result<(), ApiError>,
+    ) -> Result<(Inserted, bool), ApiError> {
         for _ in 0..MAX_STALE {
             let check = stream.check();
             let parsed = match stream.served.retired {
                 Some(_) => Err(ApiError::retired()),
-                None => self.parse(stream, &check, body.clone()).await,
+                None => self.parse(stream, &check, body.clone(), &mut still_may).await,
             };
             let Parsed { body: InsertBody { return_entry_ids, rows, .. }, keyed, _room } = match parsed {
                 Ok(parsed) => parsed,
+                Err(refusal) if matches!(refusal.status, 422 | 503) && stream.check().version != check.version => {
+                    continue;
+                }
                 Err(refusal) => return self.inserted_before(stream, body, refusal).await,
             };
+            still_may()?;
             match self.commit(stream, &check, rows, keyed).await? {
                 Outcome::Inserted { first, count, ts_us, duplicate } => {
                     return Ok((Inserted { first, count, ts_us, duplicate }, return_entry_ids));
@@ -74,7 +87,7 @@ impl Service {
                 }
             }
         }
-        Err(ApiError::unavailable("the stream's validator changes too often; try again"))
+        Err(changed_validator())
     }
 
     /// A place among the inserts that wait for the published table; `None` where they do not.
@@ -158,13 +171,29 @@ impl Service {
     }
 
     /// Reads a body and checks its entries, on a thread of its own if that may take long.
-    async fn parse(&self, stream: &Arc<Stream>, check: &Check, body: Bytes) -> Result<Parsed, ApiError> {
+    async fn parse(
+        &self,
+        stream: &Arc<Stream>,
+        check: &Check,
+        body: Bytes,
+        still_may: impl FnOnce() -> Result<(), ApiError>,
+    ) -> Result<Parsed, ApiError> {
         let validator = self.validator(stream, check).await?;
         let is_quick = validator.as_ref().is_none_or(|validator| validator.is_quick(body.len()));
         let blank_bytes = stream.served.schema.as_ref().map_or(0, Schema::blank_bytes);
         let objects = if blank_bytes == 0 { 0 } else { memchr::memchr_iter(b'{', &body).count() };
         // Before any room is taken, and for as long as the work goes on.
-        let turn = if is_quick { None } else { Arc::clone(&stream.validating).acquire_owned().await.ok() };
+        let mut turn = None;
+        if !is_quick {
+            let of_stream = Arc::clone(&stream.validating).acquire_owned().await;
+            turn = Some((of_stream, Arc::clone(&self.validating).acquire_owned().await));
+            // It may have been a long wait, and others wait behind it.
+            still_may()?;
+            self.still_served(stream)?;
+            if stream.check().version != check.version {
+                return Err(changed_validator());
+            }
+        }
         let (stream, body_bytes) = (Arc::clone(stream), body.len());
         let parse = move || {
             let _turn = turn;

@@ -151,6 +151,8 @@ pub struct Service {
     pub(super) filter_room: Room,
     pub(super) waiting_inserts: Arc<Semaphore>,
     parsing: Arc<Semaphore>,
+    /// Slow validators of all streams together leave one of those to others.
+    pub(super) validating: Arc<Semaphore>,
     changing: Arc<Semaphore>,
     in_buckets: Arc<Semaphore>,
     clearing: Arc<Semaphore>,
@@ -185,6 +187,7 @@ impl Service {
             filter_room: Room::new(room_bytes),
             waiting_inserts: Arc::new(Semaphore::new(MAX_WAITING_INSERTS)),
             parsing: Arc::new(Semaphore::new(MAX_PARSING)),
+            validating: Arc::new(Semaphore::new(MAX_PARSING - 1)),
             changing: Arc::new(Semaphore::new(MAX_CHANGING)),
             in_buckets: Arc::new(Semaphore::new(MAX_IN_BUCKETS)),
             clearing: Arc::new(Semaphore::new(MAX_CLEARING)),

@@ -299,6 +299,16 @@ class Calls(ApiCase):
             time.sleep(0.05)
         self.assertEqual(select.select(slow, [], [], 0)[0], [], "none of them had to end first")
 
+    async def test_who_has_waited_for_a_validator_is_not_refused_by_it_when_it_is_gone(self):
+        self.api.create("slow", validator="entry.l.all(a, entry.l.all(b, a <= b))")
+        body = json.dumps({"entries": [{"l": [0] * 500}] * 4 + [{"l": [1, 0]}]}).encode()
+        waiting = [self.enterContext(socket.create_connection(("127.0.0.1", self.broker.port), 60)) for _ in range(30)]
+        for peer in waiting:
+            peer.sendall(b"POST /v1/streams/slow/entries HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
+        select.select(waiting, [], [], 60)
+        self.assertEqual(self.api.call("PATCH", "/v1/streams/slow", {"validator": None}).status, 200)
+        self.assertEqual({peer.recv(12)[9:] for peer in waiting}, {b"422", b"200"})
+
     async def test_a_change_is_answered_with_what_it_changed(self):
         self.api.create("v")
 

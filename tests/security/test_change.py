@@ -131,6 +131,20 @@ class Change(Guarded):
         declared = await http(self.port, "GET", "/control/v1/streams", headers=basic("other"))
         self.assertEqual(json.loads(declared.text)["streams"], [])
 
+    async def test_so_does_an_insert_that_has_waited_for_a_slow_validator(self):
+        made = {"name": "slow", "validator": "entry.l.all(a, entry.l.all(b, a <= b))"}
+        self.assertEqual((await http(self.port, "POST", "/v1/streams", headers=basic("ops"), body=json.dumps(made).encode())).code, 201)
+        body = json.dumps({"entries": [{"l": [0] * 500}] * 4}).encode()
+        waiting = [await asyncio.open_connection("127.0.0.1", self.port) for _ in range(60)]
+        for _, writer in waiting:
+            self.addCleanup(writer.close)
+            writer.write(request("POST", "/v1/streams/slow/entries", basic("ops") | {"Content-Length": str(len(body))}) + body)
+        lines = [asyncio.create_task(reader.readuntil(b"\r\n")) for reader, _ in waiting]
+        await asyncio.wait(lines, return_when=asyncio.FIRST_COMPLETED)
+        self.rules.write_text(self.rules.read_text().replace('name = "ops"', 'name = "other"'))
+        await self.reload("policy was read again")
+        self.assertIn(b"401", [line.split()[1] for line in await asyncio.gather(*lines)])
+
     async def test_a_policy_with_a_mistake_changes_nothing(self):
         self.rules.write_text("[[principal]]\nname = 7\n")
         await self.reload("the one from before stays")

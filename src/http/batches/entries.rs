@@ -42,7 +42,7 @@ pub async fn insert(call: Call, body: Body) -> Answer {
     let (room, body) = collect_large(&call, body).await?;
     lookout.look(&stream.served.name)?;
     let waits = call.service.place_for_waiting(&stream)?;
-    let (inserted, list) = call.service.insert(&stream, body).await?;
+    let (inserted, list) = call.service.insert(&stream, body, || lookout.look(&stream.served.name)).await?;
     drop(room);
     if waits.is_some() {
         call.service.acknowledge(&stream, &inserted, began).await?;
