@@ -40,16 +40,26 @@ const EVENTS: &str = "text/event-stream";
 /// How long there may be silence on an event stream.
 const KEEP_ALIVE: Duration = Duration::from_secs(15);
 
+/// A download that has had nothing to write for so long ends when its reader shuts its side.
+const SILENCE: Duration = Duration::from_secs(5);
+
 /// A read whose reader may lose the right to it on the way.
 struct Reader {
     follower: Follower,
     lookout: Lookout,
     activity: Option<Arc<Activity>>,
+    /// When it last had rows.
+    found: Instant,
 }
 
 impl Reader {
     fn new(call: &Call, follower: Follower) -> Self {
-        Self { follower, lookout: Lookout::new(&call.caller, Action::DataRead), activity: call.activity.clone() }
+        Self {
+            follower,
+            lookout: Lookout::new(&call.caller, Action::DataRead),
+            activity: call.activity.clone(),
+            found: Instant::now(),
+        }
     }
 
     /// The next piece, as [`Follower::next`] has it, for a reader who may still have it.
@@ -58,9 +68,13 @@ impl Reader {
         self.lookout.look(&self.follower.stream().served.name)?;
         if let Some(activity) = &self.activity {
             // A filter may let nothing through for minutes; the reader is not idle meanwhile.
-            activity.sent(Instant::now());
-            // Nothing is written while it waits for room, so only the end of its side tells that the reader has left.
-            activity.becomes_endless(self.follower.lacks_room());
+            let now = Instant::now();
+            activity.sent(now);
+            if found.as_ref().is_none_or(|found| found.rows > 0) {
+                self.found = now;
+            }
+            // Nothing is written then, nor while it waits for room, so only the end of its side tells that the reader has left.
+            activity.becomes_endless(self.follower.lacks_room() || now - self.found > SILENCE);
         }
         Ok(found)
     }
