@@ -110,6 +110,7 @@ async fn seal_one(
     stream: &Arc<Moved>,
     awaited_from: Option<Instant>,
 ) -> Result<Option<Sealed>, MoverError> {
+    let _turn = if awaited_from.is_some() { shared.routine_seals.acquire().await.ok() } else { None };
     // panics: never, the semaphore is not closed
     let _permit = shared.seals.acquire().await.expect("the semaphore is open");
     if awaited_from.is_some() && stream.stopped.load(Relaxed) {

@@ -48,6 +48,8 @@ pub(super) struct Shared {
     /// Gatherings one at a time: they do not wait for merges, which take longer, and have a bound of their own.
     pub gathers: Semaphore,
     pub seals: Semaphore,
+    /// Seals that nobody awaits queue here first: all streams flush at the same moment, and an awaited one would be behind them all.
+    pub routine_seals: Semaphore,
     /// The trash is that of all streams, and one empties it for all. Has for a log the first file that cannot be deleted, which
     /// stands for the others.
     pub emptying: tokio::sync::Mutex<HashMap<LogId, String>>,
@@ -77,6 +79,7 @@ impl Shared {
             uploads: Mutex::default(),
             gathers: Semaphore::new(1),
             seals: Semaphore::new(MAX_SEALS),
+            routine_seals: Semaphore::new(MAX_SEALS),
             emptying: tokio::sync::Mutex::default(),
             slowing: AtomicUsize::new(0),
             asked_buckets: Mutex::default(),

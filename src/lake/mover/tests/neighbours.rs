@@ -230,3 +230,22 @@ fn full_files_are_taken_off_what_is_unsealed_as_the_writer_has_counted_them() {
     here.lake.block_on(seal::seal_all(&here.lake.shared(), &stream, 1_001, true)).expect("sealed");
     assert_eq!(stream.sealed_frame_bytes.load(Relaxed) - at_start, frames.len() as i64);
 }
+
+#[test]
+fn a_seal_that_is_awaited_is_not_behind_all_that_are_not() {
+    let dir = tempfile::tempdir().expect("a directory");
+    append(dir.path(), &[], 1..251);
+    let here = rig(dir.path(), &[], None, false);
+    let (shared, moved) = (here.lake.shared(), here.lake.moved("t"));
+    here.lake.block_on(async {
+        let taken = shared.seals.try_acquire_many(2).expect("nothing is sealed");
+        let mut seals = [false, false, false, false, true].map(|awaited| Box::pin(seal::seal_all(&shared, &moved, i64::MAX, awaited)));
+        assert!(seals.iter_mut().all(|seal| seal.now_or_never().is_none()));
+        drop(taken);
+        let [first, second, _third, _fourth, awaited] = seals;
+        tokio::select! {
+            sealed = awaited => assert!(sealed.is_ok(), "{sealed:?}"),
+            _ = async { tokio::join!(first, second, tokio::time::sleep(Duration::from_secs(60))) } => panic!("others are before it"),
+        }
+    });
+}
