@@ -18,6 +18,9 @@ use crate::shared::SharedCore;
 /// The longest a turn takes messages before sockets are read again, and how long it may send at least when the shard is saturated.
 pub(crate) const TURN: Duration = Duration::from_micros(300);
 
+/// It takes 16 of them at a time, so that their rows are sent together; but not for longer than this.
+const LONG_TURN: Duration = Duration::from_millis(50);
+
 /// What a shard does for somebody. All calls come on the shard's thread and must not wait.
 pub trait App: Sized + 'static {
     /// State of one connection.
@@ -389,7 +392,7 @@ impl<A: App> Core<A> {
                 Command::Quit => self.quit = true,
             }
             taken += 1;
-            if taken.is_multiple_of(16) && begin.elapsed() > TURN {
+            if begin.elapsed() > if taken.is_multiple_of(16) { TURN } else { LONG_TURN } {
                 break;
             }
         }
@@ -428,7 +431,7 @@ impl<A: App> Core<A> {
     /// Hands a connection to another shard.
     pub(crate) fn give(&self, shard: usize, fd: OwnedFd) {
         self.peers[shard].connections.fetch_add(1, Ordering::Relaxed);
-        self.peers[shard].inbox.send(Command::Connection(fd), 0);
+        self.peers[shard].inbox.send_ahead(Command::Connection(fd));
     }
 }
 

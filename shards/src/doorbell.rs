@@ -68,7 +68,7 @@ fn watch<R>(epoll: &OwnedFd, inboxes: &[InboxSender<Command<R>>]) {
         for event in events.iter().take(usize::try_from(count).unwrap_or(0)) {
             let shard = event.u64 as usize;
             if let Some(inbox) = inboxes.get(shard) {
-                inbox.send(Command::Accept, 0);
+                inbox.send_ahead(Command::Accept);
             }
         }
     }

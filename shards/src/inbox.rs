@@ -21,12 +21,13 @@ struct Shared {
 /// The sending end; cheap to clone, never blocks.
 pub struct InboxSender<M> {
     queue: Sender<(M, u64)>,
+    ahead: Sender<M>,
     shared: Arc<Shared>,
 }
 
 impl<M> Clone for InboxSender<M> {
     fn clone(&self) -> Self {
-        Self { queue: self.queue.clone(), shared: Arc::clone(&self.shared) }
+        Self { queue: self.queue.clone(), ahead: self.ahead.clone(), shared: Arc::clone(&self.shared) }
     }
 }
 
@@ -34,7 +35,20 @@ impl<M> InboxSender<M> {
     /// Queues a message of about `bytes`. A message to a shard that has ended is dropped.
     pub fn send(&self, message: M, bytes: usize) {
         self.shared.queued_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
-        if self.queue.send((message, bytes as u64)).is_ok() && self.shared.asleep.swap(false, Ordering::SeqCst) {
+        if self.queue.send((message, bytes as u64)).is_ok() {
+            self.wake();
+        }
+    }
+
+    /// The same for a message that goes before all of those: they may be seconds of work.
+    pub fn send_ahead(&self, message: M) {
+        if self.ahead.send(message).is_ok() {
+            self.wake();
+        }
+    }
+
+    fn wake(&self) {
+        if self.shared.asleep.swap(false, Ordering::SeqCst) {
             ring(&self.shared.bell);
         }
     }
@@ -49,6 +63,7 @@ impl<M> InboxSender<M> {
 /// The shard's end.
 pub struct Inbox<M> {
     queue: Receiver<(M, u64)>,
+    ahead: Receiver<M>,
     shared: Arc<Shared>,
     bell: Option<Arc<OwnedFd>>,
 }
@@ -56,6 +71,9 @@ pub struct Inbox<M> {
 impl<M> Inbox<M> {
     /// The next message, if one is queued.
     pub fn take(&self) -> Option<M> {
+        if let Ok(message) = self.ahead.try_recv() {
+            return Some(message);
+        }
         match self.queue.try_recv() {
             Ok((message, bytes)) => {
                 self.shared.queued_bytes.fetch_sub(bytes, Ordering::Relaxed);
@@ -74,7 +92,7 @@ impl<M> Inbox<M> {
     #[must_use]
     pub fn sleep(&self) -> bool {
         self.shared.asleep.store(true, Ordering::SeqCst);
-        if self.queue.is_empty() {
+        if self.queue.is_empty() && self.ahead.is_empty() {
             return true;
         }
         self.shared.asleep.store(false, Ordering::SeqCst);
@@ -87,7 +105,7 @@ impl<M> Inbox<M> {
 /// # Errors
 /// When there is no descriptor left for the bell.
 pub fn inbox<M>() -> io::Result<(InboxSender<M>, Inbox<M>)> {
-    let (sender, receiver) = unbounded();
+    let ((sender, receiver), (to_ahead, ahead)) = (unbounded(), unbounded());
     // SAFETY: eventfd takes no pointers; its result is checked before it is owned.
     let fd = unsafe { libc::eventfd(0, libc::EFD_CLOEXEC | libc::EFD_NONBLOCK) };
     if fd < 0 {
@@ -97,8 +115,8 @@ pub fn inbox<M>() -> io::Result<(InboxSender<M>, Inbox<M>)> {
     let bell = Arc::new(unsafe { OwnedFd::from_raw_fd(fd) });
     let queued_bytes = AtomicU64::new(0);
     let shared = Arc::new(Shared { asleep: AtomicBool::new(false), bell: Arc::clone(&bell), queued_bytes });
-    let sender = InboxSender { queue: sender, shared: Arc::clone(&shared) };
-    Ok((sender, Inbox { queue: receiver, shared, bell: Some(bell) }))
+    let sender = InboxSender { queue: sender, ahead: to_ahead, shared: Arc::clone(&shared) };
+    Ok((sender, Inbox { queue: receiver, ahead, shared, bell: Some(bell) }))
 }
 
 fn ring(bell: &OwnedFd) {
@@ -132,6 +150,18 @@ mod tests {
         sender.send(3, 10);
         assert_eq!(rung(&bell), 1);
         assert_eq!((inbox.take(), inbox.take(), inbox.take()), (Some(2), Some(3), None));
+    }
+
+    #[test]
+    fn a_message_that_is_sent_ahead_is_taken_first_and_wakes_as_well() {
+        let (sender, mut inbox) = inbox().unwrap();
+        let bell = inbox.take_bell().unwrap();
+        assert!(inbox.sleep());
+        sender.send_ahead(1);
+        assert!(rung(&bell) == 1 && !inbox.sleep());
+        sender.send(3, 10);
+        sender.send_ahead(2);
+        assert_eq!(std::iter::from_fn(|| inbox.take()).collect::<Vec<_>>(), [1, 2, 3]);
     }
 
     #[test]

@@ -469,7 +469,7 @@ fn start_http(
             pass: keeps.then(|| session::attach(head.pass)),
             extension: head.extension,
         };
-        peer.inbox.send(Command::Upgraded(stream, head, rest, encryption), 0);
+        peer.inbox.send_ahead(Command::Upgraded(stream, head, rest, encryption));
     };
     let settings = HttpSettings {
         stats_path: config.stats.path().map(str::to_owned),
@@ -498,6 +498,7 @@ fn settle(plan: &CorePlan, distance: Distance) {
 /// Ends the shards and waits for them; says what the first one of them that had failed died of.
 fn end_shards(peers: &[Peer<Remote>], threads: Vec<ShardThread>) -> Option<BrokerError> {
     for peer in peers {
+        peer.inbox.send_ahead(Command::App(Remote::GiveUp));
         peer.inbox.send(Command::Quit, 0);
     }
     let mut failed = None;

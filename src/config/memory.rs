@@ -81,7 +81,7 @@ impl Memory {
         self.max_inbound_bytes.unwrap_or_else(|| self.share(32, 4, 64))
     }
 
-    /// For rows on their way from the writer to a shard that is late. Shards share them.
+    /// For rows on their way from the writer to a shard that is late. Shards that are late with the same stream share them.
     #[must_use]
     pub fn max_inbox_bytes(&self) -> u64 {
         self.share(8, 16, 256)

@@ -84,6 +84,8 @@ pub struct SessionApp {
     catalog_version: u64,
     /// How many erasures the broker had made when the shard last looked.
     pub(super) erasures_seen: u64,
+    /// Whether the broker ends, and has no time for the blocks that still wait.
+    pub(super) has_given_up: bool,
     pub(super) hubs: Vec<Hub>,
     /// The streams whose hubs may have something [to do at an alarm](Hub::is_timed).
     pub(super) timed: BTreeSet<u32>,
@@ -113,6 +115,7 @@ impl SessionApp {
             catalog,
             catalog_version: 0,
             erasures_seen: 0,
+            has_given_up: false,
             hubs: Vec::new(),
             timed: BTreeSet::new(),
             parser: FrameParser::new(),
@@ -452,13 +455,13 @@ impl App for SessionApp {
     fn remote(&mut self, engine: &mut Engine<Session>, message: Remote) {
         self.look_up();
         match message {
-            Remote::Commit { blocks, outcomes, sent } => {
+            Remote::Commit { blocks, outcomes } => {
                 for (stream, block) in blocks {
                     let Some(is_durable) = self.hubs.get(stream as usize).map(|hub| hub.stream.durable()) else {
                         continue;
                     };
                     if is_durable {
-                        self.offer(engine, stream, &block, sent);
+                        self.offer(engine, stream, &block);
                     } else {
                         self.append(engine, stream, &block);
                         self.note_arrears(engine, stream, block.frames.len());
@@ -512,6 +515,7 @@ impl App for SessionApp {
                 drop(done);
             }
             Remote::StopSubscribers { stream } => self.stop_subscribers(engine, stream),
+            Remote::GiveUp => self.has_given_up = true,
         }
     }
 

@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, BinaryHeap, HashMap, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use streamcast_shards::{Block, Charge, ConnId, Engine, FeedId, FeedLimits, Lagging};
 
@@ -136,8 +136,6 @@ pub(super) struct Hub {
     pub(super) waiting_publishers: VecDeque<ConnId>,
     /// Bytes that were appended since the last look for [arrears](super::arrears).
     pub(super) unchecked_bytes: usize,
-    /// Time spent on its blocks since the last that was not [late](super::late).
-    pub(super) late_work: Duration,
     feed: Option<FeedId>,
     /// Feeds of filters; the place of one that has gone is used again.
     filtered: Vec<Option<FilteredFeed>>,
@@ -168,7 +166,6 @@ impl Hub {
             subscribers: BTreeSet::new(),
             waiting_publishers: VecDeque::new(),
             unchecked_bytes: 0,
-            late_work: Duration::ZERO,
             feed: None,
             filtered: Vec::new(),
             free: Vec::new(),

@@ -1,23 +1,14 @@
 //! Blocks of a durable stream that have waited for their shard (docs/architecture.md, "A late shard").
 //!
-//! Nothing holds the writer back for a shard, and all that a shard is told waits in one queue: new connections, answers, the
-//! rows of other streams, erasures. The log has every block, so a shard may do without one.
+//! Nothing holds the writer back for a shard, so one may be seconds behind. An erasure is answered meanwhile, and has to overtake them.
 
 use std::sync::atomic::AtomicI64;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
-use std::time::{Duration, Instant};
 
 use streamcast_shards::{Block, Engine};
 
 use super::app::{Session, SessionApp};
 use super::served::{CatalogCell, ServedStream};
-
-/// A block that has waited longer is late.
-const LATE: Duration = Duration::from_secs(1);
-
-/// How long a shard works on late blocks of one stream before it leaves the others out. One that has only stood still is
-/// through with them sooner.
-const LATE_WORK: Duration = Duration::from_secs(1);
 
 /// The erasures of a stream since it came into service; both are 0 before the first.
 #[derive(Debug, Default)]
@@ -56,14 +47,10 @@ impl SessionApp {
         }
     }
 
-    /// Takes a block of a durable stream that the writer has `sent`.
-    pub(super) fn offer(&mut self, engine: &mut Engine<Session>, stream: u32, block: &Block, sent: Instant) {
-        let (hub, begun) = (&mut self.hubs[stream as usize], Instant::now());
-        let is_late = begun.saturating_duration_since(sent) > LATE;
-        if !is_late {
-            hub.late_work = Duration::ZERO;
-        } else if hub.late_work > LATE_WORK && !block.frames.is_empty() {
-            return self.skip(engine, stream, block.end_offset);
+    /// Takes a block of a durable stream.
+    pub(super) fn offer(&mut self, engine: &mut Engine<Session>, stream: u32, block: &Block) {
+        if self.has_given_up {
+            return;
         }
         self.append(engine, stream, block);
         let erased = self.hubs[stream as usize].stream.erased.highest.load(Relaxed);
@@ -72,9 +59,6 @@ impl SessionApp {
         } else if erased > 0 && block.end_offset.is_some_and(|end| erased >= end - block.count() as i64) {
             // The erasure is answered, and still waits behind this block.
             self.take_back(engine, stream, &[erased]);
-        }
-        if is_late {
-            self.hubs[stream as usize].late_work += begun.elapsed();
         }
     }
 

@@ -512,7 +512,7 @@ impl SessionApp {
             // However full the inbox is: these are bounded by the arrears, and no log has them.
             let bytes = if wants { block.frames.len() } else { 0 };
             self.hubs[live.stream as usize].stream.owe(bytes);
-            self.tell(shard, Remote::Commit { blocks, outcomes, sent: Instant::now() }, bytes);
+            self.tell(shard, Remote::Commit { blocks, outcomes }, bytes);
         }
         self.note_arrears(engine, live.stream, block.frames.len());
         if let Some(origin) = origin

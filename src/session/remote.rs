@@ -1,7 +1,6 @@
 //! What other cores tell a shard's sessions.
 
 use std::sync::{Arc, mpsc};
-use std::time::Instant;
 
 use streamcast_shards::inbox::InboxSender;
 use streamcast_shards::{Block, Command, ConnId};
@@ -59,8 +58,6 @@ pub enum Remote {
         blocks: Vec<(u32, Arc<Block>)>,
         /// Connection of this shard and what became of its oldest unanswered frame.
         outcomes: Vec<(ConnId, Outcome)>,
-        /// Since when it waits for the shard.
-        sent: Instant,
     },
     /// A block was left out because this shard is too far behind; the stream's end after it.
     Skipped {
@@ -144,6 +141,8 @@ pub enum Remote {
         /// The stream; all if absent.
         stream: Option<u32>,
     },
+    /// The broker ends: no further block of a durable stream is for anybody. Answers still are.
+    GiveUp,
 }
 
 /// Sends a shard blocks and outcomes. Where over `max_inbox_bytes` wait for it already it only hears that there were blocks:
@@ -164,7 +163,7 @@ pub fn send_commit(
         });
     }
     let bytes = blocks.iter().map(|(_, block)| block.frames.len()).sum();
-    inbox.send(Command::App(Remote::Commit { blocks, outcomes, sent: Instant::now() }), bytes);
+    inbox.send(Command::App(Remote::Commit { blocks, outcomes }), bytes);
 }
 
 #[cfg(test)]
@@ -193,7 +192,7 @@ mod tests {
             send_commit(&sender, MAX_INBOX_BYTES, vec![(3, Arc::clone(&block))], outcomes);
         };
         let take = || match inbox.take() {
-            Some(Command::App(Remote::Commit { blocks, outcomes, .. })) => (blocks.len(), outcomes.len()),
+            Some(Command::App(Remote::Commit { blocks, outcomes })) => (blocks.len(), outcomes.len()),
             _ => panic!("neither blocks nor outcomes"),
         };
         sender.send(Command::App(Remote::StopSubscribers { stream: None }), MAX_INBOX_BYTES as usize);

@@ -5,6 +5,7 @@ import contextlib
 import ctypes
 import json
 import os
+import select
 import signal
 import socket
 import time
@@ -67,6 +68,12 @@ def unread_bytes(port: int, peer_port: int) -> int:
     return tcp_queues()[port, peer_port][1]
 
 
+async def dear_filters(broker: Broker, name: str, count: int) -> None:
+    """Subscribers who are asked about every row that has 1 for its id or its price, and get none that has 0 for the other."""
+    for number in range(count):
+        await broker.attach(name, "?where=" + quote(json.dumps({"id": [1, 10 + number], "price": [1, 10 + number]})))
+
+
 class Late(Case):
     def caller(self, broker: Broker):
         """One connection for all calls: a new one would have to be accepted by the shard."""
@@ -102,6 +109,19 @@ class LateShard(Late):
                 await broker.publish(name, row(1))
             self.assertEqual(await asyncio.gather(drain(skipped, 6), drain(quiet, 1)), [([1, 2, 3, 4, 5, 6], None), ([1], None)])
             self.assertGreater((await broker.metrics())['streamcast_demoted_subscribers_total{shard="0"}'], 0)
+            self.assertGreater((await broker.metrics())['streamcast_skipped_blocks_total{shard="0"}'], 0)
+
+    async def test_it_has_less_room_where_memory_is_short(self):
+        async with Broker(stream("r", A), args=TWO_CORES, max_memory_bytes=256 << 20) as broker:
+            call = self.caller(broker)
+            self.assertEqual(call("GET", "/readyz"), 200)
+            witness, _ = await broker.attach("r", "?where=" + quote('{"id":7}'))
+            with held(broker, "shard-0"):
+                for _ in range(40):
+                    entries = [{"id": 1, "price": 1, "name": "x" * 65_536}] * 16 + [{"id": 7, "price": 7}]
+                    self.assertEqual(call("POST", "/v1/streams/r/entries", entries=entries), 200)
+            self.assertEqual(await drain(witness, 680), (list(range(17, 681, 17)), None))
+            self.assertEqual((await broker.metrics())['streamcast_skipped_blocks_total{shard="0"}'], 8)
 
     async def test_a_row_that_is_erased_while_it_waits_for_it_is_not_sent(self):
         async with Broker(stream("r", A), stream("between", A), args=TWO_CORES) as broker:
@@ -124,8 +144,7 @@ class LateShard(Late):
             subscriber, _ = await broker.attach("r")
             subscriber.transport.pause_reading()
             # Its rows take many turns, in each of which the other subscriber is sent more.
-            for number in range(300):
-                await broker.attach("between", "?where=" + quote(json.dumps({"id": [1, 10 + number], "price": [1, 10 + number]})))
+            await dear_filters(broker, "between", 300)
             for id in range(1, 17):
                 self.assertEqual(call("POST", "/v1/streams/r/entries", entries=[{"id": id, "price": 1, "name": "x" * 65_536}] * 16), 200)
             await broker.publish("r", row(17))
@@ -136,28 +155,41 @@ class LateShard(Late):
             subscriber.transport.resume_reading()
             self.assertEqual(await drain(subscriber, 257), ([*range(1, 241), 257], None))
 
-    async def test_it_leaves_rows_to_the_log_that_would_keep_it_for_long_and_only_those(self):
-        async with Broker(stream("dear", A), stream("cheap", A), args=TWO_CORES) as broker:
+    def make_late(self, call, commits: int) -> None:
+        """Commits of 2,000 rows to `dear`, of which the last has the id 7."""
+        entries = [{"id": number % 2, "price": 1 - number % 2} for number in range(1999)] + [{"id": 7, "price": 7}]
+        for _ in range(commits):
+            self.assertEqual(call("POST", "/v1/streams/dear/entries", entries=entries), 200)
+
+    async def test_a_new_connection_does_not_wait_for_the_rows_before_it(self):
+        async with Broker(stream("dear", A), args=TWO_CORES, prefix=CALM_ALLOCATOR) as broker:
             call = self.caller(broker)
             self.assertEqual(call("GET", "/readyz"), 200)
-            # Each is asked about every row, and lets none through.
-            filters = (json.dumps({"id": [1, 10 + number], "price": [1, 10 + number]}) for number in range(1000))
-            dear = [(await broker.attach("dear", "?where=" + quote(where)))[0] for where in filters]
+            await dear_filters(broker, "dear", 20)
             witness, _ = await broker.attach("dear", "?where=" + quote('{"id":7}'))
-            cheap, _ = await broker.attach("cheap")
-            entries = [{"id": number % 2, "price": 1 - number % 2} for number in range(1999)] + [{"id": 7, "price": 7}]
+            with held(broker, "shard-0") as step:
+                self.make_late(call, 200)
+                new = self.enterContext(socket.create_connection(("127.0.0.1", broker.port), PATIENCE_S))
+                new.sendall(upgrade("/dear?publish", broker.port))
+                await asyncio.sleep(0.5)
+                while not select.select([new], [], [], 0)[0]:
+                    step()
+                before, _ = await drain(witness, 2000)
+            self.assertLess(len(before), 200)
+            self.assertEqual(before + (await drain(witness, 400_000))[0], list(range(2000, 400_001, 2000)))
+
+    async def test_a_stop_does_not_wait_for_them_beyond_its_time(self):
+        async with Broker(stream("dear", A), args=TWO_CORES, stop_timeout_s=1) as broker:
+            call = self.caller(broker)
+            self.assertEqual(call("GET", "/readyz"), 200)
+            await dear_filters(broker, "dear", 1000)
+            witness, _ = await broker.attach("dear", "?where=" + quote('{"id":7}'))
             with held(broker, "shard-0"):
-                for _ in range(300):
-                    self.assertEqual(call("POST", "/v1/streams/dear/entries", entries=entries), 200)
-                self.assertEqual(call("POST", "/v1/streams/cheap/entries", entries=entries[:1]), 200)
-                await asyncio.sleep(1)
-            self.assertEqual(await drain(cheap, 1), ([1], None))
-            figures = await broker.metrics()
-            self.assertGreater(figures['streamcast_skipped_blocks_total{shard="0"}'], 0)
-            self.assertEqual(figures['streamcast_demoted_subscribers_total{shard="0"}'], len(dear) + 1)
-            for peer in dear:
-                peer.abort()
-            self.assertEqual(await drain(witness, 600_000), (list(range(2000, 600_001, 2000)), None))
+                self.make_late(call, 500)
+                broker.signal(signal.SIGTERM)
+            offsets, _ = await drain(witness)
+            self.assertLess(len(offsets), 500)
+            self.assertEqual(offsets, list(range(2000, 2000 * len(offsets) + 1, 2000)))
 
     async def test_a_row_that_was_read_before_a_deletion_ends_its_publisher_and_is_in_no_other_stream(self):
         async with Broker(args=TWO_CORES, prefix=CALM_ALLOCATOR) as broker:

@@ -127,6 +127,6 @@ fn save<E: std::fmt::Display>(database: &str, empty_log: impl Fn() -> Result<boo
 
 fn close_listener(peer: &Peer<Remote>) -> mpsc::Receiver<()> {
     let (done, closed) = mpsc::channel();
-    peer.inbox.send(Command::CloseListener(done), 0);
+    peer.inbox.send_ahead(Command::CloseListener(done));
     closed
 }
