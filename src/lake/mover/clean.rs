@@ -98,7 +98,7 @@ pub(super) async fn expire(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<
 }
 
 /// The two kinds of work of retention, as a stream's figures name them when they fail.
-const CUTTING: &str = "retention";
+pub(super) const CUTTING: &str = "retention";
 const DELETING_CUT_OFF: &str = "deleting what retention has cut off";
 
 /// How long retention in a bucket waits for its turn, before it is left to the next cleaning.

@@ -177,6 +177,7 @@ fn expire_every(stream: &Moved) -> Duration {
 
 fn retain_every(stream: &Moved) -> Duration {
     match u64::try_from(stream.retained_us.load(Relaxed)) {
+        _ if stream.counters.lake.is_failing(clean::CUTTING) => *RETAIN_EVERY.start(),
         Ok(kept_us) if kept_us > 0 => {
             Duration::from_micros(kept_us / 12).clamp(*RETAIN_EVERY.start(), *RETAIN_EVERY.end())
         }
