@@ -8,6 +8,7 @@ use super::host::Host;
 use super::report::Finding;
 use crate::broker::{locked_bytes_needed, try_threads};
 use crate::config::{Config, Memory};
+use crate::journal::RootLock;
 
 /// Descriptors that make room for many subscribers.
 const PLENTY_OF_FILES: u64 = 65_536;
@@ -21,6 +22,10 @@ pub fn check(host: &Host, config: &Config, plan: Option<&CorePlan>) -> Vec<Findi
 }
 
 fn threads(config: &Config, plan: &CorePlan) -> Finding {
+    // It may count against the same limit, and need what is left of that.
+    if RootLock::is_held(&config.root) {
+        return Finding::ok("threads", "not tried beside the process that has the data root");
+    }
     let Err(error) = try_threads(config, plan) else {
         return Finding::ok("threads", "there is room for those of a broker");
     };
