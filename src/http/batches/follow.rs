@@ -48,8 +48,8 @@ struct Reader {
     follower: Follower,
     lookout: Lookout,
     activity: Option<Arc<Activity>>,
-    /// When it last had rows.
-    found: Instant,
+    /// How long it has looked for rows since it last found some.
+    silence: Duration,
 }
 
 impl Reader {
@@ -58,23 +58,23 @@ impl Reader {
             follower,
             lookout: Lookout::new(&call.caller, Action::DataRead),
             activity: call.activity.clone(),
-            found: Instant::now(),
+            silence: Duration::ZERO,
         }
     }
 
     /// The next piece, as [`Follower::next`] has it, for a reader who may still have it.
     async fn next(&mut self, deadline: Instant) -> Result<Option<Arc<Shared>>, ApiError> {
+        let begun = Instant::now();
         let found = self.follower.next(deadline).await?;
         self.lookout.look(&self.follower.stream().served.name)?;
         if let Some(activity) = &self.activity {
             // A filter may let nothing through for minutes; the reader is not idle meanwhile.
             let now = Instant::now();
             activity.sent(now);
-            if found.as_ref().is_none_or(|found| found.rows > 0) {
-                self.found = now;
-            }
+            let is_silent = found.as_ref().is_some_and(|found| found.rows == 0);
+            self.silence = if is_silent { self.silence + (now - begun) } else { Duration::ZERO };
             // Nothing is written then, nor while it waits for room, so only the end of its side tells that the reader has left.
-            activity.becomes_endless(self.follower.lacks_room() || now - self.found > SILENCE);
+            activity.becomes_endless(self.follower.lacks_room() || self.silence > SILENCE);
         }
         Ok(found)
     }
