@@ -234,7 +234,8 @@ pub(crate) fn default_prefix(root: &Path, stream: &str, log: &str) -> Result<Str
 /// The same for a stream that has no table yet, and whose data root may have been moved since it was made.
 pub(super) fn new_default_prefix(root: &Path, stream: &str, log: &str) -> Result<String, LakeError> {
     let prefix = default_prefix(root, stream, log)?;
-    check_prefix(&local_uri(root)).map(|_| prefix)
+    let why = "has a `#`, `?`, `\"` or control character in it, with which readers cannot open a table";
+    check_prefix(&local_uri(root)).map(|_| prefix).map_err(|_| LakeError::Root { root: root.to_owned(), why })
 }
 
 /// Refuses a place for the tables of a new stream that readers could not open, and a directory with something that would be deleted

@@ -118,7 +118,7 @@ fn settle(config: &S3Config, ambient: &Ambient) -> Result<Settled, StoreError> {
         keys,
     };
     let refuse = |why: String| Err(StoreError::Config { why });
-    if !settled.region.bytes().all(|byte| byte.is_ascii_graphic() && !b"/?#".contains(&byte)) {
+    if !fits_url(&settled.region) {
         return refuse(format!("the S3 region {:?} is no name such as \"eu-west-1\"", settled.region));
     }
     let is_broken = |key: &Secret| key.expose().contains(char::is_control);
@@ -133,6 +133,11 @@ fn keys_of(profile: &Profile) -> Option<(Secret, Secret, Option<Secret>)> {
     Some((key("aws_access_key_id")?, key("aws_secret_access_key")?, key("aws_session_token")))
 }
 
+/// Whether `text` can stand in a URL before the bucket and the key.
+fn fits_url(text: &str) -> bool {
+    !text.contains(|character: char| character.is_whitespace() || character.is_control() || "?#".contains(character))
+}
+
 /// Whether requests to `endpoint` may be made, and unencrypted.
 fn check_endpoint(endpoint: &str, allow_http: bool) -> Result<bool, StoreError> {
     let refuse = |why: &str| Err(StoreError::Config { why: format!("the S3 endpoint {why}") });
@@ -144,9 +149,11 @@ fn check_endpoint(endpoint: &str, allow_http: bool) -> Result<bool, StoreError> 
         return refuse("has credentials in it; give them as keys");
     }
     let (host, port) = authority.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')).unwrap_or((authority, ""));
-    let is_host =
-        !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._[:]".contains(&byte));
-    if !is_host || !port.is_empty() && port.parse::<u16>().is_err() || rest.contains(['?', '#']) {
+    let is_host = match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
+        Some(address) => address.parse::<std::net::Ipv6Addr>().is_ok(),
+        None => !host.is_empty() && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._".contains(&byte)),
+    };
+    if !is_host || !port.is_empty() && port.parse::<u16>().is_err() || !fits_url(rest) {
         return refuse("is no URL such as https://s3.example.org:9000");
     }
     match scheme {

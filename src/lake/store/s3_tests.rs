@@ -81,6 +81,9 @@ fn endpoints_are_encrypted_unless_said_otherwise() {
         ("https://s3.example:99999", false, None),
         ("https://s3.example:port", false, None),
         ("https://:9000", false, None),
+        ("https://s3.example/ ", false, None),
+        ("https://[::1", false, None),
+        ("https://s3.example:9000:9000", false, None),
         ("https://s3.example?region=x", false, None),
     ] {
         let checked = check_endpoint(endpoint, allow_http);
