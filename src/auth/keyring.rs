@@ -16,6 +16,8 @@ const MAX_SET_BYTES: usize = 512 * 1024;
 const MAX_KEYS: usize = 64;
 /// Between two looks that tokens with unknown keys ask for.
 const MIN_PERIOD: Duration = Duration::from_secs(15);
+/// The same while there are no keys at all, and every token is refused; three times as long as a look takes, if that is more.
+const KEYLESS_PERIOD: Duration = Duration::from_secs(1);
 /// How long a fetch may take.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -39,6 +41,8 @@ pub struct Keyring {
 struct State {
     keys: Arc<Vec<Verifier>>,
     looked: Option<Instant>,
+    /// How long that took.
+    took: Duration,
 }
 
 /// A key that can check signatures.
@@ -83,7 +87,9 @@ impl Keyring {
     /// it finds counts for that token, too.
     pub fn look_for_unknown(&self, now: Instant) -> bool {
         let Some(_looking) = self.begin() else { return false };
-        if self.older_than(MIN_PERIOD, now) {
+        let took = self.state.lock().unwrap_or_else(PoisonError::into_inner).took;
+        let period = if self.keys().is_empty() { KEYLESS_PERIOD.max(3 * took) } else { MIN_PERIOD };
+        if self.older_than(period, now) {
             self.read_again(now);
         }
         true
@@ -113,10 +119,12 @@ impl Keyring {
     /// What is wrong with the keys goes to the log, and those from before stay.
     fn read_again(&self, now: Instant) {
         self.state.lock().unwrap_or_else(PoisonError::into_inner).looked = Some(now);
+        let begun = Instant::now();
         let found = match &self.source {
             Source::File(path) => read(path).map_err(|error| error.to_string()),
             Source::Url(url) => fetch(url).map_err(|error| format!("{}: {error}", without_secrets(url))),
         };
+        self.state.lock().unwrap_or_else(PoisonError::into_inner).took = begun.elapsed();
         match found.and_then(|text| parse(&text)) {
             Ok(keys) => self.state.lock().unwrap_or_else(PoisonError::into_inner).keys = Arc::new(keys),
             Err(error) => {
@@ -201,6 +209,23 @@ async fn get(url: &str) -> Result<String, String> {
 
 #[cfg(test)]
 mod tests {
+    use super::*;
+
+    #[test]
+    fn an_issuer_that_was_away_at_the_start_is_asked_again_soon() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let (path, now) = (directory.path().join("jwks.json"), Instant::now());
+        let source = Source::File(path.clone());
+        let keyring = Keyring { source, period: Duration::MAX, state: Mutex::default(), looking: Mutex::new(()) };
+        keyring.look(now);
+        let key = format!(r#"{{"kty":"OKP","crv":"Ed25519","x":"{}"}}"#, "A".repeat(43));
+        for (keys, after_s, expected) in [(1, 0, 0), (1, 14, 1), (2, 28, 1), (2, 29, 2)] {
+            std::fs::write(&path, format!(r#"{{"keys":[{}]}}"#, vec![key.as_str(); keys].join(","))).expect("written");
+            assert!(keyring.look_for_unknown(now + Duration::from_secs(after_s)));
+            assert_eq!(keyring.keys().len(), expected, "{after_s}");
+        }
+    }
+
     #[test]
     fn a_url_is_told_without_its_secrets() {
         assert_eq!(super::without_secrets("https://me:pw@id.example:8443/keys?key=k"), "https://id.example:8443/keys");
