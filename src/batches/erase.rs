@@ -11,7 +11,7 @@ use super::body::{broken, members, read, read_key};
 use super::error::ApiError;
 use super::follow::Follower;
 use super::limits::{MAX_ERASED, MAX_PAGE_ROWS};
-use super::read::{Wanted, row_filter};
+use super::read::Wanted;
 use super::render;
 use super::scan::Scanner;
 use super::service::{Service, Stream};
@@ -196,7 +196,7 @@ impl Service {
     async fn matching(self: &Arc<Self>, stream: &Arc<Stream>, filter: Arc<Predicate>) -> Result<Vec<i64>, ApiError> {
         self.still_served(stream)?;
         let (end, mut offsets) = (stream.end(), Vec::new());
-        while let Err(error) = self.matching_replayed(stream, row_filter(Arc::clone(&filter)), &mut offsets).await {
+        while let Err(error) = self.matching_replayed(stream, filter.clone(), &mut offsets).await {
             // The rows that were next have left this machine. It goes on with those that are still here.
             let earliest = error.details.as_ref().and_then(|details| details["earliestOffset"].as_i64());
             if earliest.ok_or(error)? >= end {

@@ -80,10 +80,6 @@ impl Stream {
     }
 }
 
-pub(super) fn row_filter(predicate: Arc<Predicate>) -> RowFilter {
-    Arc::new(move |row: &[u8]| predicate.matches(row))
-}
-
 impl Service {
     /// The row filter of a `where` document. A long one has room for as long as anybody has the filter.
     ///

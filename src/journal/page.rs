@@ -13,7 +13,7 @@ use crate::stream::replay::{self, LogFacts, Resolution, ResolveRequest};
 use crate::wire::row::RowFramer;
 
 /// Rows that one page looks at, at most, so that a filter that lets nothing through still takes turns.
-const MAX_SCANNED_ROWS: u64 = 50_000;
+pub(super) const MAX_SCANNED_ROWS: u64 = 50_000;
 
 /// Bytes of rows that one page looks at, at most.
 const MAX_SCANNED_BYTES: usize = 4 << 20;
@@ -22,7 +22,7 @@ const MAX_SCANNED_BYTES: usize = 4 << 20;
 const SPARE_BYTES: usize = 4 << 10;
 
 /// Rows between two offers of the core to those that need it for rows on their way.
-const PIECE_ROWS: u64 = 64;
+pub(super) const PIECE_ROWS: u64 = 64;
 
 /// Why a request cannot be answered.
 #[derive(Debug, thiserror::Error)]
@@ -263,7 +263,7 @@ impl<'a> Builder<'a> {
                 return false;
             }
         }
-        if self.wanted.filter.is_none_or(|filter| filter(line)) {
+        if self.wanted.filter.is_none_or(|filter| filter.passes(line)) {
             let before = self.frames.len();
             self.framer.push(&mut self.frames, Some(DurableOffset::stored(offset).get()), ts_us, line);
             let is_over =

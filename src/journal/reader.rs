@@ -20,6 +20,7 @@ use super::page::{self, PageError};
 use super::recent::{KEPT_FOR, Recent};
 use super::sql;
 use super::turns::{Lane, Shares, Turns};
+use crate::schema::Predicate;
 use crate::stream::replay::{Resolution, ResolveRequest};
 use crate::telemetry::Telemetry;
 
@@ -38,11 +39,41 @@ pub const MAX_WAITING_REQUESTS: usize = 65_536;
 /// A request that looks at no more rows than this is a short one.
 const SHORT_ROWS: usize = 1_000;
 
+/// With so many others waiting for the same stream, a filtered replay reads its rows for all. By itself it is quicker without.
+const COMPANY: usize = 4;
+
 /// Why a request is refused that comes too late.
 const CLOSED: &str = "the journal is closed";
 
 /// Says which rows a page is to have, by the row's bytes.
-pub type RowFilter = Arc<dyn Fn(&[u8]) -> bool + Send + Sync>;
+pub type RowFilter = Arc<dyn RowTest>;
+
+/// A predicate, or any function of a row.
+pub trait RowTest: Send + Sync {
+    /// Whether a canonical row is wanted.
+    fn passes(&self, row: &[u8]) -> bool;
+
+    /// The predicate that it is. Replays with such share the rows that are read for them.
+    fn predicate(&self) -> Option<&Predicate> {
+        None
+    }
+}
+
+impl<F: Fn(&[u8]) -> bool + Send + Sync> RowTest for F {
+    fn passes(&self, row: &[u8]) -> bool {
+        self(row)
+    }
+}
+
+impl RowTest for Predicate {
+    fn passes(&self, row: &[u8]) -> bool {
+        self.matches(row)
+    }
+
+    fn predicate(&self) -> Option<&Predicate> {
+        Some(self)
+    }
+}
 
 /// What is left of an answer that pages are read for. A page that had to be cut afterwards would leave its file open at a row
 /// from which nobody goes on, and the next one would open, fetch and decode it anew.
@@ -151,8 +182,8 @@ impl Queue {
     }
 
     /// Waits for the request whose turn it is, after one of `lane` that `took` so long; `None` when nobody can ask any more.
-    /// What is `recent` expires meanwhile.
-    fn next(queue: &Mutex<Self>, (lane, took): (Lane, Duration), recent: &Recent) -> Option<Request> {
+    /// What is `recent` expires meanwhile. With it comes how many more wait in its lane.
+    fn next(queue: &Mutex<Self>, (lane, took): (Lane, Duration), recent: &Recent) -> Option<(Request, usize)> {
         let Self { coming, turns } = &mut *queue.lock().unwrap_or_else(PoisonError::into_inner);
         turns.charge(lane, took);
         coming.try_iter().for_each(|request| turns.push(request.lane(), request));
@@ -160,7 +191,11 @@ impl Queue {
             recent.expire(Instant::now());
             match turns.pop().map_or_else(|| coming.recv_timeout(KEPT_FOR), Ok) {
                 Err(RecvTimeoutError::Timeout) => {}
-                request => return request.ok(),
+                Err(RecvTimeoutError::Disconnected) => return None,
+                Ok(request) => {
+                    let others = turns.waiting_in(request.lane());
+                    return Some((request, others));
+                }
             }
         }
     }
@@ -336,13 +371,13 @@ struct Reader {
 impl Reader {
     fn run(mut self) {
         let mut last = (Lane::default(), Duration::ZERO);
-        while let Some(request) = Queue::next(&self.queue, last, &self.recent) {
+        while let Some((request, others)) = Queue::next(&self.queue, last, &self.recent) {
             last = match &request {
                 Request::Stop => break,
                 Request::Page(page) if self.far.is_none() => {
                     self.answer_far(&self.archive.far_place(page.stream), request)
                 }
-                _ => self.answer(request),
+                _ => self.answer(request, others),
             };
         }
     }
@@ -354,14 +389,14 @@ impl Reader {
         let mut last = (request.lane(), Duration::ZERO);
         let mut next = shares().enter(place, last.0, request);
         while let Some(request) = next {
-            last = self.answer(request);
+            last = self.answer(request, 0);
             next = shares().next(place, last);
         }
         last
     }
 
-    /// Returns where the request has waited, and how long it took.
-    fn answer(&mut self, request: Request) -> (Lane, Duration) {
+    /// Returns where the request has waited, as so many `others` still do, and how long it took.
+    fn answer(&mut self, request: Request, others: usize) -> (Lane, Duration) {
         self.waiting.fetch_sub(1, Relaxed);
         let (lane, begun) = (request.lane(), Instant::now());
         match request {
@@ -373,13 +408,13 @@ impl Reader {
                 let resolution = self.ask(stream, |connection| page::resolve(connection, &*archive, stream, &request));
                 reply(resolution.unwrap_or_else(Resolution::Failed));
             }
-            Request::Page(request) => self.read_page(request),
+            Request::Page(request) => self.read_page(request, others),
         }
         (lane, begun.elapsed())
     }
 
     /// Answers with a page, or leaves that to those who read what is far.
-    fn read_page(&mut self, request: PageRequest) {
+    fn read_page(&mut self, request: PageRequest, others: usize) {
         let PageRequest { stream, from, until, max_bytes, allowance, .. } = request;
         let wanted = page::Wanted { stream, from, until, max_bytes, allowance, filter: request.filter.as_ref() };
         let (archive, recent, waiting) =
@@ -389,7 +424,11 @@ impl Reader {
             if let Some(page) = recent.page(connection, &wanted)? {
                 return Ok(Some(page));
             }
-            let page = page::read(connection, &*archive, &wanted, only_near)?;
+            let read = |wanted: &page::Wanted<'_>| page::read(connection, &*archive, wanted, only_near);
+            if let Some(page) = recent.filtered_page(connection, &wanted, (others >= COMPANY).then_some(read))? {
+                return Ok(Some(page));
+            }
+            let page = read(&wanted)?;
             // A replay that is alone is spared the copy.
             if let Some(page) = page.as_ref().filter(|_| waiting.load(Relaxed) > 0) {
                 recent.keep(&wanted, page);

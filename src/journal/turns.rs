@@ -74,6 +74,10 @@ impl<T> Turns<T> {
         if lane.is_long { &mut self.long } else { &mut self.short }.push(lane, request);
     }
 
+    pub(super) fn waiting_in(&self, lane: Lane) -> usize {
+        if lane.is_long { &self.long } else { &self.short }.queues.get(&lane).map_or(0, VecDeque::len)
+    }
+
     /// A request was answered in this time.
     pub(super) fn charge(&mut self, lane: Lane, took: Duration) {
         *if lane.is_long { &mut self.long_took } else { &mut self.short_took } += took;

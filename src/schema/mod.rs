@@ -16,6 +16,7 @@ mod key_columns;
 mod keywords;
 mod node;
 mod predicate;
+mod sieve;
 #[cfg(test)]
 mod tests;
 mod verbatim;
@@ -31,6 +32,7 @@ pub use index::RowIndex;
 pub use key_columns::KeyColumns;
 pub use node::{Node, TapeNode, View, Wide, to_members};
 pub use predicate::Predicate;
+pub use sieve::{Sieve, Sifted};
 #[cfg(test)]
 pub(crate) use tests::generate;
 pub use verbatim::Verbatim;

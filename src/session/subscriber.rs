@@ -132,8 +132,7 @@ impl Subscriber {
     }
 
     fn row_filter(&self) -> Option<RowFilter> {
-        let predicate = Arc::clone(self.wanted.predicate.as_ref()?);
-        Some(Arc::new(move |row: &[u8]| predicate.matches(row)))
+        Some(self.wanted.predicate.clone()?)
     }
 }
 

@@ -225,6 +225,23 @@ class LateShard(Late):
                     self.assertIn(b'"publisher":{"id":"p","last_seq":0', said.read())
 
 
+class LateReader(Late):
+    async def test_filtered_subscribers_that_come_back_together_share_what_is_read(self):
+        async with Broker(stream("r", A, max_replay=None), args=TWO_CORES, reader_threads=1) as broker:
+            call = self.caller(broker)
+            for _ in range(20):
+                self.assertEqual(call("POST", "/v1/streams/r/entries", entries=[{"id": id % 200, "price": 1} for id in range(5000)]), 200)
+            starts = [1 + 3 * id for id in range(200)]
+            with held(broker, "sc-reader-0"):
+                peers = [await Peer.open(broker.port, f"/r?offset={start}&where=" + quote(f'{{"id":{id}}}')) for id, start in enumerate(starts)]
+            wanted = [[offset for offset in range(id + 1, 100_001, 200) if offset >= start] for id, start in enumerate(starts)]
+            for peer in peers:
+                await peer.first()
+            found = await asyncio.gather(*(drain(peer, offsets[-1]) for peer, offsets in zip(peers, wanted)))
+            self.assertEqual(found, [(offsets, None) for offsets in wanted])
+            self.assertGreater((await broker.metrics())["streamcast_replay_shared_rows_total"], 50_000)
+
+
 class LateWriter(Late):
     async def test_a_frame_that_waits_behind_the_claim_of_a_successor_is_not_stored(self):
         async with Broker(stream("r", A, exactly_once=True), args=TWO_CORES) as broker:
