@@ -39,8 +39,12 @@ pub const MAX_WAITING_REQUESTS: usize = 65_536;
 /// A request that looks at no more rows than this is a short one.
 const SHORT_ROWS: usize = 1_000;
 
-/// With so many others waiting for the same stream, a filtered replay reads its rows for all. By itself it is quicker without.
+/// With so many others waiting for about the same rows, a filtered replay reads these for all. By itself it is quicker without.
 const COMPANY: usize = 4;
+
+/// They begin within so many offsets of it, and are among so many that come next.
+const COMPANY_OFFSETS: u64 = 4_096;
+const COMPANY_AMONG: usize = 1_024;
 
 /// Why a request is refused that comes too late.
 const CLOSED: &str = "the journal is closed";
@@ -157,6 +161,12 @@ impl Request {
         matches!(self, Self::Resolve { asker, .. } | Self::Page(PageRequest { asker: Some(asker), .. }) if asker.strong_count() == 0)
     }
 
+    fn has_company(&self, turns: &Turns<Self>) -> bool {
+        let Self::Page(PageRequest { from, filter: Some(_), allowance: None, .. }) = self else { return false };
+        let is_near = |other: &&Self| matches!(other, Self::Page(other) if other.allowance.is_none() && other.from.abs_diff(*from) <= COMPANY_OFFSETS);
+        turns.waiting_in(self.lane()).take(COMPANY_AMONG).filter(is_near).nth(COMPANY - 1).is_some()
+    }
+
     fn lane(&self) -> Lane {
         let page = match self {
             Self::Stop => return Lane::default(),
@@ -182,8 +192,8 @@ impl Queue {
     }
 
     /// Waits for the request whose turn it is, after one of `lane` that `took` so long; `None` when nobody can ask any more.
-    /// What is `recent` expires meanwhile. With it comes how many more wait in its lane.
-    fn next(queue: &Mutex<Self>, (lane, took): (Lane, Duration), recent: &Recent) -> Option<(Request, usize)> {
+    /// What is `recent` expires meanwhile. With it comes whether it has [company](COMPANY).
+    fn next(queue: &Mutex<Self>, (lane, took): (Lane, Duration), recent: &Recent) -> Option<(Request, bool)> {
         let Self { coming, turns } = &mut *queue.lock().unwrap_or_else(PoisonError::into_inner);
         turns.charge(lane, took);
         coming.try_iter().for_each(|request| turns.push(request.lane(), request));
@@ -193,8 +203,8 @@ impl Queue {
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return None,
                 Ok(request) => {
-                    let others = turns.waiting_in(request.lane());
-                    return Some((request, others));
+                    let has_company = request.has_company(turns);
+                    return Some((request, has_company));
                 }
             }
         }
@@ -371,13 +381,13 @@ struct Reader {
 impl Reader {
     fn run(mut self) {
         let mut last = (Lane::default(), Duration::ZERO);
-        while let Some((request, others)) = Queue::next(&self.queue, last, &self.recent) {
+        while let Some((request, has_company)) = Queue::next(&self.queue, last, &self.recent) {
             last = match &request {
                 Request::Stop => break,
                 Request::Page(page) if self.far.is_none() => {
                     self.answer_far(&self.archive.far_place(page.stream), request)
                 }
-                _ => self.answer(request, others),
+                _ => self.answer(request, has_company),
             };
         }
     }
@@ -389,14 +399,14 @@ impl Reader {
         let mut last = (request.lane(), Duration::ZERO);
         let mut next = shares().enter(place, last.0, request);
         while let Some(request) = next {
-            last = self.answer(request, 0);
+            last = self.answer(request, false);
             next = shares().next(place, last);
         }
         last
     }
 
-    /// Returns where the request has waited, as so many `others` still do, and how long it took.
-    fn answer(&mut self, request: Request, others: usize) -> (Lane, Duration) {
+    /// Returns where the request has waited, and how long it took.
+    fn answer(&mut self, request: Request, has_company: bool) -> (Lane, Duration) {
         self.waiting.fetch_sub(1, Relaxed);
         let (lane, begun) = (request.lane(), Instant::now());
         match request {
@@ -408,13 +418,13 @@ impl Reader {
                 let resolution = self.ask(stream, |connection| page::resolve(connection, &*archive, stream, &request));
                 reply(resolution.unwrap_or_else(Resolution::Failed));
             }
-            Request::Page(request) => self.read_page(request, others),
+            Request::Page(request) => self.read_page(request, has_company),
         }
         (lane, begun.elapsed())
     }
 
     /// Answers with a page, or leaves that to those who read what is far.
-    fn read_page(&mut self, request: PageRequest, others: usize) {
+    fn read_page(&mut self, request: PageRequest, has_company: bool) {
         let PageRequest { stream, from, until, max_bytes, allowance, .. } = request;
         let wanted = page::Wanted { stream, from, until, max_bytes, allowance, filter: request.filter.as_ref() };
         let (archive, recent, waiting) =
@@ -425,7 +435,7 @@ impl Reader {
                 return Ok(Some(page));
             }
             let read = |wanted: &page::Wanted<'_>| page::read(connection, &*archive, wanted, only_near);
-            if let Some(page) = recent.filtered_page(connection, &wanted, (others >= COMPANY).then_some(read))? {
+            if let Some(page) = recent.filtered_page(connection, &wanted, has_company.then_some(read))? {
                 return Ok(Some(page));
             }
             let page = read(&wanted)?;

@@ -34,7 +34,7 @@ const MAX_BYTES: usize = 16 << 20;
 /// What a page counts as at least, so that there are never many to look through.
 const LEAST_PAGE_BYTES: usize = 16 << 10;
 
-/// Bytes of frames of a page that is read for filtered replays. Each of them takes a turn for each such page.
+/// Bytes of frames of a page that is read for filtered replays. Those who keep together get on by one in each round.
 const FILTERED_PAGE_BYTES: usize = 1 << 20;
 
 /// Fewer rows before a hole are not worth sharing among those: a read of one's own goes past it.
@@ -221,6 +221,9 @@ impl Recent {
                 rows += 1;
             }
             next = kept.next.min(good_to);
+            // A long filter is work for every page, however few rows that has.
+            looks.update(|looks| looks + predicate.key().len() as u64 / 4);
+            give_way();
             found = (next < good_to && looks.get() < MAX_SCANNED_ROWS).then(|| self.find(stream, next, true)).flatten();
         }
         if is_shared {

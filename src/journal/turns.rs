@@ -74,8 +74,9 @@ impl<T> Turns<T> {
         if lane.is_long { &mut self.long } else { &mut self.short }.push(lane, request);
     }
 
-    pub(super) fn waiting_in(&self, lane: Lane) -> usize {
-        if lane.is_long { &self.long } else { &self.short }.queues.get(&lane).map_or(0, VecDeque::len)
+    /// Those of a lane, the next first.
+    pub(super) fn waiting_in(&self, lane: Lane) -> impl Iterator<Item = &T> {
+        if lane.is_long { &self.long } else { &self.short }.queues.get(&lane).into_iter().flatten()
     }
 
     /// A request was answered in this time.

@@ -1,7 +1,7 @@
 //! Finding the rows that a filter matches among many, for many filters: the reverse of a [`Dispatch`](super::Dispatch).
 //!
 //! All terms of a filter have to hold, so one of them is enough to rule a row out. The rows are listed by the hashes of their values,
-//! for each column when a filter first asks about it. What came of a filter is kept for the next who has it, while there is room.
+//! for a column when a filter first needs that. What came of a filter is kept for the next who has it, while there is room.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,6 +11,9 @@ use super::predicate::{Predicate, Term};
 
 /// Columns by which rows are listed, at most. Filters that ask only about others are asked about every row.
 const MAX_COLUMNS: usize = 4;
+
+/// The longest name of such a column, in bytes: it is kept with the list.
+const MAX_NAME_BYTES: usize = 128;
 
 /// The hash of a value, and the number of the row that has it; ascending.
 type Listed = Vec<(u32, u32)>;
@@ -60,18 +63,31 @@ impl Sieve {
         Sifted { numbers: Arc::clone(numbers), is_exact: true }
     }
 
-    /// Those under the values of the term that has the fewest, if rows are listed by the column of any.
+    /// Those that one of its terms leaves. Where that is many, the rows are listed by one more of its columns.
     fn candidates<'r>(&mut self, predicate: &Predicate, count: u32, row: impl Fn(u32) -> &'r [u8]) -> Option<Vec<u32>> {
-        for Term { name, .. } in predicate.terms() {
-            if self.columns.len() < MAX_COLUMNS && self.listed(name).is_none() {
-                let value = |row| index::members(row).find(|(key, _)| *key == &**name).map_or(NULL, |(_, value)| value);
-                let mut listed: Listed =
-                    (0..count).map(|number| (crc32fast::hash(value(row(number))), number)).collect();
-                listed.sort_unstable();
-                self.columns.push((name.clone(), listed));
-            }
-        }
-        let found = predicate.terms().iter().filter_map(|term| Some(runs(self.listed(&term.name)?, term)));
+        // Otherwise asking about every row is less work.
+        let terms = || {
+            predicate
+                .terms()
+                .iter()
+                .filter(|term| term.texts.len() <= count as usize && term.name.len() <= MAX_NAME_BYTES)
+        };
+        let found = self.fewest(terms());
+        let is_enough =
+            self.columns.len() == MAX_COLUMNS || found.as_ref().is_some_and(|found| found.len() <= count as usize / 8);
+        let Some(Term { name, .. }) = terms().find(|term| !is_enough && self.listed(&term.name).is_none()) else {
+            return found;
+        };
+        let value = |row| index::members(row).find(|(key, _)| *key == &**name).map_or(NULL, |(_, value)| value);
+        let mut listed: Listed = (0..count).map(|number| (crc32fast::hash(value(row(number))), number)).collect();
+        listed.sort_unstable();
+        self.columns.push((name.clone(), listed));
+        self.fewest(terms())
+    }
+
+    /// The rows under the values of the term that has the fewest, if they are listed by the column of any.
+    fn fewest<'t>(&self, terms: impl Iterator<Item = &'t Term>) -> Option<Vec<u32>> {
+        let found = terms.filter_map(|term| Some(runs(self.listed(&term.name)?, term)));
         let fewest = found.min_by_key(|runs| runs.iter().map(|run| run.len()).sum::<usize>())?;
         let mut numbers: Vec<u32> = fewest.into_iter().flatten().map(|(_, number)| *number).collect();
         numbers.sort();
@@ -142,9 +158,13 @@ mod tests {
             looks.set(looks.get() + 1);
             rows[number as usize].as_bytes()
         };
-        for (filter, number, most_looks) in
-            [(r#"{"side":1,"id":[7,2]}"#, 7, 202), (r#"{"id":[2,7],"side":1}"#, 7, 0), (r#"{"id":9}"#, 9, 1)]
-        {
+        for (filter, number, most_looks) in [
+            // Listed by the side, which leaves half of them.
+            (r#"{"side":1,"id":[5,2]}"#, 5, 150),
+            (r#"{"side":1,"id":[7,2]}"#, 7, 102),
+            (r#"{"id":[2,7],"side":1}"#, 7, 0),
+            (r#"{"other":null,"id":9}"#, 9, 1),
+        ] {
             assert_eq!(sieve.sift(&compile(filter), 100, row), Sifted { numbers: [number].into(), is_exact: true });
             assert_eq!(looks.take(), most_looks, "{filter}");
         }
