@@ -46,12 +46,12 @@ impl RootLock {
             .open(&path)
             .map_err(fail("open the lock file", &path))?;
         hand_over(&path);
-        match file.try_lock() {
+        match lock_soon(&file) {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => return Err(JournalError::InUse { root, holder: holder(&mut file) }),
             Err(TryLockError::Error(source)) => return Err(fail("lock", &path)(source)),
         }
-        let directory = match File::open(&root).map(|directory| directory.try_lock().map(|()| directory)) {
+        let directory = match File::open(&root).map(|directory| lock_soon(&directory).map(|()| directory)) {
             Ok(Err(TryLockError::WouldBlock)) => return Err(JournalError::InUse { root, holder: holder(&mut file) }),
             locked => locked.ok().and_then(Result::ok),
         };
@@ -75,6 +75,17 @@ impl RootLock {
     pub fn root(&self) -> &Path {
         &self.root
     }
+}
+
+/// Locks a file, unless somebody has it for longer than [`is_locked`] does.
+fn lock_soon(file: &File) -> Result<(), TryLockError> {
+    for _ in 0..5 {
+        match file.try_lock() {
+            Err(TryLockError::WouldBlock) => std::thread::sleep(std::time::Duration::from_millis(20)),
+            done => return done,
+        }
+    }
+    file.try_lock()
 }
 
 /// Whether a process holds the lock on the file at `path`. None is made there.
