@@ -18,7 +18,7 @@ use crate::shared::SharedCore;
 /// The longest a turn takes messages before sockets are read again, and how long it may send at least when the shard is saturated.
 pub(crate) const TURN: Duration = Duration::from_micros(300);
 
-/// It takes 16 of them at a time, so that their rows are sent together; but not for longer than this.
+/// [`TURN`] holds after every 16 messages, so that their rows are sent together; this after each.
 const LONG_TURN: Duration = Duration::from_millis(50);
 
 /// What a shard does for somebody. All calls come on the shard's thread and must not wait.

@@ -188,6 +188,7 @@ class LateShard(Late):
                 self.make_late(call, 500)
                 broker.signal(signal.SIGTERM)
             offsets, _ = await drain(witness)
+            self.assertEqual(await asyncio.to_thread(broker.process.wait, PATIENCE_S), 0)
             self.assertLess(len(offsets), 500)
             self.assertEqual(offsets, list(range(2000, 2000 * len(offsets) + 1, 2000)))
 
