@@ -119,6 +119,18 @@ impl Recent {
         }
     }
 
+    /// The same for filtered replays, which go to single frames of it.
+    fn keep_for_filters(&self, wanted: &Wanted<'_>, page: Page) -> Option<Arc<Kept>> {
+        let (next, Page::Rows { mut frames, .. }) = (dense_to(wanted, &page)?, page) else { return None };
+        frames.shrink_to_fit();
+        let ends = frame::each(&frames).scan(0, |end, frame| {
+            *end += frame.len() as u32;
+            Some(*end)
+        });
+        let bounds = std::iter::once(0).chain(ends).collect();
+        Some(self.add(wanted, next, frames, bounds))
+    }
+
     fn add(
         &self,
         &Wanted { stream, from, .. }: &Wanted<'_>,
@@ -190,17 +202,7 @@ impl Recent {
         let is_shared = found.is_some();
         if let Some(read) = read.filter(|_| !is_shared) {
             let all = Wanted { until: good_to, max_bytes: FILTERED_PAGE_BYTES, filter: None, ..*wanted };
-            if let Some(page) = read(&all)?
-                && let (Some(next), Page::Rows { mut frames, .. }) = (dense_to(&all, &page), page)
-            {
-                frames.shrink_to_fit();
-                let ends = frame::each(&frames).scan(0, |end, frame| {
-                    *end += frame.len() as u32;
-                    Some(*end)
-                });
-                let bounds = std::iter::once(0).chain(ends).collect();
-                found = Some(self.add(&all, next, frames, bounds));
-            }
+            found = read(&all)?.and_then(|page| self.keep_for_filters(&all, page));
         }
         let (mut frames, mut rows, mut next, looks) = (Vec::new(), 0, from, Cell::new(0));
         'pages: while let Some(kept) = found {
