@@ -36,6 +36,9 @@ const FAR_PATIENCE: Duration = Duration::from_secs(1);
 /// Requests that may wait at the same time; one replay has one.
 pub const MAX_WAITING_REQUESTS: usize = 65_536;
 
+/// With so many of them, the readers are what replays wait for.
+const BUSY_REQUESTS: usize = 64;
+
 /// A request that looks at no more rows than this is a short one.
 const SHORT_ROWS: usize = 1_000;
 
@@ -334,6 +337,12 @@ impl ReaderHandle {
         let asker = Arc::new(());
         self.send(Request::Resolve { stream, request, asker: Arc::downgrade(&asker), reply });
         asker
+    }
+
+    /// Whether many wait for the readers.
+    #[must_use]
+    pub fn are_busy(&self) -> bool {
+        self.waiting.load(Relaxed) >= BUSY_REQUESTS
     }
 
     /// Reads one page.

@@ -282,8 +282,9 @@ impl SessionApp {
         let Phase::Replay(replay) = &mut session.phase else { return };
         let (_, asker) = replay.reading.insert((room, Arc::new(())));
         let asker = Some(Arc::downgrade(asker));
-        // Compressing takes some times as long as reading. Where the stream runs away, that is worth it only on a slow way.
-        let deflates = inflates && !replay.plain && (replay.attached || !replay.awaited);
+        // Compressing takes some times as long as reading. Where the stream runs away or many wait, that is worth it only on a slow way.
+        let has_time = replay.attached && !self.links.readers.are_busy();
+        let deflates = inflates && !replay.plain && (has_time || !replay.awaited);
         let conflates = session.wanted.conflation.clone().map(|conflation| (conflation, Arc::clone(&session.stream)));
         let inbox = self.links.inboxes[self.links.shard].clone();
         self.links.readers.page(PageRequest {
