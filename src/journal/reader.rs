@@ -20,7 +20,7 @@ use super::page::{self, PageError};
 use super::recent::{KEPT_FOR, Recent};
 use super::sql;
 use super::turns::{Lane, Shares, Turns};
-use crate::schema::Predicate;
+use crate::schema::{KeyColumns, Predicate};
 use crate::stream::replay::{Resolution, ResolveRequest};
 use crate::telemetry::Telemetry;
 
@@ -62,6 +62,11 @@ pub trait RowTest: Send + Sync {
 
     /// The predicate that it is. Replays with such share the rows that are read for them.
     fn predicate(&self) -> Option<&Predicate> {
+        None
+    }
+
+    /// The columns by which only the latest rows are wanted. A page may lack earlier ones then.
+    fn latest_by(&self) -> Option<&KeyColumns> {
         None
     }
 }

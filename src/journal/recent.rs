@@ -207,8 +207,10 @@ impl Recent {
         let (mut frames, mut rows, mut next, looks) = (Vec::new(), 0, from, Cell::new(0));
         'pages: while let Some(kept) = found {
             let (count, row) = ((kept.next - kept.from) as u32, |number| kept.row(number, &looks));
+            // The row that takes the place of another has to be among those that are wanted.
+            let latest_by = filter.latest_by().filter(|_| kept.next <= good_to);
             let Sifted { numbers, is_exact } =
-                kept.sieve.lock().unwrap_or_else(PoisonError::into_inner).sift(predicate, count, row);
+                kept.sieve.lock().unwrap_or_else(PoisonError::into_inner).sift(predicate, latest_by, count, row);
             let before = |offset: i64| numbers.partition_point(|number| kept.from + i64::from(*number) < offset);
             for &number in &numbers[before(next)..before(good_to)] {
                 if !is_exact && !predicate.matches(row(number)) {

@@ -29,6 +29,11 @@ impl KeyColumns {
         Ok(Self { columns: names.iter().map(column).collect::<Result<_, _>>()? })
     }
 
+    /// Their names as canonical JSON.
+    pub(super) fn names(&self) -> impl Iterator<Item = &[u8]> {
+        self.columns.iter().map(|(_, name)| &**name)
+    }
+
     /// Appends the canonical text of the values in `row`, which `index` was scanned from: the same text for rows that are about
     /// the same. An absent value is null.
     pub fn push(&self, row: &[u8], index: &RowIndex, out: &mut Vec<u8>) {

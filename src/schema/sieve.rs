@@ -3,10 +3,11 @@
 //! All terms of a filter have to hold, so one of them is enough to rule a row out. The rows are listed by the hashes of their values,
 //! for a column when a filter first needs that. What came of a filter is kept for the next who has it, while there is room.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use super::index;
+use super::key_columns::KeyColumns;
 use super::predicate::{Predicate, Term};
 
 /// Columns by which rows are listed, at most. Filters that ask only about others are asked about every row.
@@ -29,17 +30,17 @@ const ENTRY_BYTES: usize = 96;
 pub struct Sieve {
     /// The names are canonical JSON.
     columns: Vec<(Box<[u8]>, Listed)>,
-    /// The rows that filters match, by [`Predicate::key`].
-    answers: HashMap<Box<str>, Arc<[u32]>>,
+    /// The rows that filters match, by the columns that they conflate by and [`Predicate::key`].
+    answers: HashMap<Vec<u8>, Arc<[u32]>>,
     answer_bytes: usize,
 }
 
-/// The numbers of some rows, ascending. Every row that a filter matches is among them.
+/// The numbers of some rows, ascending. Every row that is wanted is among them.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Sifted {
     /// The numbers, from 0.
     pub numbers: Arc<[u32]>,
-    /// Whether it matches all of them; if not, that is for it to say.
+    /// Whether the filter matches all of them; if not, that is for it to say.
     pub is_exact: bool,
 }
 
@@ -47,19 +48,37 @@ impl Sieve {
     /// The most memory that it takes for a row, in bytes.
     pub const ROW_BYTES: usize = MAX_COLUMNS * size_of::<(u32, u32)>() + ANSWER_BYTES;
 
-    /// The rows for `predicate`. `count` and what `row` gives for a number are the same at every call.
-    pub fn sift<'r>(&mut self, predicate: &Predicate, count: u32, row: impl Fn(u32) -> &'r [u8]) -> Sifted {
-        if let Some(numbers) = self.answers.get(predicate.key()) {
+    /// The rows for `predicate`. With `latest_by`, those may be left out that another one with the same values in these columns follows.
+    /// `count` and what `row` gives for a number are the same at every call.
+    pub fn sift<'r>(
+        &mut self,
+        predicate: &Predicate,
+        latest_by: Option<&KeyColumns>,
+        count: u32,
+        row: impl Fn(u32) -> &'r [u8],
+    ) -> Sifted {
+        let names = || latest_by.into_iter().flat_map(KeyColumns::names);
+        // No canonical text has a line break.
+        let question = names().chain([predicate.key().as_bytes()]).collect::<Vec<_>>().join(&b'\n');
+        if let Some(numbers) = self.answers.get(&question) {
             return Sifted { numbers: Arc::clone(numbers), is_exact: true };
         }
         let mut numbers = self.candidates(predicate, count, &row).unwrap_or_else(|| (0..count).collect());
-        let bytes = |numbers: &[u32]| size_of_val(numbers) + predicate.key().len() + ENTRY_BYTES;
+        let bytes = |numbers: &[u32]| size_of_val(numbers) + question.len() + ENTRY_BYTES;
         if self.answer_bytes + bytes(&numbers) > count as usize * ANSWER_BYTES {
             return Sifted { numbers: numbers.into(), is_exact: false };
         }
-        numbers.retain(|number| predicate.matches(row(*number)));
+        let mut seen = HashSet::new();
+        let mut is_latest =
+            |row| latest_by.is_none() || seen.insert(names().map(|name| value(row, name)).collect::<Vec<_>>());
+        numbers.reverse();
+        numbers.retain(|number| {
+            let row = row(*number);
+            predicate.matches(row) && is_latest(row)
+        });
+        numbers.reverse();
         self.answer_bytes += bytes(&numbers);
-        let numbers = self.answers.entry(predicate.key().into()).or_insert(numbers.into());
+        let numbers = self.answers.entry(question).or_insert(numbers.into());
         Sifted { numbers: Arc::clone(numbers), is_exact: true }
     }
 
@@ -78,8 +97,7 @@ impl Sieve {
         let Some(Term { name, .. }) = terms().find(|term| !is_enough && self.listed(&term.name).is_none()) else {
             return found;
         };
-        let value = |row| index::members(row).find(|(key, _)| *key == &**name).map_or(NULL, |(_, value)| value);
-        let mut listed: Listed = (0..count).map(|number| (crc32fast::hash(value(row(number))), number)).collect();
+        let mut listed: Listed = (0..count).map(|number| (crc32fast::hash(value(row(number), name)), number)).collect();
         listed.sort_unstable();
         self.columns.push((name.clone(), listed));
         self.fewest(terms())
@@ -103,6 +121,10 @@ impl Sieve {
 
 /// What a row without a column is listed under.
 const NULL: &[u8] = b"null";
+
+fn value<'r>(row: &'r [u8], name: &[u8]) -> &'r [u8] {
+    index::members(row).find(|(key, _)| *key == name).map_or(NULL, |(_, value)| value)
+}
 
 /// What is listed under each value of `term`.
 fn runs<'l>(listed: &'l Listed, term: &Term) -> Vec<&'l [(u32, u32)]> {
@@ -140,7 +162,7 @@ mod tests {
             let mut sieve = Sieve::default();
             for predicate in filters.iter().chain(&filters).map(|filter| compile(filter)) {
                 let (count, row) = (rows.len() as u32, |number: u32| rows[number as usize].as_bytes());
-                let Sifted { numbers, is_exact } = sieve.sift(&predicate, count, row);
+                let Sifted { numbers, is_exact } = sieve.sift(&predicate, None, count, row);
                 let matches = |number: &u32| predicate.matches(row(*number));
                 let found: Vec<u32> = numbers.iter().copied().filter(|number| is_exact || matches(number)).collect();
                 prop_assert_eq!(found, (0..count).filter(matches).collect::<Vec<_>>());
@@ -165,8 +187,27 @@ mod tests {
             (r#"{"id":[2,7],"side":1}"#, 7, 0),
             (r#"{"other":null,"id":9}"#, 9, 1),
         ] {
-            assert_eq!(sieve.sift(&compile(filter), 100, row), Sifted { numbers: [number].into(), is_exact: true });
+            assert_eq!(
+                sieve.sift(&compile(filter), None, 100, row),
+                Sifted { numbers: [number].into(), is_exact: true }
+            );
             assert_eq!(looks.take(), most_looks, "{filter}");
         }
+    }
+
+    #[test]
+    fn of_the_rows_that_match_the_last_of_each_key_is_left() {
+        let rows: Vec<_> =
+            (0..200).map(|id| format!("{{\"a\":{},\"b\":{},\"is\":{}}}", id % 2, id % 3, id < 100)).collect();
+        let mut sieve = Sieve::default();
+        let mut sift = |filter: &str, names: &[&str]| {
+            let by =
+                KeyColumns::new(&names.iter().map(ToString::to_string).collect::<Vec<_>>(), None).expect("columns");
+            sieve.sift(&compile(filter), Some(&by), 200, |number| rows[number as usize].as_bytes()).numbers.to_vec()
+        };
+        assert_eq!(sift("{}", &["a"]), [198, 199]);
+        assert_eq!(sift("{}", &["b"]), [197, 198, 199]);
+        assert_eq!(sift(r#"{"is":true}"#, &["a", "b"]), [94, 95, 96, 97, 98, 99]);
+        assert_eq!(sift("{}", &["absent"]), [199]);
     }
 }

@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use streamcast_shards::frame;
 use streamcast_shards::manner::give_way;
 
-use crate::schema::{KeyColumns, RowIndex, Schema};
+use crate::journal::reader::RowTest;
+use crate::schema::{KeyColumns, Predicate, RowIndex, Schema};
 use crate::wire::row::row_of_frame;
 
 /// Bytes of rows that may wait in one feed. With more different ones it sends before its time.
@@ -31,6 +32,23 @@ const PIECE_ROWS: usize = 64;
 pub(super) struct Conflation {
     pub(super) key: KeyColumns,
     pub(super) every: Duration,
+}
+
+/// The filter of a conflated replay.
+pub(super) struct Conflating(pub(super) Arc<Predicate>, pub(super) Arc<Conflation>);
+
+impl RowTest for Conflating {
+    fn passes(&self, row: &[u8]) -> bool {
+        self.0.matches(row)
+    }
+
+    fn predicate(&self) -> Option<&Predicate> {
+        Some(&self.0)
+    }
+
+    fn latest_by(&self) -> Option<&KeyColumns> {
+        Some(&self.1.key)
+    }
 }
 
 /// The latest row of each key among those that have come and not gone out.

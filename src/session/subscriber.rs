@@ -8,7 +8,7 @@ use streamcast_shards::deflate::deflate_page;
 use streamcast_shards::{Charge, Command, ConnId, Engine, Lagging, PAGE_BYTES};
 
 use super::app::{Session, SessionApp};
-use super::conflated::{Conflation, conflate_page};
+use super::conflated::{Conflating, Conflation, conflate_page};
 use super::greeting::Prepared;
 use super::hub::{Interest, Wanted};
 use super::remote::Remote;
@@ -132,7 +132,11 @@ impl Subscriber {
     }
 
     fn row_filter(&self) -> Option<RowFilter> {
-        Some(self.wanted.predicate.clone()?)
+        let predicate = self.wanted.predicate.clone()?;
+        Some(match self.wanted.conflation.clone() {
+            Some(conflation) => Arc::new(Conflating(predicate, conflation)),
+            None => predicate,
+        })
     }
 }
 

@@ -242,6 +242,22 @@ class LateReader(Late):
             self.assertEqual(found, [(offsets, None) for offsets in wanted])
             self.assertGreater((await broker.metrics())["streamcast_replay_shared_rows_total"], 50_000)
 
+    async def test_so_do_those_who_conflate(self):
+        async with Broker(stream("r", A, max_replay=None), args=TWO_CORES, reader_threads=1) as broker:
+            call = self.caller(broker)
+            # Every thousandth row is the only one of its key.
+            ids = [offset if offset % 1000 == 0 else offset % 7 for offset in range(1, 50_001)]
+            for at in range(0, len(ids), 5000):
+                self.assertEqual(call("POST", "/v1/streams/r/entries", entries=[{"id": id, "price": 1} for id in ids[at:at + 5000]]), 200)
+            with held(broker, "sc-reader-0"):
+                peers = [await Peer.open(broker.port, f"/r?offset={start}&conflate=id") for start in range(1, 51)]
+            for peer in peers:
+                await peer.first()
+            latest = set({id: offset for offset, id in enumerate(ids, 1)}.values())
+            for offsets, end in await asyncio.gather(*(drain(peer, 50_000) for peer in peers)):
+                self.assertEqual((offsets, latest - set(offsets), end), (sorted(set(offsets)), set(), None))
+            self.assertLess((await broker.metrics())["streamcast_replay_rows_total"], 25 * 50_000)
+
 
 class LateWriter(Late):
     async def test_a_frame_that_waits_behind_the_claim_of_a_successor_is_not_stored(self):
