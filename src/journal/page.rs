@@ -13,16 +13,16 @@ use crate::stream::replay::{self, LogFacts, Resolution, ResolveRequest};
 use crate::wire::row::RowFramer;
 
 /// Rows that one page looks at, at most, so that a filter that lets nothing through still takes turns.
-pub(super) const MAX_SCANNED_ROWS: u64 = 50_000;
+const MAX_SCANNED_ROWS: u64 = 50_000;
 
 /// Bytes of rows that one page looks at, at most.
-const MAX_SCANNED_BYTES: usize = 4 << 20;
+pub(super) const MAX_SCANNED_BYTES: usize = 4 << 20;
 
 /// Room for the frame that turns out to be one too many: without it every full page would be moved to one of twice the size.
 const SPARE_BYTES: usize = 4 << 10;
 
 /// Rows between two offers of the core to those that need it for rows on their way.
-pub(super) const PIECE_ROWS: u64 = 64;
+const PIECE_ROWS: u64 = 64;
 
 /// Why a request cannot be answered.
 #[derive(Debug, thiserror::Error)]

@@ -19,7 +19,7 @@ use streamcast_shards::frame;
 use streamcast_shards::manner::give_way;
 
 use super::holes;
-use super::page::{MAX_SCANNED_ROWS, PIECE_ROWS, PageError, Wanted};
+use super::page::{MAX_SCANNED_BYTES, PageError, Wanted};
 use super::reader::Page;
 use crate::schema::{Sieve, Sifted};
 use crate::telemetry::Telemetry;
@@ -39,6 +39,9 @@ const FILTERED_PAGE_BYTES: usize = 1 << 20;
 
 /// Fewer rows before a hole are not worth sharing among those: a read of one's own goes past it.
 const LEAST_FILTERED_ROWS: i64 = 256;
+
+/// Bytes of frames that are looked at between two offers of the core to those that need it for rows on their way.
+const PIECE_BYTES: usize = 4 << 10;
 
 /// The frames of all offsets of `[from, next)`.
 struct Kept {
@@ -62,12 +65,12 @@ impl Kept {
     }
 
     /// The row in a frame. Whoever looks at many gives way to others now and then.
-    fn row(&self, number: u32, looks: &Cell<u64>) -> &[u8] {
-        looks.update(|looks| looks + 1);
-        if looks.get().is_multiple_of(PIECE_ROWS) {
+    fn row(&self, number: u32, looked_bytes: &Cell<usize>) -> &[u8] {
+        let frame = self.frame(number);
+        if looked_bytes.replace(looked_bytes.get() + frame.len()) / PIECE_BYTES != looked_bytes.get() / PIECE_BYTES {
             give_way();
         }
-        row_of_frame(self.frame(number))
+        row_of_frame(frame)
     }
 
     /// The frames from offset `from` on, before `until`, up to `max_bytes` but one at least, and how many these are.
@@ -204,9 +207,9 @@ impl Recent {
             let all = Wanted { until: good_to, max_bytes: FILTERED_PAGE_BYTES, filter: None, ..*wanted };
             found = read(&all)?.and_then(|page| self.keep_for_filters(&all, page));
         }
-        let (mut frames, mut rows, mut next, looks) = (Vec::new(), 0, from, Cell::new(0));
+        let (mut frames, mut rows, mut next, looked_bytes) = (Vec::new(), 0, from, Cell::new(0));
         'pages: while let Some(kept) = found {
-            let (count, row) = ((kept.next - kept.from) as u32, |number| kept.row(number, &looks));
+            let (count, row) = ((kept.next - kept.from) as u32, |number| kept.row(number, &looked_bytes));
             // The row that takes the place of another has to be among those that are wanted.
             let latest_by = filter.latest_by().filter(|_| kept.next <= good_to);
             let Sifted { numbers, is_exact } =
@@ -226,9 +229,11 @@ impl Recent {
             }
             next = kept.next.min(good_to);
             // A long filter is work for every page, however few rows that has.
-            looks.update(|looks| looks + predicate.key().len() as u64 / 4);
+            looked_bytes.update(|bytes| bytes + 16 * predicate.key().len());
             give_way();
-            found = (next < good_to && looks.get() < MAX_SCANNED_ROWS).then(|| self.find(stream, next, true)).flatten();
+            found = (next < good_to && looked_bytes.get() < MAX_SCANNED_BYTES)
+                .then(|| self.find(stream, next, true))
+                .flatten();
         }
         if is_shared {
             self.telemetry.writer.replay_shared_rows_total.fetch_add(u64::from(rows), Relaxed);

@@ -6,7 +6,7 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-use super::index;
+use super::index::{self, RowIndex};
 use super::key_columns::KeyColumns;
 use super::predicate::{Predicate, Term};
 
@@ -57,9 +57,9 @@ impl Sieve {
         count: u32,
         row: impl Fn(u32) -> &'r [u8],
     ) -> Sifted {
-        let names = || latest_by.into_iter().flat_map(KeyColumns::names);
+        let names = latest_by.into_iter().flat_map(KeyColumns::names);
         // No canonical text has a line break.
-        let question = names().chain([predicate.key().as_bytes()]).collect::<Vec<_>>().join(&b'\n');
+        let question = names.chain([predicate.key().as_bytes()]).collect::<Vec<_>>().join(&b'\n');
         if let Some(numbers) = self.answers.get(&question) {
             return Sifted { numbers: Arc::clone(numbers), is_exact: true };
         }
@@ -68,9 +68,15 @@ impl Sieve {
         if self.answer_bytes + bytes(&numbers) > count as usize * ANSWER_BYTES {
             return Sifted { numbers: numbers.into(), is_exact: false };
         }
-        let mut seen = HashSet::new();
-        let mut is_latest =
-            |row| latest_by.is_none() || seen.insert(names().map(|name| value(row, name)).collect::<Vec<_>>());
+        let (mut seen, mut index) = (HashSet::new(), RowIndex::new());
+        let mut is_latest = |row| {
+            latest_by.is_none_or(|columns| {
+                let mut key = Vec::new();
+                index.scan(None, row);
+                columns.push(row, &index, &mut key);
+                seen.insert(key)
+            })
+        };
         numbers.reverse();
         numbers.retain(|number| {
             let row = row(*number);
