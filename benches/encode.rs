@@ -74,6 +74,10 @@ fn main() {
     measure("parse 100 with escapes, per row", 100, || {
         black_box(parse(&mut parser, Some(&schema), black_box(&escaped)));
     });
+    let spaced = batch(100).replace(',', ", ").replace(':', ": ");
+    measure("parse 100 with spaces, per row", 100, || {
+        black_box(parse(&mut parser, Some(&schema), black_box(&spaced)));
+    });
     let shuffled = batch(100).replace(",\"venue\":\"kraken\"", "").replace("{\"event", "{\"venue\":\"kraken\",\"event");
     measure("parse 100 in another order, per row", 100, || {
         black_box(parse(&mut parser, Some(&schema), black_box(&shuffled)));

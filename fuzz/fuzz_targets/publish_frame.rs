@@ -52,6 +52,8 @@ fuzz_target!(|data: &[u8]| {
     let typed = SCHEMAS.with(|schemas| {
         let schema = &schemas[usize::from(how >> 1) % schemas.len()];
         let typed = parse(Some(schema), numbering, payload);
+        // Behind a space nothing is copied.
+        assert_eq!(typed.as_ref().ok(), parse(Some(schema), numbering, &[b" ", payload].concat()).as_ref().ok());
         if let Ok(typed) = &typed {
             for row in typed.rows.iter() {
                 match parse(Some(schema), Numbering::Plain, row) {

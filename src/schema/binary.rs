@@ -42,6 +42,28 @@ impl Encoding {
         }
     }
 
+    /// How many bytes `text` stands for, if it is their canonical text.
+    #[must_use]
+    pub(super) fn canonical_bytes(self, text: &[u8]) -> Option<usize> {
+        match self {
+            Encoding::Base16 => {
+                let is_digit = |byte: u8| byte.is_ascii_digit() | matches!(byte, b'a'..=b'f');
+                (text.len().is_multiple_of(2) && are_all(text, is_digit)).then_some(text.len() / 2)
+            }
+            Encoding::Base64 => {
+                let (data, spare_bits) = match text {
+                    [data @ .., b'=', b'='] => (data, 0b1111),
+                    [data @ .., b'='] => (data, 0b11),
+                    data => (data, 0),
+                };
+                let ends_well = data.last().is_none_or(|last| SIX_BITS[usize::from(*last)] & spare_bits == 0);
+                let is_digit =
+                    |byte: u8| (byte | 0x20).is_ascii_lowercase() | matches!(byte, b'/'..=b'9') | (byte == b'+');
+                (text.len().is_multiple_of(4) && ends_well && are_all(data, is_digit)).then_some(data.len() * 3 / 4)
+            }
+        }
+    }
+
     /// Appends the one canonical text of `bytes`, without quotes.
     pub fn encode(self, bytes: &[u8], out: &mut Vec<u8>) {
         match self {
@@ -51,6 +73,11 @@ impl Encoding {
             Encoding::Base64 => encode_base64(bytes, out),
         }
     }
+}
+
+/// Without an early end the loop becomes vector instructions.
+fn are_all(text: &[u8], is: impl Fn(u8) -> bool) -> bool {
+    text.iter().fold(true, |all, byte| all & is(*byte))
 }
 
 /// Pairs of digits; space between bytes but not inside one.
@@ -165,6 +192,22 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(2000))]
+
+        #[test]
+        fn a_text_is_canonical_if_it_comes_back_unchanged(text in "[019af]{0,6}|[AQgwz9+/]{0,8}={0,3}", other in any::<(u8, prop::sample::Index)>()) {
+            let mut changed = text.clone().into_bytes();
+            if !changed.is_empty() {
+                *other.1.get_mut(&mut changed) = other.0;
+            }
+            for (encoding, text) in [Encoding::Base16, Encoding::Base64].into_iter().flat_map(|it| [(it, text.as_bytes()), (it, &changed)]) {
+                let mut bytes = Vec::new();
+                let same = str::from_utf8(text).ok().filter(|text| canonical(encoding, text).as_deref() == Some(text));
+                let expected = same.and_then(|text| encoding.decode(text, &mut bytes)).map(|()| bytes.len());
+                prop_assert_eq!(encoding.canonical_bytes(text), expected, "{:?} {:?}", encoding, text);
+            }
+        }
+
         #[test]
         fn encoding_and_decoding_are_inverse(bytes in proptest::collection::vec(any::<u8>(), 0..50)) {
             for encoding in [Encoding::Base16, Encoding::Base64] {

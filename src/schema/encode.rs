@@ -8,6 +8,7 @@ use std::collections::{HashMap, HashSet};
 use std::convert::Infallible;
 
 use self::Unfit::{Invalid, TooMuch};
+use super::binary::Encoding;
 use super::columns::{ColumnKind, Columns, Element, Schema};
 use super::json::{push_f64, push_i64, push_plain_string, push_string};
 use super::node::{Node, View, Wide};
@@ -150,14 +151,10 @@ impl Writer<'_> {
                 self.float(value.unsigned_abs() <= FLOAT32_INTEGERS, value as f64)?;
             }
             (ColumnKind::Binary { encoding, width_bytes }, View::String(text)) => {
-                let mut bytes = Vec::new();
-                encoding.decode(text, &mut bytes).ok_or(Invalid)?;
-                if width_bytes.is_some_and(|width| width as usize != bytes.len()) {
+                let bytes = self.binary(*encoding, text).ok_or(Invalid)?;
+                if width_bytes.is_some_and(|width| width as usize != bytes) {
                     return Err(Invalid);
                 }
-                self.out.push(b'"');
-                encoding.encode(&bytes, self.out);
-                self.out.push(b'"');
             }
             (ColumnKind::Struct(fields), View::Object(entries)) => {
                 self.columns::<N>(fields, entries, Level::Nested)?;
@@ -196,6 +193,20 @@ impl Writer<'_> {
             _ => return Err(Invalid),
         }
         Ok(())
+    }
+
+    /// Says how many bytes `text` stands for.
+    fn binary(&mut self, encoding: Encoding, text: &str) -> Option<usize> {
+        if let Some(bytes) = encoding.canonical_bytes(text.as_bytes()) {
+            push_plain_string(self.out, text);
+            return Some(bytes);
+        }
+        let mut bytes = Vec::new();
+        encoding.decode(text, &mut bytes)?;
+        self.out.push(b'"');
+        encoding.encode(&bytes, self.out);
+        self.out.push(b'"');
+        Some(bytes.len())
     }
 
     fn float(&mut self, fits: bool, value: f64) -> Result<(), Unfit> {

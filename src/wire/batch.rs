@@ -10,12 +10,25 @@ pub struct RowBatch {
 }
 
 impl RowBatch {
-    /// Appends a row in canonical form. The body stays below 4 GiB.
+    /// An empty one with room for what the rows of a frame of so many bytes usually take.
+    pub(super) fn for_frame(bytes: usize) -> Self {
+        Self { body: Vec::with_capacity(bytes + bytes / 8 + 32), ends: Vec::new() }
+    }
+
+    /// Ends the row that was appended to the body, which stays below 4 GiB.
     #[inline]
-    pub(super) fn push(&mut self, row: &[u8]) {
-        self.body.extend_from_slice(row);
+    pub(super) fn end_row(&mut self) {
         self.body.push(b'\n');
         self.ends.push(self.body.len() as u32);
+    }
+
+    /// Without much room to spare: rows that wait count by their length, and a frame may be mostly space.
+    pub(super) fn fitted(mut self) -> Self {
+        if self.body.capacity() > 4 * self.body.len() + 256 {
+            self.body.shrink_to_fit();
+            self.ends.shrink_to_fit();
+        }
+        self
     }
 
     /// Appends the rows of `other` after its first `skip`. The body stays below 4 GiB.

@@ -1,6 +1,6 @@
 //! Publish frames (wire.md sections 4.1 to 4.4, 5.2 and 13): from a message's bytes to canonical rows.
 //!
-//! A frame whose rows are canonical already is copied. Any other is read once into a tape in reused buffers by the fast
+//! A frame whose rows are canonical already, or nearly, is copied. Any other is read once into a tape in reused buffers by the fast
 //! parser. What that does not read - broken JSON, integers beyond 64 bits, deep nesting - is read again by the exact
 //! parser, whose word is final. Both feed the same encoder.
 
@@ -133,32 +133,29 @@ impl FrameParser {
     }
 }
 
-/// A frame of rows in canonical form, without a space between them. `None` says nothing about the frame.
+/// A frame of rows that are in canonical form, or nearly. `None` says nothing about the frame.
 fn verbatim(schema: &Schema, numbering: Numbering, payload: &[u8]) -> Option<PublishFrame> {
-    // With a line feed for each row the body is still addressed with 32 bits.
-    if payload.len() > u32::MAX as usize / 2 {
-        return None;
-    }
     let mut text = Verbatim::new(payload);
     let first_seq = match numbering {
         Numbering::Plain => None,
         Numbering::ExactlyOnce => {
             let seq = if text.skip(b'[') { text.number()? } else { return None };
-            Some(Seq::Small(if text.skip(b',') { seq } else { return None }))
+            Some(Seq::Small(if text.comma() { seq } else { return None }))
         }
     };
     let many = text.skip(b'[');
-    let first = text.row(schema)?;
-    let mut rows = RowBatch::default();
-    let estimate = payload.len() / (first.len() + 1) + 1;
-    rows.body.reserve(payload.len() + estimate);
-    rows.ends.reserve(estimate);
-    rows.push(first);
-    while many && text.skip(b',') {
-        rows.push(text.row(schema)?);
+    let mut rows = RowBatch::for_frame(payload.len());
+    // A line feed follows.
+    let most = body_limit(payload.len()) - 1;
+    text.row(schema, &mut rows.body, most)?;
+    rows.ends.reserve(payload.len() / rows.body.len() + 1);
+    rows.end_row();
+    while many && text.comma() {
+        text.row(schema, &mut rows.body, most)?;
+        rows.end_row();
     }
     let closed = (!many || text.skip(b']')) && (numbering == Numbering::Plain || text.skip(b']'));
-    (closed && text.is_at_end()).then_some(PublishFrame { first_seq, rows })
+    (closed && text.is_at_end()).then(|| PublishFrame { first_seq, rows: rows.fitted() })
 }
 
 fn exact(schema: Option<&Schema>, numbering: Numbering, payload: &[u8]) -> Result<PublishFrame, Refusal> {
@@ -238,12 +235,10 @@ fn frame<'a, N: Node<'a>>(
         (Numbering::ExactlyOnce, _) => return Err(NUMBERED_SHAPE),
     };
     let wrong = || if numbering == Numbering::Plain { ROW_SHAPE } else { NUMBERED_SHAPE };
-    let mut encoder = Rows { batch: RowBatch::default(), schema, plain, limit_bytes: body_limit(payload_bytes) };
+    let mut encoder =
+        Rows { batch: RowBatch::for_frame(payload_bytes), schema, plain, limit_bytes: body_limit(payload_bytes) };
     match rows.view() {
-        View::Object(entries) => {
-            encoder.batch.body.reserve(payload_bytes + payload_bytes / 4 + 32);
-            encoder.push(rows, entries)?;
-        }
+        View::Object(entries) => encoder.push(rows, entries)?,
         View::Array(items) => {
             // The whole frame's shape comes before the first row's validity.
             let mut count = 0;
@@ -256,7 +251,6 @@ fn frame<'a, N: Node<'a>>(
             if count == 0 {
                 return Err(wrong());
             }
-            encoder.batch.body.reserve(payload_bytes + payload_bytes / 8 + 32);
             encoder.batch.ends.reserve(count);
             for item in items {
                 if let View::Object(entries) = item.view() {
@@ -266,12 +260,7 @@ fn frame<'a, N: Node<'a>>(
         }
         _ => return Err(wrong()),
     }
-    // Rows that wait count by their length, and a frame may be mostly space.
-    let body = &mut encoder.batch.body;
-    if body.capacity() > 4 * body.len() + 256 {
-        body.shrink_to_fit();
-    }
-    Ok(PublishFrame { first_seq, rows: encoder.batch })
+    Ok(PublishFrame { first_seq, rows: encoder.batch.fitted() })
 }
 
 /// The number of an exactly-once frame: an integer from 1 on.
@@ -304,11 +293,10 @@ impl Rows<'_> {
             }
             None => push_any(body, row, self.plain),
         }
-        body.push(b'\n');
-        if body.len() > self.limit_bytes {
+        if body.len() >= self.limit_bytes {
             return Err(Failure::TooMuch);
         }
-        self.batch.ends.push(body.len() as u32);
+        self.batch.end_row();
         Ok(())
     }
 }

@@ -7,7 +7,6 @@ mod typed;
 mod value;
 
 pub use parse::{JsonError, MAX_DEPTH, MAX_INTEGER_DIGITS, parse, parse_unique};
-pub(super) use text::is_canonical_f64;
 pub use text::{push_f64, push_i64, push_plain_string, push_string};
 pub use typed::{RESERVED_KEY, deserialize};
 pub use value::{Json, Members};

@@ -31,13 +31,6 @@ pub fn push_f64(out: &mut Vec<u8>, value: f64) {
     }
 }
 
-/// Whether `text` is what [`push_f64`] writes for the double that it reads as. Doubles with a positive exponent are left out.
-pub(in crate::schema) fn is_canonical_f64(text: &[u8]) -> bool {
-    let value = std::str::from_utf8(text).ok().and_then(|text| text.parse::<f64>().ok());
-    value
-        .is_some_and(|value| value.abs() < EXPONENT_FROM && zmij::Buffer::new().format_finite(value).as_bytes() == text)
-}
-
 /// Appends a string with its quotes, escaping where JSON demands it.
 #[inline]
 pub fn push_string(out: &mut Vec<u8>, text: &str) {
@@ -71,15 +64,19 @@ fn needs_escape(chunk: &[u8]) -> bool {
     }
 }
 
-#[cold]
+#[inline]
+fn first_special(bytes: &[u8]) -> Option<usize> {
+    let plain = bytes.as_chunks::<LANES>().0.iter().take_while(|chunk| !needs_escape(*chunk)).count() * LANES;
+    bytes[plain..].iter().position(|byte| is_special(*byte)).map(|found| plain + found)
+}
+
+#[inline(never)]
 fn push_escaped(out: &mut Vec<u8>, bytes: &[u8]) {
     out.reserve(bytes.len() + 8);
     out.push(b'"');
     let mut start = 0;
-    for (index, &byte) in bytes.iter().enumerate() {
-        if !is_special(byte) {
-            continue;
-        }
+    while let Some(index) = first_special(&bytes[start..]).map(|found| start + found) {
+        let byte = bytes[index];
         out.extend_from_slice(&bytes[start..index]);
         start = index + 1;
         match byte {

@@ -107,7 +107,7 @@ proptest! {
     fn rows_with_a_schema_match_as_defined(
         filter in filter(),
         (schema, row) in generate::schema().prop_flat_map(|schema| {
-            let row = generate::row_for(&schema);
+            let row = generate::row_for(&schema, true);
             (Just(schema), row)
         })
     ) {

@@ -159,10 +159,10 @@ pub fn row() -> impl Strategy<Value = String> {
     object(value())
 }
 
-/// A row that mostly fits a schema.
-pub fn row_for(schema: &Schema) -> BoxedStrategy<String> {
+/// A row that mostly fits a schema, with its members in declared order or in any.
+pub fn row_for(schema: &Schema, shuffled: bool) -> BoxedStrategy<String> {
     use crate::schema::{Column, ColumnKind};
-    fn fitting(kind: &ColumnKind, nullable: bool) -> BoxedStrategy<String> {
+    fn fitting(kind: &ColumnKind, nullable: bool, shuffled: bool) -> BoxedStrategy<String> {
         let usual = match kind {
             ColumnKind::Bool => prop_oneof![Just("true"), Just("false"), Just("1")].prop_map(str::to_owned).boxed(),
             ColumnKind::Int32 => any::<i32>().prop_map(|value| value.to_string()).boxed(),
@@ -171,33 +171,33 @@ pub fn row_for(schema: &Schema) -> BoxedStrategy<String> {
             ColumnKind::Float64 => (-1e300..1e300).prop_map(|value| format!("{value:?}")).boxed(),
             ColumnKind::String => string().boxed(),
             ColumnKind::Binary { .. } => Just("\"AQI=\"".to_owned()).boxed(),
-            ColumnKind::Struct(fields) => members(fields.as_slice()),
-            ColumnKind::Map(values) => object(fitting(&values.kind, values.nullable)).boxed(),
-            ColumnKind::List(items) => proptest::collection::vec(fitting(&items.kind, items.nullable), 0..3)
+            ColumnKind::Struct(fields) => members(fields.as_slice(), shuffled),
+            ColumnKind::Map(values) => object(fitting(&values.kind, values.nullable, shuffled)).boxed(),
+            ColumnKind::List(items) => proptest::collection::vec(fitting(&items.kind, items.nullable, shuffled), 0..3)
                 .prop_map(|items| format!("[{}]", items.join(",")))
                 .boxed(),
         };
         let null = if nullable { 2 } else { 0 };
         prop_oneof![12 => usual, null => Just("null".to_owned()), 1 => scalar()].boxed()
     }
-    fn members(columns: &[Column]) -> BoxedStrategy<String> {
+    fn members(columns: &[Column], shuffled: bool) -> BoxedStrategy<String> {
         columns
             .iter()
             .map(|column| {
                 let name = Json::String(column.name.clone()).to_text();
                 let omitted = u32::from(column.nullable);
                 prop_oneof![
-                    9 => fitting(&column.kind, column.nullable).prop_map(move |value| Some(format!("{name}:{value}"))),
+                    9 => fitting(&column.kind, column.nullable, shuffled).prop_map(move |value| Some(format!("{name}:{value}"))),
                     omitted => Just(None),
                 ]
             })
             .collect::<Vec<_>>()
-            .prop_flat_map(|members| {
+            .prop_flat_map(move |members| {
                 let present: Vec<String> = members.into_iter().flatten().collect();
-                Just(present).prop_shuffle()
+                if shuffled { Just(present).prop_shuffle().boxed() } else { Just(present).boxed() }
             })
             .prop_map(|members| format!("{{{}}}", members.join(",")))
             .boxed()
     }
-    members(schema.columns())
+    members(schema.columns(), shuffled)
 }

@@ -5,7 +5,7 @@ use proptest::strategy::ValueTree;
 
 use super::generate;
 use crate::schema::json::{self, Json};
-use crate::schema::{ColumnKind, Columns, Encoding, Schema, explain, push_any, push_row};
+use crate::schema::{ColumnKind, Columns, Encoding, Schema, Verbatim, explain, push_any, push_row};
 
 /// The stored text of a valid row, built value by value.
 fn slow_text(columns: &Columns, row: &[(String, Json)]) -> String {
@@ -81,14 +81,41 @@ fn check(schema: &Schema, text: &str) -> Result<bool, TestCaseError> {
     Ok(encoded.is_ok())
 }
 
+/// The text of a row if it is copied; that is the encoder's then.
+fn copied(schema: &Schema, text: &[u8]) -> Option<String> {
+    let (mut reader, mut out) = (Verbatim::new(text), Vec::new());
+    reader.row(schema, &mut out, usize::MAX).filter(|()| reader.is_at_end())?;
+    let shown = String::from_utf8_lossy(text);
+    let Ok(Json::Object(row)) = json::parse(text) else { panic!("{shown} is no row") };
+    assert_eq!(explain(schema, &[row.as_slice()]), None, "{shown}");
+    let out = String::from_utf8(out).unwrap();
+    assert_eq!(out, slow_text(&schema.columns, &row), "{shown}");
+    Some(out)
+}
+
+fn with_row(shuffled: bool) -> impl Strategy<Value = (Schema, String)> {
+    generate::schema().prop_flat_map(move |schema| (Just(schema.clone()), generate::row_for(&schema, shuffled)))
+}
+
 proptest! {
     #[test]
-    fn the_encoder_keeps_the_rules_on_fitting_rows(
-        (schema, row) in generate::schema().prop_flat_map(|schema| {
-            let row = generate::row_for(&schema);
-            (Just(schema), row)
-        })
+    fn a_row_that_is_copied_keeps_the_rules(
+        (schema, row) in with_row(false),
+        bytes in prop::collection::vec((any::<prop::sample::Index>(), prop::sample::select(&b"{}[],: \"\\.e-01n\xc3"[..])), 20),
     ) {
+        for row in [row.replace(',', ", ").replace(':', ": "), row] {
+            copied(&schema, row.as_bytes());
+            for (place, byte) in &bytes {
+                let (before, rest) = row.as_bytes().split_at(place.index(row.len()));
+                for parts in [[before, &[*byte], rest], [before, &[*byte], &rest[1..]], [before, &[], &rest[1..]]] {
+                    copied(&schema, &parts.concat());
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn the_encoder_keeps_the_rules_on_fitting_rows((schema, row) in with_row(true)) {
         check(&schema, &row)?;
     }
 
@@ -111,10 +138,7 @@ proptest! {
 #[test]
 fn the_generator_makes_rows_of_both_kinds() {
     let mut runner = proptest::test_runner::TestRunner::deterministic();
-    let strategy = generate::schema().prop_flat_map(|schema| {
-        let row = generate::row_for(&schema);
-        (Just(schema), row)
-    });
+    let strategy = with_row(true);
     let accepted = (0..200)
         .filter(|_| {
             let (schema, row) = strategy.new_tree(&mut runner).unwrap().current();
@@ -122,6 +146,9 @@ fn the_generator_makes_rows_of_both_kinds() {
         })
         .count();
     assert!((40..180).contains(&accepted), "{accepted} of 200 rows fit");
+    let in_order = (0..200).map(|_| with_row(false).new_tree(&mut runner).unwrap().current());
+    let copied = in_order.filter_map(|(schema, row)| copied(&schema, row.as_bytes())).count();
+    assert!((20..180).contains(&copied), "{copied} of 200 rows are copied");
 }
 
 fn schema(columns: &str) -> Schema {

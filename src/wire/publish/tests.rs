@@ -262,12 +262,14 @@ fn nearly_canonical() -> impl Strategy<Value = String> {
 fn canonical_rows_are_copied_and_others_are_not() {
     let schema = Schema::compile_text(FLAT, true).unwrap();
     let row = |x: &str, s: &str| format!(r#"{{"n":-12,"i":0,"x":{x},"s":{s},"a column of a long name":true}}"#);
+    // Unchanged, that is.
     let is_copied = |row: &str| {
         let rows = verbatim(&schema, Numbering::Plain, format!("[{row},{row}]").as_bytes()).map(|frame| frame.rows);
         let numbered = verbatim(&schema, Numbering::ExactlyOnce, format!("[5,{row}]").as_bytes());
         let single = verbatim(&schema, Numbering::Plain, row.as_bytes());
         assert_eq!(rows.is_some(), single.is_some() && numbered.is_some_and(|it| it.first_seq == Some(Seq::Small(5))));
-        rows.inspect(|rows| assert!(rows.iter().eq([row.as_bytes(); 2]))).is_some()
+        let _ = outcome(Some(&schema), Numbering::Plain, row);
+        rows.is_some_and(|rows| rows.iter().eq([row.as_bytes(); 2]))
     };
     for x in [
         "0.0",
@@ -307,7 +309,8 @@ fn canonical_rows_are_copied_and_others_are_not() {
     for s in ["\"\"", "null", "\"seven!!\"", "\"eight!!!\"", "\"nine!!!!!\"", "\"caf\u{e9} \u{1f600} and so on\""] {
         assert!(is_copied(&row("1.5", s)), "{s}");
     }
-    for s in ["\"\\u0061\"", "\"a long text with \\\" in it\"", "\"\t\"", "\"a long text\u{1}\"", "7", "nul"] {
+    assert!(is_copied(&row("1.5", r#""a long text with \" and \\\b\t\n\f\r in it\\""#)));
+    for s in ["\"\\u0061\"", "\"\\/\"", "\"\\\"", "\"\t\"", "\"a long text\u{1}\"", "7", "nul"] {
         assert!(!is_copied(&row("1.5", s)), "{s}");
     }
     assert!(is_copied(&row("1.5", "null").replace("true", "false")));
@@ -315,6 +318,47 @@ fn canonical_rows_are_copied_and_others_are_not() {
     assert!(verbatim(&schema, Numbering::Plain, b"[]").is_none());
     let not_utf8 = row("1.5", "\"\u{e9}\"").into_bytes().into_iter().filter(|byte| *byte != 0xa9).collect::<Vec<_>>();
     assert!(verbatim(&schema, Numbering::Plain, &not_utf8).is_none());
+}
+
+#[test]
+fn what_common_libraries_write_needs_no_parser() {
+    let schema = r#"{"properties":{"a":{"type":["integer","null"]},"f":{"type":["number","null"],"format":"float"},
+        "h":{"type":["string","null"],"contentEncoding":"base16"},"l":{"type":["array","null"],"items":{"type":"object",
+        "properties":{"x":{"type":"number"},"i":{"type":["integer","null"],"format":"int32"}},"required":["x"]}}}}"#;
+    let schema = Schema::compile_text(schema, true).unwrap();
+    for (frame, expected) in [
+        ("{\"a\":1767225600000000000}\n", r#"{"a":1767225600000000000,"f":null,"h":null,"l":null}"#),
+        (r#"{"f": 0.1, "h": "00ff"}"#, r#"{"a":null,"f":0.10000000149011612,"h":"00ff","l":null}"#),
+        (
+            r#"[{"l": [{"x": 5}, {"x": 1e-07, "i": 1767225600}]}]"#,
+            r#"{"a":null,"f":null,"h":null,"l":[{"x":5.0,"i":null},{"x":1e-7,"i":1767225600}]}"#,
+        ),
+    ] {
+        let copied = verbatim(&schema, Numbering::Plain, frame.as_bytes()).expect(frame);
+        assert_eq!(String::from_utf8_lossy(copied.rows.row(0)), expected);
+        assert_eq!(Ok(copied), exact(Some(&schema), Numbering::Plain, frame.as_bytes()));
+    }
+    for frame in [
+        r#","f":1.0}"#,
+        r#"{,"f":1.0}"#,
+        r#"{"a":1{"f":1.0}"#,
+        r#"{"a":1,}"#,
+        r#"{"f":1.0,"a":1}"#,
+        r#"{"a":1,"a":2}"#,
+        r#"{"a":9223372036854775808}"#,
+        r#"{"f":16777217}"#,
+        r#"{"f":-0}"#,
+        r#"{"f":0.0000000000000000000000000000001e31}"#,
+        r#"{"l":[{"x":1e1},{"x":1e1},{"x":1e1},{"x":1e1}]}"#,
+        r#"{"f":3.4028236e38}"#,
+        r#"{"h":"0F"}"#,
+        r#"{"l":[{"i":1}]}"#,
+        r#"{"l":[{"x":1,"i":2147483648}]}"#,
+        r#"{"l":[{"x":1},]}"#,
+        "{\"a\":1}\u{c}",
+    ] {
+        assert_eq!(verbatim(&schema, Numbering::Plain, frame.as_bytes()), None, "{frame}");
+    }
 }
 
 proptest! {

@@ -136,7 +136,7 @@ proptest! {
     #[test]
     fn any_rows_come_back(
         (schema, rows) in generate::schema().prop_flat_map(|schema| {
-            let rows = proptest::collection::vec(generate::row_for(&schema), 1..20);
+            let rows = proptest::collection::vec(generate::row_for(&schema, true), 1..20);
             (Just(schema), rows)
         }),
         sorted in any::<bool>(),
