@@ -222,7 +222,7 @@ impl Service {
         filter: RowFilter,
         offsets: &mut Vec<i64>,
     ) -> Result<(), ApiError> {
-        let wanted = Wanted { after: None, limit: MAX_PAGE_ROWS, filter: Some(filter) };
+        let wanted = Wanted { after: None, limit: MAX_PAGE_ROWS, filter: Some(filter), is_following: false };
         let mut follower = Follower::to_head(Arc::clone(self), Arc::clone(stream), wanted).await?;
         while let Some(found) = follower.next(Instant::now()).await? {
             for frames in &found.frames {

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use super::answers::Watch;
 use super::error::ApiError;
-use super::read::Wanted;
+use super::read::{NEAR_ITEMS, Wanted};
 use super::service::{Service, Stream};
-use super::shared::Shared;
+use super::shared::{MAX_READ_BYTES, Shared};
 
 /// Bytes of frames that are read at once.
 const PIECE_BYTES: usize = 512 << 10;
@@ -45,7 +45,7 @@ impl Follower {
     /// # Errors
     /// As [`Service::read_until`], and 429 when too many follow already.
     pub async fn for_ever(service: Arc<Service>, stream: Arc<Stream>, wanted: Wanted) -> Result<Self, ApiError> {
-        let watch = Some(service.watch(&stream)?);
+        let (watch, wanted) = (Some(service.watch(&stream)?), Wanted { is_following: true, ..wanted });
         let mut follower = Self { service, stream, wanted, first: None, until: None, watch, lacks_room: false };
         follower.first = Some(follower.read().await?);
         Ok(follower)
@@ -89,7 +89,8 @@ impl Follower {
                     self.read().await
                 }
                 Some(watch) => {
-                    let next = self.service.read_next(&self.stream, &self.wanted, watch, PIECE_BYTES, deadline).await;
+                    let (wanted, max_bytes) = self.piece();
+                    let next = self.service.read_next(&self.stream, &wanted, watch, max_bytes, deadline).await;
                     next.inspect(|next| self.wanted.after = next.next)
                 }
             };
@@ -107,9 +108,24 @@ impl Follower {
         }
     }
 
+    /// The next piece of a read without end, and its most bytes. Far from the head, pieces end at round offsets, where readers meet
+    /// unless holes carry them past, and are small enough to be remembered.
+    fn piece(&self) -> (Wanted, usize) {
+        let wanted = self.wanted.clone();
+        match wanted.behind(self.stream.end()).filter(|(_, items)| *items > NEAR_ITEMS) {
+            Some((after, _)) => {
+                (Wanted { limit: (NEAR_ITEMS - after % NEAR_ITEMS) as usize, ..wanted }, MAX_READ_BYTES)
+            }
+            None => (wanted, PIECE_BYTES),
+        }
+    }
+
     async fn read(&mut self) -> Result<Arc<Shared>, ApiError> {
         let found = match self.until {
-            None => self.service.read_shared(&self.stream, &self.wanted, PIECE_BYTES, None).await?,
+            None => {
+                let (wanted, max_bytes) = self.piece();
+                self.service.read_shared(&self.stream, &wanted, max_bytes, None).await?
+            }
             until => Shared::new(self.service.read_until(&self.stream, &self.wanted, until, PIECE_BYTES).await?),
         };
         self.wanted.after = found.next;

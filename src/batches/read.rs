@@ -23,11 +23,11 @@ const PIECE_BYTES: usize = 256 << 10;
 
 /// What an answer has more than the frames of its rows, in bytes: for each row its id and cursor with the names of all
 /// members, and once its own cursor and the head.
-const ROW_MORE_BYTES: usize = 96;
+pub(super) const ROW_MORE_BYTES: usize = 96;
 const PAGE_MORE_BYTES: usize = 128;
 
-/// Items between a reader and the head up to which it is one of those that follow.
-const NEAR_ITEMS: i64 = 1_000;
+/// Items between a reader and the head up to which it is served in rounds with the others there.
+pub(super) const NEAR_ITEMS: i64 = 1_000;
 
 /// Where a read starts and which rows it gives.
 #[derive(Clone)]
@@ -38,13 +38,37 @@ pub struct Wanted {
     pub limit: usize,
     /// Which rows; all if absent.
     pub filter: Option<RowFilter>,
+    /// Whether the reader would wait for rows: such ones come back in crowds.
+    pub is_following: bool,
 }
 
 impl Wanted {
-    /// The boundary to start at, if this is all that comes to a stream that ends at `until`, and most of it was read.
-    fn follows(&self, until: i64) -> Option<i64> {
-        let after = self.after.filter(|_| self.filter.is_none())?;
-        (0..=NEAR_ITEMS).contains(&until.saturating_sub(after)).then_some(after)
+    /// The boundary to start at and the items from there to `until`, if all of them are wanted.
+    pub(super) fn behind(&self, until: i64) -> Option<(i64, i64)> {
+        let after = self.after.filter(|after| self.filter.is_none() && *after <= until)?;
+        Some((after, until - after))
+    }
+
+    /// What others have to ask to get the same answer from a stream that ends at `until`.
+    fn question(&self, stream: &Stream, until: i64, max_bytes: usize, turn: Option<Instant>) -> Option<Question> {
+        let (after, items) = self.behind(until)?;
+        let as_of = if items <= NEAR_ITEMS {
+            turn.map_or(AsOf::End(until), |turn| AsOf::Turn(turn, stream.left_out()))
+        } else if !self.is_following {
+            return None;
+        } else if items > self.limit as i64 {
+            AsOf::Past(stream.left_out())
+        } else {
+            AsOf::End(until)
+        };
+        Some(Question {
+            stream: stream.journal_id,
+            floor: stream.served.floor,
+            after,
+            as_of,
+            limit: self.limit,
+            max_bytes,
+        })
     }
 }
 
@@ -125,8 +149,9 @@ impl Service {
         self.rows(stream, wanted, (start, until), max_bytes).await
     }
 
-    /// As [`Service::read_until`], up to so many bytes, together with everybody who reads just this near the head. Who was
-    /// [gathered](Service::gather) for the moment `turn` gets what the first of that turn has read.
+    /// As [`Service::read_until`], up to so many bytes, together with everybody who reads just this near the head, or on
+    /// the way there. Who was [gathered](Service::gather) for the moment `turn` gets what the first of that turn has read.
+    /// The head of an answer that ends before it may be an earlier one.
     ///
     /// # Errors
     /// As [`Service::read_until`].
@@ -138,16 +163,17 @@ impl Service {
         turn: Option<Instant>,
     ) -> Result<Arc<Shared>, ApiError> {
         let until = stream.end();
-        let Some(after) = wanted.follows(until) else {
-            return Ok(Shared::new(self.read_until(stream, wanted, Some(until), max_bytes).await?));
-        };
-        let as_of = turn.map_or(AsOf::End(until), |turn| AsOf::Turn(turn, stream.left_out()));
-        let question = Question { stream: stream.journal_id, after, as_of, limit: wanted.limit, max_bytes };
-        let reading = self.reads.of(question, Instant::now());
         let read = || async { self.read_until(stream, wanted, Some(until), max_bytes).await.map(Shared::new) };
-        let shared = Arc::clone(reading.get_or_try_init(read).await?);
-        self.reads.let_go(question, &shared);
-        if let Some(turn) = turn {
+        let Some(question) = wanted.question(stream, until, max_bytes, turn) else { return read().await };
+        let reading = self.reads.of(question, Instant::now());
+        let shared = reading.get_or_init(read).await;
+        self.reads.let_go(question, shared);
+        let shared = shared.clone()?;
+        if matches!(question.as_of, AsOf::Past(_)) && shared.next == shared.head && shared.head < Some(until) {
+            // Holes have let it come to the end of its time, which is not the end any more.
+            return read().await;
+        }
+        if let AsOf::Turn(turn, _) = question.as_of {
             self.pace.served(turn, Instant::now());
         }
         Ok(shared)
@@ -157,7 +183,7 @@ impl Service {
     /// Returns for which moment all of them have waited.
     pub(super) async fn gather(&self, stream: &Stream, wanted: &Wanted, deadline: Instant) -> Option<Instant> {
         let (end, now) = (stream.end(), Instant::now());
-        wanted.follows(end)?;
+        wanted.behind(end).filter(|(_, items)| *items <= NEAR_ITEMS)?;
         if !stream.pulse.is_quick(end, now, self.pace.tick()) {
             return None;
         }
@@ -208,6 +234,8 @@ impl Service {
         max_bytes: usize,
     ) -> Result<Found, ApiError> {
         let began = Instant::now();
+        // They have room.
+        self.reads.expire(began);
         let mut found = Found { next: Some(start), head: Some(until), ..Found::default() };
         let mut next = start;
         let mut bytes = PAGE_MORE_BYTES;

@@ -120,9 +120,9 @@ pub fn entry(out: &mut Vec<u8>, tokens: &Tokens, offset: i64, ts_us: i64, row: &
     out.push(b'}');
 }
 
-/// A page of a read: its rows, the cursor after them, and the head. A cursor is null at the origin of an empty stream.
+/// A page of a read up to [its end](page_end): its rows and the cursor after them. A cursor is null at the origin of an empty stream.
 #[must_use]
-pub fn page(tokens: &Tokens, frames: &[Vec<u8>], cursor: Option<i64>, head: Option<i64>) -> Vec<u8> {
+pub fn page(tokens: &Tokens, frames: &[Vec<u8>], cursor: Option<i64>) -> Vec<u8> {
     let bytes: usize = frames.iter().map(Vec::len).sum();
     let mut out = Vec::with_capacity(bytes * 2 + 256);
     push(&mut out, r#"{"entries":["#);
@@ -138,6 +138,13 @@ pub fn page(tokens: &Tokens, frames: &[Vec<u8>], cursor: Option<i64>, head: Opti
     }
     push(&mut out, r#"],"cursor":"#);
     cursor_or_null(&mut out, tokens, cursor);
+    out
+}
+
+/// What a page ends with: the head.
+#[must_use]
+pub fn page_end(tokens: &Tokens, head: Option<i64>) -> Vec<u8> {
+    let mut out = Vec::with_capacity(40);
     push(&mut out, r#","head":"#);
     cursor_or_null(&mut out, tokens, head);
     out.push(b'}');
@@ -240,7 +247,7 @@ mod tests {
         });
         let expected: Vec<_> = texts.into_iter().zip(5..).map(|(text, offset)| (offset, 77, text)).collect();
         assert_eq!(seen, expected);
-        let text = page(&tokens(), &[frames], Some(10), None);
+        let text = [page(&tokens(), &[frames], Some(10)), page_end(&tokens(), None)].concat();
         let page: serde_json::Value = serde_json::from_slice(&text).expect("json");
         assert_eq!(page["entries"].as_array().map(Vec::len), Some(5));
         assert_eq!((&page["entries"][1]["offset"], &page["entries"][4]["cursor"]), (&6.into(), &page["cursor"]));

@@ -1,6 +1,7 @@
 //! Reads that many make at once. Who waits at the head of a stream wakes with all the others and wants the same rows: one
 //! of them reads, one writes the text of the answer, and all give it away. Where rows come all the time they wake
-//! together a few times a second, and not once for every commit.
+//! together a few times a second, and not once for every commit. Those who come back after a network was away share their reads
+//! too: each by itself, they would be slower than the stream that they kept up with together.
 
 use std::collections::VecDeque;
 use std::ops::Deref;
@@ -10,7 +11,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use tokio::sync::OnceCell;
 
-use super::read::Found;
+use super::error::ApiError;
+use super::read::{Found, ROW_MORE_BYTES};
 
 /// How often readers of a stream with many commits a second wake, at most and at least.
 const TICK: Duration = Duration::from_millis(20);
@@ -29,8 +31,8 @@ const MAX_READS: usize = 16;
 const KEPT: Duration = Duration::from_millis(100);
 const ROUND_KEPT: Duration = Duration::from_millis(500);
 
-/// Bytes of frames above which a read is not remembered.
-const MAX_READ_BYTES: usize = 256 << 10;
+/// Bytes of an answer above which a read is not remembered.
+pub(super) const MAX_READ_BYTES: usize = 384 << 10;
 
 /// What was read, for everybody who wanted just this.
 #[derive(Debug, Default)]
@@ -50,7 +52,7 @@ impl Shared {
         self.events.get_or_init(|| write(&self.found).into()).clone()
     }
 
-    /// The rows as a page, written by `write` the first time.
+    /// The rows as a page without its head, written by `write` the first time.
     pub fn page(&self, write: impl FnOnce(&Found) -> Vec<u8>) -> Bytes {
         self.page.get_or_init(|| write(&self.found).into()).clone()
     }
@@ -79,12 +81,17 @@ pub(super) enum AsOf {
     /// Whoever has waited for this moment gets what the first of them found, unless entries were erased since: the
     /// number counts the offsets without one.
     Turn(Instant, i64),
+    /// An answer that ends before the stream does stays the same until entries are erased, counted in the same way. Retention
+    /// may take its rows while it is remembered.
+    Past(i64),
 }
 
 /// A read without a filter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Question {
     pub stream: u32,
+    /// Where its reads begin, which a migration moves.
+    pub floor: Option<i64>,
     pub after: i64,
     pub as_of: AsOf,
     pub limit: usize,
@@ -96,13 +103,16 @@ impl Question {
     fn kept(&self) -> Duration {
         match self.as_of {
             AsOf::End(_) => KEPT,
-            AsOf::Turn(..) => ROUND_KEPT,
+            AsOf::Turn(..) | AsOf::Past(_) => ROUND_KEPT,
         }
     }
 }
 
+/// What came of a read. Those who have waited for one that failed do not make it again, one after another.
+pub(super) type Outcome = Result<Arc<Shared>, ApiError>;
+
 /// A read that somebody makes or has made.
-pub(super) type Reading = Arc<OnceCell<Arc<Shared>>>;
+pub(super) type Reading = Arc<OnceCell<Outcome>>;
 
 /// The latest reads.
 #[derive(Debug, Default)]
@@ -111,24 +121,31 @@ pub(super) struct Reads(Mutex<VecDeque<(Question, Instant, Reading)>>);
 impl Reads {
     /// The read that answers a question: the first who asks makes it.
     pub fn of(&self, question: Question, now: Instant) -> Reading {
-        let mut reads = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        reads.retain(|(asked, since, _)| now.saturating_duration_since(*since) <= asked.kept());
-        while reads.len() >= MAX_READS {
+        self.expire(now);
+        let mut reads = self.reads();
+        // The one that was asked for last is forgotten last.
+        let known = reads.iter().rposition(|(asked, ..)| *asked == question).and_then(|at| reads.remove(at));
+        let read = known.unwrap_or_else(|| (question, now, Reading::default()));
+        if reads.len() == MAX_READS {
             reads.pop_front();
         }
-        if let Some((.., reading)) = reads.iter().rev().find(|(asked, ..)| *asked == question) {
-            return Arc::clone(reading);
-        }
-        let reading = Reading::default();
-        reads.push_back((question, now, Arc::clone(&reading)));
-        reading
+        Arc::clone(&reads.push_back_mut(read).2)
     }
 
-    /// Forgets a read whose answer is too large to be kept.
-    pub fn let_go(&self, question: Question, shared: &Shared) {
-        if shared.bytes() > MAX_READ_BYTES {
-            self.0.lock().unwrap_or_else(PoisonError::into_inner).retain(|(asked, ..)| *asked != question);
+    /// Forgets the reads that are too old.
+    pub fn expire(&self, now: Instant) {
+        self.reads().retain(|(asked, since, _)| now.saturating_duration_since(*since) <= asked.kept());
+    }
+
+    /// Forgets a read that has failed, or whose answer is too large to be kept.
+    pub fn let_go(&self, question: Question, outcome: &Outcome) {
+        if !outcome.as_ref().is_ok_and(|shared| shared.bytes() + shared.rows * ROW_MORE_BYTES <= MAX_READ_BYTES) {
+            self.reads().retain(|(asked, ..)| *asked != question);
         }
+    }
+
+    fn reads(&self) -> MutexGuard<'_, VecDeque<(Question, Instant, Reading)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -219,7 +236,7 @@ mod tests {
     use super::*;
 
     fn question(until: i64) -> Question {
-        Question { stream: 1, after: 3, as_of: AsOf::End(until), limit: 10, max_bytes: 1000 }
+        Question { stream: 1, floor: None, after: 3, as_of: AsOf::End(until), limit: 10, max_bytes: 1000 }
     }
 
     #[tokio::test]
@@ -230,26 +247,31 @@ mod tests {
             let reading = reads.of(question(5), now);
             let shared = reading.get_or_init(|| async {
                 made += 1;
-                Shared::new(Found { frames: vec![vec![7; 100]], ..Found::default() })
+                Ok(Shared::new(Found { frames: vec![vec![7; 100]], ..Found::default() }))
             });
-            assert_eq!(shared.await.events(|found| found.frames[0].clone()), vec![7; 100]);
+            assert_eq!(shared.await.as_ref().expect("read").events(|found| found.frames[0].clone()), vec![7; 100]);
         }
         assert_eq!(made, 1);
         assert!(reads.of(question(5), now + KEPT).initialized());
         assert!(!reads.of(question(5), now + 2 * KEPT).initialized(), "too old");
         let round = Question { as_of: AsOf::Turn(now, 0), ..question(5) };
-        assert!(reads.of(round, now).set(Shared::new(Found::default())).is_ok());
+        assert!(reads.of(round, now).set(Ok(Shared::new(Found::default()))).is_ok());
         assert!(reads.of(round, now + ROUND_KEPT).initialized(), "somebody is late");
         let erased = Question { as_of: AsOf::Turn(now, 2), ..round };
         assert!(!reads.of(erased, now).initialized(), "entries were erased meanwhile");
         for until in 6..100 {
             assert!(!reads.of(question(until), now + 2 * KEPT).initialized());
+            assert!(reads.of(round, now + 2 * KEPT).initialized(), "what is asked for stays");
         }
         assert_eq!(reads.0.lock().unwrap().len(), MAX_READS);
-        reads.of(question(5), now + 2 * KEPT);
-        let large = Found { frames: vec![vec![0; MAX_READ_BYTES + 1]], ..Found::default() };
-        reads.let_go(question(5), &Shared::new(large));
-        assert!(reads.0.lock().unwrap().iter().all(|(asked, ..)| *asked != question(5)));
+        let large = Found { frames: vec![vec![0; MAX_READ_BYTES]], rows: 1, ..Found::default() };
+        for outcome in [Ok(Shared::new(large)), Err(ApiError::cursor())] {
+            reads.of(question(5), now + 2 * KEPT);
+            reads.let_go(question(5), &outcome);
+            assert!(reads.0.lock().unwrap().iter().all(|(asked, ..)| *asked != question(5)));
+        }
+        reads.expire(now + 2 * ROUND_KEPT);
+        assert!(reads.0.lock().unwrap().is_empty());
     }
 
     #[test]

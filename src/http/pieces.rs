@@ -58,6 +58,11 @@ pub fn in_pieces(body: Body, kept: impl Send + Unpin + 'static) -> Body {
     Body::new(Pieces { body, left: Bytes::new(), _kept: kept })
 }
 
+/// The same of a text that others may be given too, with an end of its own.
+pub fn joined(text: Bytes, end: Vec<u8>, kept: impl Send + Unpin + 'static) -> Body {
+    Body::new(Pieces { body: Body::from(end), left: text, _kept: kept })
+}
+
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import re
 
 from api import apart
 from api_case import ApiCase
@@ -97,3 +98,59 @@ class Rounds(ApiCase):
         await apart(erase_and_look)
         self.assertEqual(erased & set(seen_after), set())
         self.assertEqual(len(seen_after), 120)
+
+
+class Crowd(ApiCase):
+    """Followers who come back together, far behind."""
+
+    ROWS, FOLLOWERS = 5_500, 40
+
+    async def asyncSetUp(self):
+        await super().asyncSetUp()
+        self.api.create("busy")
+        self.api.insert("busy", [{"n": number} for number in range(self.ROWS)], returnEntryIds=False)
+
+    async def ask(self, query: str, fields: str = "") -> asyncio.StreamReader:
+        reader, writer = await asyncio.open_connection("127.0.0.1", self.broker.port, limit=1 << 24)
+        self.addCleanup(writer.close)
+        writer.write(f"GET {PATH}?{query} HTTP/1.0\r\n{fields}\r\n".encode())
+        return reader
+
+    async def rows_read(self) -> float:
+        return (await self.broker.metrics())["streamcast_replay_rows_total"]
+
+    async def test_events_are_read_once_for_all_wherever_they_begin(self):
+        async def follow(first: int) -> None:
+            reader = await self.ask(f"offset={first}", "Accept: text/event-stream\r\n")
+            text = await reader.readuntil(b'{"n":%d}}' % (self.ROWS - 1))
+            self.assertEqual(list(map(int, re.findall(rb'"offset":(\d+)', text))), list(range(first, self.ROWS + 1)))
+
+        await asyncio.wait_for(asyncio.gather(*(follow(950 + each) for each in range(self.FOLLOWERS))), PATIENCE_S)
+        self.assertLess(await self.rows_read(), self.FOLLOWERS * (self.ROWS - 1_000) / 2)
+
+    async def test_so_are_pages(self):
+        async def poll() -> None:
+            text = await (await self.ask("offset=1&wait=5")).read()
+            page = json.loads(text.partition(b"\r\n\r\n")[2])
+            self.assertEqual([one["offset"] for one in page["entries"]], list(range(1, 1_001)))
+
+        await asyncio.wait_for(asyncio.gather(*(poll() for _ in range(self.FOLLOWERS))), PATIENCE_S)
+        self.assertLess(await self.rows_read(), self.FOLLOWERS * 1_000 / 2)
+
+    async def test_a_page_that_others_had_has_the_head_of_now_and_nothing_erased(self):
+        def look(**query) -> tuple[list[int], str]:
+            page = self.api.read("busy", wait=5, **query).json
+            return [one["offset"] for one in page["entries"]], page["head"]
+
+        for offset in range(2, 7):
+            look(offset=1, limit=6)
+            head = self.api.insert("busy", [{}]).json["committedCursor"]
+            self.assertEqual(look(offset=1, limit=6)[1], head)
+            self.assertEqual(self.api.erase("busy", where={"n": offset - 1}).json["erased"], 1)
+            self.assertNotIn(offset, look(offset=1, limit=6)[0])
+
+    async def test_nor_does_one_that_holes_let_come_to_an_earlier_head_end_there(self):
+        self.api.erase("busy", where={"n": list(range(4_000, 5_000))})
+        for _ in range(5):
+            last = self.api.insert("busy", [{}]).json["offset"]
+            self.assertEqual(self.api.read("busy", offset=4_000, wait=5).json["entries"][-1]["offset"], last)

@@ -13,7 +13,7 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::answer::{Answer, too_large};
 use super::call::Call;
 use super::follow;
-use super::held::{held, written};
+use super::held::written;
 use super::query::Query;
 use super::streams::find;
 use crate::auth::Action;
@@ -26,6 +26,7 @@ use crate::http::body::read_all;
 use crate::http::coding;
 use crate::http::errors::{json, typed};
 use crate::http::lookout::Lookout;
+use crate::http::pieces::joined;
 use crate::http::routes::no_store;
 
 /// So much of a body is read before it has room, and one that is no longer needs none: it would wait behind all long ones.
@@ -122,12 +123,13 @@ pub async fn read(call: Call) -> Answer {
     let stream = find(&call, Action::DataRead)?;
     let query = Query::read(call.query.as_deref(), &["after", "offset", "limit", "where", "wait"])?;
     let form = Form::of(call.headers.get_all(ACCEPT).iter().filter_map(|accept| accept.to_str().ok()));
+    let wait = Duration::from_secs_f64(query.seconds("wait", MAX_WAIT.as_secs_f64())?);
     let mut wanted = Wanted {
         after: start(&stream, &query)?,
         limit: query.count("limit", DEFAULT_PAGE_ROWS, MAX_PAGE_ROWS)?,
         filter: query.get("where").map(|text| call.service.filter(&stream, text)).transpose()?,
+        is_following: !wait.is_zero(),
     };
-    let wait = Duration::from_secs_f64(query.seconds("wait", MAX_WAIT.as_secs_f64())?);
     if matches!(form, Form::Lines | Form::RecordBatches) && query.get("limit").is_none() && !wait.is_zero() {
         // Everything up to the head, once there is anything.
         waited(&call, &stream, &Wanted { limit: 1, ..wanted.clone() }, wait).await?;
@@ -196,16 +198,17 @@ async fn waited(call: &Call, stream: &Stream, wanted: &Wanted, wait: Duration) -
 async fn page(call: &Call, stream: &Arc<Stream>, wanted: &Wanted, wait: Duration) -> Answer {
     let found = waited(call, stream, wanted, wait).await?;
     let room = found.room.clone();
-    let write = |stream: &Stream, found: &Shared| {
-        found.page(|found| render::page(&stream.tokens, &found.frames, found.next, found.head))
-    };
+    // What ends before the head may have been read for somebody else, before this was asked.
+    let end = render::page_end(&stream.tokens, if found.next == found.head { found.head } else { stream.head() });
+    let write =
+        |stream: &Stream, found: &Shared| found.page(|found| render::page(&stream.tokens, &found.frames, found.next));
     let text = if found.bytes() > INLINE_ANSWER_BYTES {
         let stream = stream.clone();
         call.service.apart(move || Ok(write(&stream, &found))).await?
     } else {
         write(stream, &found)
     };
-    Ok(no_store(json(StatusCode::OK, held(text, room))))
+    Ok(no_store(json(StatusCode::OK, joined(text, end, room))))
 }
 
 /// The form of an answer.

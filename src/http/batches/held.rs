@@ -6,14 +6,8 @@ use futures_util::stream;
 
 use crate::batches::ApiError;
 use crate::batches::room::Taken;
-use crate::http::pieces::in_pieces;
 
-/// An answer that is written already, with the room that it has until it is taken.
-pub fn held(answer: Bytes, room: Taken) -> Body {
-    in_pieces(Body::from(answer), room)
-}
-
-/// The same of a piece of an answer that goes on.
+/// A piece of an answer that goes on, with the room that it has until it is taken.
 pub fn held_piece(piece: impl Into<Bytes>, room: &Taken) -> Bytes {
     struct Held {
         piece: Bytes,
