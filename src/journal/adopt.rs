@@ -48,7 +48,7 @@ impl Journal {
         check_durable_name(&adopted.name)?;
         let path = self.path.clone();
         let fail = |source| JournalError::Sql { action: "take up a stream", path: path.clone(), source };
-        if let Some(there) = self.streams.iter().find(|record| record.name == adopted.name)
+        if let Some(there) = self.record(&adopted.name)
             && there.end_offset > there.first_offset
         {
             return Err(JournalError::Taken { name: adopted.name.clone() });
@@ -127,9 +127,7 @@ impl Journal {
         if let Some(ts_us) = last_ts_us {
             self.last_ts_us.insert(record.id, ts_us);
         }
-        self.streams.retain(|other| other.id != record.id);
-        self.streams.push(record.clone());
-        self.streams.sort_by_key(|record| record.id);
+        self.note(record.clone());
         Ok(record)
     }
 }

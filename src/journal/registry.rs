@@ -30,7 +30,10 @@ pub struct Journal {
     pub(super) path: PathBuf,
     pub(super) settings: JournalSettings,
     pub(super) connection: Connection,
+    /// By number, ascending.
     pub(super) streams: Vec<StreamRecord>,
+    /// Their numbers by their names.
+    ids: HashMap<String, u32>,
     /// The stamp of the last row of each stream, by stream number.
     pub(super) last_ts_us: HashMap<u32, i64>,
     /// Streams whose frames each have a transaction of their own.
@@ -90,6 +93,7 @@ pub fn open_as_it_is(root: &Path, settings: JournalSettings) -> Result<Journal, 
         settings,
         connection,
         streams: Vec::new(),
+        ids: HashMap::new(),
         last_ts_us: HashMap::new(),
         alone: Vec::new(),
         counters: HashMap::new(),
@@ -133,7 +137,17 @@ impl Journal {
     /// What is recorded of a stream.
     #[must_use]
     pub fn record(&self, name: &str) -> Option<&StreamRecord> {
-        self.streams.iter().find(|stream| stream.name == name)
+        let place = self.streams.binary_search_by_key(self.ids.get(name)?, |stream| stream.id).ok()?;
+        Some(&self.streams[place])
+    }
+
+    /// Notes a record, in the place of the one with its number.
+    pub(super) fn note(&mut self, record: StreamRecord) {
+        self.ids.insert(record.name.clone(), record.id);
+        match self.streams.binary_search_by_key(&record.id, |stream| stream.id) {
+            Ok(place) => self.streams[place] = record,
+            Err(place) => self.streams.insert(place, record),
+        }
     }
 
     /// Whether [`Journal::declare`] would take the declaration.
@@ -158,7 +172,7 @@ impl Journal {
                 let fail = |source| JournalError::Sql { action: "record a stream", path: self.path.clone(), source };
                 let created = in_transaction(&mut self.connection, |transaction| records::create(transaction, spec));
                 let record = created.map_err(|failed| fail(failed.source))?;
-                self.streams.push(record.clone());
+                self.note(record.clone());
                 record
             }
         };
@@ -310,7 +324,7 @@ impl Journal {
             if let Some(ts_us) = last_ts_us {
                 self.last_ts_us.insert(record.id, ts_us);
             }
-            self.streams.push(record);
+            self.note(record);
         }
         Ok(())
     }

@@ -1,6 +1,6 @@
 //! The catalog: changes in transactions, and the views that follow them.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 
@@ -49,11 +49,19 @@ pub struct Intent {
     pub is_inherited: bool,
 }
 
+/// All logs as they are now.
+#[derive(Default)]
+struct Views {
+    by_id: HashMap<LogId, Arc<LogView>>,
+    /// Their streams' names: a start asks for the logs of each of thousands.
+    by_stream: BTreeSet<(String, LogId)>,
+}
+
 /// The open catalog. Shared by all tasks of a process; the data root's lock keeps other processes away.
 pub struct Catalog {
     pub(super) root: PathBuf,
     database: Mutex<Database>,
-    logs: RwLock<HashMap<LogId, Arc<LogView>>>,
+    logs: RwLock<Views>,
     writer_epoch: u64,
     /// The files that were noted when it was opened.
     inherited: HashSet<PathBuf>,
@@ -105,14 +113,15 @@ impl Catalog {
     /// A log as it is now.
     #[must_use]
     pub fn log(&self, id: LogId) -> Option<Arc<LogView>> {
-        self.logs.read().unwrap_or_else(|poisoned| poisoned.into_inner()).get(&id).cloned()
+        self.logs.read().unwrap_or_else(|poisoned| poisoned.into_inner()).by_id.get(&id).cloned()
     }
 
     /// The logs of a stream as they are now, oldest first.
     #[must_use]
     pub fn logs(&self, stream: &str) -> Vec<Arc<LogView>> {
         let logs = self.logs.read().unwrap_or_else(|poisoned| poisoned.into_inner());
-        let mut found: Vec<_> = logs.values().filter(|log| log.stream == stream).cloned().collect();
+        let ids = logs.by_stream.range((stream.to_owned(), LogId(i64::MIN))..).take_while(|(name, _)| name == stream);
+        let mut found: Vec<_> = ids.filter_map(|(_, id)| logs.by_id.get(id)).cloned().collect();
         found.sort_by_key(|log| (log.start_offset, log.id));
         found
     }
@@ -122,9 +131,8 @@ impl Catalog {
     /// # Errors
     /// When there is none.
     pub fn find(&self, stream: &str, log: &str) -> Result<Arc<LogView>, CatalogError> {
-        let logs = self.logs.read().unwrap_or_else(|poisoned| poisoned.into_inner());
-        let found = logs.values().find(|view| view.stream == stream && view.name == log);
-        found.cloned().ok_or_else(|| CatalogError::NoLog { stream: stream.to_owned(), log: log.to_owned() })
+        let found = self.logs(stream).into_iter().find(|view| view.name == log);
+        found.ok_or_else(|| CatalogError::NoLog { stream: stream.to_owned(), log: log.to_owned() })
     }
 
     /// Notes that a file is going to be written at `path`, so that it can be deleted if nothing comes of it.
@@ -433,13 +441,19 @@ impl Catalog {
 
     /// A log that is recorded no more is not found from here on.
     pub(super) fn forget_view(&self, log: LogId) {
-        self.logs.write().unwrap_or_else(|poisoned| poisoned.into_inner()).remove(&log);
+        let mut logs = self.logs.write().unwrap_or_else(|poisoned| poisoned.into_inner());
+        if let Some(view) = logs.by_id.remove(&log) {
+            logs.by_stream.remove(&(view.stream.clone(), log));
+        }
     }
 
     /// Puts a view in the place of the one before.
     pub(super) fn show(&self, view: LogView) -> Arc<LogView> {
         let view = Arc::new(view);
-        self.logs.write().unwrap_or_else(|poisoned| poisoned.into_inner()).insert(view.id, Arc::clone(&view));
+        let mut logs = self.logs.write().unwrap_or_else(|poisoned| poisoned.into_inner());
+        if logs.by_id.insert(view.id, Arc::clone(&view)).is_none() {
+            logs.by_stream.insert((view.stream.clone(), view.id));
+        }
         view
     }
 
