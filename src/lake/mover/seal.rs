@@ -144,9 +144,9 @@ async fn check_place(shared: &Shared, stream: &Moved) -> Result<(), MoverError> 
 /// streams than the one that is `sealed` now do not count while their seals fail: no haste here would help them.
 pub(super) fn overdue_bytes(shared: &Shared, sealed: &Moved) -> i64 {
     let streams = shared.streams.read().unwrap_or_else(PoisonError::into_inner);
-    let maintained = streams.values().filter(|stream| stream.settings.maintain);
-    let helped = maintained.filter(|stream| stream.id == sealed.id || !stream.counters.lake.is_failing(SEALING));
-    helped.map(|stream| due_bytes(stream).max(0)).sum::<i64>() - PATIENT_BYTES
+    let due = streams.values().filter(|stream| stream.settings.maintain && due_bytes(stream) > 0);
+    let helped = due.filter(|stream| stream.id == sealed.id || !stream.counters.lake.is_failing(SEALING));
+    helped.map(|stream| due_bytes(stream)).sum::<i64>() - PATIENT_BYTES
 }
 
 /// Whoever publishes comes first, until too much is unsealed.

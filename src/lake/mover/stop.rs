@@ -90,7 +90,7 @@ pub(super) async fn end(tasks: Vec<JoinHandle<()>>, deadline: Instant) {
 async fn finish(shared: &Arc<Shared>, stream: &Arc<Moved>, deadline: Instant) -> Result<(), MoverError> {
     let work = async {
         // Without `flush_every` rows are only ever sealed when there are enough.
-        if stream.settings.flush_every.is_some() {
+        if stream.settings.flush_every.is_some() && stream.has_unsealed() {
             seal::seal_all(shared, stream, i64::MAX, true).await?;
         }
         publish::publish(shared, stream).await?;
