@@ -194,6 +194,10 @@ fn upgrade(connection: &Connection, path: &Path) -> Result<(), JournalError> {
     let fail =
         |source| JournalError::Sql { action: "bring the tables to the current format", path: path.to_owned(), source };
     let version = connection.pragma_query_value(None, "user_version", |row| row.get::<_, i32>(0)).map_err(fail)?;
+    if (1..FORMATS.len() as i32).contains(&version) {
+        let (from, to) = (version, FORMATS.len());
+        tracing::warn!(journal = %path.display(), from, to, "the format is raised; earlier versions cannot open the journal then");
+    }
     for (step, tables) in FORMATS.iter().enumerate().skip(version.max(0) as usize) {
         let next = step + 1;
         let tables = if *tables == CHECKSUMS { &checksum::upgrade(connection).map_err(fail)? } else { *tables };

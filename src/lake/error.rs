@@ -34,6 +34,19 @@ pub enum LakeError {
         /// What is wrong with it.
         what: String,
     },
+    /// A document is of a format that came after this program. It is never taken for damaged, and never replaced.
+    #[error(
+        "the metadata document {} was written by a later version: its format is {found}, and this one knows none above {known}; run that version",
+        .path.display()
+    )]
+    Later {
+        /// The document.
+        path: PathBuf,
+        /// Its format.
+        found: u64,
+        /// The latest that is known.
+        known: u32,
+    },
     /// A stream that is to be made has documents already.
     #[error(
         "{} describes a stream {stream:?} that the journal does not have. If a `restore` was cut off, run it again. If it is of the \

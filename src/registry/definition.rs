@@ -135,7 +135,7 @@ impl Definition {
     }
 }
 
-/// The keys of a declaration.
+/// The keys of a declaration. All are stored, so a new one needs a new format of the registry: earlier versions would call it damaged.
 const KEYS: [&str; 9] = [
     "schema",
     "sort_by",

@@ -112,25 +112,7 @@ impl Store {
     fn prepare(&mut self, broker_id: &str) -> Result<(), RegistryError> {
         let path = self.path.clone();
         let fail = move |source| RegistryError::Sql { action: "read the head", path: path.clone(), source };
-        let foreign = |what: String| RegistryError::Foreign { path: self.path.clone(), what };
-        let head = |name: &str| self.connection.query_row(&format!("PRAGMA {name}"), [], |row| row.get::<_, i32>(0));
-        let (application, format) = match (head("application_id"), head("user_version")) {
-            (Ok(application), Ok(format)) => (application, format),
-            (Err(error), _) | (_, Err(error))
-                if error.sqlite_error_code() == Some(rusqlite::ErrorCode::NotADatabase) =>
-            {
-                return Err(foreign("it is no database".to_owned()));
-            }
-            (Err(error), _) | (_, Err(error)) => return Err(fail(error)),
-        };
-        let tables: i64 =
-            self.connection.query_row("SELECT count(*) FROM sqlite_schema", [], |row| row.get(0)).map_err(&fail)?;
-        if application != APPLICATION_ID && (application != 0 || format != 0 || tables != 0) {
-            return Err(foreign("it is the database of another program".to_owned()));
-        }
-        if format > FORMAT {
-            return Err(foreign(format!("its format is {format}, a later one than {FORMAT}")));
-        }
+        let format = format_of(&self.connection, &self.path)?;
         self.connection.pragma_update(None, "journal_mode", "wal").map_err(&fail)?;
         self.connection.pragma_update(None, "synchronous", "full").map_err(&fail)?;
         self.connection.pragma_update(None, "temp_store", "memory").map_err(&fail)?;
@@ -317,6 +299,41 @@ impl Store {
     }
 }
 
+/// The format of a registry, 0 if it is empty. Any other file is refused, and so is that of a later version.
+fn format_of(connection: &Connection, path: &Path) -> Result<i32, RegistryError> {
+    let fail = |source| RegistryError::Sql { action: "read the head", path: path.to_owned(), source };
+    let foreign = |what: String| RegistryError::Foreign { path: path.to_owned(), what };
+    let head = |name: &str| connection.query_row(&format!("PRAGMA {name}"), [], |row| row.get::<_, i32>(0));
+    let (application, format) = match (head("application_id"), head("user_version")) {
+        (Ok(application), Ok(format)) => (application, format),
+        (Err(error), _) | (_, Err(error)) if error.sqlite_error_code() == Some(rusqlite::ErrorCode::NotADatabase) => {
+            return Err(foreign("it is no database".to_owned()));
+        }
+        (Err(error), _) | (_, Err(error)) => return Err(fail(error)),
+    };
+    let tables: i64 = connection.query_row("SELECT count(*) FROM sqlite_schema", [], |row| row.get(0)).map_err(fail)?;
+    if application != APPLICATION_ID && (application != 0 || format != 0 || tables != 0) {
+        return Err(foreign("it is the database of another program".to_owned()));
+    }
+    if format > FORMAT {
+        return Err(foreign(format!(
+            "its format is {format}, a later one than {FORMAT}; run the version that wrote it"
+        )));
+    }
+    Ok(format)
+}
+
+/// The registry of a data root for a command, if there is one.
+fn open_for_command(path: &Path) -> Result<Option<Connection>, RegistryError> {
+    if !path.exists() {
+        return Ok(None);
+    }
+    let fail = |source| RegistryError::Sql { action: "open the database", path: path.to_owned(), source };
+    let connection = Connection::open(path).map_err(fail)?;
+    connection.busy_timeout(Duration::from_secs(2)).map_err(fail)?;
+    Ok((format_of(&connection, path)? > 0).then_some(connection))
+}
+
 /// The streams that are declared in the data root `root`, as far as they can be read. A registry that is not there declares nothing.
 ///
 /// # Errors
@@ -328,12 +345,8 @@ pub fn declarations(root: &Path) -> Result<Vec<Record>, RegistryError> {
 /// The name of every declared stream, with its record if that makes sense.
 fn rows(root: &Path) -> Result<Vec<(String, Option<Record>)>, RegistryError> {
     let path = root.join(REGISTRY_FILE);
-    if !path.exists() {
-        return Ok(Vec::new());
-    }
+    let Some(connection) = open_for_command(&path)? else { return Ok(Vec::new()) };
     let read = || {
-        let connection = Connection::open(&path)?;
-        connection.busy_timeout(Duration::from_secs(2))?;
         let mut statement = connection.prepare(RECORDS)?;
         statement.query_map([], |row| Ok((row.get(0)?, read_record(row)?)))?.collect::<rusqlite::Result<_>>()
     };
@@ -356,12 +369,8 @@ pub fn declared(root: &Path, stream: &str) -> Result<Option<Record>, RegistryErr
 /// When SQLite refuses.
 pub fn rebind(root: &Path, stream: &str, stream_id: &str) -> Result<(), RegistryError> {
     let path = root.join(REGISTRY_FILE);
-    if !path.exists() {
-        return Ok(());
-    }
+    let Some(connection) = open_for_command(&path)? else { return Ok(()) };
     let write = || {
-        let connection = Connection::open(&path)?;
-        connection.busy_timeout(Duration::from_secs(2))?;
         connection.pragma_update(None, "synchronous", "full")?;
         let sql = "UPDATE streams SET stream_id = ?2 WHERE name = ?1 AND stream_id IS NOT NULL AND stream_id <> ?2";
         connection.execute(sql, [stream, stream_id])

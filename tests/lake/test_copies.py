@@ -90,6 +90,13 @@ class Anywhere:
             with self.assertRaisesRegex(AssertionError, OLDER):
                 broker.start()
 
+    async def test_holes_of_a_later_version_are_not_taken_for_damaged(self):
+        with self.served() as broker:
+            await backed_up(broker)
+            self.put_holes({"streamcast_holes": 2, "ranges": []})
+            broker.start()
+            until(lambda: "holes.json was written by a later version" in broker.log(), "nothing is said")
+
     async def test_a_backup_brings_back_no_retention_that_was_changed_since(self):
         for was, now in (3600, None), (None, 3600):
             with self.subTest(was=was), self.served() as broker:
@@ -181,6 +188,17 @@ class OnDisk(Anywhere, Ended):
                 spoil()
                 broker.start()
                 until(lambda: hint.exists() and hint.read_text(), "there is no copy")
+
+    async def test_a_copy_of_a_later_version_is_not(self):
+        with self.served() as broker:
+            broker.stop()
+            hint = self.copy() / "t.metadata/version-hint.text"
+            version = hint.read_text()
+            hint.with_name(version.strip()).write_text('{"streamcast_metadata": 4}')
+            broker.start()
+            until(lambda: "written by a later version: its format is 4" in broker.log(), "nothing is said")
+            broker.stop()
+            self.assertEqual(hint.read_text(), version)
 
     async def test_nothing_but_the_end_of_a_log_waits_for_a_copy_that_cannot_be_written(self):
         with self.served() as broker:

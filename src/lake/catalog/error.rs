@@ -29,12 +29,21 @@ pub enum CatalogError {
         /// What SQLite said.
         source: rusqlite::Error,
     },
-    /// The file is a database of something else, or of a newer version.
+    /// The file is of a later version.
     #[error(
-        "{} is no catalog that this version knows (application id {application_id:#x}, format {format}); run the \
-         version that wrote it, or move the file away",
+        "the catalog {} was written by a later version: its format is {found}, and this one knows none above {known}; run that version",
         .path.display()
     )]
+    Later {
+        /// The file.
+        path: PathBuf,
+        /// Its format.
+        found: i32,
+        /// The latest that is known.
+        known: usize,
+    },
+    /// The file is a database of something else.
+    #[error("{} is no catalog (application id {application_id:#x}, format {format}); move the file away", .path.display())]
     Foreign {
         /// The file.
         path: PathBuf,

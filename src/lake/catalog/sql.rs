@@ -88,7 +88,10 @@ pub(super) fn open(path: &Path) -> Result<Connection, CatalogError> {
         .optional()
         .map_err(fail("read the tables"))?
         .is_none();
-    if !(application_id == APPLICATION_ID || empty) || format > FORMATS.len() as i32 {
+    if application_id == APPLICATION_ID && format > FORMATS.len() as i32 {
+        return Err(CatalogError::Later { path: path.to_owned(), found: format, known: FORMATS.len() });
+    }
+    if application_id != APPLICATION_ID && !(empty && format == 0) {
         return Err(CatalogError::Foreign { path: path.to_owned(), application_id, format });
     }
     configure(&connection).map_err(fail("choose settings"))?;

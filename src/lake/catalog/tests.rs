@@ -273,6 +273,15 @@ fn another_database_is_refused() {
     assert!(matches!(Catalog::open(dir.path()), Err(CatalogError::Foreign { .. })));
 }
 
+#[test]
+fn so_is_that_of_a_later_version() {
+    let dir = tempfile::tempdir().expect("a directory");
+    drop(Catalog::open(dir.path()).expect("made"));
+    let connection = rusqlite::Connection::open(dir.path().join(CATALOG_FILE)).expect("opens");
+    connection.pragma_update(None, "user_version", 99).expect("set");
+    assert!(matches!(Catalog::open(dir.path()), Err(CatalogError::Later { found: 99, .. })));
+}
+
 /// The offsets of the files of the log, as a process would find them that starts after this one was killed.
 fn found_after_a_kill(root: &Path, log: LogId) -> Vec<(i64, i64)> {
     let copy = tempfile::tempdir().expect("a directory");

@@ -65,7 +65,7 @@ pub struct Documents {
 #[derive(Debug, Clone)]
 pub(super) struct Shelf<'a> {
     objects: &'a dyn Objects,
-    places: Places,
+    pub(super) places: Places,
 }
 
 impl Documents {
@@ -380,7 +380,8 @@ impl Shelf<'_> {
         let parse = |source: &str, bytes: Vec<u8>| {
             let damaged = |what| LakeError::Damaged { path: PathBuf::from(source), what };
             let text = String::from_utf8(bytes).map_err(|_| damaged("it is not UTF-8".to_owned()))?;
-            let document = Document::parse(&text).map_err(damaged)?;
+            let document = Document::parse(&text)
+                .map_err(|what| Document::FORMATS.later(source, text.as_bytes()).unwrap_or_else(|| damaged(what)))?;
             if document.stream != stream {
                 let (found, recorded) = (format!("{:?}", document.stream), format!("{stream:?}"));
                 return Err(LakeError::Foreign { path: PathBuf::from(source), what: "stream", found, recorded });

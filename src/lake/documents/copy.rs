@@ -63,7 +63,7 @@ impl Documents {
         }
         let copy = match self.copy_of(&ours.document).await {
             Ok(Some(copy)) => copy,
-            Err(error @ (LakeError::Store(_) | LakeError::Io { .. })) => return Err(error),
+            Err(error @ (LakeError::Store(_) | LakeError::Io { .. } | LakeError::Later { .. })) => return Err(error),
             _ => return Ok(Standing::Current),
         };
         let (here, there) = (&ours.document, &copy.document);

@@ -5,6 +5,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::commit::{Current, Documents, Shelf};
+use super::formats::Formats;
 use super::model::Document;
 use crate::lake::error::LakeError;
 use crate::lake::steps::step;
@@ -15,6 +16,7 @@ pub(super) const NAME: &str = "holes.json";
 
 /// The format that is written, and the only one that is known.
 const FORMAT: u32 = 1;
+const FORMATS: Formats = Formats { key: "streamcast_holes", latest: FORMAT };
 
 /// The holes and erasures of a stream, each in ascending order.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -91,7 +93,7 @@ impl Documents {
         let bytes = holes.text().into_bytes();
         let bucket = document.bucket_prefix().map(|prefix| self.shelf_below(prefix)).transpose()?;
         for shelf in [self.shelf_at_home()?].into_iter().chain(bucket) {
-            if shelf.beside(NAME).await?.as_ref() != Some(&bytes) {
+            if shelf.needs_holes(&bytes).await? {
                 shelf.check_owner(document).await?;
                 shelf.put_beside(NAME, bytes.clone()).await?;
                 step("holes written");
@@ -107,8 +109,10 @@ impl Documents {
     pub async fn holes(&self, current: &Current) -> Result<Option<Holes>, LakeError> {
         let (uri, bytes) = self.beside(current, NAME).await?;
         let Some(bytes) = bytes else { return Ok(None) };
-        let path = std::path::PathBuf::from(uri);
-        let holes = Holes::parse(&bytes).map_err(|what| LakeError::Damaged { path: path.clone(), what })?;
+        let path = std::path::PathBuf::from(&uri);
+        let holes = Holes::parse(&bytes).map_err(|what| {
+            FORMATS.later(&uri, &bytes).unwrap_or_else(|| LakeError::Damaged { path: path.clone(), what })
+        })?;
         let (found, recorded) = (&holes.stream_id, &current.document.stream_id);
         if found != recorded {
             let (found, recorded) = (format!("{found:?}"), format!("{recorded:?}"));
@@ -119,10 +123,18 @@ impl Documents {
 }
 
 impl Shelf<'_> {
+    /// Whether the holes here are others than `bytes`; an error if these may not replace them.
+    async fn needs_holes(&self, bytes: &[u8]) -> Result<bool, LakeError> {
+        match self.beside(NAME).await? {
+            Some(here) if here == bytes => Ok(false),
+            here => here.and_then(|here| FORMATS.later(&self.places.beside_hint(NAME), &here)).map_or(Ok(true), Err),
+        }
+    }
+
     /// Gives `copy` the holes that are here.
     pub(super) async fn copy_holes(&self, copy: &Shelf<'_>) -> Result<(), LakeError> {
         match self.beside(NAME).await? {
-            Some(bytes) if copy.beside(NAME).await?.as_ref() != Some(&bytes) => copy.put_beside(NAME, bytes).await,
+            Some(bytes) if copy.needs_holes(&bytes).await? => copy.put_beside(NAME, bytes).await,
             _ => Ok(()),
         }
     }

@@ -9,6 +9,7 @@ mod commit;
 mod copy;
 mod ensure;
 mod files;
+mod formats;
 mod holes;
 mod home;
 mod model;

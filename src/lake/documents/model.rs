@@ -4,6 +4,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use super::ensure::below;
+use super::formats::Formats;
 use crate::lake::owner::Owner;
 use crate::schema::json;
 use crate::stream::place::is_in_bucket;
@@ -183,6 +184,8 @@ impl Document {
             others: Map::new(),
         }
     }
+
+    pub(super) const FORMATS: Formats = Formats { key: "streamcast_metadata", latest: FORMAT_RETIRED };
 
     /// Reads a document; the text of the error says what is wrong with it.
     ///
