@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use super::error::MoverError;
 use super::evict::{LOCAL_GRACE, due_us};
 use super::plan::{Kind, Part, next_merge};
-use super::publish::{check_owner, commit, open};
+use super::publish::{check_owner, commit, has_backlog, open};
 use super::repair::{Asks, repair};
 use super::seal::view_numbers;
 use super::shared::{Shared, blocking};
@@ -30,6 +30,10 @@ const LEAST_SPAN_US: i64 = 15 * 60 * 1_000_000;
 pub(super) async fn compact(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<bool, MoverError> {
     let _rewriting = stream.rewriting.lock().await;
     let reachable = stream.reachable.load(Relaxed);
+    if reachable && has_backlog(&*stream.view(&shared.catalog)?) {
+        // It would wait for the table from commit to commit, and keep evictions out meanwhile.
+        return Ok(false);
+    }
     if !repair(shared, stream, if reachable { Asks::Table } else { Asks::Nobody }).await? {
         // The same files would be merged again beside it.
         return Ok(false);

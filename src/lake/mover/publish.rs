@@ -12,7 +12,7 @@ use super::recall;
 use super::seal::view_numbers;
 use super::shared::{Shared, blocking};
 use super::stream::Moved;
-use crate::lake::catalog::SealedFile;
+use crate::lake::catalog::{LogView, SealedFile};
 use crate::lake::columns::{Source, describe};
 use crate::lake::steps::step;
 use crate::lake::table::{Commit, Table};
@@ -26,70 +26,80 @@ const MAX_BYTES_PER_COMMIT: u64 = 1 << 30;
 /// Publishes everything that is sealed when its turn comes, and notes since when the rest waits.
 pub(super) async fn publish(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), MoverError> {
     let mut table = stream.table.lock().await;
-    let outcome = publish_all(shared, stream, &mut table).await;
-    stream.reachable.store(outcome.is_ok(), Relaxed);
-    if outcome.is_err() {
-        // Whatever it was, the next attempt looks at the table anew.
-        *table = None;
-    }
-    outcome.and_then(|()| look_at_lag(shared, stream))
-}
-
-async fn publish_all(shared: &Arc<Shared>, stream: &Arc<Moved>, slot: &mut Option<Table>) -> Result<(), MoverError> {
-    // Files may be sealed faster than they are committed, and merges and evictions wait for the table.
+    // Files may be sealed faster than they are committed.
     let end = stream.view(&shared.catalog)?.sealed_end;
     while stream.view(&shared.catalog)?.files.iter().any(|file| !file.published && file.start < end) {
-        // Files that the table lacks go before those that it never had.
-        recall::find(shared, stream, slot).await?;
-        let view = stream.view(&shared.catalog)?;
-        let mut bytes = 0;
-        let fits = |file: &&Arc<SealedFile>| {
-            bytes += file.size_bytes;
-            bytes == file.size_bytes || bytes <= MAX_BYTES_PER_COMMIT
-        };
-        let unpublished = view.files.iter().filter(|file| !file.published).take(MAX_FILES_PER_COMMIT);
-        let waiting: Vec<_> = unpublished.take_while(fits).cloned().collect();
-        let Some(last) = waiting.last() else { break };
-        let published_end = last.end;
-        let starts: Vec<i64> = waiting.iter().map(|file| file.start).collect();
-        // Nothing is uploaded to somebody else's table.
-        if let Some(table) = slot.as_ref() {
-            table.check_owner(stream.owner.as_ref())?;
-            super::in_step::check_table(shared, stream, table)?;
-        }
-        for file in &waiting {
-            // A table that names a file which is not there, or whose footer is damaged, cannot be read at all.
-            if file.is_shared() && shared.store.size(&file.uri).await? != Some(file.size_bytes) {
-                return Err(MoverError::FileGone { uri: file.uri.clone() });
-            }
-            let Some(path) = &file.path else { continue };
-            let (worker, here) = (Arc::clone(stream), path.clone());
-            blocking(move || Ok(describe(Source::file(&here)?, &worker.layout, "")?)).await?;
-            if !file.is_shared() {
-                shared.store.upload(path, &file.uri).await?;
-                step("publish: a file is uploaded");
-            }
-        }
-        let mut files = shared.catalog.data_files(stream.log, &starts)?;
-        for (file, known) in files.iter_mut().zip(&waiting) {
-            file.uri.clone_from(&known.uri);
-        }
-        if files.len() != waiting.len() {
-            return Err(MoverError::Broken(format!(
-                "the catalog describes {} of {} files of log {:?}",
-                files.len(),
-                waiting.len(),
-                stream.log_name
-            )));
-        }
-        let table = open(shared, stream, slot).await?;
-        stream.told_end.fetch_max(published_end, Relaxed);
-        table.append(&files, &commit(shared, stream)).await?;
-        step("publish: the table has the files");
-        let view = shared.catalog.mark_published(stream.log, &starts, published_end)?;
-        step("publish: the catalog knows");
-        stream.counters.lake.saw(&view_numbers(&view));
+        let outcome = publish_next(shared, stream, &mut table).await;
+        stream.reachable.store(outcome.is_ok(), Relaxed);
+        // Whatever it was, the next attempt looks at the table anew.
+        outcome.inspect_err(|_| *table = None)?;
+        // What an outage has left can take hours, and evictions are what makes room on the disk meanwhile.
+        drop(table);
+        table = stream.table.lock().await;
     }
+    stream.reachable.store(true, Relaxed);
+    look_at_lag(shared, stream)
+}
+
+/// Whether more waits than one commit takes.
+pub(super) fn has_backlog(view: &LogView) -> bool {
+    view.files.iter().filter(|file| !file.published).map(|file| file.size_bytes).sum::<u64>() > MAX_BYTES_PER_COMMIT
+}
+
+/// Publishes the first files that wait, as many as one commit takes.
+async fn publish_next(shared: &Arc<Shared>, stream: &Arc<Moved>, slot: &mut Option<Table>) -> Result<(), MoverError> {
+    // Files that the table lacks go before those that it never had.
+    recall::find(shared, stream, slot).await?;
+    let view = stream.view(&shared.catalog)?;
+    let mut bytes = 0;
+    let fits = |file: &&Arc<SealedFile>| {
+        bytes += file.size_bytes;
+        bytes == file.size_bytes || bytes <= MAX_BYTES_PER_COMMIT
+    };
+    let unpublished = view.files.iter().filter(|file| !file.published).take(MAX_FILES_PER_COMMIT);
+    let waiting: Vec<_> = unpublished.take_while(fits).cloned().collect();
+    let Some(last) = waiting.last() else { return Ok(()) };
+    let published_end = last.end;
+    let starts: Vec<i64> = waiting.iter().map(|file| file.start).collect();
+    // Nothing is uploaded to somebody else's table.
+    if let Some(table) = slot.as_ref() {
+        table.check_owner(stream.owner.as_ref())?;
+        super::in_step::check_table(shared, stream, table)?;
+    }
+    for file in &waiting {
+        // A table that names a file which is not there, or whose footer is damaged, cannot be read at all.
+        if file.is_shared() && shared.store.size(&file.uri).await? != Some(file.size_bytes) {
+            return Err(MoverError::FileGone { uri: file.uri.clone() });
+        }
+        let Some(path) = &file.path else { continue };
+        let (worker, here) = (Arc::clone(stream), path.clone());
+        blocking(move || Ok(describe(Source::file(&here)?, &worker.layout, "")?)).await?;
+        // A commit that the catalog had no room to note is made again every few seconds.
+        let was_sent = file.end <= stream.told_end.load(Relaxed);
+        if !(file.is_shared() || was_sent && shared.store.size(&file.uri).await? == Some(file.size_bytes)) {
+            shared.store.upload(path, &file.uri).await?;
+            step("publish: a file is uploaded");
+        }
+    }
+    let mut files = shared.catalog.data_files(stream.log, &starts)?;
+    for (file, known) in files.iter_mut().zip(&waiting) {
+        file.uri.clone_from(&known.uri);
+    }
+    if files.len() != waiting.len() {
+        return Err(MoverError::Broken(format!(
+            "the catalog describes {} of {} files of log {:?}",
+            files.len(),
+            waiting.len(),
+            stream.log_name
+        )));
+    }
+    let table = open(shared, stream, slot).await?;
+    stream.told_end.fetch_max(published_end, Relaxed);
+    table.append(&files, &commit(shared, stream)).await?;
+    step("publish: the table has the files");
+    let view = shared.catalog.mark_published(stream.log, &starts, published_end)?;
+    step("publish: the catalog knows");
+    stream.counters.lake.saw(&view_numbers(&view));
     Ok(())
 }
 
