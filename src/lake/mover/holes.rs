@@ -3,6 +3,8 @@
 
 use std::sync::Arc;
 
+use futures_util::future::OptionFuture;
+
 use super::error::MoverError;
 use super::repair::{Asks, repair};
 use super::shared::{Shared, blocking};
@@ -34,6 +36,7 @@ pub(super) async fn complete_documents(shared: &Arc<Shared>, stream: &Arc<Moved>
 
 async fn complete_copy(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {
     super::in_step::check_copy(shared, stream).await?;
+    let _place = OptionFuture::from(stream.bucket().map(|bucket| shared.completing(bucket).acquire_owned())).await;
     shared.grounds().documents(&stream.name).complete_current().await.map_err(MoverError::documents)
 }
 

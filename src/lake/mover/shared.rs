@@ -29,6 +29,9 @@ const MAX_SEALS: usize = 2;
 /// purge, one of the lake's eight is left for the disk.
 const MAX_FAR_RETENTIONS: usize = 2;
 
+/// Streams of one bucket whose documents are completed at the same time. Each has a file open meanwhile, and a start has all of them to do.
+const MAX_COMPLETING: usize = 64;
+
 pub(super) struct Shared {
     pub root: PathBuf,
     pub journal: PathBuf,
@@ -45,6 +48,8 @@ pub(super) struct Shared {
     pub far_retentions: Semaphore,
     /// Merged files go to a bucket one at a time, for parts of each are in memory. By the bucket's name.
     uploads: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
+    /// Places for completing documents, by the bucket's name.
+    completing: Mutex<HashMap<String, Arc<Semaphore>>>,
     /// Gatherings one at a time: they do not wait for merges, which take longer, and have a bound of their own.
     pub gathers: Semaphore,
     pub seals: Semaphore,
@@ -77,6 +82,7 @@ impl Shared {
             far_purges: Semaphore::new(1),
             far_retentions: Semaphore::new(MAX_FAR_RETENTIONS),
             uploads: Mutex::default(),
+            completing: Mutex::default(),
             gathers: Semaphore::new(1),
             seals: Semaphore::new(MAX_SEALS),
             routine_seals: Semaphore::new(MAX_SEALS),
@@ -95,6 +101,12 @@ impl Shared {
     /// and that may begin again meanwhile.
     pub(super) fn sealing(&self, log: LogId) -> Arc<Mutex<()>> {
         Arc::clone(self.sealing.lock().unwrap_or_else(PoisonError::into_inner).entry(log).or_default())
+    }
+
+    /// The places for completing documents in `bucket`.
+    pub(super) fn completing(&self, bucket: &str) -> Arc<Semaphore> {
+        let mut all = self.completing.lock().unwrap_or_else(PoisonError::into_inner);
+        Arc::clone(all.entry(bucket.to_owned()).or_insert_with(|| Arc::new(Semaphore::new(MAX_COMPLETING))))
     }
 
     /// Writes a file anew when no other is. No table and no bucket is waited for in here, which would hold up every other stream.

@@ -10,6 +10,7 @@ mod objects;
 mod reason;
 mod s3;
 mod transfer;
+mod turns;
 mod uri;
 
 pub use config::{S3Config, Secret, StoreConfig};

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use bytes::{Bytes, BytesMut};
+use futures_util::FutureExt as _;
 use futures_util::stream::{self, StreamExt as _};
 use object_store::aws::{AmazonS3, AmazonS3Builder, S3ConditionalPut};
 use object_store::path::Path as Key;
@@ -15,6 +16,7 @@ use object_store::{
     RetryConfig, UpdateVersion,
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::{JoinError, JoinSet};
 
 use super::ambient::{Ambient, Profile};
@@ -24,11 +26,16 @@ use super::listing::Listing;
 use super::local::{self, Temporary};
 use super::objects::{MAX_WHOLE_BYTES, Object, Placed, blocking};
 use super::reason::{Attempt, is_not_implemented, translate};
+use super::turns::{InTurns, MAX_REQUESTS};
 use super::uri;
 use crate::tls;
 
 /// S3 takes at most 10,000 parts.
 const MAX_PARTS: u64 = 9_000;
+
+/// What the uploads to a bucket have on its way, in MiB. After an outage every stream has files that wait: all at once, their parts
+/// would fill the memory, and run out of time on a link that takes them one after another.
+const UPLOADS_MIB: usize = 48;
 /// Bytes of one request for an object that goes to a file.
 const DOWNLOAD_BYTES: u64 = 16 << 20;
 /// How often a conditional write is sent again after its answer was lost and nothing was found.
@@ -66,6 +73,8 @@ struct Shared {
     if_match: AtomicBool,
     part_bytes: usize,
     max_parts_in_flight: usize,
+    /// What is free of [`UPLOADS_MIB`].
+    uploads: Arc<Semaphore>,
 }
 
 /// Keys and where they go, settled from settings and surroundings.
@@ -189,6 +198,7 @@ pub(super) fn connect(name: &str, config: &S3Config, ambient: &Ambient) -> Resul
             S3ConditionalPut::Disabled
         })
         .with_client_options(client_options(config).with_allow_http(unencrypted))
+        .with_http_connector(InTurns(config.request_timeout))
         .with_retry(RetryConfig {
             backoff: BackoffConfig { init_backoff: config.first_backoff, max_backoff: config.max_backoff, base: 2.0 },
             max_retries: config.max_retries,
@@ -227,6 +237,7 @@ pub(super) fn connect(name: &str, config: &S3Config, ambient: &Ambient) -> Resul
             if_match: AtomicBool::new(config.conditional_put),
             part_bytes: config.part_bytes.max(5 << 20),
             max_parts_in_flight: config.max_parts_in_flight.max(1),
+            uploads: Arc::new(Semaphore::new(UPLOADS_MIB)),
         }),
     })
 }
@@ -237,6 +248,7 @@ fn client_options(config: &S3Config) -> ClientOptions {
     let options = ClientOptions::new()
         .with_timeout(config.request_timeout)
         .with_connect_timeout(config.connect_timeout)
+        .with_pool_max_idle_per_host(MAX_REQUESTS)
         .with_no_system_certificates(true);
     let authorities = tls::authorities().into_iter().filter_map(|der| Certificate::from_der(&der).ok());
     authorities.fold(options, ClientOptions::with_root_certificate)
@@ -427,7 +439,8 @@ impl Bucket {
         let part_bytes = (self.shared.part_bytes as u64).max(size_bytes / MAX_PARTS + 1);
         let part_bytes = usize::try_from(part_bytes).unwrap_or(usize::MAX);
         if size_bytes <= part_bytes as u64 {
-            let mut bytes = Vec::with_capacity(usize::try_from(size_bytes).unwrap_or(0));
+            let _room = self.room_to_send(size_bytes as usize).await;
+            let mut bytes = Vec::with_capacity(size_bytes as usize);
             file.read_to_end(&mut bytes).await.map_err(read)?;
             self.put(key, bytes.into()).await?;
         } else {
@@ -458,6 +471,12 @@ impl Bucket {
         }
     }
 
+    /// Room for so many bytes on their way. Less than a MiB waits for nothing.
+    async fn room_to_send(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        let mib = (bytes >= 1 << 20).then(|| bytes.div_ceil(1 << 20).min(UPLOADS_MIB))?;
+        Arc::clone(&self.shared.uploads).acquire_many_owned(mib as u32).await.ok()
+    }
+
     async fn send_parts(
         &self,
         file: &mut tokio::fs::File,
@@ -473,6 +492,16 @@ impl Bucket {
             Err(error) => Err(read(std::io::Error::other(error))),
         };
         loop {
+            while sending.len() >= self.shared.max_parts_in_flight
+                && let Some(outcome) = sending.join_next().await
+            {
+                sent(outcome)?;
+            }
+            let room = self.room_to_send(part_bytes).await;
+            // The wait may have been long.
+            while let Some(outcome) = sending.try_join_next() {
+                sent(outcome)?;
+            }
             let mut part = BytesMut::with_capacity(part_bytes);
             while part.len() < part_bytes {
                 // `read_buf` would grow the buffer past the part.
@@ -484,12 +513,11 @@ impl Bucket {
             if part.is_empty() {
                 break;
             }
-            while sending.len() >= self.shared.max_parts_in_flight
-                && let Some(outcome) = sending.join_next().await
-            {
-                sent(outcome)?;
+            let is_last = part.len() < part_bytes;
+            sending.spawn(upload.put_part(part.freeze().into()).inspect(|_| drop(room)));
+            if is_last {
+                break;
             }
-            sending.spawn(upload.put_part(part.freeze().into()));
         }
         while let Some(outcome) = sending.join_next().await {
             sent(outcome)?;

@@ -1,5 +1,11 @@
 //! Where keys and endpoints come from.
 
+use std::time::Duration;
+
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+
 use super::*;
 
 fn settled(config: &S3Config, variables: &[(&str, &str)]) -> Result<Settled, StoreError> {
@@ -116,4 +122,71 @@ fn keys_that_were_changed_are_taken_after_a_denial() {
     assert!(!bucket.is_outdated(&config, &old), "there are no others");
     deny();
     assert!(bucket.is_outdated(&config, &new));
+}
+
+/// A bucket that answers nothing but the beginning of an upload, and the first lines of the requests that it keeps waiting.
+async fn silent_bucket() -> (Bucket, mpsc::UnboundedReceiver<(String, TcpStream)>) {
+    const BEGUN: &str = "<InitiateMultipartUploadResult><UploadId>1</UploadId></InitiateMultipartUploadResult>";
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
+    let endpoint = Some(format!("http://{}", listener.local_addr().expect("an address")));
+    let (waits, waiting) = mpsc::unbounded_channel();
+    tokio::spawn(async move {
+        while let Ok((mut socket, _)) = listener.accept().await {
+            let mut head = vec![0; 4_096];
+            let read = socket.read(&mut head).await.expect("read");
+            let line = String::from_utf8_lossy(&head[..read]).lines().next().unwrap_or_default().to_owned();
+            if line.starts_with("POST") {
+                let answer = format!("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{BEGUN}", BEGUN.len());
+                socket.write_all(answer.as_bytes()).await.expect("written");
+            } else {
+                waits.send((line, socket)).expect("somebody looks");
+            }
+        }
+    });
+    let keys = [("AWS_ACCESS_KEY_ID", "ID"), ("AWS_SECRET_ACCESS_KEY", "S"), ("HOME", "/nowhere")];
+    let bucket = connect("b", &S3Config { endpoint, ..S3Config::default() }, &Ambient::made_up(&keys, &[]));
+    (bucket.expect("connected"), waiting)
+}
+
+/// So many requests, after which no other comes for a while.
+async fn exactly<T>(count: usize, waiting: &mut mpsc::UnboundedReceiver<T>) -> Vec<T> {
+    let mut came = Vec::new();
+    for _ in 0..count {
+        came.extend(timeout(Duration::from_secs(30), waiting.recv()).await.expect("too few requests"));
+    }
+    assert!(timeout(Duration::from_millis(300), waiting.recv()).await.is_err(), "too many requests");
+    came
+}
+
+#[tokio::test]
+async fn requests_take_turns() {
+    let (bucket, mut waiting) = silent_bucket().await;
+    for number in 0..2 * MAX_REQUESTS {
+        let bucket = bucket.clone();
+        tokio::spawn(async move { bucket.get(&number.to_string()).await });
+    }
+    let mut first = exactly(MAX_REQUESTS, &mut waiting).await;
+    first.pop();
+    exactly(1, &mut waiting).await;
+}
+
+#[tokio::test]
+async fn so_do_the_parts_of_all_uploads_and_small_files_pass() {
+    let (bucket, mut waiting) = silent_bucket().await;
+    let directory = tempfile::tempdir().expect("a directory");
+    let upload = |name: &'static str, bytes| {
+        let (bucket, path) = (bucket.clone(), directory.path().join(name));
+        std::fs::File::create(&path).and_then(|file| file.set_len(bytes)).expect("made");
+        tokio::spawn(async move { bucket.upload(&path, name).await })
+    };
+    let large = ["a", "b", "c"].map(|name| upload(name, 100 << 20));
+    let _parts = exactly(UPLOADS_MIB / 8, &mut waiting).await;
+    upload("middle", 1 << 20);
+    upload("small", (1 << 20) - 1);
+    let small = exactly(1, &mut waiting).await;
+    assert!(small[0].0.starts_with("PUT /b/small "), "{}", small[0].0);
+    for upload in large {
+        upload.abort();
+    }
+    assert!(exactly(1, &mut waiting).await[0].0.starts_with("PUT /b/middle "));
 }
