@@ -1,5 +1,9 @@
 //! Binary columns travel as text (wire.md section 13.3).
 
+use std::sync::LazyLock;
+
+use data_encoding::{BASE64, BASE64_NOPAD, HEXLOWER, HEXLOWER_PERMISSIVE};
+
 /// How a binary column's bytes are written in JSON.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Encoding {
@@ -8,20 +12,6 @@ pub enum Encoding {
     /// RFC 4648 section 4 with padding, trailing bits zero in canonical text.
     Base64,
 }
-
-const HEX: &[u8; 16] = b"0123456789abcdef";
-const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-
-/// The six bits of each character of the base64 alphabet; 255 for every other byte.
-const SIX_BITS: [u8; 256] = {
-    let mut table = [255; 256];
-    let mut index = 0;
-    while index < 64 {
-        table[ALPHABET[index] as usize] = index as u8;
-        index += 1;
-    }
-    table
-};
 
 impl Encoding {
     /// The `contentEncoding` of the schema.
@@ -51,12 +41,12 @@ impl Encoding {
                 (text.len().is_multiple_of(2) && are_all(text, is_digit)).then_some(text.len() / 2)
             }
             Encoding::Base64 => {
-                let (data, spare_bits) = match text {
-                    [data @ .., b'=', b'='] => (data, 0b1111),
-                    [data @ .., b'='] => (data, 0b11),
-                    data => (data, 0),
+                // Before padding only digits whose spare bits are zero.
+                let (data, ends_well) = match text {
+                    [.., last, b'=', b'='] => (&text[..text.len() - 2], b"AQgw".contains(last)),
+                    [.., last, b'='] => (&text[..text.len() - 1], b"AEIMQUYcgkosw048".contains(last)),
+                    _ => (text, true),
                 };
-                let ends_well = data.last().is_none_or(|last| SIX_BITS[usize::from(*last)] & spare_bits == 0);
                 let is_digit =
                     |byte: u8| (byte | 0x20).is_ascii_lowercase() | matches!(byte, b'/'..=b'9') | (byte == b'+');
                 (text.len().is_multiple_of(4) && ends_well && are_all(data, is_digit)).then_some(data.len() * 3 / 4)
@@ -66,12 +56,13 @@ impl Encoding {
 
     /// Appends the one canonical text of `bytes`, without quotes.
     pub fn encode(self, bytes: &[u8], out: &mut Vec<u8>) {
-        match self {
-            Encoding::Base16 => {
-                out.extend(bytes.iter().flat_map(|&byte| [HEX[usize::from(byte >> 4)], HEX[usize::from(byte & 15)]]));
-            }
-            Encoding::Base64 => encode_base64(bytes, out),
-        }
+        let encoding = match self {
+            Encoding::Base16 => &HEXLOWER,
+            Encoding::Base64 => &BASE64,
+        };
+        let start = out.len();
+        out.resize(start + encoding.encode_len(bytes.len()), 0);
+        encoding.encode_mut(bytes, &mut out[start..]);
     }
 }
 
@@ -80,26 +71,32 @@ fn are_all(text: &[u8], is: impl Fn(u8) -> bool) -> bool {
     text.iter().fold(true, |all, byte| all & is(*byte))
 }
 
+/// Appends what `text` stands for in `encoding`.
+fn decode_with(encoding: &data_encoding::Encoding, text: &[u8], out: &mut Vec<u8>) -> Option<()> {
+    let start = out.len();
+    out.resize(start + encoding.decode_len(text.len()).ok()?, 0);
+    encoding.decode_mut(text, &mut out[start..]).ok().map(drop)
+}
+
 /// Pairs of digits; space between bytes but not inside one.
 fn decode_base16(text: &[u8], out: &mut Vec<u8>) -> Option<()> {
-    let digit = |byte: u8| char::from(byte).to_digit(16);
-    let mut rest = text;
-    loop {
-        match rest {
-            [] => return Some(()),
-            [b' ' | b'\t' | b'\n' | b'\r' | 0x0b | 0x0c, tail @ ..] => rest = tail,
-            [high, low, tail @ ..] => {
-                out.push((digit(*high)? << 4 | digit(*low)?) as u8);
-                rest = tail;
-            }
-            [_] => return None,
-        }
-    }
+    let start = out.len();
+    // Hardly any text has a space.
+    decode_with(&HEXLOWER_PERMISSIVE, text, out).or_else(|| {
+        out.truncate(start);
+        let mut words = text.split(|byte| matches!(byte, b' ' | b'\t'..=b'\r'));
+        words.try_for_each(|word| decode_with(&HEXLOWER_PERMISSIVE, word, out))
+    })
 }
 
 /// Quanta of four characters, the last one padded. Bits beyond the last byte are ignored; padding behind a whole
 /// quantum is superfluous but legal, however much it is.
 fn decode_base64(text: &[u8], out: &mut Vec<u8>) -> Option<()> {
+    static UNPADDED: LazyLock<Option<data_encoding::Encoding>> = LazyLock::new(|| {
+        let mut rules = BASE64_NOPAD.specification();
+        rules.check_trailing_bits = false;
+        rules.encoding().ok()
+    });
     let padding = text.iter().rev().take_while(|&&byte| byte == b'=').count();
     let data = &text[..text.len() - padding];
     let fits = match data.len() % 4 {
@@ -108,36 +105,7 @@ fn decode_base64(text: &[u8], out: &mut Vec<u8>) -> Option<()> {
         3 => padding == 1,
         _ => false,
     };
-    if !fits {
-        return None;
-    }
-    for quantum in data.chunks(4) {
-        let mut bits = 0u32;
-        for &byte in quantum {
-            match SIX_BITS[usize::from(byte)] {
-                255 => return None,
-                six => bits = bits << 6 | u32::from(six),
-            }
-        }
-        let [_, bytes @ ..] = (bits << (6 * (4 - quantum.len()))).to_be_bytes();
-        out.extend_from_slice(&bytes[..quantum.len() * 3 / 4]);
-    }
-    Some(())
-}
-
-fn encode_base64(bytes: &[u8], out: &mut Vec<u8>) {
-    for triple in bytes.chunks(3) {
-        let mut bits = [0; 4];
-        bits[1..=triple.len()].copy_from_slice(triple);
-        let bits = u32::from_be_bytes(bits);
-        for place in 0..4 {
-            if place <= triple.len() {
-                out.push(ALPHABET[(bits >> (18 - 6 * place) & 63) as usize]);
-            } else {
-                out.push(b'=');
-            }
-        }
-    }
+    decode_with(UNPADDED.as_ref().filter(|_| fits)?, data, out)
 }
 
 #[cfg(test)]

@@ -193,6 +193,16 @@ impl Builder {
         Ok(())
     }
 
+    /// The same for a whole text as the value of a column of strings.
+    pub fn take_text(&mut self, text: &[u8], bits: &mut u64) -> Result<(), Damage> {
+        let cursor = Cursor::new(text);
+        let Values::String(runs) = &mut self.values else { return cursor.fail("a column of strings must take this") };
+        runs.bytes.extend_from_slice(text);
+        *bits += 8 * runs.close(&cursor)?;
+        self.nulls.append_non_null();
+        Ok(())
+    }
+
     #[cold]
     fn take_null(&mut self, cursor: &mut Cursor<'_>) -> Result<(), Damage> {
         if !self.nullable {

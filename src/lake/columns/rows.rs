@@ -7,8 +7,7 @@ use arrow::array::{ArrayRef, Int64Array, RecordBatch};
 use super::build::{Builder, renew};
 use super::error::ColumnsError;
 use super::layout::Layout;
-use super::scan::Cursor;
-use crate::schema::json::push_string;
+use super::scan::{Cursor, Damage};
 
 /// Lines of rows on their way to a [`RecordBatch`].
 #[derive(Debug)]
@@ -21,8 +20,8 @@ pub(super) struct Rows {
     /// Bits of a row without anything that varies: offset, slots, stamp.
     fixed_bits: u64,
     bytes: u64,
-    /// The row of an object that is any object: its text as a string in the one column.
-    wrapped: Option<Vec<u8>>,
+    /// Whether rows are any objects, whose text is the string in the one column.
+    is_any_object: bool,
 }
 
 /// Bits of the offset of a row.
@@ -41,7 +40,7 @@ impl Rows {
             stamps_us: Vec::new(),
             fixed_bits: OFFSET_BITS + slots + STAMP_BITS,
             bytes: 0,
-            wrapped: layout.schema().is_any_object().then(Vec::new),
+            is_any_object: layout.schema().is_any_object(),
             layout,
         }
     }
@@ -52,42 +51,30 @@ impl Rows {
     /// [`ColumnsError::Line`] if the line is not canonical; nothing taken so far is of use then.
     #[inline]
     pub fn push(&mut self, offset: i64, ts_us: i64, line: &[u8]) -> Result<(), ColumnsError> {
-        let Some(mut wrapped) = self.wrapped.take() else { return self.push_row(offset, ts_us, line) };
-        let pushed = match std::str::from_utf8(line) {
-            Ok(text) => {
-                wrapped.clear();
-                wrapped.extend_from_slice(b"{\"entry\":");
-                push_string(&mut wrapped, text);
-                wrapped.push(b'}');
-                self.push_row(offset, ts_us, &wrapped)
-            }
-            // Damaged, which is said below.
-            Err(_) => self.push_row(offset, ts_us, line),
-        };
-        self.wrapped = Some(wrapped);
-        pushed
-    }
-
-    #[inline]
-    fn push_row(&mut self, offset: i64, ts_us: i64, line: &[u8]) -> Result<(), ColumnsError> {
         let mut bits = self.fixed_bits;
         let damaged = |at: usize, what: &str| ColumnsError::Line { offset, why: format!("{what}, at byte {at}") };
-        if let Err(error) = std::str::from_utf8(line) {
+        if let Err(error) = simdutf8::compat::from_utf8(line) {
             return Err(damaged(error.valid_up_to(), "it is not utf-8"));
         }
-        let mut cursor = Cursor::new(line);
-        for (lead, builder) in self.leads.iter().zip(&mut self.builders) {
-            let taken = cursor.go_over(lead, "the next column must be here");
-            taken
-                .and_then(|()| builder.take(&mut cursor, &mut bits))
-                .map_err(|damage| damaged(damage.at, damage.what))?;
-        }
-        let end = cursor.go_over(b"}", "the end of the row must be here").and_then(|()| cursor.end());
-        end.map_err(|damage| damaged(damage.at, damage.what))?;
+        self.take(line, &mut bits).map_err(|damage| damaged(damage.at, damage.what))?;
         self.offsets.push(offset);
         self.stamps_us.push(ts_us);
         self.bytes += bits.div_ceil(8);
         Ok(())
+    }
+
+    #[inline]
+    fn take(&mut self, line: &[u8], bits: &mut u64) -> Result<(), Damage> {
+        if self.is_any_object {
+            return self.builders[0].take_text(line, bits);
+        }
+        let mut cursor = Cursor::new(line);
+        for (lead, builder) in self.leads.iter().zip(&mut self.builders) {
+            cursor.go_over(lead, "the next column must be here")?;
+            builder.take(&mut cursor, bits)?;
+        }
+        cursor.go_over(b"}", "the end of the row must be here")?;
+        cursor.end()
     }
 
     /// How many rows are here.
