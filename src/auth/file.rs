@@ -15,7 +15,7 @@ use super::grants::{Grants, Pattern};
 use crate::tls::names_this_machine;
 
 /// Largest policy or key file that is read, in bytes.
-const MAX_FILE_BYTES: u64 = 4 << 20;
+pub(super) const MAX_FILE_BYTES: u64 = 4 << 20;
 /// Most principals of a policy.
 const MAX_PRINCIPALS: usize = 65_536;
 /// Longest allowed difference of clocks, in seconds.

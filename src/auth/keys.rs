@@ -1,5 +1,6 @@
 //! Keys of ours: random, shown once, kept as hashes in a file that the `keys` command writes.
 
+use std::collections::HashSet;
 use std::io::Write;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
@@ -12,7 +13,7 @@ use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 
 use super::error::AuthError;
-use super::file::{GrantsText, read};
+use super::file::{GrantsText, MAX_FILE_BYTES, read};
 use crate::schema::json;
 
 /// How every key begins, so that people and scanners recognise one that has leaked.
@@ -119,8 +120,9 @@ impl KeyFile {
         }
         let text = read(path)?;
         let file: Self = json::deserialize(&text).map_err(|error| AuthError::content(path, error.to_string()))?;
-        for (place, key) in file.keys.iter().enumerate() {
-            if file.keys[..place].iter().any(|other| other.id == key.id) {
+        let mut ids = HashSet::new();
+        for key in &file.keys {
+            if !ids.insert(&key.id) {
                 return Err(AuthError::content(path, format!("the key {} is there twice; revoke it", key.id)));
             }
             if key.sha256.len() != 64 || HEXLOWER.decode(key.sha256.as_bytes()).is_err() {
@@ -166,12 +168,18 @@ impl KeyFile {
     /// only.
     ///
     /// # Errors
-    /// When it cannot be written.
+    /// When it cannot be written, or would be too large to be read.
     pub fn save(&self, path: &Path) -> Result<(), AuthError> {
         let failed = |error| AuthError::file(path, error);
         let mut text =
             serde_json::to_string_pretty(self).map_err(|error| AuthError::content(path, error.to_string()))?;
         text.push('\n');
+        if text.len() as u64 > MAX_FILE_BYTES {
+            let what = format!(
+                "it would be larger than {MAX_FILE_BYTES} bytes; revoke keys that have expired or are not needed"
+            );
+            return Err(AuthError::content(path, what));
+        }
         let mut temporary = path.as_os_str().to_owned();
         temporary.push(format!(".{}.new", std::process::id()));
         let temporary = std::path::PathBuf::from(temporary);
@@ -244,6 +252,9 @@ mod tests {
         assert_eq!(KeyFile::load(&path).unwrap(), file);
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1);
+        let many = KeyFile { keys: vec![Key::generate(&"a".repeat(1_000), None, None).0; 4_000] };
+        assert!(many.save(&path).unwrap_err().to_string().contains("revoke keys"));
+        assert_eq!(KeyFile::load(&path).unwrap(), file);
         let twice = KeyFile { keys: vec![file.keys[0].clone(), file.keys[0].clone()] };
         twice.save(&path).unwrap();
         assert!(KeyFile::load(&path).unwrap_err().to_string().contains("twice"));

@@ -159,14 +159,17 @@ impl Policy {
     #[must_use]
     pub fn overview(&self, now: SystemTime) -> Overview {
         let now_s = keys::unix_s(now);
-        let keys_of = |name: &str| self.keys.values().filter(|(key, _)| key.name == name).count();
+        let mut keys_of: HashMap<&str, usize> = HashMap::new();
+        for (key, _) in self.keys.values() {
+            *keys_of.entry(&key.name).or_default() += 1;
+        }
         let mut principals: Vec<PrincipalView> = self
             .people
             .iter()
             .map(|(name, person)| PrincipalView {
                 name: name.clone(),
                 passwords: person.hashes.len(),
-                keys: keys_of(name),
+                keys: keys_of.get(name.as_str()).copied().unwrap_or(0),
                 grants: grants_view(&person.grants),
             })
             .collect();
