@@ -36,7 +36,8 @@ pub(super) async fn complete_documents(shared: &Arc<Shared>, stream: &Arc<Moved>
 
 async fn complete_copy(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {
     super::in_step::check_copy(shared, stream).await?;
-    let _place = OptionFuture::from(stream.bucket().map(|bucket| shared.completing(bucket).acquire_owned())).await;
+    let places = stream.bucket().map(|bucket| shared.places_of(bucket));
+    let _place = OptionFuture::from(places.as_ref().map(|places| places.completing.acquire())).await;
     shared.grounds().documents(&stream.name).complete_current().await.map_err(MoverError::documents)
 }
 

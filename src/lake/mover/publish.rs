@@ -41,23 +41,27 @@ pub(super) async fn publish(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result
     look_at_lag(shared, stream)
 }
 
-/// Whether more waits than one commit takes.
-pub(super) fn has_backlog(view: &LogView) -> bool {
-    view.files.iter().filter(|file| !file.published).map(|file| file.size_bytes).sum::<u64>() > MAX_BYTES_PER_COMMIT
+/// The first files that wait, as many as one commit takes.
+fn next_commit(view: &LogView) -> impl Iterator<Item = &Arc<SealedFile>> {
+    let mut bytes = 0;
+    let fits = move |file: &&Arc<SealedFile>| {
+        bytes += file.size_bytes;
+        bytes == file.size_bytes || bytes <= MAX_BYTES_PER_COMMIT
+    };
+    view.files.iter().filter(|file| !file.published).take(MAX_FILES_PER_COMMIT).take_while(fits)
 }
 
-/// Publishes the first files that wait, as many as one commit takes.
+/// Whether more wait.
+pub(super) fn has_backlog(view: &LogView) -> bool {
+    view.files.iter().filter(|file| !file.published).count() > next_commit(view).count()
+}
+
+/// Publishes the files of the next commit.
 async fn publish_next(shared: &Arc<Shared>, stream: &Arc<Moved>, slot: &mut Option<Table>) -> Result<(), MoverError> {
     // Files that the table lacks go before those that it never had.
     recall::find(shared, stream, slot).await?;
     let view = stream.view(&shared.catalog)?;
-    let mut bytes = 0;
-    let fits = |file: &&Arc<SealedFile>| {
-        bytes += file.size_bytes;
-        bytes == file.size_bytes || bytes <= MAX_BYTES_PER_COMMIT
-    };
-    let unpublished = view.files.iter().filter(|file| !file.published).take(MAX_FILES_PER_COMMIT);
-    let waiting: Vec<_> = unpublished.take_while(fits).cloned().collect();
+    let waiting: Vec<_> = next_commit(&view).cloned().collect();
     let Some(last) = waiting.last() else { return Ok(()) };
     let published_end = last.end;
     let starts: Vec<i64> = waiting.iter().map(|file| file.start).collect();
@@ -77,7 +81,7 @@ async fn publish_next(shared: &Arc<Shared>, stream: &Arc<Moved>, slot: &mut Opti
         // A commit that the catalog had no room to note is made again every few seconds.
         let was_sent = file.end <= stream.told_end.load(Relaxed);
         if !(file.is_shared() || was_sent && shared.store.size(&file.uri).await? == Some(file.size_bytes)) {
-            shared.store.upload(path, &file.uri).await?;
+            shared.store.upload_awaited(path, &file.uri, stream.acknowledging.try_lock().is_err()).await?;
             step("publish: a file is uploaded");
         }
     }

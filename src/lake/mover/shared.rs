@@ -32,6 +32,13 @@ const MAX_FAR_RETENTIONS: usize = 2;
 /// Streams of one bucket whose documents are completed at the same time. Each has a file open meanwhile, and a start has all of them to do.
 const MAX_COMPLETING: usize = 64;
 
+/// What the streams of one bucket take turns at.
+pub(super) struct BucketPlaces {
+    /// Merged files go there one at a time, and leave room for those that are to be published.
+    merged: Semaphore,
+    pub completing: Semaphore,
+}
+
 pub(super) struct Shared {
     pub root: PathBuf,
     pub journal: PathBuf,
@@ -46,10 +53,8 @@ pub(super) struct Shared {
     /// Purges of files that are in a bucket alone, one at a time beside those: they read as long as a request may take.
     pub far_purges: Semaphore,
     pub far_retentions: Semaphore,
-    /// Merged files go to a bucket one at a time, for parts of each are in memory. By the bucket's name.
-    uploads: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
-    /// Places for completing documents, by the bucket's name.
-    completing: Mutex<HashMap<String, Arc<Semaphore>>>,
+    /// By their names.
+    buckets: Mutex<HashMap<String, Arc<BucketPlaces>>>,
     /// Gatherings one at a time: they do not wait for merges, which take longer, and have a bound of their own.
     pub gathers: Semaphore,
     pub seals: Semaphore,
@@ -81,8 +86,7 @@ impl Shared {
             merges: Semaphore::new(1),
             far_purges: Semaphore::new(1),
             far_retentions: Semaphore::new(MAX_FAR_RETENTIONS),
-            uploads: Mutex::default(),
-            completing: Mutex::default(),
+            buckets: Mutex::default(),
             gathers: Semaphore::new(1),
             seals: Semaphore::new(MAX_SEALS),
             routine_seals: Semaphore::new(MAX_SEALS),
@@ -103,10 +107,11 @@ impl Shared {
         Arc::clone(self.sealing.lock().unwrap_or_else(PoisonError::into_inner).entry(log).or_default())
     }
 
-    /// The places for completing documents in `bucket`.
-    pub(super) fn completing(&self, bucket: &str) -> Arc<Semaphore> {
-        let mut all = self.completing.lock().unwrap_or_else(PoisonError::into_inner);
-        Arc::clone(all.entry(bucket.to_owned()).or_insert_with(|| Arc::new(Semaphore::new(MAX_COMPLETING))))
+    pub(super) fn places_of(&self, bucket: &str) -> Arc<BucketPlaces> {
+        let new = || Arc::new(BucketPlaces { merged: Semaphore::new(1), completing: Semaphore::new(MAX_COMPLETING) });
+        Arc::clone(
+            self.buckets.lock().unwrap_or_else(PoisonError::into_inner).entry(bucket.to_owned()).or_insert_with(new),
+        )
     }
 
     /// Writes a file anew when no other is. No table and no bucket is waited for in here, which would hold up every other stream.
@@ -118,10 +123,8 @@ impl Shared {
 
     /// Uploads a file that was written anew to `uri`, which is in `bucket`.
     pub(super) async fn upload_merged(&self, bucket: &str, path: &Path, uri: &str) -> Result<(), MoverError> {
-        let turn = Arc::clone(
-            self.uploads.lock().unwrap_or_else(PoisonError::into_inner).entry(bucket.to_owned()).or_default(),
-        );
-        let _turn = turn.lock().await;
+        let places = self.places_of(bucket);
+        let _turn = places.merged.acquire().await;
         Ok(self.store.upload(path, uri).await.map(drop)?)
     }
 

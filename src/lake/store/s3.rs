@@ -6,8 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use bytes::{Bytes, BytesMut};
-use futures_util::FutureExt as _;
+use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
 use object_store::aws::{AmazonS3, AmazonS3Builder, S3ConditionalPut};
 use object_store::path::Path as Key;
@@ -16,7 +15,6 @@ use object_store::{
     RetryConfig, UpdateVersion,
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::{JoinError, JoinSet};
 
 use super::ambient::{Ambient, Profile};
@@ -26,16 +24,13 @@ use super::listing::Listing;
 use super::local::{self, Temporary};
 use super::objects::{MAX_WHOLE_BYTES, Object, Placed, blocking};
 use super::reason::{Attempt, is_not_implemented, translate};
-use super::turns::{InTurns, MAX_REQUESTS};
+use super::turns::{InTurns, MAX_REQUESTS, Room, Uploads};
 use super::uri;
 use crate::tls;
 
 /// S3 takes at most 10,000 parts.
 const MAX_PARTS: u64 = 9_000;
 
-/// What the uploads to a bucket have on its way, in MiB. After an outage every stream has files that wait: all at once, their parts
-/// would fill the memory, and run out of time on a link that takes them one after another.
-const UPLOADS_MIB: usize = 48;
 /// Bytes of one request for an object that goes to a file.
 const DOWNLOAD_BYTES: u64 = 16 << 20;
 /// How often a conditional write is sent again after its answer was lost and nothing was found.
@@ -73,8 +68,7 @@ struct Shared {
     if_match: AtomicBool,
     part_bytes: usize,
     max_parts_in_flight: usize,
-    /// What is free of [`UPLOADS_MIB`].
-    uploads: Arc<Semaphore>,
+    uploads: Uploads,
 }
 
 /// Keys and where they go, settled from settings and surroundings.
@@ -237,7 +231,7 @@ pub(super) fn connect(name: &str, config: &S3Config, ambient: &Ambient) -> Resul
             if_match: AtomicBool::new(config.conditional_put),
             part_bytes: config.part_bytes.max(5 << 20),
             max_parts_in_flight: config.max_parts_in_flight.max(1),
-            uploads: Arc::new(Semaphore::new(UPLOADS_MIB)),
+            uploads: Uploads::new(config.request_timeout),
         }),
     })
 }
@@ -432,24 +426,25 @@ impl Bucket {
         Ok(Listing::s3(listed.fuse().boxed()))
     }
 
-    pub(super) async fn upload(&self, from: &Path, key: &str) -> Result<u64, StoreError> {
+    pub(super) async fn upload(&self, from: &Path, key: &str, is_awaited: bool) -> Result<u64, StoreError> {
         let read = |source| StoreError::Io { action: "read", uri: uri::local_uri(from), source };
         let mut file = tokio::fs::File::open(from).await.map_err(read)?;
         let size_bytes = file.metadata().await.map_err(read)?.len();
         let part_bytes = (self.shared.part_bytes as u64).max(size_bytes / MAX_PARTS + 1);
         let part_bytes = usize::try_from(part_bytes).unwrap_or(usize::MAX);
         if size_bytes <= part_bytes as u64 {
-            let _room = self.room_to_send(size_bytes as usize).await;
+            let room = self.room_to_send(key, size_bytes as usize, is_awaited).await?;
             let mut bytes = Vec::with_capacity(size_bytes as usize);
             file.read_to_end(&mut bytes).await.map_err(read)?;
-            self.put(key, bytes.into()).await?;
+            room.during(self.put(key, bytes.into())).await?;
         } else {
             let begun = self.shared.client.put_multipart(&self.key(key)?).await;
             let mut upload = begun.map_err(self.fail(Attempt::Write, key))?;
-            let outcome = match self.send_parts(&mut file, &mut *upload, part_bytes, key, read).await {
-                Ok(()) => upload.complete().await.map(drop).map_err(self.fail(Attempt::Write, key)),
-                Err(error) => Err(error),
-            };
+            let outcome =
+                match self.send_parts(file.take(size_bytes), &mut *upload, part_bytes, (key, is_awaited), read).await {
+                    Ok(()) => upload.complete().await.map(drop).map_err(self.fail(Attempt::Write, key)),
+                    Err(error) => Err(error),
+                };
             if let Err(error) = outcome {
                 // What was sent so far costs money until it is given up.
                 let _ = upload.abort().await;
@@ -471,18 +466,24 @@ impl Bucket {
         }
     }
 
-    /// Room for so many bytes on their way. Less than a MiB waits for nothing.
-    async fn room_to_send(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
-        let mib = (bytes >= 1 << 20).then(|| bytes.div_ceil(1 << 20).min(UPLOADS_MIB))?;
-        Arc::clone(&self.shared.uploads).acquire_many_owned(mib as u32).await.ok()
+    /// Room for so many bytes of `key` on their way. Whoever `is_awaited` does not wait behind what an outage has left.
+    async fn room_to_send(&self, key: &str, bytes: usize, is_awaited: bool) -> Result<Room, StoreError> {
+        if is_awaited {
+            return Ok(Room::default());
+        }
+        self.shared.uploads.room(bytes).await.ok_or_else(|| StoreError::Unavailable {
+            action: "write",
+            uri: self.uri(key),
+            why: "none of the uploads before this one arrives".to_owned(),
+        })
     }
 
     async fn send_parts(
         &self,
-        file: &mut tokio::fs::File,
+        mut file: tokio::io::Take<tokio::fs::File>,
         upload: &mut dyn MultipartUpload,
         part_bytes: usize,
-        key: &str,
+        (key, is_awaited): (&str, bool),
         read: impl Fn(std::io::Error) -> StoreError,
     ) -> Result<(), StoreError> {
         // All are over or given up when this ends.
@@ -491,33 +492,21 @@ impl Bucket {
             Ok(sent) => sent.map_err(self.fail(Attempt::Write, key)),
             Err(error) => Err(read(std::io::Error::other(error))),
         };
-        loop {
+        while file.limit() > 0 {
             while sending.len() >= self.shared.max_parts_in_flight
                 && let Some(outcome) = sending.join_next().await
             {
                 sent(outcome)?;
             }
-            let room = self.room_to_send(part_bytes).await;
+            let bytes = file.limit().min(part_bytes as u64) as usize;
+            let room = self.room_to_send(key, bytes, is_awaited).await?;
             // The wait may have been long.
             while let Some(outcome) = sending.try_join_next() {
                 sent(outcome)?;
             }
-            let mut part = BytesMut::with_capacity(part_bytes);
-            while part.len() < part_bytes {
-                // `read_buf` would grow the buffer past the part.
-                let wanted = (part_bytes - part.len()) as u64;
-                if (&mut *file).take(wanted).read_buf(&mut part).await.map_err(&read)? == 0 {
-                    break;
-                }
-            }
-            if part.is_empty() {
-                break;
-            }
-            let is_last = part.len() < part_bytes;
-            sending.spawn(upload.put_part(part.freeze().into()).inspect(|_| drop(room)));
-            if is_last {
-                break;
-            }
+            let mut part = vec![0; bytes];
+            file.read_exact(&mut part).await.map_err(&read)?;
+            sending.spawn(room.during(upload.put_part(part.into())));
         }
         while let Some(outcome) = sending.join_next().await {
             sent(outcome)?;

@@ -6,6 +6,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
+use super::super::turns::UPLOADS_MIB;
 use super::*;
 
 fn settled(config: &S3Config, variables: &[(&str, &str)]) -> Result<Settled, StoreError> {
@@ -136,7 +137,8 @@ async fn silent_bucket() -> (Bucket, mpsc::UnboundedReceiver<(String, TcpStream)
             let read = socket.read(&mut head).await.expect("read");
             let line = String::from_utf8_lossy(&head[..read]).lines().next().unwrap_or_default().to_owned();
             if line.starts_with("POST") {
-                let answer = format!("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{BEGUN}", BEGUN.len());
+                let answer =
+                    format!("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{BEGUN}", BEGUN.len());
                 socket.write_all(answer.as_bytes()).await.expect("written");
             } else {
                 waits.send((line, socket)).expect("somebody looks");
@@ -171,13 +173,13 @@ async fn requests_take_turns() {
 }
 
 #[tokio::test]
-async fn so_do_the_parts_of_all_uploads_and_small_files_pass() {
+async fn so_do_the_parts_of_all_uploads_and_small_or_awaited_files_pass() {
     let (bucket, mut waiting) = silent_bucket().await;
     let directory = tempfile::tempdir().expect("a directory");
     let upload = |name: &'static str, bytes| {
         let (bucket, path) = (bucket.clone(), directory.path().join(name));
         std::fs::File::create(&path).and_then(|file| file.set_len(bytes)).expect("made");
-        tokio::spawn(async move { bucket.upload(&path, name).await })
+        tokio::spawn(async move { bucket.upload(&path, name, name == "awaited").await })
     };
     let large = ["a", "b", "c"].map(|name| upload(name, 100 << 20));
     let _parts = exactly(UPLOADS_MIB / 8, &mut waiting).await;
@@ -185,6 +187,8 @@ async fn so_do_the_parts_of_all_uploads_and_small_files_pass() {
     upload("small", (1 << 20) - 1);
     let small = exactly(1, &mut waiting).await;
     assert!(small[0].0.starts_with("PUT /b/small "), "{}", small[0].0);
+    upload("awaited", 2 << 20);
+    let _awaited = exactly(1, &mut waiting).await;
     for upload in large {
         upload.abort();
     }

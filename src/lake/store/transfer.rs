@@ -14,13 +14,21 @@ impl Store {
     /// # Errors
     /// When the file cannot be read, or the object was not written, or, [`StoreError::Ambiguous`], may have been.
     pub async fn upload(&self, from: &Path, uri: &str) -> Result<u64, StoreError> {
+        self.upload_awaited(from, uri, false).await
+    }
+
+    /// The same, past the other uploads to its bucket if a sender `is_waiting` for it.
+    ///
+    /// # Errors
+    /// As [`Store::upload`].
+    pub async fn upload_awaited(&self, from: &Path, uri: &str, is_waiting: bool) -> Result<u64, StoreError> {
         let from = from.to_owned();
         match self.place(uri)? {
             Place::Local(to) => {
                 let (copy, size_bytes) = self.write(to.clone(), move |to| local::copy(&from, to)).await?;
                 put_in_place(copy, to).await.map(|()| size_bytes)
             }
-            Place::S3 { bucket, key } => self.bucket(&bucket)?.upload(&from, &key).await,
+            Place::S3 { bucket, key } => self.bucket(&bucket)?.upload(&from, &key, is_waiting).await,
         }
     }
 

@@ -5,6 +5,9 @@
 //! nothing ends the wait for a silent bucket.
 
 use std::io;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -12,10 +15,15 @@ use object_store::ClientOptions;
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService, ReqwestConnector,
 };
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::timeout;
 
 /// Requests to one bucket that are sent and not answered yet, at most.
 pub(super) const MAX_REQUESTS: usize = 64;
+
+/// What the uploads to a bucket have on its way, in MiB. After an outage every stream has files that wait: all at once, their parts
+/// would fill the memory, and run out of time on a link that takes them one after another.
+pub(super) const UPLOADS_MIB: usize = 48;
 
 /// Makes clients whose requests wait for their turn so long at most.
 #[derive(Debug)]
@@ -38,12 +46,80 @@ struct Turns {
 impl HttpService for Turns {
     fn call<'s: 'f, 'f>(&'s self, request: HttpRequest) -> BoxFuture<'f, Result<HttpResponse, HttpError>> {
         Box::pin(async move {
-            let _turn = tokio::time::timeout(self.patience, self.free.acquire()).await.map_err(|_| {
+            let _turn = timeout(self.patience, self.free.acquire()).await.map_err(|_| {
                 let why = format!("the {MAX_REQUESTS} requests before this one are not answered");
                 // Nothing was sent.
                 HttpError::new(HttpErrorKind::Connect, io::Error::new(io::ErrorKind::TimedOut, why))
             })?;
             self.client.execute(request).await
         })
+    }
+}
+
+/// Room for what is uploaded to one bucket.
+pub(super) struct Uploads {
+    free_mib: Arc<Semaphore>,
+    /// How many that had room have arrived.
+    arrived: Arc<AtomicU64>,
+    patience: Duration,
+}
+
+/// The room of a file or a part; the default takes none.
+#[derive(Default)]
+pub(super) struct Room(Option<(OwnedSemaphorePermit, Arc<AtomicU64>)>);
+
+impl Uploads {
+    pub fn new(patience: Duration) -> Self {
+        Self { free_mib: Arc::new(Semaphore::new(UPLOADS_MIB)), arrived: Arc::default(), patience }
+    }
+
+    /// Room for so many bytes; less than a MiB needs none. The wait is as long as the link needs, and ends with `None` when nothing
+    /// arrives: otherwise a few at a time would find out that the bucket is silent.
+    pub async fn room(&self, bytes: usize) -> Option<Room> {
+        if bytes < 1 << 20 {
+            return Some(Room::default());
+        }
+        let mut free =
+            pin!(Arc::clone(&self.free_mib).acquire_many_owned(bytes.div_ceil(1 << 20).min(UPLOADS_MIB) as u32));
+        loop {
+            let before = self.arrived.load(Relaxed);
+            match timeout(self.patience, &mut free).await {
+                Ok(permit) => return Some(Room(Some((permit.ok()?, Arc::clone(&self.arrived))))),
+                Err(_) if self.arrived.load(Relaxed) == before => return None,
+                Err(_) => {}
+            }
+        }
+    }
+}
+
+impl Room {
+    /// Gives it back after `sending`.
+    pub async fn during<E>(self, sending: impl Future<Output = Result<(), E>>) -> Result<(), E> {
+        sending.await?;
+        if let Some((_, arrived)) = &self.0 {
+            arrived.fetch_add(1, Relaxed);
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn uploads_wait_for_a_slow_link_and_not_for_a_silent_one() {
+        let uploads = Uploads::new(Duration::from_millis(50));
+        let upload = async |_| {
+            let room = uploads.room(UPLOADS_MIB << 20).await?;
+            let sending = async {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+                Ok::<_, ()>(())
+            };
+            room.during(sending).await.ok()
+        };
+        assert_eq!(futures_util::future::join_all((0..20).map(upload)).await, [Some(()); 20]);
+        let _unanswered = uploads.room(UPLOADS_MIB << 20).await;
+        assert_eq!(upload(0).await, None);
     }
 }
