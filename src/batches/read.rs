@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicUsize, fence};
 use std::time::Instant;
 
+use futures_util::FutureExt as _;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::answers::Watch;
@@ -166,9 +167,8 @@ impl Service {
         let read = || async { self.read_until(stream, wanted, Some(until), max_bytes).await.map(Shared::new) };
         let Some(question) = wanted.question(stream, until, max_bytes, turn) else { return read().await };
         let reading = self.reads.of(question, Instant::now());
-        let shared = reading.get_or_init(read).await;
-        self.reads.let_go(question, shared);
-        let shared = shared.clone()?;
+        let for_all = || read().inspect(|outcome| self.reads.let_go(question, outcome));
+        let shared = reading.get_or_init(for_all).await.clone()?;
         if matches!(question.as_of, AsOf::Past(_)) && shared.next == shared.head && shared.head < Some(until) {
             // Holes have let it come to the end of its time, which is not the end any more.
             return read().await;
