@@ -92,10 +92,11 @@ fn decode_base16(text: &[u8], out: &mut Vec<u8>) -> Option<()> {
 /// Quanta of four characters, the last one padded. Bits beyond the last byte are ignored; padding behind a whole
 /// quantum is superfluous but legal, however much it is.
 fn decode_base64(text: &[u8], out: &mut Vec<u8>) -> Option<()> {
-    static UNPADDED: LazyLock<Option<data_encoding::Encoding>> = LazyLock::new(|| {
+    static UNPADDED: LazyLock<data_encoding::Encoding> = LazyLock::new(|| {
         let mut rules = BASE64_NOPAD.specification();
         rules.check_trailing_bits = false;
-        rules.encoding().ok()
+        // panics: never, they are those of an encoding with one check less
+        rules.encoding().expect("the rules are sound")
     });
     let padding = text.iter().rev().take_while(|&&byte| byte == b'=').count();
     let data = &text[..text.len() - padding];
@@ -105,7 +106,7 @@ fn decode_base64(text: &[u8], out: &mut Vec<u8>) -> Option<()> {
         3 => padding == 1,
         _ => false,
     };
-    decode_with(UNPADDED.as_ref().filter(|_| fits)?, data, out)
+    if fits { decode_with(&UNPADDED, data, out) } else { None }
 }
 
 #[cfg(test)]
