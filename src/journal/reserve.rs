@@ -7,9 +7,11 @@
 //! The log's file carries no locks. The main file must never be opened like this: closing it again would drop SQLite's.
 
 use std::io::{self, ErrorKind, Write as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use rusqlite::Connection;
+use rustix::fs::FallocateFlags;
 
 use super::error::JournalError;
 use super::layer::call_on_main_file;
@@ -32,9 +34,7 @@ pub(super) struct Reserve {
 impl Reserve {
     /// For the log of `journal`, which is to have at least `bytes`.
     pub(super) fn new(journal: &Path, bytes: u64) -> Self {
-        let mut log = journal.as_os_str().to_owned();
-        log.push("-wal");
-        Self { log: log.into(), bytes, is_due: false }
+        Self { log: log_of(journal), bytes, is_due: false }
     }
 
     /// Takes the first step for a log that was just opened or truncated.
@@ -77,6 +77,28 @@ impl Reserve {
         self.is_due = goes_on;
         Ok(())
     }
+}
+
+/// The write-ahead log of a database.
+fn log_of(database: &Path) -> PathBuf {
+    let mut log = database.as_os_str().to_owned();
+    log.push("-wal");
+    log.into()
+}
+
+/// Has the disk set `bytes` aside for the write-ahead log of an open `database`, unless it has. The log keeps its length, and
+/// nothing is written.
+///
+/// # Errors
+/// When the disk has less, or its file system cannot do that.
+pub fn keep_room_for_log(database: &Path, bytes: u64) -> io::Result<()> {
+    let log = log_of(database);
+    let missing = bytes.saturating_sub(std::fs::metadata(&log)?.blocks() * 512);
+    if missing > 0 {
+        require_room(&log, missing)?;
+        rustix::fs::fallocate(no_link().write(true).open(&log)?, FallocateFlags::KEEP_SIZE, 0, bytes)?;
+    }
+    Ok(())
 }
 
 /// Gives the index of an open log room for `bytes` of it, and a region more. A commit that fits into the log and not into the index

@@ -279,6 +279,30 @@ class Outage(Case):
                 self.assertEqual(offsets, list(range(1, last + 1)))
                 self.assertNotIn(s3.SECRET_KEY, broker.log())
 
+    async def test_a_disk_that_has_filled_meanwhile_is_made_room_on(self):
+        import s3
+        from disks import fill, small_disk
+
+        with s3.Server("tables") as store, s3.FaultProxy(store.endpoint) as proxy, small_disk(64) as disk:
+            # Nothing is merged, which would leave files to be deleted.
+            lake = "seal_every_s = 0.05, publish_every_s = 0.1, clean_every_s = 0.2, target_seal_rows = 500, local_max_bytes = 1"
+            with Served(lake, s3_head(proxy.endpoint), 'published = "s3://tables/pre"', s3_env(), disk / "root") as broker:
+
+                async def comes_to(name: str, end: int) -> None:
+                    await asyncio.to_thread(until, lambda: broker.metrics()[f"streamcast_stream_{name}_end_offset"] == end, name)
+
+                await comes_to("published", await broker.publish(0, 500) + 1)
+                proxy.fail("refuse")
+                await comes_to("sealed", await broker.publish(500, 500) + 1)
+                await asyncio.to_thread(until, lambda: (broker.root / "journal.db-wal").stat().st_size >= 20 << 20, "no whole log")
+                fill(disk, leave=0)
+                proxy.heal()
+                await comes_to("published", 1_001)
+                # They go a minute later, which is as long as replays may still open them.
+                with contextlib.closing(sqlite3.connect(f"file:{broker.root}/lake.db?mode=ro", uri=True)) as catalog:
+                    going = lambda: catalog.execute("SELECT count(*) FROM trash").fetchone()[0]  # noqa: E731
+                    until(lambda: going() == 2, "its files stay")
+
     async def test_a_start_waits_for_no_bucket(self):
         """What the data root has is served while the bucket is silent or refuses the keys."""
         import s3

@@ -10,6 +10,10 @@ use rusqlite::{Connection, ErrorCode, Transaction};
 
 use super::error::CatalogError;
 use super::sql;
+use crate::journal::keep_room_for_log;
+
+/// Room that is kept for the write-ahead log: twice what it has when SQLite moves it into the file.
+pub(super) const LOG_ROOM_BYTES: u64 = 8 << 20;
 
 /// The open file.
 pub(super) struct Database {
@@ -40,6 +44,7 @@ impl Database {
         action: &'static str,
         work: impl FnOnce(&Transaction<'_>) -> rusqlite::Result<T>,
     ) -> Result<T, CatalogError> {
+        self.keep_room();
         let carried_out = self.make_sure().and_then(|()| {
             let transaction = self.connection.transaction()?;
             let done = work(&transaction)?;
@@ -53,6 +58,13 @@ impl Database {
                 Err(_) => CatalogError::Unsure { action, path: self.path.clone(), source },
             }
         })
+    }
+
+    /// Files leave a full disk only after the catalog has noted that they are published, and that they go.
+    pub(super) fn keep_room(&self) {
+        if let Err(error) = keep_room_for_log(&self.path, LOG_ROOM_BYTES) {
+            tracing::debug!(%error, "no room is kept for the catalog");
+        }
     }
 
     fn make_sure(&mut self) -> rusqlite::Result<()> {

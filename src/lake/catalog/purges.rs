@@ -112,12 +112,15 @@ impl Catalog {
     /// # Errors
     /// When SQLite refuses.
     pub fn empty_log(&self) -> Result<bool, CatalogError> {
-        self.lock().read("empty the write-ahead log", |connection| {
+        let mut database = self.lock();
+        let emptied = database.read("empty the write-ahead log", |connection| {
             // Seals and replays wait for the catalog meanwhile.
             connection.busy_timeout(Duration::ZERO)?;
             let busy = connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get::<_, bool>(0));
             connection.busy_timeout(BUSY_TIMEOUT)?;
             Ok(!busy?)
-        })
+        });
+        database.keep_room();
+        emptied
     }
 }

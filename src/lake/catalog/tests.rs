@@ -1,5 +1,6 @@
 //! The catalog through its life: what was recorded is found again, and nothing overlaps.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -328,4 +329,14 @@ fn nobody_is_answered_while_a_failed_change_may_come_back() {
     assert!(spared.is_some());
     assert_eq!(catalog.data_files(log, &[1, 5]).expect("the disk is well again").len(), 2);
     assert_eq!(found_after_a_kill(root, log), [(1, 5), (5, 9)]);
+}
+
+#[test]
+fn room_is_kept_for_the_log_also_after_it_was_emptied() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (catalog, _) = open(dir.path());
+    let log = || std::fs::metadata(dir.path().join("lake.db-wal")).expect("there");
+    assert!(log().blocks() * 512 >= database::LOG_ROOM_BYTES);
+    assert!(catalog.empty_log().expect("emptied"));
+    assert!(log().len() == 0 && log().blocks() * 512 >= database::LOG_ROOM_BYTES);
 }

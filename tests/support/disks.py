@@ -1,0 +1,53 @@
+"""Small disks, and what fills them."""
+
+import contextlib
+import os
+import shutil
+import subprocess
+import tempfile
+import time
+import unittest
+from pathlib import Path
+
+
+@contextlib.contextmanager
+def small_disk(mebibytes: int):
+    """A directory on an ext4 filesystem of its own (a tmpfs where there are no loop devices). Needs root."""
+    home = Path(tempfile.mkdtemp(prefix="disk-"))
+    image, mounted = home / "image", home / "mounted"
+    mounted.mkdir()
+    image.write_bytes(b"")
+    os.truncate(image, mebibytes << 20)
+    ways = (
+        [["mkfs.ext4", "-q", "-F", "-m", "0", str(image)], ["mount", "-o", "loop", str(image), str(mounted)]],
+        [["mount", "-t", "tmpfs", "-o", f"size={mebibytes}m", "none", str(mounted)]],
+    )
+    for commands in ways:
+        if all(shutil.which(c[0]) and subprocess.run(c, capture_output=True).returncode == 0 for c in commands):
+            break
+    else:
+        shutil.rmtree(home)
+        raise unittest.SkipTest("no filesystem can be mounted here (root is needed)")
+    try:
+        yield mounted
+    finally:
+        for _ in range(50):
+            if subprocess.run(["umount", str(mounted)], capture_output=True).returncode == 0:
+                break
+            time.sleep(0.1)
+        else:
+            subprocess.run(["umount", "-l", str(mounted)], check=True)
+        shutil.rmtree(home)
+
+
+def fill(disk: Path, leave: int) -> Path:
+    """A file that takes all free space but `leave` bytes."""
+    ballast = disk / "ballast"
+    room = os.statvfs(disk)
+    with open(ballast, "wb", buffering=0) as out:
+        remaining = room.f_bavail * room.f_frsize - leave
+        with contextlib.suppress(OSError):
+            while remaining > 0:
+                remaining -= out.write(b"\0" * min(remaining, 65_536))
+    assert ballast.stat().st_size > 4 << 20, "nothing to free later"
+    return ballast
