@@ -175,7 +175,7 @@ async fn converse<S>(
                 activity.ends_by_close();
             }
             activity.answered(Instant::now());
-            Ok::<_, Infallible>(response.map(|body| in_pieces(body, ())))
+            Ok::<_, Infallible>(response.map(in_pieces))
         }
     });
     let connection = http1::Builder::new()

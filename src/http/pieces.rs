@@ -50,15 +50,15 @@ impl<K: Unpin> HttpBody for Pieces<K> {
     }
 }
 
-/// The same body in pieces, if it may be longer than one. `kept` is dropped when the last has been taken.
-pub fn in_pieces(body: Body, kept: impl Send + Unpin + 'static) -> Body {
+/// The same body in pieces, if it may be longer than one.
+pub fn in_pieces(body: Body) -> Body {
     if body.size_hint().upper().is_some_and(|bytes| bytes <= PIECE_BYTES as u64) {
         return body;
     }
-    Body::new(Pieces { body, left: Bytes::new(), _kept: kept })
+    Body::new(Pieces { body, left: Bytes::new(), _kept: () })
 }
 
-/// The same of a text that others may be given too, with an end of its own.
+/// The same of a text that others may be given too, with an end of its own. `kept` is dropped when the last piece has been taken.
 pub fn joined(text: Bytes, end: Vec<u8>, kept: impl Send + Unpin + 'static) -> Body {
     Body::new(Pieces { body: Body::from(end), left: text, _kept: kept })
 }
@@ -75,14 +75,15 @@ mod tests {
     async fn long_frames_are_cut_and_nothing_else_changes() {
         let long: Bytes = (0..150_000).map(|at| at as u8).collect();
         let kept = Arc::new(());
-        let whole = in_pieces(Body::from(long.clone()), Arc::clone(&kept));
-        assert_eq!((whole.size_hint().exact(), Arc::strong_count(&kept)), (Some(150_000), 2));
+        let whole = joined(long.clone(), b"end".to_vec(), Arc::clone(&kept));
+        assert_eq!((whole.size_hint().exact(), Arc::strong_count(&kept)), (Some(150_003), 2));
         let pieces: Vec<Bytes> = whole.into_data_stream().map(Result::unwrap).collect().await;
-        assert_eq!(pieces.iter().map(Bytes::len).collect::<Vec<_>>(), [65_536, 65_536, 18_928]);
-        assert_eq!((pieces.concat(), Arc::strong_count(&kept)), (long.to_vec(), 1));
+        assert_eq!(pieces.iter().map(Bytes::len).collect::<Vec<_>>(), [65_536, 65_536, 18_928, 3]);
+        assert_eq!((pieces.concat(), Arc::strong_count(&kept)), ([&long[..], b"end"].concat(), 1));
+        assert_eq!(in_pieces(Body::from(long.clone())).size_hint().exact(), Some(150_000));
 
         let frames = [Ok(Bytes::from_static(b"a")), Ok(long), Err(std::io::Error::other("broken"))];
-        let flowing = in_pieces(Body::from_stream(stream::iter(frames)), ());
+        let flowing = in_pieces(Body::from_stream(stream::iter(frames)));
         assert_eq!(flowing.size_hint().exact(), None);
         let lengths: Vec<_> = flowing.into_data_stream().map(|piece| Some(piece.ok()?.len())).collect().await;
         assert_eq!(lengths, [Some(1), Some(65_536), Some(65_536), Some(18_928), None]);
