@@ -116,8 +116,7 @@ impl Journal {
     }
 
     pub(super) fn name(&self, stream: u32) -> Result<String, JournalError> {
-        let record = self.streams.iter().find(|record| record.id == stream);
-        record.map(|record| record.name.clone()).ok_or(JournalError::Unknown { stream })
+        Ok(self.streams[self.place_of(stream)?].name.clone())
     }
 
     /// Reads a stream's record again.

@@ -137,8 +137,12 @@ impl Journal {
     /// What is recorded of a stream.
     #[must_use]
     pub fn record(&self, name: &str) -> Option<&StreamRecord> {
-        let place = self.streams.binary_search_by_key(self.ids.get(name)?, |stream| stream.id).ok()?;
-        Some(&self.streams[place])
+        Some(&self.streams[self.place_of(*self.ids.get(name)?).ok()?])
+    }
+
+    /// Where the record of a stream is among the others.
+    pub(super) fn place_of(&self, stream: u32) -> Result<usize, JournalError> {
+        self.streams.binary_search_by_key(&stream, |record| record.id).map_err(|_| JournalError::Unknown { stream })
     }
 
     /// Notes a record, in the place of the one with its number.
@@ -188,14 +192,13 @@ impl Journal {
     /// # Errors
     /// When the stream is unknown or SQLite refuses.
     pub fn choose_exactly_once(&mut self, stream: u32, exactly_once: bool) -> Result<(), JournalError> {
-        let record =
-            self.streams.iter_mut().find(|record| record.id == stream).ok_or(JournalError::Unknown { stream })?;
+        let place = self.place_of(stream)?;
         records::choose_exactly_once(&self.connection, stream, exactly_once).map_err(|source| JournalError::Sql {
             action: "record a choice",
             path: self.path.clone(),
             source,
         })?;
-        record.exactly_once = exactly_once;
+        self.streams[place].exactly_once = exactly_once;
         Ok(())
     }
 
@@ -210,7 +213,7 @@ impl Journal {
     /// # Errors
     /// When the stream is unknown or SQLite refuses; what was deleted until then stays deleted.
     pub fn evict(&mut self, stream: u32, below: i64) -> Result<(), JournalError> {
-        let record = self.streams.iter().find(|record| record.id == stream).ok_or(JournalError::Unknown { stream })?;
+        let record = &self.streams[self.place_of(stream)?];
         let end = End { offset: record.end_offset, last_ts_us: self.last_ts_us.get(&stream).copied() };
         let path = self.path.clone();
         let fail = |source| JournalError::Sql { action: "delete rows that were moved", path: path.clone(), source };
@@ -247,8 +250,8 @@ impl Journal {
     ) -> Result<StreamRecord, JournalError> {
         let path = self.path.clone();
         let fail = |source| JournalError::Sql { action: "begin a log", path: path.clone(), source };
-        let record =
-            self.streams.iter_mut().find(|record| record.id == stream).ok_or(JournalError::Unknown { stream })?;
+        let place = self.place_of(stream)?;
+        let record = &mut self.streams[place];
         let changed = StreamRecord {
             log: log.to_owned(),
             schema_canonical: schema_canonical.to_owned(),
