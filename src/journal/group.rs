@@ -1,5 +1,7 @@
 //! What one turn of the writer takes, and what it leaves for later ones.
 
+use std::sync::Arc;
+
 use super::job::{Append, Job};
 use super::office::Errand;
 use super::turns::Rounds;
@@ -33,8 +35,19 @@ impl Alone {
         self.0.is_empty()
     }
 
-    pub(super) fn push(&mut self, stream: u32, job: Job) {
-        self.0.push(stream, job);
+    /// Keeps a job, or gives it back if it need not wait. A claim waits only for the jobs of its own publisher id, which are all that
+    /// its mark depends on: the frames of others may take minutes, and its connection is not read meanwhile.
+    pub(super) fn keep(&mut self, stream: u32, job: Job) -> Option<Job> {
+        match &job {
+            Job::Claim { publisher, .. } | Job::Release { publisher, .. } => {
+                let publisher = Arc::clone(publisher);
+                self.0.put_behind(stream, job, |other| other.publisher() == Some(&publisher))
+            }
+            _ => {
+                self.0.push(stream, job);
+                None
+            }
+        }
     }
 
     /// All that wait, those of a stream in order.

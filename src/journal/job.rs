@@ -13,7 +13,7 @@ use crate::wire::publish::Seq;
 pub type ClaimRef = Arc<str>;
 
 /// One thing for the writer to do. Jobs are done in the order they were sent, except that those of a stream without group commit
-/// may be overtaken by anything but others of their stream.
+/// may be overtaken by anything but other frames of their stream and other jobs of their publisher id.
 #[derive(Debug)]
 pub enum Job {
     /// Rows to commit.
@@ -67,6 +67,15 @@ impl Job {
             Self::Append(Append { stream, .. }) | Self::Claim { stream, .. } | Self::Release { stream, .. } => {
                 Some(*stream)
             }
+            Self::Evict { .. } | Self::Note(..) | Self::Hurry(_) | Self::Errand(_) => None,
+        }
+    }
+
+    /// The publisher id that it is of.
+    pub(super) fn publisher(&self) -> Option<&ClaimRef> {
+        match self {
+            Self::Append(append) => append.claim.as_ref(),
+            Self::Claim { publisher, .. } | Self::Release { publisher, .. } => Some(publisher),
             Self::Evict { .. } | Self::Note(..) | Self::Hurry(_) | Self::Errand(_) => None,
         }
     }

@@ -35,6 +35,14 @@ impl<K: Copy + Eq + Hash, T> Rounds<K, T> {
         waiting.push_back(item);
     }
 
+    /// Puts an item right behind the last of its queue that `goes_before` it, or gives it back if there is none.
+    pub(super) fn put_behind(&mut self, key: K, item: T, goes_before: impl Fn(&T) -> bool) -> Option<T> {
+        let Some(waiting) = self.queues.get_mut(&key) else { return Some(item) };
+        let Some(last) = waiting.iter().rposition(goes_before) else { return Some(item) };
+        waiting.insert(last + 1, item);
+        None
+    }
+
     pub(super) fn pop(&mut self) -> Option<T> {
         let key = self.order.pop_front()?;
         let mut waiting = self.queues.remove(&key)?;

@@ -313,7 +313,7 @@ impl Worker {
             Next::Job(job) => {
                 let state = job.stream().and_then(|stream| self.index.get(&stream)).map(|index| &self.streams[*index]);
                 if let Some(state) = state.filter(|state| !state.group_commit) {
-                    return self.alone.push(state.id, job);
+                    return group.jobs.extend(self.alone.keep(state.id, job));
                 }
                 if let Job::Append(append) = &job {
                     group.frames += append.frames as usize;

@@ -119,6 +119,44 @@ fn frames_with_a_transaction_of_their_own_let_others_through() {
 }
 
 #[test]
+fn a_claim_waits_only_for_such_frames_of_its_own_id() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let rig = Rig::start(dir.path(), &[StreamSpec { group_commit: false, ..spec("a") }]);
+    let others = |count| (0..count).for_each(|_| rig.append(1, 0, 0, &["{}"]));
+    let held = rig.hold();
+    rig.claim("p", 1);
+    others(40);
+    rig.append_as("p", 1, 1, &["{}"]);
+    others(59);
+    rig.send(Job::Release { stream: 1, publisher: "p".into(), token: 1 });
+    rig.claim("p", 2);
+    rig.claim("q", 3);
+    drop(held);
+    let (mut frames, mut claims) = (0, Vec::new());
+    while frames < 100 {
+        match rig.event() {
+            Event::Commit(_) => frames += 1,
+            Event::Claimed { token, last_seq, .. } => claims.push((token, last_seq, frames)),
+            _ => panic!("nobody is superseded"),
+        }
+    }
+    assert_eq!(claims, [(1, 0, 16), (3, 0, 16), (2, 1, 48)]);
+    rig.stop();
+}
+
+#[test]
+fn claims_that_pass_such_frames_take_no_turn_from_them() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let rig = Rig::start(dir.path(), &["a", "b"].map(|name| StreamSpec { group_commit: false, ..spec(name) }));
+    let held = rig.hold();
+    (0..20).for_each(|token| rig.append(1 + token as u32 % 2, token, 0, &["{}"]));
+    (0..20).for_each(|token| rig.claim(&token.to_string(), token));
+    drop(held);
+    assert!(rig.outcomes(20).into_iter().map(|(token, _)| token).eq(0..20));
+    rig.stop();
+}
+
+#[test]
 fn an_errand_waits_only_for_such_frames_of_a_stream_that_stops_and_the_stop_for_all() {
     let dir = tempfile::tempdir().expect("a directory");
     let rig = Rig::start(dir.path(), &["a", "b"].map(|name| StreamSpec { group_commit: false, ..spec(name) }));
