@@ -12,6 +12,9 @@ use crate::batches::Answers;
 use crate::journal::{CommitSink, GroupCommit, Outcome};
 use crate::session::{Catalog, CatalogCell, Remote, Token, end_offset, send_commit};
 
+/// Streams that may be told of room for each frame that is answered, while the queue is rather full.
+const TOLD_PER_FRAME: usize = 16;
+
 /// What one transaction has for one shard.
 #[derive(Default)]
 struct Parcel {
@@ -32,6 +35,8 @@ pub(super) struct Delivery {
     parcels: Vec<Parcel>,
     /// Requests that wait.
     answers: Answers,
+    /// Frames that were answered since streams were last told of room.
+    untold_frames: usize,
 }
 
 impl Delivery {
@@ -43,7 +48,17 @@ impl Delivery {
     ) -> Self {
         let parcels = inboxes.iter().map(|_| Parcel::default()).collect();
         let seen = catalog.current();
-        Self { catalog, seen, version: 0, inboxes, max_inbox_bytes, streams: Vec::new(), parcels, answers }
+        Self {
+            catalog,
+            seen,
+            version: 0,
+            inboxes,
+            max_inbox_bytes,
+            streams: Vec::new(),
+            parcels,
+            answers,
+            untold_frames: 0,
+        }
     }
 
     /// Sees streams that have come. What is said of a stream is said after it is in the catalog.
@@ -57,6 +72,22 @@ impl Delivery {
     fn send(&self, shard: usize, message: Remote, bytes: usize) {
         if let Some(inbox) = self.inboxes.get(shard) {
             inbox.send(Command::App(message), bytes);
+        }
+    }
+
+    /// Tells the streams that have asked. Where a thousand wait for what one frame frees, nearly all would be refused and ask
+    /// again: they are told after so many frames that it costs each little. More of those follow as long as any are queued.
+    fn tell_of_room(&mut self) {
+        if self.seen.is_crowded(self.untold_frames.saturating_mul(TOLD_PER_FRAME)) {
+            return;
+        }
+        self.untold_frames = 0;
+        for stream in self.seen.take_asking() {
+            // It may have come into service since the last look.
+            self.look_up();
+            for shard in self.seen.places()[stream as usize].waiting_shards.take() {
+                self.send(shard, Remote::Room { stream }, 0);
+            }
         }
     }
 
@@ -75,6 +106,7 @@ impl CommitSink for Delivery {
 
     fn deliver(&mut self, mut commit: GroupCommit) {
         self.look_up();
+        self.untold_frames += commit.outcomes.len();
         // Taken out first and sent last: what is acknowledged has been offered to everybody.
         let mut news = self.answers.take(&mut commit);
         // The ends of the streams are known by now: who has not seen them is seen to sleep.
@@ -106,13 +138,7 @@ impl CommitSink for Delivery {
             }
         }
         self.answers.deliver(news);
-        for stream in self.seen.take_asking() {
-            // It may have come into service since the look above.
-            self.look_up();
-            for shard in self.seen.places()[stream as usize].waiting_shards.take() {
-                self.send(shard, Remote::Room { stream }, 0);
-            }
-        }
+        self.tell_of_room();
     }
 
     fn claimed(&mut self, _stream: u32, token: u64, last_seq: u64, last_offset: Option<i64>) {

@@ -94,6 +94,14 @@ impl Publisher {
         }
     }
 
+    /// The frame that waits, if one does, is never passed on.
+    fn drop_stashed(&mut self) {
+        self.stashed = None;
+        if let Some(since) = self.waits_since.take() {
+            self.stream.note_gone(since);
+        }
+    }
+
     /// The reply to a frame that is not (or not alone) the writer's to answer.
     fn reply(&mut self, payload: &[u8]) {
         if self.owed.is_empty() {
@@ -260,7 +268,7 @@ impl SessionApp {
         }
         let waited = session.waits_since.map_or(Duration::ZERO, |since| since.elapsed());
         let takes_room = || match stream.durable() {
-            true => self.catalog.reserve(stream, size.rows as i64, size.bytes, waited),
+            true => self.catalog.reserve_in_turn(stream, size.rows as i64, size.bytes, waited),
             false => !stream.is_in_arrears(),
         };
         if !takes_room() {
@@ -271,10 +279,14 @@ impl SessionApp {
                 self.hubs[stream.index as usize].waiting_publishers.push_back(id);
             }
         }
-        if stream.durable() && session.waits_since.is_some() && !session.waits_for_room {
-            self.catalog.had_its_turn(stream);
+        if session.waits_for_room {
+            stream.note_refused(*session.waits_since.get_or_insert_with(Instant::now));
+        } else if let Some(since) = session.waits_since.take() {
+            stream.note_gone(since);
+            if stream.durable() {
+                self.catalog.had_its_turn(stream);
+            }
         }
-        session.waits_since = session.waits_for_room.then(|| session.waits_since.unwrap_or_else(Instant::now));
         !session.waits_for_room
     }
 
@@ -364,7 +376,7 @@ impl SessionApp {
     pub(super) fn unstash(&mut self, engine: &mut Engine<Session>, id: ConnId) {
         let is_open = !engine.is_closing(id);
         let Some(Session::Publisher(session)) = engine.session(id) else { return };
-        let Some(stashed) = session.stashed.take().filter(|_| is_open) else { return };
+        let Some(stashed) = session.stashed.take().filter(|_| is_open) else { return session.drop_stashed() };
         if !self.take_room(session, id, stashed.size) {
             session.stashed = Some(stashed);
             return engine.pause_reading(id);
@@ -461,7 +473,7 @@ impl SessionApp {
 
     fn end(&mut self, engine: &mut Engine<Session>, id: ConnId, ending: Ending) {
         let Some(Session::Publisher(session)) = engine.session(id) else { return };
-        session.stashed = None;
+        session.drop_stashed();
         session.ending.get_or_insert(ending);
         engine.pause_reading(id);
         self.after_replies(engine, id);
@@ -469,6 +481,7 @@ impl SessionApp {
 
     pub(super) fn publisher_gone(&mut self, engine: &mut Engine<Session>, id: ConnId, mut publisher: Publisher) {
         publisher.leaves_stream();
+        publisher.drop_stashed();
         if let (Some(claim), Some(stream)) = (publisher.publisher, publisher.stream.journal_id) {
             let token = self.token(id);
             self.job(engine, Job::Release { stream, publisher: claim, token });

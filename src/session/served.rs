@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, AtomicUsize, Ordering, fence};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender};
 
@@ -89,6 +89,29 @@ impl ServedStream {
     pub fn durable(&self) -> bool {
         self.journal_id.is_some()
     }
+
+    /// A frame that waits `since` then has found no room.
+    pub(super) fn note_refused(&self, since: Instant) {
+        let since_us = self.clock_us(since);
+        let older = |eldest_us| (eldest_us == 0 || since_us < eldest_us).then_some(since_us);
+        _ = self.waiting_shards.eldest_us.fetch_update(Ordering::Relaxed, Ordering::Relaxed, older);
+    }
+
+    /// That frame waits no longer.
+    pub(super) fn note_gone(&self, since: Instant) {
+        let eldest_us = &self.waiting_shards.eldest_us;
+        _ = eldest_us.compare_exchange(self.clock_us(since), 0, Ordering::Relaxed, Ordering::Relaxed);
+    }
+
+    /// Whether another frame is [`OVERDUE`] beside one that has `waited` so long.
+    fn has_elder(&self, waited: Duration) -> bool {
+        let eldest_us = self.waiting_shards.eldest_us.load(Ordering::Relaxed);
+        eldest_us != 0 && self.clock_us(Instant::now()) > eldest_us + (waited + OVERDUE).as_micros() as u64
+    }
+
+    fn clock_us(&self, at: Instant) -> u64 {
+        at.saturating_duration_since(self.counters.started.1).as_micros() as u64 + 1
+    }
 }
 
 /// Shards with publishers that wait for room.
@@ -98,6 +121,9 @@ pub struct WaitingShards {
     words: [AtomicU64; 4],
     /// How often some were taken.
     rounds: AtomicUsize,
+    /// When the frame that has waited longest first found no room, in microseconds of the stream's service from 1; 0 if none
+    /// is known. When it has gone, the next that is refused takes its place.
+    eldest_us: AtomicU64,
 }
 
 impl WaitingShards {
@@ -321,6 +347,12 @@ impl Catalog {
         places
     }
 
+    /// Whether more than `most` have asked, while over half of the bytes that may wait for the writer do.
+    #[must_use]
+    pub fn is_crowded(&self, most: usize) -> bool {
+        self.bounds.asking.1.len() > most && (self.bounds.queued_bytes)() > (self.bounds.max_inbound_bytes / 2) as i64
+    }
+
     /// A stream has got room in the writer's queue that it was told of.
     pub fn had_its_turn(&self, stream: &ServedStream) {
         self.bounds.next_in_turn.store(stream.index + 1, Ordering::Relaxed);
@@ -331,8 +363,19 @@ impl Catalog {
     /// its bounds, and others wait until it is so again. Busy streams leave some room to the others, which would wait with them otherwise.
     #[must_use]
     pub fn reserve(&self, stream: &ServedStream, rows: i64, bytes: usize, waited: Duration) -> bool {
+        self.reserve_of(1, stream, rows, bytes, waited)
+    }
+
+    /// The same for who is told of room, and would always be there before a slower shard: half of it is left to a frame of the stream
+    /// that has waited a second longer.
+    pub(super) fn reserve_in_turn(&self, stream: &ServedStream, rows: i64, bytes: usize, waited: Duration) -> bool {
+        self.reserve_of(if stream.has_elder(waited) { 2 } else { 1 }, stream, rows, bytes, waited)
+    }
+
+    /// Of the first of so many `parts` of the room.
+    fn reserve_of(&self, parts: u64, stream: &ServedStream, rows: i64, bytes: usize, waited: Duration) -> bool {
         let fits = |queued: i64, more: u64, limit: u64| {
-            queued <= 0 || queued as u64 + if waited < OVERDUE { more } else { 0 } <= limit
+            queued <= 0 || queued as u64 + if waited < OVERDUE { more } else { 0 } <= limit / parts
         };
         let max_rows = u64::from(stream.settings.max_inbound_rows);
         let take = |queued| fits(queued, rows as u64, max_rows).then_some(queued + rows);
@@ -395,6 +438,15 @@ pub fn end_offset(counter: &AtomicI64) -> Option<i64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn streams_that_ask_are_a_crowd_only_before_a_queue_that_is_half_full() {
+        for (queued_bytes, most, is_crowded) in [(51, 2, true), (51, 3, false), (50, 2, false)] {
+            let catalog = Catalog::new(CatalogBounds::new(1, 100, Box::new(move || queued_bytes), |_| false));
+            (0..3).for_each(|place| catalog.bounds.asking.0.send(place).unwrap());
+            assert_eq!(catalog.is_crowded(most), is_crowded);
+        }
+    }
 
     #[test]
     fn shards_that_wait_for_room_take_turns_at_being_first() {

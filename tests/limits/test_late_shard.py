@@ -14,7 +14,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 from urllib.parse import quote
 
-from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, Closed, Peer, eventually, row, rows, stream, tcp_queues
+from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, Closed, Peer, eventually, http, row, rows, stream, tcp_queues
 from harness.ws import CLOSE, TEXT, frame, upgrade
 from test_backlog import drain
 from test_causes import comes_to
@@ -353,6 +353,34 @@ class LateWriter(Late):
                 self.assertIn("ok", json.loads(await asyncio.wait_for(publisher.first(), PATIENCE_S)))
             stamps = sorted([(stamp, name) for name in "rs" for _, stamp, _ in await broker.log_of(name)])
             self.assertEqual("".join(name for _, name in stamps), "rrsrrr")
+
+    async def test_a_crowd_of_streams_that_is_told_of_room_now_and_then_is_served_to_the_last(self):
+        names = [f"s{number}" for number in range(40)]
+        streams = (stream(name, A, group_commit=False) for name in names)
+        async with Broker(*streams, args=TWO_CORES, max_inbound_bytes=1 << 20) as broker:
+            await self.queued(broker, "streamcast_queued_bytes", names, row(1, "x" * 100_000), 2, 1 << 19)
+
+    async def test_who_has_waited_a_second_longer_is_left_half_of_the_room(self):
+        """As if its shard were slow to come for it. And no longer than it waits."""
+        async with Broker(stream("r", A, max_inbound=20), args=TWO_CORES) as broker:
+            elder, younger = [(await broker.attach("r", "?publish"))[0] for _ in range(2)]
+            with held(broker, "sc-writer"):
+                younger.send(rows(0, 5).encode())
+                await comes_to(broker, QUEUED_ROWS, lambda found: found == 5)
+                elder.send(rows(0, 16).encode())
+                elders = await comes_to(broker, "streamcast_held_bytes", lambda found: found > 0)
+                await asyncio.sleep(1.1)
+                younger.transport.write(frame(TEXT, row(1).encode()) * 20)
+                await comes_to(broker, "streamcast_held_bytes", lambda found: found > elders)
+                self.assertEqual((await broker.metrics())[QUEUED_ROWS], 10)
+                # An insert is not told of room, and would never be the elder.
+                entries = b'{"entries":%s}' % rows(0, 1).encode()
+                insert = asyncio.create_task(http(broker.port, "POST", "/v1/streams/r/entries", body=entries))
+                await comes_to(broker, QUEUED_ROWS, lambda found: found == 11)
+            self.assertEqual((await insert).code, 200)
+            for publisher in [elder] + [younger] * 21:
+                self.assertIn("ok", json.loads(await asyncio.wait_for(publisher.first(), PATIENCE_S)))
+            self.assertEqual(await self.queued(broker, QUEUED_ROWS, "r", row(1), 30), 20)
 
     async def test_publishers_that_wait_for_room_get_it_in_the_order_they_came(self):
         async with Broker(stream("r", A, max_inbound=1), args=TWO_CORES) as broker:
