@@ -39,7 +39,9 @@ impl<S> Engine<S> {
             let deadline_s = conn.deadline_s.min(now_s + ping_s);
             return self.wheel.set(id, deadline_s);
         }
-        let uploading = std::mem::take(&mut conn.heard_bytes) >= UPLOAD_BYTES;
+        // On a shard that has too much to do, it is not for the peer to say how much of it is read.
+        let awaits_turn = (conn.stopped || conn.readable) && !conn.choked;
+        let uploading = std::mem::take(&mut conn.heard_bytes) >= UPLOAD_BYTES || awaits_turn;
         let late =
             conn.phase == Phase::Open && conn.awaiting_pong && !conn.is_unheard() && (ping_is_late(conn) || uploading);
         match conn.phase {
@@ -154,6 +156,18 @@ mod tests {
             engine.tick(begun + second);
         }
         assert!(!open(&engine), "it has never answered");
+    }
+
+    #[test]
+    fn nor_one_whose_bytes_wait_for_their_turn_unless_it_takes_no_replies() {
+        for choked in [false, true] {
+            let (mut engine, id, _theirs) = peer(Settings { ping_s: 20, pong_timeout_s: 5, ..Settings::default() });
+            let begun = engine.now_s();
+            let conn = engine.conn_mut(id).unwrap();
+            (conn.readable, conn.choked) = (true, choked);
+            (1..=60).for_each(|second| engine.tick(begun + second));
+            assert_eq!(engine.conn(id).is_some_and(|conn| conn.phase == Phase::Open), !choked);
+        }
     }
 
     #[test]
