@@ -160,7 +160,7 @@ fn read_tail(connection: &Connection, stream: u32) -> rusqlite::Result<Option<Ta
     );
     let tail = connection
         .query_row(&sql, [], |row| {
-            let body = row.get_ref(4)?.as_str()?.as_bytes();
+            let body = row.get_ref(4)?.as_bytes()?;
             let complete = body.ends_with(b"\n");
             let lines = memchr::memchr_iter(b'\n', body).count();
             Ok(Tail {

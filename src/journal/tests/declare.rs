@@ -81,6 +81,8 @@ fn reopen_after(damage: &str) -> Result<(), JournalError> {
 #[test]
 fn an_end_that_contradicts_itself_is_refused_with_the_stream_and_the_place() {
     reopen_after("").expect("nothing is wrong with it");
+    reopen_after("UPDATE batches_1 SET body = CAST(x'7bfd0a7b7d0a' AS TEXT) WHERE first_offset = 4")
+        .expect("a changed byte is for its checksum to tell of, in this stream alone");
     let cases = [
         ("UPDATE batches_1 SET body = '{}' || char(10) WHERE first_offset = 4", "offset 4 holds 1 rows and says 2"),
         ("UPDATE batches_1 SET body = '{}' || char(10) || '{}' WHERE first_offset = 4", "offset 4 holds 0 rows"),
