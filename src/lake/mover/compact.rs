@@ -3,9 +3,12 @@
 //! The merged file is written, verified and described in the catalog before the table is told; the table replaces the
 //! parts in one commit; then the catalog does. A crash in between is settled at the next start by asking the table.
 
-use std::path::PathBuf;
+use std::collections::HashSet;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::{Duration, Instant};
 
 use super::error::MoverError;
 use super::evict::{LOCAL_GRACE, due_us};
@@ -16,7 +19,7 @@ use super::seal::view_numbers;
 use super::shared::{Shared, blocking};
 use super::stream::Moved;
 use crate::lake::catalog::{LogView, NewFile, SealedFile, Tier};
-use crate::lake::columns::{FileName, Source, Unnamed, merge};
+use crate::lake::columns::{ColumnsError, FileName, Source, Unnamed, merge};
 use crate::lake::data_file::DataFile;
 use crate::lake::life::retention;
 use crate::lake::steps::step;
@@ -25,6 +28,19 @@ use crate::telemetry::now_us;
 /// The rows of a merged file span at most one such part of the time for which rows are kept, or a quarter of an hour.
 const SPANS_PER_RETENTION: i64 = 4;
 const LEAST_SPAN_US: i64 = 15 * 60 * 1_000_000;
+
+/// Files that are damaged or gone, and are left out: the same merge would fail again and again, and no later one be made.
+#[derive(Default)]
+pub(super) struct Unreadable {
+    uris: HashSet<String>,
+    until: Option<Instant>,
+}
+
+/// How long that lasts after the last of them was found. Somebody may have put them back.
+const LEFT_OUT: Duration = Duration::from_secs(600);
+
+/// The kind of work that fails meanwhile.
+const READING: &str = "reading a file";
 
 /// Merges once, if there is something to merge. Returns whether there was.
 pub(super) async fn compact(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<bool, MoverError> {
@@ -40,8 +56,14 @@ pub(super) async fn compact(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result
     }
     let view = stream.view(&shared.catalog)?;
     let told_end = stream.told_end.load(Relaxed);
+    let unreadable = still_unreadable(stream);
     let plan = |since_us| {
-        let parts: Vec<Part> = view.files.iter().map(|file| part(file, reachable, told_end, since_us)).collect();
+        let part = |file: &Arc<SealedFile>| {
+            let kind =
+                if unreadable.contains(&file.uri) { Kind::Fixed } else { kind(file, reachable, told_end, since_us) };
+            Part { size_bytes: file.size_bytes, kind }
+        };
+        let parts: Vec<Part> = view.files.iter().map(part).collect();
         next_merge(&parts, stream.settings.target_compact_bytes, stream.settings.compact_min_files)
     };
     let Some(range) = plan(i64::MIN) else { return Ok(false) };
@@ -53,24 +75,49 @@ pub(super) async fn compact(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result
     };
     let Some(range) = range else { return Ok(false) };
     let inputs = view.files[range].to_vec();
-    if inputs[0].published {
-        merge_published(shared, stream, &view, &inputs).await?;
+    let merged = if inputs[0].published {
+        merge_published(shared, stream, &view, &inputs).await
     } else {
-        merge_unpublished(shared, stream, &view, &inputs).await?;
-    }
+        merge_unpublished(shared, stream, &view, &inputs).await
+    };
+    merged.inspect_err(|error| note_unreadable(stream, &inputs, error))?;
     stream.counters.lake.merged_files_total.fetch_add(inputs.len() as u64, Relaxed);
     Ok(true)
 }
 
+/// Has the file left out of merges that `error` is about, if it is one of these.
+fn note_unreadable(stream: &Moved, inputs: &[Arc<SealedFile>], error: &MoverError) {
+    let path = match error {
+        MoverError::Columns(ColumnsError::File { file, .. }) => Path::new(file),
+        MoverError::Columns(ColumnsError::Io { path, source, .. }) if source.kind() == ErrorKind::NotFound => path,
+        _ => return,
+    };
+    if let Some(file) = inputs.iter().find(|file| file.path.as_deref() == Some(path)) {
+        let mut unreadable = stream.unreadable();
+        unreadable.uris.insert(file.uri.clone());
+        unreadable.until = Some(Instant::now() + LEFT_OUT);
+        stream.counters.lake.failed(READING, error.to_string());
+    }
+}
+
+/// The URIs of the files that are left out now.
+fn still_unreadable(stream: &Moved) -> HashSet<String> {
+    let mut unreadable = stream.unreadable();
+    if unreadable.until.take_if(|until| *until <= Instant::now()).is_some() {
+        unreadable.uris.clear();
+        stream.counters.lake.went_well(READING);
+    }
+    unreadable.uris.clone()
+}
+
 /// While the table can be reached, files are published first: then the table needs to be told only once. A file of which
 /// it may have been told stays as it is until it is known to be there, and one with a row from before `since_us` for good.
-fn part(file: &SealedFile, reachable: bool, told_end: i64, since_us: i64) -> Part {
-    let kind = match (file.path.is_some() && file.local && file.ts_us.0 >= since_us, file.published) {
+fn kind(file: &SealedFile, reachable: bool, told_end: i64, since_us: i64) -> Kind {
+    match (file.path.is_some() && file.local && file.ts_us.0 >= since_us, file.published) {
         (true, true) if reachable => Kind::Published,
         (true, false) if !reachable && file.start >= told_end => Kind::Unpublished,
         _ => Kind::Fixed,
-    };
-    Part { size_bytes: file.size_bytes, kind }
+    }
 }
 
 async fn merge_published(

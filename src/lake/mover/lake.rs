@@ -74,7 +74,7 @@ impl Lake {
     }
 
     /// Takes a stream into the lake, or takes it in anew when its log or its settings have changed. Files that a crash
-    /// left of it are deleted, unless they can only be judged by a table that cannot be reached: they wait. Where tasks
+    /// left of it are deleted, unless they can only be judged by a table that cannot be read: they wait. Where tasks
     /// follow, a bucket is left to them, so that nobody waits for it to be served. With [`Lake::start`] done, its rows begin
     /// to move.
     ///
@@ -92,7 +92,8 @@ impl Lake {
             clean::sweep_here(&self.shared, &moved, Duration::ZERO, false).await?;
             let asks = if moved.has_tasks() && !moved.is_local() { Asks::Nobody } else { Asks::Table };
             match repair::repair(&self.shared, &moved, asks).await {
-                Err(error) if error.is_transient() => {
+                // A table that is damaged keeps no stream from being served, and the task that merges asks it again.
+                Err(error) if error.is_transient() || moved.has_tasks() && matches!(error, MoverError::Table(_)) => {
                     tracing::warn!(stream = moved.name, %error, "what a crash left cannot be settled yet");
                     Ok(())
                 }
@@ -425,8 +426,12 @@ impl Lake {
 
     /// Runs something on the lake's threads and waits for it.
     pub fn block_on<F: Future>(&self, future: F) -> F::Output {
+        self.runtime().block_on(future)
+    }
+
+    fn runtime(&self) -> &Runtime {
         match &self.runtime {
-            Some(runtime) => runtime.block_on(future),
+            Some(runtime) => runtime,
             // panics: never, the runtime is only taken when the lake is dropped
             None => unreachable!("the lake is dropped"),
         }
@@ -440,7 +445,7 @@ impl Lake {
         }
         self.stop.send_replace(true);
         let tasks = std::mem::take(&mut *self.tasks.lock().unwrap_or_else(PoisonError::into_inner));
-        let unfinished = self.block_on(stop::finish_all(&self.shared, tasks, deadline));
+        let unfinished = stop::finish_in_time(self.runtime().handle().clone(), &self.shared, tasks, deadline);
         self.shared.close_readers();
         unfinished
     }

@@ -1,12 +1,15 @@
 //! The end of the work: what is left is sealed, published and purged within the time of a stop.
 
 use std::collections::BTreeMap;
+use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Acquire;
 use std::time::{Duration, Instant};
 
+use crossbeam_channel::{RecvTimeoutError, bounded};
 use futures_util::StreamExt as _;
-use futures_util::future::join_all;
+use futures_util::future::{AbortHandle, Abortable, join_all};
+use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::{timeout, timeout_at};
 
@@ -20,6 +23,9 @@ pub(super) const TASK_GRACE: Duration = Duration::from_millis(500);
 
 /// Time for what is left of the streams of a place when there is none any more.
 const LAST_WORK: Duration = Duration::from_secs(1);
+
+/// So long after its deadline a stop is given up that has not ended by itself.
+const HUNG: Duration = Duration::from_secs(10);
 
 /// Streams of one place whose tables are finished at the same time: most of that is waiting for a disk or a bucket.
 const FINISHING_STREAMS: usize = 16;
@@ -44,8 +50,32 @@ struct Place {
     tasks: Vec<JoinHandle<()>>,
 }
 
-/// Finishes all streams, whose `tasks` have been told to end. Each place goes at its own pace: a bucket that does not answer uses up
-/// the time of its own streams and of no others.
+/// Finishes all streams, whose `tasks` have been told to end. The caller only keeps the time: a directory that hangs holds whatever
+/// thread asks it, that of the runtime and its timers too. Not done by that one, which stands back for others.
+pub(super) fn finish_in_time(
+    runtime: Handle,
+    shared: &Arc<Shared>,
+    tasks: Vec<(u32, Vec<JoinHandle<()>>)>,
+    deadline: Instant,
+) -> Vec<Unfinished> {
+    let ((tell, told), (work, given_up), finished) = (bounded(1), AbortHandle::new_pair(), Arc::clone(shared));
+    let finish = move || tell.send(runtime.block_on(Abortable::new(finish_all(&finished, tasks, deadline), given_up)));
+    let why = match std::thread::Builder::new().name("sc-lake-stop".to_owned()).spawn(finish) {
+        Ok(thread) => match told.recv_deadline(deadline.max(Instant::now()) + HUNG) {
+            Ok(unfinished) => return unfinished.unwrap_or_default(),
+            Err(RecvTimeoutError::Disconnected) => resume_unwind(thread.join().err().unwrap_or_else(|| Box::new(()))),
+            Err(RecvTimeoutError::Timeout) => "a directory or a disk does not answer".to_owned(),
+        },
+        Err(error) => error.to_string(),
+    };
+    work.abort();
+    let (maintained, error) =
+        (shared.all().into_iter().filter(|stream| stream.settings.maintain), MoverError::Broken(why));
+    let left = maintained.filter_map(|stream| unfinished(shared, &stream, &error));
+    left.filter(|left| left.unpublished_rows > 0).collect()
+}
+
+/// Each place goes at its own pace: a bucket that does not answer uses up the time of its own streams and of no others.
 pub(super) async fn finish_all(
     shared: &Arc<Shared>,
     tasks: Vec<(u32, Vec<JoinHandle<()>>)>,

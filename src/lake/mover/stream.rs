@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::task::JoinHandle;
 
+use super::compact::Unreadable;
 use super::due::Due;
 use super::error::MoverError;
 use super::settings::MoverSettings;
@@ -86,6 +87,7 @@ pub(super) struct Moved {
     pub purged_through: AtomicI64,
     /// Finished logs of whose tables nothing superseded is left, by name, as far as this process has found out.
     cleared: Mutex<HashSet<String>>,
+    unreadable: Mutex<Unreadable>,
     /// Tells the task that purges that there is something to do.
     pub erased: tokio::sync::Notify,
     /// Whether its documents have a copy beside its tables.
@@ -164,6 +166,7 @@ impl Moved {
             retained_us: AtomicI64::new(0),
             purged_through: AtomicI64::new(i64::MIN),
             cleared: Mutex::default(),
+            unreadable: Mutex::default(),
             erased: tokio::sync::Notify::new(),
             has_copy,
             is_copy_compared: AtomicBool::new(!has_copy),
@@ -205,6 +208,11 @@ impl Moved {
     /// log out.
     pub(super) fn cleared(&self) -> MutexGuard<'_, HashSet<String>> {
         self.cleared.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The files that a merge could not read.
+    pub(super) fn unreadable(&self) -> MutexGuard<'_, Unreadable> {
+        self.unreadable.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Where files of a tier are written.

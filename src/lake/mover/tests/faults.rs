@@ -113,3 +113,54 @@ fn a_sealed_file_that_is_damaged_does_not_get_into_the_table() {
     assert!(refused.to_string().contains("11-21-"), "{refused}");
     assert_eq!(here.table_rows(), 10);
 }
+
+#[test]
+fn files_are_merged_around_one_that_is_damaged_or_gone() {
+    for damage in [(|path| std::fs::write(path, "PAR1")) as fn(&Path) -> _, |path| std::fs::remove_file(path)] {
+        let dir = tempfile::tempdir().expect("a directory");
+        append(dir.path(), &[], 1..1_001);
+        let mut here = rig(dir.path(), &[], None, true);
+        here.flush();
+        let files = || here.lake.view("t").expect("there").files.clone();
+        damage(files()[4].path.as_ref().expect("here")).expect("damaged");
+        here.lake.compact("t").expect_err("it cannot be read");
+        here.lake.compact("t").expect("the others can");
+        assert_eq!(files().iter().map(|file| file.start).collect::<Vec<_>>(), [1, 401, 501]);
+        let (_, told) = here.lake.moved("t").counters.lake.last_error().expect("it is still told");
+        assert!(told.contains("401-501-"), "{told}");
+    }
+}
+
+#[test]
+fn a_merge_that_a_damaged_table_has_left_open_does_not_keep_its_stream_from_being_served() {
+    let dir = tempfile::tempdir().expect("a directory");
+    append(dir.path(), &[], 1..501);
+    let mut here = rig(dir.path(), &[], None, true);
+    here.flush();
+    for entry in std::fs::read_dir(dir.path().join("t/t/published/t/metadata")).expect("listed") {
+        let path = entry.expect("listed").path();
+        if path.extension().is_some_and(|extension| extension == "avro") {
+            std::fs::write(path, "damaged").expect("written");
+        }
+    }
+    here.lake.compact("t").expect_err("the table cannot be told");
+    drop(here);
+    let here = rig(dir.path(), &[], None, true);
+    assert_eq!(here.lake.catalog().intents().expect("read").len(), 1);
+    assert_eq!(here.replay(1, 1 << 20), offsets(1..501));
+}
+
+#[test]
+fn a_stop_ends_although_the_thread_of_the_lake_hangs() {
+    let dir = tempfile::tempdir().expect("a directory");
+    append(dir.path(), &[], 1..11);
+    let here = rig(dir.path(), &[], None, true);
+    let ((_go_on, held), (hangs, hanging)) = (bounded::<()>(0), bounded(0));
+    let hang = async move { hangs.send(()).map(|()| held.recv()) };
+    here.lake.block_on(async { drop(tokio::spawn(hang)) });
+    hanging.recv().expect("it has begun");
+    let moved = here.lake.moved("t");
+    let _as_if_it_had = moved.table.try_lock().expect("free");
+    let left = here.lake.stop(std::time::Instant::now());
+    assert_eq!(left.iter().map(|left| left.unpublished_rows).collect::<Vec<_>>(), [10]);
+}
