@@ -26,6 +26,10 @@ use crate::wire::{FrameParser, RowBatch};
 /// How long the validator may take for one batch.
 const VALIDATION: Duration = Duration::from_secs(10);
 
+/// How long a batch waits for its turn at that. One that had it just before its request is given up would be checked in vain, and so
+/// would all behind it.
+const MAX_VALIDATOR_WAIT: Duration = Duration::from_secs(20);
+
 /// How often an insert whose validator has changed under way is checked again.
 const MAX_STALE: usize = 100;
 
@@ -185,8 +189,10 @@ impl Service {
         // Before any room is taken, and for as long as the work goes on.
         let mut turn = None;
         if !is_quick {
-            let of_stream = Arc::clone(&stream.validating).acquire_owned().await;
-            turn = Some((of_stream, Arc::clone(&self.validating).acquire_owned().await));
+            let place = |of: &Arc<Semaphore>| Arc::clone(of).acquire_owned();
+            let places = async { (place(&stream.validating).await, place(&self.validating).await) };
+            let busy = |_| ApiError::busy("too many batches wait for a validator; try again");
+            turn = Some(tokio::time::timeout(MAX_VALIDATOR_WAIT, places).await.map_err(busy)?);
             // It may have been a long wait, and others wait behind it.
             still_may()?;
             self.still_served(stream)?;

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import select
+import signal
 import socket
 import sqlite3
 import time
@@ -298,6 +299,19 @@ class Calls(ApiCase):
             self.assertEqual(self.api.insert("other", [{"l": [0]}]).status, 200)
             time.sleep(0.05)
         self.assertEqual(select.select(slow, [], [], 0)[0], [], "none of them had to end first")
+
+    async def test_who_waits_too_long_for_a_validator_is_told_in_time(self):
+        self.api.create("slow", validator="entry.l.all(a, entry.l.all(b, a <= b))")
+        body = json.dumps({"entries": [{"l": [0] * 500}] * 1_000}).encode()
+        waiting = [self.enterContext(socket.create_connection(("127.0.0.1", self.broker.port), 60)) for _ in range(12)]
+        for peer in waiting:
+            peer.sendall(b"POST /v1/streams/slow/entries HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
+        time.sleep(2)
+        # The time passes, and no processor is busy for it.
+        self.broker.process.send_signal(signal.SIGSTOP)
+        time.sleep(20)
+        self.broker.process.send_signal(signal.SIGCONT)
+        self.assertIn(b"429", (peer.recv(12)[9:] for peer in reversed(waiting)))
 
     async def test_who_has_waited_for_a_validator_is_not_refused_by_it_when_it_is_gone(self):
         self.api.create("slow", validator="entry.l.all(a, entry.l.all(b, a <= b))")
