@@ -41,6 +41,9 @@ pub const MAX_WAIT: Duration = Duration::from_secs(30);
 /// How long a read with a filter may look for rows before it answers with how far it came.
 pub const MAX_SCAN: Duration = Duration::from_secs(2);
 
+/// The same without a filter, where many share a slow bucket: what a request has read is lost when its time is over.
+pub const MAX_PLAIN_SCAN: Duration = Duration::from_secs(10);
+
 /// How long an insert waits for room in the writer's queue.
 pub const MAX_QUEUE_WAIT: Duration = Duration::from_secs(5);
 

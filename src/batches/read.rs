@@ -10,7 +10,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::answers::Watch;
 use super::error::ApiError;
-use super::limits::{MAX_PAGE_BYTES, MAX_SCAN, MAX_WAITERS};
+use super::limits::{MAX_PAGE_BYTES, MAX_PLAIN_SCAN, MAX_SCAN, MAX_WAITERS};
 use super::render;
 use super::room::Taken;
 use super::service::{Service, Stream};
@@ -241,7 +241,7 @@ impl Service {
         let mut bytes = PAGE_MORE_BYTES;
         let mut answer = self.answer_room.begin();
         while next < until && found.rows < wanted.limit && bytes < max_bytes {
-            if wanted.filter.is_some() && began.elapsed() > MAX_SCAN {
+            if began.elapsed() > if wanted.filter.is_some() { MAX_SCAN } else { MAX_PLAIN_SCAN } {
                 break;
             }
             let mut left = Allowance {

@@ -31,7 +31,7 @@ use crate::tls;
 /// S3 takes at most 10,000 parts.
 const MAX_PARTS: u64 = 9_000;
 
-/// Bytes of one request for an object that goes to a file.
+/// Bytes that one request fetches of a range or a file: it has a minute for all that it brings, and a slow link brings little.
 const DOWNLOAD_BYTES: u64 = 16 << 20;
 /// How often a conditional write is sent again after its answer was lost and nothing was found.
 const MAX_RESENDS: usize = 3;
@@ -302,7 +302,24 @@ impl Bucket {
     }
 
     pub(super) async fn get_range(&self, key: &str, range: Range<u64>) -> Result<Bytes, StoreError> {
-        self.shared.client.get_range(&self.key(key)?, range).await.map_err(self.fail(Attempt::Read, key))
+        let (location, end) = (self.key(key)?, range.end);
+        let piece = async |start: u64| {
+            let piece = self.shared.client.get_range(&location, start..end.min(start.saturating_add(DOWNLOAD_BYTES)));
+            piece.await.map_err(self.fail(Attempt::Read, key))
+        };
+        if end.saturating_sub(range.start) <= DOWNLOAD_BYTES {
+            return piece(range.start).await;
+        }
+        let mut whole = Vec::new();
+        for start in range.step_by(DOWNLOAD_BYTES as usize) {
+            let piece = piece(start).await?;
+            whole.reserve_exact(piece.len());
+            whole.extend_from_slice(&piece);
+            if (piece.len() as u64) < DOWNLOAD_BYTES {
+                break;
+            }
+        }
+        Ok(whole.into())
     }
 
     pub(super) async fn head(&self, key: &str) -> Result<Option<Object>, StoreError> {
@@ -524,10 +541,9 @@ impl Bucket {
         let write = |source| StoreError::Io { action: "write", uri: uri::local_uri(to), source };
         let mut file = tokio::fs::File::from_std(file);
         let mut received = 0;
-        // One request has a minute for all that it brings, and a slow link brings little.
         while received < size_bytes {
             let range = received..size_bytes.min(received + DOWNLOAD_BYTES);
-            let chunk = self.shared.client.get_range(&location, range).await.map_err(self.fail(Attempt::Read, key))?;
+            let chunk = self.get_range(key, range).await?;
             if chunk.is_empty() {
                 break;
             }

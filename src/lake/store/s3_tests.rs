@@ -194,3 +194,22 @@ async fn so_do_the_parts_of_all_uploads_and_small_or_awaited_files_pass() {
     }
     assert!(exactly(1, &mut waiting).await[0].0.starts_with("PUT /b/middle "));
 }
+
+#[tokio::test]
+async fn a_long_range_is_fetched_in_pieces() {
+    let (bucket, mut waiting) = silent_bucket().await;
+    let end = DOWNLOAD_BYTES + 9;
+    let fetched = tokio::spawn(async move { bucket.get_range("k", 7..end).await });
+    // The client takes no answer with another range than it has asked for.
+    for (first, last, byte) in [(7, DOWNLOAD_BYTES + 6, 1), (DOWNLOAD_BYTES + 7, end - 1, 2)] {
+        let (_, mut socket) = waiting.recv().await.expect("asked");
+        let length = last + 1 - first;
+        let head = format!(
+            "HTTP/1.1 206 Partial Content\r\nConnection: close\r\nContent-Length: {length}\r\n\
+             Content-Range: bytes {first}-{last}/{end}\r\n\r\n"
+        );
+        socket.write_all(&[head.as_bytes(), &vec![byte; length as usize]].concat()).await.expect("written");
+    }
+    let bytes = fetched.await.expect("ended").expect("fetched");
+    assert_eq!((bytes.len() as u64, &bytes[bytes.len() - 3..]), (end - 7, &[1, 2, 2][..]));
+}
