@@ -37,9 +37,10 @@ impl Activity {
         Self { phase: Mutex::new((phase, now)), unread, endless, ends_by_close }
     }
 
-    /// Bytes came from the peer. Only the first of a request starts its clock.
+    /// Bytes came from the peer. Only the first of a request starts its clock, and none while an answer without end goes out: TLS
+    /// may change its keys then.
     pub fn received(&self, now: Instant) {
-        self.update(|phase| (phase == Phase::Idle).then_some((Phase::Head, now)));
+        self.update(|phase| (phase == Phase::Idle && !self.is_endless()).then_some((Phase::Head, now)));
     }
 
     /// The handshake is over, and the first request is due.
@@ -155,6 +156,10 @@ mod tests {
         assert_eq!(activity.deadline(&limits), after(72));
         activity.sent(after(20));
         assert_eq!(activity.deadline(&limits), after(80));
+        activity.becomes_endless(true);
+        activity.received(after(21));
+        activity.sent(after(30));
+        assert_eq!(activity.deadline(&limits), after(90));
         assert_eq!(Activity::new(true, start).deadline(&limits), after(10));
     }
 }

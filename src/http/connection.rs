@@ -9,6 +9,7 @@ use std::time::Instant;
 use axum::http::header::{CONNECTION, RETRY_AFTER};
 use axum::http::{HeaderValue, Request, StatusCode, Version};
 use axum::response::IntoResponse as _;
+use futures_util::FutureExt as _;
 use hyper::body::{Body as _, Incoming};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
@@ -146,13 +147,12 @@ async fn converse<S>(
             request.extensions_mut().insert(ByControlAddress);
         }
         let (app, activity) = (app.clone(), activity.clone());
-        async move {
+        let has_chunks = request.version() > Version::HTTP_10;
+        let answer = async move {
             if !seat().admit(&app, peer, &mut request) {
                 app.count_refused();
                 activity.leaves_unread();
-                return Ok(
-                    (StatusCode::SERVICE_UNAVAILABLE, [(RETRY_AFTER, "1"), (CONNECTION, "close")]).into_response()
-                );
+                return (StatusCode::SERVICE_UNAVAILABLE, [(RETRY_AFTER, "1"), (CONNECTION, "close")]).into_response();
             }
             activity.requested(Instant::now());
             activity.becomes_endless(false);
@@ -160,7 +160,6 @@ async fn converse<S>(
             tokio::task::yield_now().await;
             request.extensions_mut().insert(Arc::clone(&activity));
             let (head, body) = request.into_parts();
-            let has_chunks = head.version > Version::HTTP_10;
             let (lent, lender) = lend(&head.headers, body);
             let mut response = app.respond(Request::from_parts(head, lent)).await;
             if response.status() == StatusCode::SWITCHING_PROTOCOLS {
@@ -175,8 +174,16 @@ async fn converse<S>(
                 activity.ends_by_close();
             }
             activity.answered(Instant::now());
-            Ok::<_, Infallible>(response.map(in_pieces))
-        }
+            response.map(in_pieces)
+        };
+        answer.map(move |mut response| {
+            let says_close = || response.headers().get(CONNECTION).is_some_and(|value| value == "close");
+            if !has_chunks && (says_close() || response.body().size_hint().exact().is_none()) {
+                // To any other version hyper adds the `keep-alive` that was asked for.
+                *response.version_mut() = Version::HTTP_10;
+            }
+            Ok::<_, Infallible>(response)
+        })
     });
     let connection = http1::Builder::new()
         .max_buf_size(limits.max_head_bytes.max(8_192))
