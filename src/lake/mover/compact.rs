@@ -33,7 +33,7 @@ const LEAST_SPAN_US: i64 = 15 * 60 * 1_000_000;
 #[derive(Default)]
 pub(super) struct Unreadable {
     uris: HashSet<String>,
-    until: Option<Instant>,
+    pub until: Option<Instant>,
 }
 
 /// How long that lasts after the last of them was found. Somebody may have put them back.
@@ -85,16 +85,18 @@ pub(super) async fn compact(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result
     Ok(true)
 }
 
-/// Has the file left out of merges that `error` is about, if it is one of these.
+/// Has those of the inputs left out of merges that `error` is about: one that is damaged, or all that are gone.
 fn note_unreadable(stream: &Moved, inputs: &[Arc<SealedFile>], error: &MoverError) {
-    let path = match error {
-        MoverError::Columns(ColumnsError::File { file, .. }) => Path::new(file),
-        MoverError::Columns(ColumnsError::Io { path, source, .. }) if source.kind() == ErrorKind::NotFound => path,
-        _ => return,
+    let is_about = |path: &Path| match error {
+        MoverError::Columns(ColumnsError::File { file, .. }) => path == Path::new(file),
+        MoverError::Columns(ColumnsError::Io { source, .. }) => source.kind() == ErrorKind::NotFound && !path.exists(),
+        _ => false,
     };
-    if let Some(file) = inputs.iter().find(|file| file.path.as_deref() == Some(path)) {
+    let found = inputs.iter().filter(|file| file.path.as_deref().is_some_and(is_about));
+    let uris: Vec<_> = found.map(|file| file.uri.clone()).collect();
+    if !uris.is_empty() {
         let mut unreadable = stream.unreadable();
-        unreadable.uris.insert(file.uri.clone());
+        unreadable.uris.extend(uris);
         unreadable.until = Some(Instant::now() + LEFT_OUT);
         stream.counters.lake.failed(READING, error.to_string());
     }

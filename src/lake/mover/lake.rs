@@ -445,7 +445,7 @@ impl Lake {
         }
         self.stop.send_replace(true);
         let tasks = std::mem::take(&mut *self.tasks.lock().unwrap_or_else(PoisonError::into_inner));
-        let unfinished = stop::finish_in_time(self.runtime().handle().clone(), &self.shared, tasks, deadline);
+        let unfinished = stop::finish_in_time(self.runtime().handle(), &self.shared, tasks, deadline);
         self.shared.close_readers();
         unfinished
     }

@@ -51,28 +51,37 @@ struct Place {
 }
 
 /// Finishes all streams, whose `tasks` have been told to end. The caller only keeps the time: a directory that hangs holds whatever
-/// thread asks it, that of the runtime and its timers too. Not done by that one, which stands back for others.
+/// thread asks it, the lake's own with all its timers too. The work has a new one, because the lake's stands back for others.
 pub(super) fn finish_in_time(
-    runtime: Handle,
+    runtime: &Handle,
     shared: &Arc<Shared>,
     tasks: Vec<(u32, Vec<JoinHandle<()>>)>,
     deadline: Instant,
 ) -> Vec<Unfinished> {
-    let ((tell, told), (work, given_up), finished) = (bounded(1), AbortHandle::new_pair(), Arc::clone(shared));
-    let finish = move || tell.send(runtime.block_on(Abortable::new(finish_all(&finished, tasks, deadline), given_up)));
-    let why = match std::thread::Builder::new().name("sc-lake-stop".to_owned()).spawn(finish) {
-        Ok(thread) => match told.recv_deadline(deadline.max(Instant::now()) + HUNG) {
-            Ok(unfinished) => return unfinished.unwrap_or_default(),
-            Err(RecvTimeoutError::Disconnected) => resume_unwind(thread.join().err().unwrap_or_else(|| Box::new(()))),
-            Err(RecvTimeoutError::Timeout) => "a directory or a disk does not answer".to_owned(),
-        },
-        Err(error) => error.to_string(),
+    let ((give, given), (tell, told), (work, given_up)) = (bounded(1), bounded(1), AbortHandle::new_pair());
+    let (handle, finished) = (runtime.clone(), Arc::clone(shared));
+    let finish = move || {
+        let finishing = finish_all(&finished, given.recv().unwrap_or_default(), deadline);
+        tell.send(handle.block_on(Abortable::new(finishing, given_up)))
     };
-    work.abort();
-    let (maintained, error) =
-        (shared.all().into_iter().filter(|stream| stream.settings.maintain), MoverError::Broken(why));
-    let left = maintained.filter_map(|stream| unfinished(shared, &stream, &error));
-    left.filter(|left| left.unpublished_rows > 0).collect()
+    let Ok(thread) = std::thread::Builder::new().name("sc-lake-stop".to_owned()).spawn(finish) else {
+        return runtime.block_on(finish_all(shared, tasks, deadline));
+    };
+    // It waits for them.
+    let _ = give.send(tasks);
+    match told.recv_deadline(deadline.max(Instant::now()) + HUNG) {
+        Ok(unfinished) => unfinished.unwrap_or_default(),
+        Err(RecvTimeoutError::Disconnected) => resume_unwind(thread.join().err().unwrap_or_else(|| Box::new(()))),
+        Err(RecvTimeoutError::Timeout) => {
+            work.abort();
+            tracing::warn!(
+                "a directory or a disk does not answer; what is left to publish or purge waits for the next start"
+            );
+            let maintained = shared.all().into_iter().filter(|stream| stream.settings.maintain);
+            let left = maintained.filter_map(|stream| unfinished(shared, &stream, &time_was_up()));
+            left.filter(|left| left.unpublished_rows > 0).collect()
+        }
+    }
 }
 
 /// Each place goes at its own pace: a bucket that does not answer uses up the time of its own streams and of no others.

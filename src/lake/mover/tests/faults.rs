@@ -132,6 +132,24 @@ fn files_are_merged_around_one_that_is_damaged_or_gone() {
 }
 
 #[test]
+fn all_that_are_gone_are_left_out_at_once_and_for_a_time() {
+    let dir = tempfile::tempdir().expect("a directory");
+    append(dir.path(), &[], 1..701);
+    let mut here = rig(dir.path(), &[], None, true);
+    here.flush();
+    let (files, moved) = (|| here.lake.view("t").expect("there").files.clone(), here.lake.moved("t"));
+    let gone: Vec<_> = files()[..3].iter().filter_map(|file| file.path.clone()).collect();
+    gone.iter().try_for_each(|path| std::fs::rename(path, path.with_extension("away"))).expect("moved");
+    here.lake.compact("t").expect_err("they are gone");
+    here.lake.compact("t").expect("the others are there");
+    assert_eq!(files().len(), 4);
+    gone.iter().try_for_each(|path| std::fs::rename(path.with_extension("away"), path)).expect("put back");
+    moved.unreadable().until = Some(std::time::Instant::now());
+    here.lake.compact("t").expect("merged");
+    assert_eq!((files().len(), moved.counters.lake.last_error()), (1, None));
+}
+
+#[test]
 fn a_merge_that_a_damaged_table_has_left_open_does_not_keep_its_stream_from_being_served() {
     let dir = tempfile::tempdir().expect("a directory");
     append(dir.path(), &[], 1..501);
