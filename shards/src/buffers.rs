@@ -44,12 +44,41 @@ pub(crate) struct Intake {
     last_bytes: u32,
     /// Since when the rest of its message has been awaited, in seconds of the wheel. A pause does not count.
     pub(crate) since_s: u32,
+    /// Nor does the time from this second on, in which more of it lies in the socket while others are read.
+    put_off_s: Option<u32>,
+    /// How often that was so.
+    times_put_off: u32,
+}
+
+impl Intake {
+    /// It has had its part of a round, and has more to be read. That is excused as often as a message can need it, for control
+    /// frames may come between the fragments of one without end.
+    pub(crate) fn put_off(&mut self, now_s: u32, limit_bytes: u32) {
+        self.times_put_off = self.times_put_off.saturating_add(1);
+        self.put_off_s = (self.times_put_off <= limit_bytes.div_ceil(SMALL_BYTES as u32)).then_some(now_s);
+    }
+
+    /// It is read on.
+    pub(crate) fn take_up(&mut self, now_s: u32) {
+        if let Some(put_off_s) = self.put_off_s.take() {
+            self.since_s = now_s.min(self.since_s + (now_s - put_off_s));
+        }
+    }
 }
 
 impl Buffers {
     pub(crate) fn intake(&self) -> Intake {
         let (held, turn) = (self.incoming.charge(0), self.turns.charge(0));
-        Intake { held, turn, has_finished: false, waits: false, last_bytes: 0, since_s: 0 }
+        Intake {
+            held,
+            turn,
+            has_finished: false,
+            waits: false,
+            last_bytes: 0,
+            since_s: 0,
+            put_off_s: None,
+            times_put_off: 0,
+        }
     }
 }
 
@@ -113,6 +142,7 @@ impl<S> Engine<S> {
         let now_s = self.now_s();
         if let Some(Conn { intake, .. }) = self.conn_mut(id) {
             (intake.has_finished, intake.last_bytes, intake.since_s) = (true, bytes as u32, now_s);
+            intake.times_put_off = 0;
         }
     }
 
@@ -179,8 +209,9 @@ impl<S> Engine<S> {
             return Vec::new();
         }
         let is_late = |conn: &Conn<S>| {
-            let Intake { held, since_s, .. } = &conn.intake;
-            !conn.is_unheard() && held.bytes() > SMALL_BYTES && self.now_s() > since_s + self.settings.head_timeout_s
+            let Intake { held, since_s, put_off_s, .. } = &conn.intake;
+            let is_over = put_off_s.unwrap_or(self.now_s()) > since_s + self.settings.head_timeout_s;
+            !conn.is_unheard() && held.bytes() > SMALL_BYTES && is_over
         };
         let late = self.conns.iter().filter(|(_, conn)| is_late(conn));
         late.map(|(index, conn)| ConnId { index: index as u32, generation: conn.generation }).collect()

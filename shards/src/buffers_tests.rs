@@ -133,6 +133,25 @@ fn only_who_is_read_and_keeps_others_waiting_has_a_deadline() {
 }
 
 #[test]
+fn time_in_which_others_are_read_does_not_count_as_often_as_a_message_can_need() {
+    let mut engine = engine();
+    let id = holds(&mut engine, MIB);
+    waiting(&mut engine, 8);
+    let mut rounds = 0;
+    while engine.unfinished().is_empty() {
+        let now_s = engine.now_s();
+        engine.pong(id, b"here");
+        let intake = &mut engine.conn_mut(id).unwrap().intake;
+        intake.take_up(now_s);
+        intake.put_off(now_s, MIB as u32);
+        pass(&mut engine, 11);
+        rounds += 1;
+        assert!(rounds < 1_000);
+    }
+    assert_eq!(rounds, MIB / SMALL_BYTES + 1);
+}
+
+#[test]
 fn pages_are_small_and_single_beyond_the_bound() {
     let mut engine = engine();
     let (first, second) = (holds(&mut engine, 0), holds(&mut engine, 0));

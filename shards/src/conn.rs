@@ -123,7 +123,7 @@ pub(crate) struct Conn<S> {
     pub(crate) sent_close: Option<u16>,
     /// Too much is queued for a peer that goes on talking: reading waits.
     pub(crate) choked: bool,
-    /// Closing timeouts without progress, and what was queued at the last.
+    /// Closing timeouts without progress, and what was queued at the last. Or 1 where a head has had its time again.
     pub(crate) looks: u8,
     pub(crate) looked_bytes: usize,
     /// When the wheel's next look matters, in wheel seconds.

@@ -404,6 +404,9 @@ impl<A: App> Shard<A> {
 
     /// Reads a connection until there is nothing left, or it is the others' turn.
     fn read(&mut self, id: ConnId) {
+        let now_s = self.core.engine.now_s();
+        let Some(conn) = self.core.engine.conn_mut(id) else { return };
+        conn.intake.take_up(now_s);
         for _ in 0..READS_IN_A_ROW {
             let Some(conn) = self.core.engine.conn_mut(id) else { return };
             if conn.kernel.is_some_and(|keys| keys.changed) {
@@ -464,8 +467,8 @@ impl<A: App> Shard<A> {
             }
             self.core.scratch = scratch;
         }
-        let more = |conn: &crate::conn::Conn<A::Session>| conn.resumed || conn.stopped || conn.readable;
-        if self.core.engine.conn(id).is_some_and(more) {
+        if let Some(conn) = self.core.engine.conn_mut(id).filter(|conn| conn.resumed || conn.stopped || conn.readable) {
+            conn.intake.put_off(now_s, conn.limit_bytes);
             self.line_up(id);
         }
     }

@@ -32,7 +32,7 @@ impl<S> Engine<S> {
     }
 
     fn due(&mut self, id: ConnId, now_s: u32) {
-        let Settings { ping_s, pong_timeout_s: timeout_s, close_timeout_s, .. } = self.settings;
+        let Settings { ping_s, pong_timeout_s: timeout_s, close_timeout_s, head_timeout_s, .. } = self.settings;
         let Some(conn) = self.conn_mut(id) else { return };
         if now_s < conn.deadline_s {
             // A pong that comes before makes the next ping due earlier.
@@ -47,6 +47,10 @@ impl<S> Engine<S> {
         match conn.phase {
             // It has said everything, and nobody has decided about it yet.
             Phase::Head if conn.paused => self.undecided.push(id),
+            Phase::Head if awaits_turn && conn.looks == 0 => {
+                (conn.looks, conn.deadline_s) = (1, now_s + head_timeout_s);
+                self.wheel.set(id, now_s + head_timeout_s);
+            }
             Phase::Head => self.remove(id, Ended::TimedOut),
             Phase::Closing if conn.untaken_bytes() > 0 && conn.looks < STALLED_LOOKS => {
                 // A dropped subscriber may still drain what was accepted for it, also what the kernel has by now: a socket that
@@ -167,6 +171,20 @@ mod tests {
             (conn.readable, conn.choked) = (true, choked);
             (1..=60).for_each(|second| engine.tick(begun + second));
             assert_eq!(engine.conn(id).is_some_and(|conn| conn.phase == Phase::Open), !choked);
+        }
+    }
+
+    #[test]
+    fn a_head_that_waits_for_its_turn_has_its_time_once_more() {
+        let mut engine = Engine::<()>::new(Settings::default()).unwrap();
+        let ids = [false, true].map(|readable| {
+            let id = engine.insert(UnixStream::pair().unwrap().0.into());
+            engine.conn_mut(id).unwrap().readable = readable;
+            id
+        });
+        for open in [[false, true], [false, false]] {
+            (0..12).for_each(|_| engine.tick(engine.now_s() + 1));
+            assert_eq!(ids.map(|id| engine.conn(id).is_some()), open);
         }
     }
 
