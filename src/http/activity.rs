@@ -5,9 +5,15 @@ use std::pin::pin;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Poll, ready};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::settings::HttpLimits;
+
+/// A thread that comes so late to a deadline has stood still, and has not read what the peer said meanwhile.
+const STOOD_STILL: Duration = Duration::from_secs(1);
+
+/// The time that the connection has then.
+const AFTER_STANDSTILL: Duration = Duration::from_secs(5);
 
 /// The three things a connection can be waiting for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -108,14 +114,20 @@ impl Activity {
     /// as that of a head does behind an idle time, is seen then; one that has moved away is seen when the time has passed.
     pub async fn expired(&self, limits: &HttpLimits) {
         let mut sleep = pin!(tokio::time::sleep_until(self.deadline(limits).into()));
+        // A deadline that was slept through, and what has taken its place.
+        let mut put_off = None;
         poll_fn(|cx| {
             loop {
-                let deadline = self.deadline(limits).into();
-                if deadline < sleep.deadline() || sleep.is_elapsed() {
-                    sleep.as_mut().reset(deadline);
+                let due = self.deadline(limits);
+                let deadline = put_off.filter(|(missed, _)| *missed == due).map_or(due, |(_, later)| later);
+                if deadline < sleep.deadline().into_std() || sleep.is_elapsed() {
+                    sleep.as_mut().reset(deadline.into());
                 }
                 ready!(sleep.as_mut().poll(cx));
-                if self.deadline(limits) <= Instant::now() {
+                let now = Instant::now();
+                if deadline == due && now > due + STOOD_STILL {
+                    put_off = Some((due, now + AFTER_STANDSTILL));
+                } else if deadline <= now {
                     return Poll::Ready(());
                 }
             }
@@ -133,8 +145,6 @@ impl Activity {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
     #[test]

@@ -100,13 +100,18 @@ pub async fn serve(app: Arc<App>, adopted: Adopted, stopping: watch::Receiver<Op
         socket.writable().await?;
         TlsAcceptor::from(certificates.current()).accept(socket.with_records()).await
     };
-    match tokio::time::timeout(limits.head_timeout, handshake).await {
-        Ok(Ok(secured)) => {
+    activity.received(Instant::now());
+    let shaken = tokio::select! {
+        biased;
+        shaken = handshake => shaken,
+        () = activity.expired(&limits) => return tracing::debug!(?peer, "a TLS handshake took too long"),
+    };
+    match shaken {
+        Ok(secured) => {
             activity.secured(Instant::now());
             converse(app, secured, from, Seat::Handshake(Arc::new(adopted.place)), activity, stopping).await;
         }
-        Ok(Err(error)) => tracing::debug!(%error, ?peer, "a TLS handshake failed"),
-        Err(_) => tracing::debug!(?peer, "a TLS handshake took too long"),
+        Err(error) => tracing::debug!(%error, ?peer, "a TLS handshake failed"),
     }
 }
 

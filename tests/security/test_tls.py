@@ -271,6 +271,16 @@ class Handshakes(Secured):
         with contextlib.suppress(ConnectionError):
             await asyncio.wait_for(reader.read(), 45)  # an idle connection has 60 s
 
+    async def test_time_in_which_the_broker_stood_still_does_not_end_them(self):
+        [(reader, writer)] = await self.shaken(1)
+        await asyncio.sleep(0.5)
+        self.broker.signal(signal.SIGSTOP)
+        await asyncio.sleep(12)
+        self.broker.signal(signal.SIGCONT)
+        await asyncio.sleep(0.2)
+        writer.write(upgrade("/r", basic()))
+        self.assertEqual(codes(await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), PATIENCE_S)), [101])
+
     async def test_they_count_as_connections(self):
         self.broker.adapter.settings["max_connections"] = 20
         await self.broker.restart()
