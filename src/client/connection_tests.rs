@@ -284,6 +284,23 @@ async fn queued_frames_and_replies_do_not_wait_for_each_other() {
 }
 
 #[tokio::test]
+async fn replies_that_have_come_are_read_although_nothing_can_be_written() {
+    let (gone, is_gone) = tokio::sync::oneshot::channel();
+    let address = greeting(|mut peer| async move {
+        peer.send(Message::text("reply")).await.expect("sent");
+        socket2::SockRef::from(peer.get_ref()).set_linger(Some(Duration::ZERO)).expect("set");
+        drop(peer);
+        gone.send(()).expect("awaited");
+    })
+    .await;
+    let mut connection = open(&address, &quick()).await.expect("opens");
+    is_gone.await.expect("reset");
+    connection.queue("{}".to_owned());
+    assert_eq!(connection.next().await.expect("it had come").as_str(), "reply");
+    assert!(matches!(connection.next().await, Err(ClientError::Lost(_))));
+}
+
+#[tokio::test]
 async fn closing_is_bounded() {
     let address = greeting(|peer| async move {
         tokio::time::sleep(Duration::from_secs(60)).await;
