@@ -165,11 +165,11 @@ class Http(Case):
 
     async def test_a_connection_without_chunks_is_said_to_be_kept_only_if_it_is(self):
         await self.well()
-        for accept, is_kept in (b"application/json", True), (b"application/x-ndjson", False):
+        for field, is_kept in (b"Accept: */*", True), (b"Accept: application/x-ndjson", False), (b"Content-Length: 999999999", False):
             reader, writer = await asyncio.open_connection("127.0.0.1", self.broker.port)
             self.addCleanup(writer.close)
-            writer.write(b"GET /v1/streams/r/entries HTTP/1.0\r\nConnection: keep-alive\r\nAccept: %s\r\n\r\n" % accept)
-            self.assertEqual(b"keep-alive" in await reader.readuntil(b"\r\n\r\n"), is_kept, accept)
+            writer.write(b"GET /v1/streams/r/entries HTTP/1.0\r\nConnection: keep-alive\r\n%s\r\n\r\n" % field)
+            self.assertEqual(b"keep-alive" in await reader.readuntil(b"\r\n\r\n"), is_kept, field)
 
     async def test_a_change_that_is_never_answered_is_in_the_audit_log(self):
         reader, writer = await asyncio.open_connection("127.0.0.1", self.broker.port)
