@@ -58,8 +58,6 @@ pub(super) struct Connection {
     socket: WebSocketStream<Transport>,
     /// Frames that wait for room in the socket; bounded by the publisher's window.
     outbox: VecDeque<Message>,
-    /// Whether writing has failed.
-    is_broken: bool,
     options: Options,
     /// When the broker was last pinged.
     pinged: Option<Instant>,
@@ -78,15 +76,8 @@ impl Connection {
             .map_err(|_| ClientError::TimedOut { what: "connecting to the broker", after })??;
         let timer = Box::pin(sleep(options.ping));
         let options = options.clone();
-        let mut connection = Self {
-            socket,
-            outbox: VecDeque::new(),
-            is_broken: false,
-            options,
-            pinged: None,
-            upload: Upload::default(),
-            timer,
-        };
+        let mut connection =
+            Self { socket, outbox: VecDeque::new(), options, pinged: None, upload: Upload::default(), timer };
         let first = connection.next().await?;
         let greeting = Greeting::parse(&first)?;
         Ok((connection, greeting))
@@ -113,8 +104,7 @@ impl Connection {
 
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Utf8Bytes, ClientError>> {
         loop {
-            // Replies may have come before the end, and its reason. Reading finds it behind them.
-            self.is_broken = self.is_broken || self.write(cx).is_err();
+            self.write(cx)?;
             match Pin::new(&mut self.socket).poll_next(cx) {
                 Poll::Ready(None) => return Poll::Ready(Err(ClientError::Lost("it ended without a close".to_owned()))),
                 Poll::Ready(Some(message)) => {
@@ -143,19 +133,19 @@ impl Connection {
     }
 
     /// Writes what is queued as far as the socket takes it.
-    fn write(&mut self, cx: &mut Context<'_>) -> Result<(), Error> {
+    fn write(&mut self, cx: &mut Context<'_>) -> Result<(), ClientError> {
         while !self.outbox.is_empty() {
             match Pin::new(&mut self.socket).poll_ready(cx) {
                 Poll::Pending => return Ok(()),
-                Poll::Ready(ready) => ready?,
+                Poll::Ready(ready) => ready.map_err(failure)?,
             }
             if let Some(message) = self.outbox.pop_front() {
-                Pin::new(&mut self.socket).start_send(message)?;
+                Pin::new(&mut self.socket).start_send(message).map_err(failure)?;
             }
         }
         match Pin::new(&mut self.socket).poll_flush(cx) {
-            Poll::Ready(flushed) => flushed,
-            Poll::Pending => Ok(()),
+            Poll::Ready(Err(error)) => Err(failure(error)),
+            Poll::Ready(Ok(())) | Poll::Pending => Ok(()),
         }
     }
 

@@ -285,8 +285,11 @@ async fn queued_frames_and_replies_do_not_wait_for_each_other() {
 
 #[tokio::test]
 async fn replies_that_have_come_are_read_although_nothing_can_be_written() {
-    let (gone, is_gone) = tokio::sync::oneshot::channel();
+    let ((opened, is_open), (gone, is_gone)) = (tokio::sync::oneshot::channel(), tokio::sync::oneshot::channel());
     let address = greeting(|mut peer| async move {
+        is_open.await.expect("opened");
+        peer.get_ref().set_nodelay(true).expect("set");
+        peer.send(Message::Ping(Bytes::new())).await.expect("sent");
         peer.send(Message::text("reply")).await.expect("sent");
         socket2::SockRef::from(peer.get_ref()).set_linger(Some(Duration::ZERO)).expect("set");
         drop(peer);
@@ -294,6 +297,7 @@ async fn replies_that_have_come_are_read_although_nothing_can_be_written() {
     })
     .await;
     let mut connection = open(&address, &quick()).await.expect("opens");
+    opened.send(()).expect("awaited");
     is_gone.await.expect("reset");
     connection.queue("{}".to_owned());
     assert_eq!(connection.next().await.expect("it had come").as_str(), "reply");

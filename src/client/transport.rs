@@ -166,19 +166,30 @@ impl AsyncRead for Transport {
     }
 }
 
+/// What is written to a broker that has gone counts as `taken`. Reading finds the end as well, behind the replies that came before it
+/// and its reason, which would be lost to an error here.
+fn unless_gone<T>(written: io::Result<T>, taken: T) -> io::Result<T> {
+    match written {
+        Err(error) if matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset) => Ok(taken),
+        written => written,
+    }
+}
+
 impl AsyncWrite for Transport {
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        match &mut self.get_mut().socket {
+        let written = match &mut self.get_mut().socket {
             Socket::Clear(socket) => Pin::new(socket).poll_write(cx, buf),
             Socket::Secured(socket) => Pin::new(socket).poll_write(cx, buf),
-        }
+        };
+        written.map(|written| unless_gone(written, buf.len()))
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut self.get_mut().socket {
+        let flushed = match &mut self.get_mut().socket {
             Socket::Clear(socket) => Pin::new(socket).poll_flush(cx),
             Socket::Secured(socket) => Pin::new(socket).poll_flush(cx),
-        }
+        };
+        flushed.map(|flushed| unless_gone(flushed, ()))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
