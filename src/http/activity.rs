@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use super::settings::HttpLimits;
 
-/// A thread that comes so late to a deadline has stood still, and has not read what the peer said meanwhile.
+/// A thread that comes so late to a deadline has stood still, and the peer may wait for something of it.
 const STOOD_STILL: Duration = Duration::from_secs(1);
 
 /// The time that the connection has then.
@@ -30,6 +30,8 @@ enum Phase {
 /// among their extensions.
 pub struct Activity {
     phase: Mutex<(Phase, Instant)>,
+    /// Whether this phase has had more time for a standstill.
+    is_excused: AtomicBool,
     unread: AtomicBool,
     endless: AtomicBool,
     ends_by_close: AtomicBool,
@@ -39,8 +41,8 @@ impl Activity {
     /// A connection that was handed over at `now`, with bytes of a request in hand or not.
     pub fn new(has_bytes: bool, now: Instant) -> Self {
         let phase = if has_bytes { Phase::Head } else { Phase::Idle };
-        let [unread, endless, ends_by_close] = Default::default();
-        Self { phase: Mutex::new((phase, now)), unread, endless, ends_by_close }
+        let [is_excused, unread, endless, ends_by_close] = Default::default();
+        Self { phase: Mutex::new((phase, now)), is_excused, unread, endless, ends_by_close }
     }
 
     /// Bytes came from the peer. Only the first of a request starts its clock, and none while an answer without end goes out: TLS
@@ -113,21 +115,36 @@ impl Activity {
     /// Ends once the deadline has passed. To be polled after whatever may change the phase: a deadline that has come nearer,
     /// as that of a head does behind an idle time, is seen then; one that has moved away is seen when the time has passed.
     pub async fn expired(&self, limits: &HttpLimits) {
+        loop {
+            self.until_deadline(limits).await;
+            // Timers may go off first, but sockets are looked at before a task that yields has its next turn.
+            tokio::task::yield_now().await;
+            if self.is_over(limits, Instant::now()) {
+                return;
+            }
+        }
+    }
+
+    /// Whether the deadline has passed. After a standstill it is put off instead, and those by other limits with it.
+    fn is_over(&self, limits: &HttpLimits, now: Instant) -> bool {
+        let Some(late) = now.checked_duration_since(self.deadline(limits)) else { return false };
+        if late <= STOOD_STILL || self.is_excused.swap(true, Ordering::Relaxed) {
+            return true;
+        }
+        self.phase.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).1 += late + AFTER_STANDSTILL;
+        false
+    }
+
+    async fn until_deadline(&self, limits: &HttpLimits) {
         let mut sleep = pin!(tokio::time::sleep_until(self.deadline(limits).into()));
-        // A deadline that was slept through, and what has taken its place.
-        let mut put_off = None;
         poll_fn(|cx| {
             loop {
-                let due = self.deadline(limits);
-                let deadline = put_off.filter(|(missed, _)| *missed == due).map_or(due, |(_, later)| later);
-                if deadline < sleep.deadline().into_std() || sleep.is_elapsed() {
-                    sleep.as_mut().reset(deadline.into());
+                let deadline = self.deadline(limits).into();
+                if deadline < sleep.deadline() || sleep.is_elapsed() {
+                    sleep.as_mut().reset(deadline);
                 }
                 ready!(sleep.as_mut().poll(cx));
-                let now = Instant::now();
-                if deadline == due && now > due + STOOD_STILL {
-                    put_off = Some((due, now + AFTER_STANDSTILL));
-                } else if deadline <= now {
+                if self.deadline(limits) <= Instant::now() {
                     return Poll::Ready(());
                 }
             }
@@ -139,6 +156,7 @@ impl Activity {
         let mut state = self.phase.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
         if let Some(changed) = next(state.0) {
             *state = changed;
+            self.is_excused.store(false, Ordering::Relaxed);
         }
     }
 }
@@ -146,6 +164,21 @@ impl Activity {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_standstill_puts_all_deadlines_off_once_in_a_phase() {
+        let (limits, start) = (HttpLimits::default(), Instant::now());
+        let sooner = HttpLimits { request_timeout: Duration::from_secs(43), ..limits };
+        let after = |seconds| start + Duration::from_secs(seconds);
+        let activity = Activity::new(true, start);
+        assert_eq!(
+            [9, 11, 12, 16, 30].map(|at| activity.is_over(&limits, after(at))),
+            [false, true, false, false, true]
+        );
+        activity.requested(start);
+        assert!(!activity.is_over(&sooner, after(45)));
+        assert_eq!([sooner, limits].map(|limits| activity.deadline(&limits)), [after(50), after(52)]);
+    }
 
     #[test]
     fn each_phase_has_its_own_timeout_and_bytes_do_not_extend_a_head() {
