@@ -123,16 +123,14 @@ pub(super) fn fill(path: &Path, write: impl FnOnce(&mut File) -> io::Result<()>)
     Ok(temporary)
 }
 
-/// Deletes files, those that are gone already included, and makes it last.
+/// Deletes files, those that are gone already included, and makes it last. One that stays keeps no other: they may have erased rows.
 pub(super) fn delete(paths: &[PathBuf]) -> Result<(), StoreError> {
-    let mut touched = BTreeSet::new();
+    let (mut touched, mut outcome) = (BTreeSet::new(), Ok(()));
     for path in paths {
         match fs::remove_file(path) {
-            Ok(()) => {
-                touched.extend(path.parent());
-            }
+            Ok(()) => touched.extend(path.parent()),
             Err(error) if absent(&error) => {}
-            Err(error) => return Err(fail("delete", path)(error)),
+            Err(error) => outcome = outcome.and(Err(fail("delete", path)(error))),
         }
     }
     for directory in touched {
@@ -141,7 +139,7 @@ pub(super) fn delete(paths: &[PathBuf]) -> Result<(), StoreError> {
             _ => {}
         }
     }
-    Ok(())
+    outcome
 }
 
 /// Removes `path` and the directories below it that hold nothing.
@@ -266,6 +264,15 @@ mod tests {
         assert_eq!(get(&path).expect("read"), None);
         delete_empty_directories(&dir.path().join("a b")).expect("deleted");
         assert!(!dir.path().join("a b").exists());
+    }
+
+    #[test]
+    fn a_file_that_stays_keeps_no_other() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let paths = ["stuck", "other"].map(|name| dir.path().join(name));
+        fs::create_dir(&paths[0]).and_then(|()| fs::write(&paths[1], "")).expect("made");
+        let refusal = delete(&paths).expect_err("it stays").to_string();
+        assert!(refusal.contains("stuck") && !paths[1].exists(), "{refusal}");
     }
 
     #[test]

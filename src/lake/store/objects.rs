@@ -187,7 +187,7 @@ impl Store {
     /// bring them back.
     ///
     /// # Errors
-    /// At the first that may still be there; others may be gone.
+    /// Of the first that may still be there; others may be gone.
     pub async fn delete_many(&self, uris: &[String]) -> Result<(), StoreError> {
         let mut paths: Vec<PathBuf> = Vec::new();
         let mut keys: HashMap<String, Vec<String>> = HashMap::new();
