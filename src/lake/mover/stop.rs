@@ -69,19 +69,17 @@ pub(super) fn finish_in_time(
     };
     // It waits for them.
     let _ = give.send(tasks);
-    match told.recv_deadline(deadline.max(Instant::now()) + HUNG) {
-        Ok(unfinished) => unfinished.unwrap_or_default(),
-        Err(RecvTimeoutError::Disconnected) => resume_unwind(thread.join().err().unwrap_or_else(|| Box::new(()))),
-        Err(RecvTimeoutError::Timeout) => {
-            work.abort();
-            tracing::warn!(
-                "a directory or a disk does not answer; what is left to publish or purge waits for the next start"
-            );
-            let maintained = shared.all().into_iter().filter(|stream| stream.settings.maintain);
-            let left = maintained.filter_map(|stream| unfinished(shared, &stream, &time_was_up()));
-            left.filter(|left| left.unpublished_rows > 0).collect()
-        }
+    let answer = told.recv_deadline(deadline.max(Instant::now()) + HUNG);
+    if !matches!(answer, Err(RecvTimeoutError::Timeout)) {
+        // It must not be the last to have the catalog, which the process would end without closing.
+        let _told = thread.join().unwrap_or_else(|panic| resume_unwind(panic));
+        return answer.ok().and_then(Result::ok).unwrap_or_default();
     }
+    work.abort();
+    tracing::warn!("a directory or a disk does not answer; what is left to publish or purge waits for the next start");
+    let maintained = shared.all().into_iter().filter(|stream| stream.settings.maintain);
+    let left = maintained.filter_map(|stream| unfinished(shared, &stream, &time_was_up()));
+    left.filter(|left| left.unpublished_rows > 0).collect()
 }
 
 /// Each place goes at its own pace: a bucket that does not answer uses up the time of its own streams and of no others.
