@@ -80,7 +80,10 @@ mod tests {
         let pieces: Vec<Bytes> = whole.into_data_stream().map(Result::unwrap).collect().await;
         assert_eq!(pieces.iter().map(Bytes::len).collect::<Vec<_>>(), [65_536, 65_536, 18_928, 3]);
         assert_eq!((pieces.concat(), Arc::strong_count(&kept)), ([&long[..], b"end"].concat(), 1));
-        assert_eq!(in_pieces(Body::from(long.clone())).size_hint().exact(), Some(150_000));
+        let whole = in_pieces(Body::from(long.clone()));
+        assert_eq!(whole.size_hint().exact(), Some(150_000));
+        let pieces: Vec<Bytes> = whole.into_data_stream().map(Result::unwrap).collect().await;
+        assert_eq!(pieces, Vec::from_iter(long.chunks(65_536)));
 
         let frames = [Ok(Bytes::from_static(b"a")), Ok(long), Err(std::io::Error::other("broken"))];
         let flowing = in_pieces(Body::from_stream(stream::iter(frames)));
