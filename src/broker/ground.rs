@@ -6,6 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use super::error::BrokerError;
+use crate::journal::log_of;
 
 /// The databases as they were when they were opened.
 pub(super) struct Ground {
@@ -18,7 +19,7 @@ impl Ground {
     /// `databases` are the names of those beside the journal that are open.
     pub(super) fn of(journal: &Path, databases: &[&str]) -> Self {
         let databases: Vec<PathBuf> = databases.iter().map(|name| journal.with_file_name(name)).collect();
-        let logs = databases.iter().map(PathBuf::as_path).chain([journal]).map(|path| path.with_extension("db-wal"));
+        let logs = databases.iter().map(PathBuf::as_path).chain([journal]).map(log_of);
         let others = databases.iter().cloned().chain(logs).map(Opened::at).collect();
         Self { journal: Opened::at(journal.to_owned()), others }
     }

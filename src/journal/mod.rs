@@ -74,7 +74,7 @@ pub use owner::{
 pub use purge::{PurgeAt, Renewal};
 pub use receipts::{Keyed, Operation, Receipt};
 pub use registry::{Journal, Recorded, open, open_as_it_is};
-pub use reserve::keep_room_for_log;
+pub use reserve::{keep_room_for_log, log_of};
 pub use rows::RowReader;
 pub use sender::JobSender;
 pub use settings::JournalSettings;

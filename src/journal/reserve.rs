@@ -80,7 +80,8 @@ impl Reserve {
 }
 
 /// The write-ahead log of a database.
-fn log_of(database: &Path) -> PathBuf {
+#[must_use]
+pub fn log_of(database: &Path) -> PathBuf {
     let mut log = database.as_os_str().to_owned();
     log.push("-wal");
     log.into()

@@ -6,7 +6,7 @@ use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
 
 use super::error::LifeError;
 use super::restore::Wanted;
-use crate::journal::is_locked;
+use crate::journal::{is_locked, log_of};
 
 /// Refuses a stream whose directory `home` is such a server's, while that runs or has rows from `published_end` on.
 pub(super) fn check_buffer(home: &Path, log: &str, published_end: i64, wanted: &Wanted<'_>) -> Result<(), LifeError> {
@@ -29,7 +29,7 @@ pub(super) fn check_buffer(home: &Path, log: &str, published_end: i64, wanted: &
 /// The highest offset that was ever given out, whether its row is still in there or in a file by now.
 fn last_offset(buffer: &Path) -> rusqlite::Result<Option<i64>> {
     // Where there is no log SQLite would make one, in a directory that may not be ours to write.
-    let options = if buffer.with_extension("db-wal").exists() { "" } else { "?immutable=1" };
+    let options = if log_of(buffer).exists() { "" } else { "?immutable=1" };
     let path = buffer.to_string_lossy().replace('%', "%25").replace('?', "%3f").replace('#', "%23");
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI;
     let connection = Connection::open_with_flags(format!("file://{path}{options}"), flags)?;
