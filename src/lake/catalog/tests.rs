@@ -334,9 +334,11 @@ fn nobody_is_answered_while_a_failed_change_may_come_back() {
 #[test]
 fn room_is_kept_for_the_log_also_after_it_was_emptied() {
     let dir = tempfile::tempdir().expect("a directory");
+    let other = tempfile::tempfile_in(dir.path()).expect("a file");
+    let can_keep = rustix::fs::fallocate(other, rustix::fs::FallocateFlags::KEEP_SIZE, 0, 1).is_ok();
     let (catalog, _) = open(dir.path());
     let log = || std::fs::metadata(dir.path().join("lake.db-wal")).expect("there");
-    assert!(log().blocks() * 512 >= database::LOG_ROOM_BYTES);
+    assert_eq!(log().blocks() * 512 >= database::LOG_ROOM_BYTES, can_keep);
     assert!(catalog.empty_log().expect("emptied"));
-    assert!(log().len() == 0 && log().blocks() * 512 >= database::LOG_ROOM_BYTES);
+    assert_eq!((log().len(), log().blocks() * 512 >= database::LOG_ROOM_BYTES), (0, can_keep));
 }
