@@ -2,8 +2,8 @@
 
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, ready};
 use std::time::{Duration, Instant};
 
@@ -103,7 +103,7 @@ impl Activity {
 
     /// When the connection is to be given up if nothing changes.
     pub fn deadline(&self, limits: &HttpLimits) -> Instant {
-        let (phase, since) = *self.phase.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+        let (phase, since) = *self.phase();
         since
             + match phase {
                 Phase::Idle => limits.idle_timeout,
@@ -131,7 +131,7 @@ impl Activity {
         if late <= STOOD_STILL || self.is_excused.swap(true, Ordering::Relaxed) {
             return true;
         }
-        self.phase.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).1 += late + AFTER_STANDSTILL;
+        self.phase().1 += late + AFTER_STANDSTILL;
         false
     }
 
@@ -152,8 +152,12 @@ impl Activity {
         .await;
     }
 
+    fn phase(&self) -> MutexGuard<'_, (Phase, Instant)> {
+        self.phase.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn update(&self, next: impl FnOnce(Phase) -> Option<(Phase, Instant)>) {
-        let mut state = self.phase.lock().unwrap_or_else(|poisoned| poisoned.into_inner());
+        let mut state = self.phase();
         if let Some(changed) = next(state.0) {
             *state = changed;
             self.is_excused.store(false, Ordering::Relaxed);
