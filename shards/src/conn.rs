@@ -123,7 +123,9 @@ pub(crate) struct Conn<S> {
     pub(crate) sent_close: Option<u16>,
     /// Too much is queued for a peer that goes on talking: reading waits.
     pub(crate) choked: bool,
-    /// Closing timeouts without progress, and what was queued at the last. Or 1 where a head has had its time again.
+    /// Its head waited to be read when its time was over, and has had that again.
+    pub(crate) head_excused: bool,
+    /// Closing timeouts without progress, and what was queued at the last.
     pub(crate) looks: u8,
     pub(crate) looked_bytes: usize,
     /// When the wheel's next look matters, in wheel seconds.
@@ -185,6 +187,7 @@ impl<S> Conn<S> {
             peer_reason: Box::default(),
             sent_close: None,
             choked: false,
+            head_excused: false,
             looks: 0,
             looked_bytes: 0,
             deadline_s,

@@ -47,8 +47,8 @@ impl<S> Engine<S> {
         match conn.phase {
             // It has said everything, and nobody has decided about it yet.
             Phase::Head if conn.paused => self.undecided.push(id),
-            Phase::Head if awaits_turn && conn.looks == 0 => {
-                (conn.looks, conn.deadline_s) = (1, now_s + head_timeout_s);
+            Phase::Head if awaits_turn && !conn.head_excused => {
+                (conn.head_excused, conn.deadline_s) = (true, now_s + head_timeout_s);
                 self.wheel.set(id, now_s + head_timeout_s);
             }
             Phase::Head => self.remove(id, Ended::TimedOut),
