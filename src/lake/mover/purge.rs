@@ -43,13 +43,20 @@ pub(super) async fn purge(shared: &Arc<Shared>, stream: &Arc<Moved>, look: bool)
     let id = stream.id;
     let Some(newest) = shared.read(|reader| Ok(reader.last_unpurged(id)?))? else { return Ok(false) };
     let Finished { logs, is_retired, has_dropped, cut_below } = finished::find(shared, stream, newest).await?;
-    let mut through = newest;
+    let (mut through, mut failed) = (newest, None);
     let over = logs.into_iter().map(|log| (log, true));
     for (log, is_over) in [(Arc::clone(stream), is_retired)].into_iter().chain(over) {
         // Its table may get another state, which leaves something behind.
         stream.cleared().remove(&log.log_name);
-        through = through.min(purge_log(shared, &log, (newest, cut_below), (look, is_over)).await?);
+        match purge_log(shared, &log, (newest, cut_below), (look, is_over)).await {
+            Ok(purged) => through = through.min(purged),
+            // The others are in the same store.
+            Err(error) if error.is_transient() => return Err(failed.unwrap_or(error)),
+            // A file that is damaged keeps no erased rows in other logs.
+            Err(error) => failed = failed.or(Some(error)),
+        }
     }
+    failed.map_or(Ok(()), Err)?;
     // Logs that retention has dropped are neither searched nor written anew: what they have goes when they are deleted.
     if has_dropped {
         return Ok(true);

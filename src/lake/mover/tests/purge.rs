@@ -338,6 +338,26 @@ fn rows_of_a_log_that_retention_has_dropped_are_purged_when_its_files_are_delete
 }
 
 #[test]
+fn a_log_that_cannot_be_purged_keeps_no_erased_rows_in_another() {
+    let dir = tempfile::tempdir().expect("a directory");
+    append(dir.path(), &[], 1..11);
+    rig(dir.path(), &[], None, true).flush();
+    next_log(&mut Root::open(dir.path(), &LakeSettings::default()).expect("opens"));
+    append(dir.path(), &[], 11..21);
+    rig(dir.path(), &[], None, true).flush();
+    erase(dir.path(), &[], vec![7, 17]);
+    let here = rig_with(dir.path(), &[], None, true, eager());
+    let damaged = here.lake.view("t").expect("a log").files[0].path.clone().expect("it is here");
+    std::fs::write(&damaged, "no Parquet").expect("damaged");
+    let has_row = || data_files(dir.path()).iter().any(|path| *path != damaged && rows_of(path).contains(&7));
+    for _ in (0..TRIES).take_while(|_| has_row()) {
+        here.lake.purge("t").expect_err("one file cannot be read");
+        std::thread::sleep(Duration::from_millis(3));
+    }
+    assert_eq!((has_row(), here.lake.purged_through(here.record.id)), (false, None));
+}
+
+#[test]
 fn a_replay_lets_go_of_a_file_that_another_has_replaced() {
     let dir = tempfile::tempdir().expect("a directory");
     append(dir.path(), &[], 1..501);
