@@ -90,7 +90,9 @@ pub(super) fn start(shared: &Arc<Shared>, stream: &Arc<Moved>, stop: &watch::Rec
         let expire = is_due(&mut expired, expire_every) || again;
         let sweep = is_due(&mut swept, SWEEP_EVERY) || again;
         let asked = stream.retain_due.swap(false, Relaxed);
-        let retain = is_due(&mut retained, retain_every(&stream)) || asked || again;
+        // Retention that fails has a pace of its own.
+        let was_left_out = again && !stream.counters.lake.is_failing(clean::CUTTING);
+        let retain = is_due(&mut retained, retain_every(&stream)) || asked || was_left_out;
         let ending = ending.clone();
         async move {
             shared.evict_journal(&stream, stream.view(&shared.catalog)?.sealed_end);
