@@ -408,7 +408,6 @@ impl<S> Engine<S> {
     pub fn yield_reading(&mut self, id: ConnId) {
         if let Some(conn) = self.conn_mut(id) {
             conn.yields = true;
-            self.wake(id);
         }
     }
 

@@ -8,8 +8,8 @@ use tungstenite::protocol::frame::coding::{Control, Data, OpCode};
 
 use crate::head::MAX_HEAD_BYTES;
 
-/// Control frames and unfinished fragments that are decoded in one go. One read may bring ten thousand, and nothing else holds them up.
-const MINOR_FRAMES: usize = 128;
+/// Frames that are decoded in one go. One read may bring ten thousand, and only those for a log are held up by anything else.
+const FRAMES_IN_A_ROW: usize = 128;
 
 /// A whole message or control frame from the peer.
 #[derive(Debug, PartialEq, Eq)]
@@ -131,8 +131,8 @@ impl Inbound {
     }
 
     /// Decodes what came (it is unmasked in place), calling `each` for every whole message in order. What is
-    /// left over is kept. `limit_bytes` bounds a message over all its fragments. It stops by itself after many frames that
-    /// end no message of data; a call without bytes goes on.
+    /// left over is kept. `limit_bytes` bounds a message over all its fragments. It stops by itself after many frames; a call
+    /// without bytes goes on.
     pub fn decode(
         &mut self,
         bytes: &mut [u8],
@@ -173,7 +173,7 @@ impl Inbound {
         limit_bytes: usize,
         each: &mut impl FnMut(Message<'_>) -> Flow,
     ) -> Result<(usize, Flow), Violation> {
-        let (mut used, mut minor) = (0, 0);
+        let (mut used, mut frames) = (0, 0);
         while let Some((header, header_bytes, length)) = read_header(&bytes[used..])? {
             self.check(&header, length, limit_bytes)?;
             let start = used + header_bytes;
@@ -186,8 +186,8 @@ impl Inbound {
             let payload = &mut bytes[start..end];
             unmask(payload, header.mask.unwrap_or_default());
             used = end;
-            minor += usize::from(!header.is_final || matches!(header.opcode, OpCode::Control(_)));
-            if self.message(&header, payload, each)? == Flow::Stop || minor == MINOR_FRAMES {
+            frames += 1;
+            if self.message(&header, payload, each)? == Flow::Stop || frames == FRAMES_IN_A_ROW {
                 return Ok((used, Flow::Stop));
             }
         }

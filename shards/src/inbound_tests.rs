@@ -154,9 +154,10 @@ fn a_consumer_can_stop_after_a_frame_that_came_in_pieces() {
 }
 
 #[test]
-fn floods_of_frames_without_data_are_taken_in_parts() {
-    for minor in [frame(0x89, b""), frame(0x00, b"")] {
-        let mut bytes = [frame(0x01, b"a"), minor.repeat(10 * MINOR_FRAMES), frame(0x80, b"b")].concat();
+fn floods_of_frames_are_taken_in_parts() {
+    let within = |flood: Vec<u8>| [frame(0x01, b"a"), flood.repeat(10 * FRAMES_IN_A_ROW), frame(0x80, b"b")].concat();
+    let messages = [frame(0x81, b"{}").repeat(10 * FRAMES_IN_A_ROW), frame(0x81, b"ab")].concat();
+    for mut bytes in [within(frame(0x89, b"")), within(frame(0x00, b"")), messages] {
         let (mut inbound, mut texts, mut stops) = (Inbound::default(), 0, 0);
         let mut each = |message: Message<'_>| {
             texts += usize::from(matches!(message, Message::Text(text) if text == b"ab"));

@@ -277,7 +277,7 @@ impl<A: App> Shard<A> {
             if let Some(conn) = self.core.engine.conn_mut(*id) {
                 conn.waits_turn = false;
             }
-            self.read(*id);
+            self.read(*id, until);
             served += 1;
             if Instant::now() >= until {
                 break;
@@ -312,7 +312,7 @@ impl<A: App> Shard<A> {
                 let fd = conn.fd();
                 self.reactor.watch_room(fd, id, false);
             }
-            if Instant::now() < until { self.read(id) } else { self.line_up(id) }
+            if Instant::now() < until { self.read(id, until) } else { self.line_up(id) }
         }
         for (id, room) in self.core.engine.gone.drain(..) {
             self.reactor.forget(id, room);
@@ -394,7 +394,7 @@ impl<A: App> Shard<A> {
             // Records that came before the kernel had the keys are not reported.
             if let Some(conn) = self.core.engine.conn_mut(id).filter(|conn| conn.kernel.is_some()) {
                 conn.readable = true;
-                self.read(id);
+                self.read(id, Instant::now() + READING);
             }
             if self.core.engine.conn(id).is_some_and(|conn| conn.stopped) {
                 self.line_up(id);
@@ -402,13 +402,12 @@ impl<A: App> Shard<A> {
         }
     }
 
-    /// Reads a connection until there is nothing left, or it is the others' turn.
-    fn read(&mut self, id: ConnId) {
+    /// Reads a connection until there is nothing left, or it is the others' turn: at `until`, if it has had one read.
+    fn read(&mut self, id: ConnId, until: Instant) {
         let now_s = self.core.engine.now_s();
-        let Some(conn) = self.core.engine.conn_mut(id) else { return };
-        conn.intake.take_up(now_s);
-        for _ in 0..READS_IN_A_ROW {
-            let Some(conn) = self.core.engine.conn_mut(id) else { return };
+        let mut reads = 0;
+        while let Some(conn) = self.core.engine.conn_mut(id) {
+            conn.intake.take_up(now_s);
             if conn.kernel.is_some_and(|keys| keys.changed) {
                 conn.readable = false;
                 if conn.hung_up {
@@ -420,9 +419,15 @@ impl<A: App> Shard<A> {
             if conn.paused || conn.choked {
                 return;
             }
-            if std::mem::take(&mut conn.yields) {
-                break;
+            let yields = std::mem::take(&mut conn.yields);
+            if !(conn.resumed || conn.stopped || conn.readable) {
+                return;
             }
+            if yields || reads == READS_IN_A_ROW || reads > 0 && Instant::now() >= until {
+                conn.intake.put_off(now_s, conn.limit_bytes);
+                return self.line_up(id);
+            }
+            reads += 1;
             if std::mem::take(&mut conn.resumed) {
                 self.core.app.resumed(&mut self.core.engine, id);
                 self.core.engine.count_incoming(id);
@@ -431,9 +436,6 @@ impl<A: App> Shard<A> {
             if conn.stopped {
                 self.core.on_bytes(id, &mut []);
                 continue;
-            }
-            if !conn.readable {
-                return;
             }
             let Some(most) = self.core.engine.may_read(id, READ_BYTES) else { return };
             let Some(conn) = self.core.engine.conn_mut(id) else { return };
@@ -466,10 +468,6 @@ impl<A: App> Shard<A> {
                 }
             }
             self.core.scratch = scratch;
-        }
-        if let Some(conn) = self.core.engine.conn_mut(id).filter(|conn| conn.resumed || conn.stopped || conn.readable) {
-            conn.intake.put_off(now_s, conn.limit_bytes);
-            self.line_up(id);
         }
     }
 
