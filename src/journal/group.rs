@@ -4,10 +4,22 @@ use std::sync::Arc;
 
 use super::job::{Append, Job};
 use super::office::Errand;
+use super::settings::JournalSettings;
 use super::turns::Rounds;
 
 /// Frames with a transaction of their own that one turn commits at most, so that others get their turn.
 const MAX_ALONE_FRAMES: usize = 16;
+
+/// Bytes of rows from which on a job is large.
+const LARGE_BYTES: usize = 4 << 10;
+
+/// What a stream of large jobs gets into a transaction before it is the next one's turn, and what all get while there are several
+/// streams: whoever comes meanwhile waits for that.
+const TURN_BYTES: usize = 256 << 10;
+const MAX_BULK_BYTES: usize = 2 << 20;
+
+/// Transactions after the last job of another stream in which a stream does not have the writer to itself: some seconds of a backfill.
+const COMPANY_TRANSACTIONS: u32 = 256;
 
 /// Frames that one turn commits, and what ended the taking.
 #[derive(Default)]
@@ -20,6 +32,80 @@ pub(super) struct Group {
     /// What is to be done after the frames; it ends the taking.
     pub errand: Option<Errand>,
     pub stop: bool,
+    max_rows: usize,
+    max_bytes: usize,
+}
+
+impl Group {
+    pub(super) fn new(settings: &JournalSettings) -> Self {
+        Self { max_rows: settings.max_group_rows as usize, max_bytes: settings.max_group_bytes, ..Self::default() }
+    }
+
+    /// Whether it has the first of so many `parts` of what a transaction takes.
+    pub(super) fn has_filled(&self, parts: usize) -> bool {
+        self.rows * parts >= self.max_rows || self.bytes * parts >= self.max_bytes
+    }
+}
+
+/// Large jobs that come faster than they are committed. A backfill fills the queue with the work of many transactions, and the live
+/// rows of other streams do not queue behind it: it waits here, the jobs of a stream in order and the streams in turns.
+pub(super) struct Bulk {
+    waiting: Rounds<u32, Job>,
+    /// Whether the last transaction had as much as one gets from here.
+    is_behind: bool,
+    /// The stream of the last job, and for how many more transactions it does not count as the only one.
+    last_stream: u32,
+    company: u32,
+}
+
+impl Bulk {
+    pub(super) fn new() -> Self {
+        Self { waiting: Rounds::new(), is_behind: false, last_stream: 0, company: 0 }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    /// A job of `stream` has come, wherever it goes.
+    pub(super) fn saw(&mut self, stream: u32) {
+        if std::mem::replace(&mut self.last_stream, stream) != stream {
+            self.company = COMPANY_TRANSACTIONS;
+        }
+    }
+
+    /// Keeps a job, or gives it back if it need not wait.
+    pub(super) fn keep(&mut self, stream: u32, job: Job) -> Option<Job> {
+        let is_large = matches!(&job, Job::Append(append) if append.rows.body.len() >= LARGE_BYTES);
+        if !(self.is_behind && (is_large || self.waiting.has(stream))) {
+            return Some(job);
+        }
+        self.waiting.push(stream, job);
+        None
+    }
+
+    /// All that wait, those of a stream in order.
+    pub(super) fn drain(&mut self) -> impl Iterator<Item = Job> {
+        std::iter::from_fn(|| self.waiting.pop())
+    }
+
+    /// Gives a group its part by `add`: one job at least, and no more if an errand has ended it, as for [`Alone::complete`].
+    pub(super) fn complete(&mut self, group: &mut Group, mut add: impl FnMut(&mut Group, Job)) {
+        let most_bytes = if self.company > 0 { group.bytes + MAX_BULK_BYTES } else { usize::MAX };
+        self.company = self.company.saturating_sub(1);
+        let has_room = |group: &Group| group.errand.is_none() && group.bytes < most_bytes && !group.has_filled(1);
+        while !self.is_empty() {
+            let turn_end = group.bytes + TURN_BYTES;
+            self.waiting.pop_while(|job| {
+                add(group, job);
+                group.bytes < turn_end && has_room(group)
+            });
+            if !has_room(group) {
+                break;
+            }
+        }
+        self.is_behind = !self.is_empty() || group.bytes >= MAX_BULK_BYTES || group.has_filled(1);
+    }
 }
 
 /// The jobs of streams without group commit. Each of their frames takes a sync, so other streams do not queue behind them: they

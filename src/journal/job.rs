@@ -13,7 +13,8 @@ use crate::wire::publish::Seq;
 pub type ClaimRef = Arc<str>;
 
 /// One thing for the writer to do. Jobs are done in the order they were sent, except that those of a stream without group commit
-/// may be overtaken by anything but other frames of their stream and other jobs of their publisher id.
+/// may be overtaken by anything but other frames of their stream and other jobs of their publisher id, and those of a stream that has
+/// large frames waiting by anything but other jobs of their stream.
 #[derive(Debug)]
 pub enum Job {
     /// Rows to commit.
@@ -54,7 +55,7 @@ pub enum Job {
     /// anything sent after it is. It does not wait for frames that are queued, so it costs no transaction.
     Note(u64, u64, u64),
     /// A stream stops, or all do: its frames share transactions from here on, also those that wait for one of their own. A sync for
-    /// each could take minutes. Not answered.
+    /// each could take minutes. Nothing overtakes them any more. Not answered.
     Hurry(Option<u32>),
     /// Called when all that it does not overtake is committed and delivered, and before anything sent after it is.
     Errand(Errand),

@@ -28,6 +28,8 @@ pub(super) struct StreamState {
     pub tag: Tag,
     pub name: String,
     pub group_commit: bool,
+    /// Whether it stops: none of its jobs waits aside, so none is overtaken.
+    pub is_hurried: bool,
     pub end: EndOffset,
     /// The stamp of the last durable row; no later row gets a lower one.
     pub last_ts_us: i64,
@@ -59,6 +61,7 @@ impl StreamState {
             tag: Tag::of(record),
             name: record.name.clone(),
             group_commit,
+            is_hurried: false,
             end: EndOffset::new(record.end_offset),
             last_ts_us: last_ts_us.unwrap_or(i64::MIN),
             told_ahead: false,

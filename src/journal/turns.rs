@@ -27,6 +27,10 @@ impl<K: Copy + Eq + Hash, T> Rounds<K, T> {
         self.order.is_empty()
     }
 
+    pub(super) fn has(&self, key: K) -> bool {
+        self.queues.contains_key(&key)
+    }
+
     pub(super) fn push(&mut self, key: K, item: T) {
         let waiting = self.queues.entry(key).or_default();
         if waiting.is_empty() {
@@ -44,14 +48,24 @@ impl<K: Copy + Eq + Hash, T> Rounds<K, T> {
     }
 
     pub(super) fn pop(&mut self) -> Option<T> {
-        let key = self.order.pop_front()?;
-        let mut waiting = self.queues.remove(&key)?;
-        let item = waiting.pop_front();
+        let mut first = None;
+        self.pop_while(|item| {
+            first = Some(item);
+            false
+        });
+        first
+    }
+
+    /// Gives the items of the queue whose turn it is to `take`, until that returns false.
+    pub(super) fn pop_while(&mut self, mut take: impl FnMut(T) -> bool) {
+        let Some((key, mut waiting)) = self.order.pop_front().and_then(|key| self.queues.remove_entry(&key)) else {
+            return;
+        };
+        while waiting.pop_front().is_some_and(&mut take) {}
         if !waiting.is_empty() {
             self.queues.insert(key, waiting);
             self.order.push_back(key);
         }
-        item
     }
 }
 

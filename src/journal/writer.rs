@@ -17,7 +17,7 @@ use super::ends::Ends;
 use super::error::JournalError;
 use super::evict::{Evictions, Step, pause};
 use super::gather::Gathering;
-use super::group::{Alone, Group, Weight};
+use super::group::{Alone, Bulk, Group, Weight};
 use super::insert::Desk;
 use super::job::{Append, ClaimRef, CommitSink, GroupCommit, Job};
 use super::lock::RootLock;
@@ -84,6 +84,7 @@ impl Writer {
             queue,
             backlog,
             alone: Alone::new(),
+            bulk: Bulk::new(),
             is_closed: false,
             evictions,
             gathering,
@@ -170,6 +171,7 @@ struct Worker {
     /// Jobs of the last [`Command::Jobs`] that are still to be taken.
     backlog: VecDeque<Job>,
     alone: Alone,
+    bulk: Bulk,
     is_closed: bool,
     evictions: Evictions,
     gathering: Gathering,
@@ -184,8 +186,8 @@ impl Worker {
     fn run(mut self) {
         let mut stopping = false;
         loop {
-            let first = if stopping || !self.alone.is_empty() { self.next_now() } else { self.wait() };
-            if first.is_none() && self.alone.is_empty() {
+            let first = if stopping || self.has_aside() { self.next_now() } else { self.wait() };
+            if first.is_none() && !self.has_aside() {
                 break;
             }
             let group = self.collect(first);
@@ -373,7 +375,7 @@ impl Worker {
             self.store.commit(&plan, &self.streams, now_us())
         };
         let elapsed = started.elapsed();
-        self.everyone_waits = self.backlog.is_empty() && self.queue.is_empty() && self.alone.is_empty();
+        self.everyone_waits = self.backlog.is_empty() && self.queue.is_empty() && !self.has_aside();
         self.take_off(weights);
         let counters = &self.telemetry.writer;
         match committed {

@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use super::Worker;
+use crate::journal::gather::Gathering;
 use crate::journal::group::Group;
 use crate::journal::job::Job;
 use crate::journal::sender::Command;
@@ -49,17 +50,27 @@ impl Worker {
         }
     }
 
-    /// Takes everything that is queued, up to the bounds of one transaction.
+    /// Whether jobs that were taken from the queue wait for a later turn.
+    pub(super) fn has_aside(&self) -> bool {
+        !(self.alone.is_empty() && self.bulk.is_empty())
+    }
+
+    /// Takes everything that is queued, up to the bounds of one transaction. Half of those is left to large frames that wait.
     pub(super) fn collect(&mut self, first: Option<Next>) -> Group {
-        let mut group = Group::default();
-        if let Some(first) = first {
-            self.take(&mut group, first);
+        let mut group = Group::new(&self.store.settings);
+        let mut next = first;
+        while let Some(taken) = next {
+            self.take(&mut group, taken);
+            if group.stop || group.errand.is_some() || group.has_filled(if self.bulk.is_empty() { 1 } else { 2 }) {
+                break;
+            }
+            next = self.next_now();
+            if next.is_none() && self.bulk.is_empty() {
+                next = self.next_returning(group.frames);
+            }
         }
-        let (max_rows, max_bytes) = (self.store.settings.max_group_rows as usize, self.store.settings.max_group_bytes);
-        while !group.stop && group.errand.is_none() && group.rows < max_rows && group.bytes < max_bytes {
-            let Some(next) = self.next_now().or_else(|| self.next_returning(group.frames)) else { break };
-            self.take(&mut group, next);
-        }
+        let gathering = &mut self.gathering;
+        self.bulk.complete(&mut group, |group, job| share(group, gathering, job));
         self.gathering.closed(group.frames, Instant::now);
         self.alone.complete(&mut group);
         group
@@ -72,26 +83,40 @@ impl Worker {
             Next::Job(Job::Errand(errand)) => group.errand = Some(errand),
             Next::Job(Job::Hurry(stream)) => {
                 let stopping = self.streams.iter_mut().filter(|state| stream.is_none_or(|stream| state.id == stream));
-                stopping.for_each(|state| state.group_commit = true);
+                stopping.for_each(|state| (state.group_commit, state.is_hurried) = (true, true));
                 // They are taken once more; those of other streams go back to wait.
-                self.backlog = self.alone.drain().chain(self.backlog.drain(..)).collect();
+                self.backlog = self.alone.drain().chain(self.bulk.drain()).chain(self.backlog.drain(..)).collect();
             }
             Next::Job(job) => {
                 let state = job.stream().and_then(|stream| self.index.get(&stream)).map(|index| &self.streams[*index]);
-                if let Some(state) = state.filter(|state| !state.group_commit) {
-                    return group.jobs.extend(self.alone.keep(state.id, job));
-                }
-                if let Job::Append(append) = &job {
-                    group.frames += append.frames as usize;
-                    group.rows += append.rows.ends.len();
-                    group.bytes += append.rows.body.len();
-                    // A request of the batch API comes once.
-                    if append.insert.is_none() {
-                        self.gathering.took(append.token);
+                let job = match state.filter(|state| !state.is_hurried) {
+                    Some(state) => {
+                        self.bulk.saw(state.id);
+                        if !state.group_commit {
+                            return group.jobs.extend(self.alone.keep(state.id, job));
+                        }
+                        self.bulk.keep(state.id, job)
                     }
+                    None => Some(job),
+                };
+                if let Some(job) = job {
+                    share(group, &mut self.gathering, job);
                 }
-                group.jobs.push(job);
             }
         }
     }
+}
+
+/// Adds a job to those that share the transaction.
+fn share(group: &mut Group, gathering: &mut Gathering, job: Job) {
+    if let Job::Append(append) = &job {
+        group.frames += append.frames as usize;
+        group.rows += append.rows.ends.len();
+        group.bytes += append.rows.body.len();
+        // A request of the batch API comes once.
+        if append.insert.is_none() {
+            gathering.took(append.token);
+        }
+    }
+    group.jobs.push(job);
 }
