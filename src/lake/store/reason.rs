@@ -60,6 +60,11 @@ pub(super) fn is_not_implemented(error: &object_store::Error) -> bool {
     full.contains("status code: 501") || full.contains("<Code>NotImplemented</Code>")
 }
 
+/// Whether the store has carried out a request to delete many keys, and refused one of them.
+pub(super) fn is_of_one_key(error: &object_store::Error) -> bool {
+    full_text(error).contains("DeleteObjects request failed for key")
+}
+
 /// Whether the store answered that it did not do it: 4xx, but for the two that a proxy gives when it waited too long.
 fn refused(text: &str) -> bool {
     let Some((_, after)) = text.split_once("status code: ") else { return false };

@@ -23,7 +23,7 @@ use super::error::StoreError;
 use super::listing::Listing;
 use super::local::{self, Temporary};
 use super::objects::{MAX_WHOLE_BYTES, Object, Placed, blocking};
-use super::reason::{Attempt, is_not_implemented, translate};
+use super::reason::{Attempt, is_not_implemented, is_of_one_key, translate};
 use super::turns::{InTurns, MAX_REQUESTS, Room, Uploads};
 use super::uri;
 use crate::tls;
@@ -416,16 +416,24 @@ impl Bucket {
                 Err(error) => Err(self.fail(Attempt::Delete, key)(error)),
             };
         }
-        let first = keys.first().cloned().unwrap_or_default();
         let locations = keys.iter().map(|key| self.key(key).map(Ok)).collect::<Result<VecDeque<_>, _>>()?;
         let mut deleted = self.shared.client.delete_stream(stream::iter(locations).boxed());
-        while let Some(answer) = deleted.next().await {
-            match answer {
-                Ok(_) | Err(object_store::Error::NotFound { .. }) => {}
-                Err(error) => return Err(self.fail(Attempt::Delete, &first)(error)),
+        let mut outcome = Ok(());
+        // The answers come in the order of the keys, but a request that fails has one for all of its keys.
+        for key in &keys {
+            match deleted.next().await {
+                None => break,
+                Some(Ok(_) | Err(object_store::Error::NotFound { .. })) => {}
+                Some(Err(error)) => {
+                    let goes_on = is_of_one_key(&error);
+                    outcome = outcome.and(Err(self.fail(Attempt::Delete, key)(error)));
+                    if !goes_on {
+                        break;
+                    }
+                }
             }
         }
-        Ok(())
+        outcome
     }
 
     pub(super) fn list(&self, prefix: &str) -> Result<Listing, StoreError> {

@@ -136,7 +136,7 @@ async fn silent_bucket() -> (Bucket, mpsc::UnboundedReceiver<(String, TcpStream)
             let mut head = vec![0; 4_096];
             let read = socket.read(&mut head).await.expect("read");
             let line = String::from_utf8_lossy(&head[..read]).lines().next().unwrap_or_default().to_owned();
-            if line.starts_with("POST") {
+            if line.contains("?uploads") {
                 let answer =
                     format!("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{BEGUN}", BEGUN.len());
                 socket.write_all(answer.as_bytes()).await.expect("written");
@@ -193,6 +193,31 @@ async fn so_do_the_parts_of_all_uploads_and_small_or_awaited_files_pass() {
         upload.abort();
     }
     assert!(exactly(1, &mut waiting).await[0].0.starts_with("PUT /b/middle "));
+}
+
+#[tokio::test]
+async fn a_key_that_stays_is_named_and_keeps_no_other() {
+    let (bucket, mut waiting) = silent_bucket().await;
+    // More than the client asks for at the same time.
+    let keys = Vec::from_iter((0..25_000).map(|number| number.to_string()));
+    let deleted = tokio::spawn(async move { bucket.delete(keys).await });
+    for _ in 0..25 {
+        let (_, mut socket) = timeout(Duration::from_secs(30), waiting.recv()).await.expect("too few").expect("asked");
+        let mut asked = Vec::new();
+        while !asked.ends_with(b"</Delete>") {
+            assert_ne!(socket.read_buf(&mut asked).await.expect("read"), 0);
+        }
+        let refusal = "<Error><Key>999</Key><Code>AccessDenied</Code><Message>held</Message></Error>";
+        let refusal = if String::from_utf8_lossy(&asked).contains("<Key>999<") {
+            refusal
+        } else {
+            "<Deleted><Key>0</Key></Deleted>"
+        };
+        let answer = format!("HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n<DeleteResult>{refusal}</DeleteResult>");
+        socket.write_all(answer.as_bytes()).await.expect("written");
+    }
+    let error = deleted.await.expect("ended").expect_err("one stays").to_string();
+    assert!(error.contains("s3://b/999"), "{error}");
 }
 
 #[tokio::test]
