@@ -20,7 +20,7 @@ use crate::lake::table::{Commit, Table};
 /// Files that one commit adds, at most.
 const MAX_FILES_PER_COMMIT: usize = 512;
 
-/// Bytes of them, about: what was uploaded for a commit that does not come about is uploaded again.
+/// Bytes of them, about: none of the files counts as published, and can leave the disk, before the last is uploaded.
 const MAX_BYTES_PER_COMMIT: u64 = 1 << 30;
 
 /// Publishes everything that is sealed when its turn comes, and notes since when the rest waits.
@@ -78,9 +78,9 @@ async fn publish_next(shared: &Arc<Shared>, stream: &Arc<Moved>, slot: &mut Opti
         let Some(path) = &file.path else { continue };
         let (worker, here) = (Arc::clone(stream), path.clone());
         blocking(move || Ok(describe(Source::file(&here)?, &worker.layout, "")?)).await?;
-        // A commit that the catalog had no room to note is made again every few seconds.
-        let was_sent = file.end <= stream.told_end.load(Relaxed);
-        if !(file.is_shared() || was_sent && shared.store.size(&file.uri).await? == Some(file.size_bytes)) {
+        // An attempt that fails at a later file, or that the catalog had no room to note, is made again every few seconds.
+        let may_be_sent = file.end <= stream.told_end.load(Relaxed) || !stream.reachable.load(Relaxed);
+        if !(file.is_shared() || may_be_sent && shared.store.size(&file.uri).await? == Some(file.size_bytes)) {
             shared.store.upload_awaited(path, &file.uri, stream.acknowledging.try_lock().is_err()).await?;
             step("publish: a file is uploaded");
         }
