@@ -363,8 +363,7 @@ impl Streams {
             // Everything that was queued before is committed when the errand is run.
             self.errand(|_| ())?;
             // What cannot be published now waits in the journal; the stream stops nevertheless.
-            let flushed = if self.lake.maintains(id) { self.lake.flush(name).map(|_| ()) } else { Ok(()) };
-            self.lake.leave(id, Instant::now() + patience);
+            let flushed = self.lake.leave(id, patience);
             self.let_go(&stream);
             self.errand(move |office| office.detach(id))?;
             flushed?;

@@ -209,6 +209,16 @@ pub enum MoverError {
         /// The stream.
         stream: String,
     },
+    /// The table's bucket does not answer.
+    #[error(
+        "the bucket of {location} has not answered for {seconds} s; what is not published waits here until the stream is served again"
+    )]
+    Silent {
+        /// The table.
+        location: String,
+        /// How long it was waited for.
+        seconds: u64,
+    },
     /// No such stream here.
     #[error("stream {0:?} has no log in this lake; declare it first")]
     Unknown(String),
@@ -249,7 +259,7 @@ impl MoverError {
         match self {
             Self::Table(error) => error.is_transient(),
             Self::Store(error) => error.is_transient(),
-            Self::Unsettled { .. } => true,
+            Self::Unsettled { .. } | Self::Silent { .. } => true,
             _ => false,
         }
     }

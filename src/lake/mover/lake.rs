@@ -30,6 +30,9 @@ use crate::lake::table::{Swept, Table};
 use crate::schema::Predicate;
 use crate::telemetry::Telemetry;
 
+/// How long the step that is under way may take when the work on a stream ends.
+const STEP_PATIENCE: Duration = Duration::from_secs(10);
+
 /// The lake of a data root. Its calls wait, so they belong on threads that may; none may come from its own tasks.
 pub struct Lake {
     shared: Arc<Shared>,
@@ -111,6 +114,10 @@ impl Lake {
 
     /// Ends the work on a stream, when its current step is done. What is sealed and published stays as it is.
     pub fn remove(&self, stream: u32) {
+        self.remove_by(stream, Instant::now() + STEP_PATIENCE);
+    }
+
+    fn remove_by(&self, stream: u32, deadline: Instant) {
         let moved = self.shared.streams.write().unwrap_or_else(PoisonError::into_inner).remove(&stream);
         let mut ending = Vec::new();
         if let Some(moved) = moved {
@@ -122,25 +129,35 @@ impl Lake {
         ending.extend(tasks.extract_if(.., |(id, _)| *id == stream).flat_map(|(_, tasks)| tasks));
         drop(tasks);
         if !ending.is_empty() {
-            self.block_on(stop::end(ending, Instant::now() + Duration::from_secs(10)));
+            self.block_on(stop::end(ending, deadline));
         }
         self.shared.cursors.close(stream);
     }
 
-    /// As [`Lake::remove`], for a stream that may stay away for long: what was erased is purged, until `deadline` at the latest.
-    pub fn leave(&self, stream: u32, deadline: Instant) {
-        let moved = self.shared.stream(stream);
+    /// As [`Lake::remove`], for a stream that may stay away for long: it is [flushed](Lake::flush) first, if its rows move by
+    /// themselves, and what was erased is purged, for `patience` at most.
+    ///
+    /// # Errors
+    /// As [`Lake::flush`], and [`MoverError::Silent`]. The work on it has ended nevertheless.
+    pub fn leave(&self, stream: u32, patience: Duration) -> Result<(), MoverError> {
+        let Some(moved) = self.shared.stream(stream) else { return Ok(()) };
+        let flushed = match moved.settings.maintain {
+            true => self.block_on(stop::unless_silent(&self.shared, &moved, self.flushing(&moved))).map(drop),
+            false => Ok(()),
+        };
+        let is_silent = matches!(flushed, Err(MoverError::Silent { .. }));
+        let within = |time| Instant::now() + if is_silent { Duration::ZERO } else { time };
+        let purged_by = within(patience);
         // First, for no log is purged by two at once.
-        self.remove(stream);
-        if let Some(moved) = moved.filter(|moved| moved.settings.purge) {
-            self.block_on(stop::finish_purging(&self.shared, &moved, deadline));
+        self.remove_by(stream, within(STEP_PATIENCE));
+        if moved.settings.purge {
+            self.block_on(stop::finish_purging(&self.shared, &moved, purged_by));
         }
-    }
-
-    /// Whether this process moves the rows of a stream by itself.
-    #[must_use]
-    pub fn maintains(&self, stream: u32) -> bool {
-        self.shared.stream(stream).is_some_and(|stream| stream.settings.maintain)
+        match flushed {
+            // It has only waited behind other work.
+            Err(_) if is_silent && stop::is_finished(&self.shared, &moved)? => Ok(()),
+            flushed => flushed,
+        }
     }
 
     /// A change of a stream's document has failed, perhaps after it reached the bucket: that gets the data root's again.
@@ -252,14 +269,15 @@ impl Lake {
     /// # Errors
     /// When the stream is not in the lake, or something could not be done; what was done is complete in itself.
     pub fn flush(&self, stream: &str) -> Result<Flushed, MoverError> {
-        let stream = self.shared.named(stream)?;
-        self.block_on(async {
-            let rows = seal::seal_all(&self.shared, &stream, i64::MAX, true).await?;
-            publish::publish(&self.shared, &stream).await?;
-            holes::publish_holes(&self.shared, &stream).await?;
-            let view = stream.view(&self.shared.catalog)?;
-            Ok(Flushed { sealed_end: view.sealed_end, published_end: view.published_end, rows })
-        })
+        self.block_on(self.flushing(&self.shared.named(stream)?))
+    }
+
+    async fn flushing(&self, stream: &Arc<Moved>) -> Result<Flushed, MoverError> {
+        let rows = seal::seal_all(&self.shared, stream, i64::MAX, true).await?;
+        publish::publish(&self.shared, stream).await?;
+        holes::publish_holes(&self.shared, stream).await?;
+        let view = stream.view(&self.shared.catalog)?;
+        Ok(Flushed { sealed_end: view.sealed_end, published_end: view.published_end, rows })
     }
 
     /// Makes sure, before a stream's document is changed, that the place of its tables is of no later time than the data root.

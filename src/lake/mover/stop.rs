@@ -11,7 +11,7 @@ use futures_util::StreamExt as _;
 use futures_util::future::{AbortHandle, Abortable, join_all};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
-use tokio::time::{timeout, timeout_at};
+use tokio::time::{sleep, timeout, timeout_at};
 
 use super::error::MoverError;
 use super::shared::Shared;
@@ -26,6 +26,10 @@ const LAST_WORK: Duration = Duration::from_secs(1);
 
 /// So long after its deadline a stop is given up that has not ended by itself.
 const HUNG: Duration = Duration::from_secs(10);
+
+/// A bucket is asked whether it is there after so long a wait for it, and counts as silent after so long a wait for that.
+const ASK_AFTER: Duration = Duration::from_secs(1);
+const SILENCE: Duration = Duration::from_secs(10);
 
 /// Streams of one place whose tables are finished at the same time: most of that is waiting for a disk or a bucket.
 const FINISHING_STREAMS: usize = 16;
@@ -113,6 +117,27 @@ async fn finish_place(shared: &Arc<Shared>, Place { streams, tasks }: Place, dea
     unfinished.into_iter().flatten().collect()
 }
 
+/// Does `work` for as long as the stream's bucket answers, however slow the link is. Left to themselves its requests would find out
+/// after minutes, each behind the one before.
+pub(super) async fn unless_silent<T>(
+    shared: &Shared,
+    stream: &Moved,
+    work: impl Future<Output = Result<T, MoverError>>,
+) -> Result<T, MoverError> {
+    let silence = async {
+        loop {
+            sleep(ASK_AFTER).await;
+            if timeout(SILENCE, shared.store.head(&stream.location)).await.is_err() {
+                return MoverError::Silent { location: stream.location.clone(), seconds: SILENCE.as_secs() };
+            }
+        }
+    };
+    tokio::select! {
+        done = work => done,
+        silent = silence, if !stream.is_local() => Err(silent),
+    }
+}
+
 /// Waits until tasks have ended, and breaks off those that have not in time.
 pub(super) async fn end(tasks: Vec<JoinHandle<()>>, deadline: Instant) {
     for mut task in tasks {
@@ -142,6 +167,13 @@ fn unfinished(shared: &Shared, stream: &Moved, error: &MoverError) -> Option<Unf
     let left = |end: i64| u64::try_from(end_offset - end).unwrap_or(0);
     let (unsealed_rows, unpublished_rows) = (left(view.sealed_end), left(view.published_end));
     Some(Unfinished { stream: stream.name.clone(), unsealed_rows, unpublished_rows, error: error.to_string() })
+}
+
+/// Whether the table has all rows of a stream, and none that are erased.
+pub(super) fn is_finished(shared: &Shared, stream: &Moved) -> Result<bool, MoverError> {
+    let view = stream.view(&shared.catalog)?;
+    let is_published = !stream.has_unsealed() && view.files.iter().all(|file| file.published);
+    Ok(is_published && shared.read(|reader| Ok(reader.last_unpurged(stream.id)?))?.is_none())
 }
 
 /// Purges what was erased since the last pass, if there is time. What is not done is for the next start.
