@@ -30,12 +30,11 @@ impl Table {
     pub(super) async fn passed(&self, cutoff_ms: i64) -> Result<Passed, TableError> {
         let mut passed = Passed::default();
         let Some((mut next, after)) = self.newest_before(cutoff_ms).await? else { return Ok(passed) };
-        let mut snapshots: Vec<SnapshotRef> = after;
+        let mut by_id: BTreeMap<_, _> = after.into_iter().map(|snapshot| (snapshot.snapshot_id(), snapshot)).collect();
         let mut oldest = i64::MAX;
         while let Some(metadata) = self.earlier(&next).await? {
             oldest = metadata.current_snapshot().map_or(i64::MIN, |snapshot| snapshot.sequence_number());
-            snapshots.extend(metadata.snapshots().cloned());
-            snapshots = ordered(snapshots.iter());
+            by_id.extend(metadata.snapshots().map(|snapshot| (snapshot.snapshot_id(), snapshot.clone())));
             let before = metadata.metadata_log().last().map(|entry| entry.metadata_file.clone());
             let before = before.filter(|before| is_before(before, &next));
             passed.versions.push(next);
@@ -44,7 +43,7 @@ impl Table {
         }
         passed.versions.reverse();
         // The oldest also names some whose own versions are gone, and they with them.
-        passed.snapshots = snapshots.into_iter().filter(|snapshot| snapshot.sequence_number() >= oldest).collect();
+        passed.snapshots = ordered(by_id.values().filter(|snapshot| snapshot.sequence_number() >= oldest));
         Ok(passed)
     }
 
