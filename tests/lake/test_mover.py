@@ -61,6 +61,20 @@ class Unmaintained(Case):
             until(lambda: broker.metrics()["streamcast_stream_unpublished_seconds"] > 0, "its rows do not age")
 
 
+class Orphans(Case):
+    async def test_more_than_one_sweep_takes_do_not_wait_for_the_next(self):
+        with Served() as broker:
+            await broker.publish(0, 1)
+            await asyncio.to_thread(broker.stop)
+            left = [broker.table() / f"metadata/left-{number}.avro" for number in range(2_500)]
+            for path in left:
+                path.touch()
+                os.utime(path, (0, 0))
+            await asyncio.to_thread(broker.start)
+            await asyncio.to_thread(until, lambda: not any(path.exists() for path in left), "orphans stay")
+            self.assertEqual(broker.published(), [1])
+
+
 class Damaged(Case):
     async def test_a_replay_gets_all_that_is_before_a_damaged_batch(self):
         for damaged in (301, 401):

@@ -6,7 +6,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use tokio::time::timeout;
 
@@ -20,7 +20,7 @@ use crate::journal::remove_for_good;
 use crate::lake::columns::UNFINISHED_SUFFIX;
 use crate::lake::life::{LifeError, Passed, cutting_pass, deletion_pass, retention};
 use crate::lake::store::StoreError;
-use crate::lake::table::{Expire, Sweep, Swept, Table};
+use crate::lake::table::{Expire, Sweep, Swept, Table, TableError};
 use crate::telemetry::now_us;
 
 /// Files that are deleted in one pass, at most.
@@ -74,8 +74,19 @@ pub(super) async fn empty_trash(shared: &Arc<Shared>) -> Result<Emptied, MoverEr
     Ok(emptied)
 }
 
+/// An expiry that has taken so long and could not delete is followed by so many times as long without one. Each reads all that those
+/// before it have left, and nothing is published meanwhile.
+const LONG_EXPIRY: Duration = Duration::from_secs(1);
+const RESTS: u32 = 9;
+
+/// The kind of work that fails during such a rest.
+const EXPIRING: &str = "expiry";
+
 /// Lets go of states of the table that were superseded too long ago.
 pub(super) async fn expire(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), MoverError> {
+    if stream.expiry_rests_until().is_some_and(|until| Instant::now() < until) {
+        return Ok(());
+    }
     let view = stream.view(&shared.catalog)?;
     let mut slot = stream.table.lock().await;
     recall::find(shared, stream, &mut slot).await?;
@@ -86,7 +97,15 @@ pub(super) async fn expire(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<
         keep: view.files.iter().map(|file| file.uri.clone()).collect(),
         now_ms: None,
     };
+    let began = Instant::now();
     let outcome = table.expire(&expire).await;
+    match &outcome {
+        Err(error @ TableError::Undeleted(_)) if began.elapsed() >= LONG_EXPIRY => {
+            *stream.expiry_rests_until() = Some(Instant::now() + RESTS * began.elapsed());
+            stream.counters.lake.failed(EXPIRING, error.to_string());
+        }
+        _ => stream.counters.lake.went_well(EXPIRING),
+    }
     if outcome.is_err() {
         *slot = None;
     }

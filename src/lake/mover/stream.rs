@@ -7,6 +7,7 @@ use std::sync::atomic::{
     Ordering::{Acquire, Relaxed},
 };
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
 
 use tokio::task::JoinHandle;
 
@@ -81,6 +82,9 @@ pub(super) struct Moved {
     pub reachable: AtomicBool,
     /// Whether rows that are too old are to be looked for at the next turn.
     pub retain_due: AtomicBool,
+    /// Whether the last sweep has found more than it takes at once.
+    pub sweep_due: AtomicBool,
+    expiry_rests_until: Mutex<Option<Instant>>,
     /// How long rows are kept, in microseconds, as the last such look has found it; 0 for ever.
     pub retained_us: AtomicI64,
     /// The latest erasure of whose rows nothing is left in files, as far as this process has found out.
@@ -163,6 +167,8 @@ impl Moved {
             opened_end: AtomicI64::new(record.end_offset),
             reachable: AtomicBool::new(true),
             retain_due: AtomicBool::new(false),
+            sweep_due: AtomicBool::new(false),
+            expiry_rests_until: Mutex::default(),
             retained_us: AtomicI64::new(0),
             purged_through: AtomicI64::new(i64::MIN),
             cleared: Mutex::default(),
@@ -213,6 +219,11 @@ impl Moved {
     /// The files that a merge could not read.
     pub(super) fn unreadable(&self) -> MutexGuard<'_, Unreadable> {
         self.unreadable.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Before when no state of its table expires, after that has been slow and in vain.
+    pub(super) fn expiry_rests_until(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.expiry_rests_until.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Where files of a tier are written.

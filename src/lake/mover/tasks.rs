@@ -88,7 +88,7 @@ pub(super) fn start(shared: &Arc<Shared>, stream: &Arc<Moved>, stop: &watch::Rec
     let ending = stop.clone();
     let cleaning = run(shared, stream, stop, "cleaning", every.clean_every, move |shared, stream, again| {
         let expire = is_due(&mut expired, expire_every) || again;
-        let sweep = is_due(&mut swept, SWEEP_EVERY) || again;
+        let sweep = is_due(&mut swept, SWEEP_EVERY) || stream.sweep_due.load(Relaxed) || again;
         let asked = stream.retain_due.swap(false, Relaxed);
         // Retention that fails has a pace of its own.
         let was_left_out = again && !stream.counters.lake.is_failing(clean::CUTTING);
@@ -110,7 +110,8 @@ pub(super) fn start(shared: &Arc<Shared>, stream: &Arc<Moved>, stop: &watch::Rec
                 clean::expire(&shared, &stream).await?;
             }
             if sweep {
-                clean::sweep_all(&shared, &stream, false).await?;
+                let (swept, _) = clean::sweep_all(&shared, &stream, false).await?;
+                stream.sweep_due.store(swept.more, Relaxed);
             }
             Ok(())
         }

@@ -9,6 +9,9 @@ pub enum TableError {
     /// The store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
+    /// Files that no state needs any more stay. The table is as it should be.
+    #[error(transparent)]
+    Undeleted(StoreError),
     /// Versions of a table are there, and nothing names one.
     #[error(
         "{hint} is missing, and the table's other files are there; write the name of its newest version into it: {stem}"
@@ -137,7 +140,7 @@ impl TableError {
     #[must_use]
     pub fn is_transient(&self) -> bool {
         match self {
-            Self::Store(error) => error.is_transient(),
+            Self::Store(error) | Self::Undeleted(error) => error.is_transient(),
             Self::Contended { .. } => true,
             _ => false,
         }

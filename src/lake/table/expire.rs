@@ -106,12 +106,12 @@ impl Table {
         keep: &HashSet<String>,
     ) -> Result<Expired, TableError> {
         let data_files: Vec<String> = garbage.data.into_iter().filter(|uri| !keep.contains(uri)).collect();
-        self.store.delete_many(&data_files).await?;
+        self.store.delete_many(&data_files).await.map_err(TableError::Undeleted)?;
         step("expired data files are deleted");
         let metadata: Vec<String> = garbage.metadata.into_iter().collect();
-        self.store.delete_many(&metadata).await?;
+        self.store.delete_many(&metadata).await.map_err(TableError::Undeleted)?;
         step("expired manifests are deleted");
-        self.store.delete_many(&passed.versions).await?;
+        self.store.delete_many(&passed.versions).await.map_err(TableError::Undeleted)?;
         Ok(Expired { snapshots, data_files, metadata_files: metadata.len() + passed.versions.len() })
     }
 
@@ -131,7 +131,7 @@ impl Table {
 
     /// What only the `old` ones of `states` have. A file of a table never comes back once it is gone, so it is enough to
     /// compare each of them with the one that came after it. What is deleted already is passed over: data goes before the
-    /// manifests that tell of it.
+    /// manifests that tell of it. So is what is damaged of a state that goes; the sweep finds what that would have told of.
     async fn garbage(&self, states: &[SnapshotRef], old: &HashSet<i64>) -> Result<Garbage, TableError> {
         let mut garbage = Garbage::default();
         let mut before: Option<HashSet<String>> = None;
@@ -145,11 +145,12 @@ impl Table {
                 Some(older) => older,
                 None => self.manifest_uris(pair[0].manifest_list()).await?,
             };
-            let found = manifests::find_list(&self.store, &self.location, pair[1].manifest_list()).await?;
-            let Some(newer_manifests) = found else { continue };
             let id = pair[1].snapshot_id();
+            let found = manifests::find_list(&self.store, &self.location, pair[1].manifest_list()).await;
+            let Some(newer_manifests) = unless_damaged(found, old.contains(&id))? else { continue };
             for manifest in newer_manifests.iter().filter(|it| it.added_snapshot_id == id && it.has_deleted_files()) {
-                let entries = manifests::find_manifest(&self.store, manifest).await?.unwrap_or_default();
+                let found = manifests::find_manifest(&self.store, manifest).await;
+                let entries = unless_damaged(found, old.contains(&id))?.unwrap_or_default();
                 let gone = entries.iter().filter(|entry| manifests::deleted_by(entry, id));
                 garbage.data.extend(gone.map(|entry| entry.file_path().to_owned()));
             }
@@ -169,8 +170,19 @@ impl Table {
     }
 
     async fn manifest_uris(&self, list: &str) -> Result<HashSet<String>, TableError> {
-        let listed = manifests::find_list(&self.store, &self.location, list).await?.unwrap_or_default();
-        Ok(listed.into_iter().map(|manifest| manifest.manifest_path).collect())
+        let listed = unless_damaged(manifests::find_list(&self.store, &self.location, list).await, true)?;
+        Ok(listed.into_iter().flatten().map(|manifest| manifest.manifest_path).collect())
+    }
+}
+
+/// A file that was `found` damaged counts as missing if its state `goes`: it would keep that and all later ones for ever.
+fn unless_damaged<T>(found: Result<Option<T>, TableError>, goes: bool) -> Result<Option<T>, TableError> {
+    match found {
+        Err(TableError::Damaged { uri, what }) if goes => {
+            tracing::warn!(uri, what, "a file of an expired state of a table is damaged, and is passed over");
+            Ok(None)
+        }
+        found => found,
     }
 }
 

@@ -1,8 +1,11 @@
 //! Damage that reads well.
 
-use super::fixture::{at, file, spec, table};
+use std::path::Path;
+
+use super::fixture::{at, file, names, spec, table};
 use crate::lake::store::Store;
-use crate::lake::table::{Sweep, Table, TableError};
+use crate::lake::table::commit::now_ms;
+use crate::lake::table::{Expire, Sweep, Table, TableError};
 
 #[tokio::test]
 async fn a_table_that_has_lost_its_hint_is_not_taken_for_none() {
@@ -39,6 +42,25 @@ async fn a_manifest_that_is_another_one_is_refused() {
     let mut opened = Table::open(&Store::default(), made.location()).await.expect("read").expect("there");
     let error = opened.extent().await.expect_err("rows are missing").to_string();
     assert!(error.contains(&manifests[1]) && error.contains("its list says"), "{error}");
+}
+
+#[tokio::test]
+async fn a_state_whose_list_is_damaged_expires_unless_it_is_the_current_one() {
+    for damaged in 0..3 {
+        let directory = tempfile::tempdir().expect("a directory");
+        let mut made = table(directory.path()).await;
+        let mut lists = Vec::new();
+        for start in [1, 11, 21] {
+            made.append(&[file(&made, start, start + 10)], &at(start)).await.expect("appended");
+            lists.push(made.current_snapshot().expect("a state").manifest_list().replace("file://", ""));
+        }
+        std::fs::write(&lists[damaged], "no Avro").expect("damaged");
+        let expired = made.expire(&Expire { now_ms: Some(now_ms() + 7_200_000), ..Expire::default() }).await;
+        let stays = damaged == 2;
+        assert_eq!(expired.is_err(), stays, "{expired:?}");
+        assert_eq!(Vec::from_iter(lists.iter().map(|list| Path::new(list).exists())), [stays, stays, true]);
+        assert_eq!(names(&directory.path().join("log/data")).len(), 3);
+    }
 }
 
 #[tokio::test]

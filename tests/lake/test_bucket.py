@@ -1,0 +1,70 @@
+"""What a bucket that fails may cost: no other stream's time, and no work twice."""
+
+import asyncio
+import subprocess
+
+from served import BINARY, PATIENCE, Served, offsets_of
+from test_mover import Case, s3_env, s3_head, until
+
+
+class Failing(Case):
+    @classmethod
+    def setUpClass(cls):
+        import s3
+
+        cls.store = cls.enterClassContext(s3.Server("tables"))
+
+    def setUp(self):
+        import s3
+
+        self.proxy = self.enterContext(s3.FaultProxy(self.store.endpoint))
+
+    def test_a_stream_stops_in_a_silent_bucket_before_its_requests_time_out(self):
+        def remote(*words) -> int:
+            command = [BINARY, "remote", "--broker", f"http://127.0.0.1:{broker.port}", *words]
+            return subprocess.run(command, capture_output=True, timeout=2 * PATIENCE).returncode
+
+        profile = '[registry.profiles.far]\nrevision = "1"\npublished = "s3://tables/silent"'
+        with Served("", s3_head(self.proxy.endpoint), profile, s3_env()) as broker:
+            (broker.home / "schema").write_text('{"properties":{"id":{"type":"integer"}},"required":["id"]}')
+            self.assertEqual(remote("create", "s", "--schema", broker.home / "schema", "--profile", "far"), 0)
+            publish = [BINARY, "publish", f"ws://127.0.0.1:{broker.port}/s"]
+            subprocess.run(publish, input=b'{"id":1}\n', capture_output=True, timeout=PATIENCE, check=True)
+            self.proxy.fail("stall", seconds=10 * PATIENCE)
+            self.assertEqual(remote("stop", "s"), 3)
+            self.assertIn("the bucket of s3://tables/silent/s/s has not answered for 10 s", broker.log())
+            self.proxy.heal()
+            self.assertEqual([remote(word, "s") for word in ("stop", "serve", "stop")], [0, 0, 0])
+            self.assertEqual(offsets_of("s3://tables/silent/s/s", self.store.pyiceberg()), [1])
+
+    async def test_the_files_before_one_that_is_refused_are_sent_once(self):
+        # Nothing is merged.
+        lake = "seal_every_s = 0.05, publish_every_s = 0.1, target_compact_bytes = 1024, target_seal_rows = 500"
+        with Served(lake, s3_head(self.proxy.endpoint), 'published = "s3://tables/once"', s3_env()) as broker:
+
+            async def comes_to(name: str) -> None:
+                await asyncio.to_thread(until, lambda: broker.metrics()[f"streamcast_stream_{name}_end_offset"] == 1_001, name)
+
+            # Both files wait for the same commit.
+            self.proxy.fail("deny", method="PUT", path="/data/sealed/501-", times=2)
+            self.proxy.fail("deny", method="GET")
+            await broker.publish(0, 1_000, per_frame=1_000)
+            await comes_to("sealed")
+            self.proxy.faults.pop()
+            await comes_to("published")
+            sent = [path.split("/")[-1].split("-")[0] for method, path in self.proxy.seen if method == "PUT" and "/data/" in path]
+            self.assertEqual(sent, ["1", "501", "501", "501"])
+
+    async def test_a_slow_expiry_that_cannot_delete_is_followed_by_a_rest(self):
+        lake = "seal_every_s = 0.05, publish_every_s = 0.1, clean_every_s = 0.2, snapshot_retention_s = 1, target_seal_rows = 1"
+        with Served(lake, s3_head(self.proxy.endpoint), 'published = "s3://tables/kept"', s3_env()) as broker:
+            self.proxy.fail("stall", method="GET", path="/00000-", seconds=1)
+            for method in ("DELETE", "POST"):
+                self.proxy.fail("deny", method=method)
+            await broker.publish(0, 1)
+            refused = lambda: sum(kind == "deny" for kind, *_ in self.proxy.struck)  # noqa: E731
+            await asyncio.to_thread(until, refused, "nothing expires")
+            await asyncio.sleep(5)
+            self.assertEqual((refused(), broker.metrics()["streamcast_stream_table_failing"]), (1, 1))
+            self.proxy.heal()
+            await asyncio.to_thread(until, lambda: not self.store.keys("tables", "kept/t/t/metadata/00000-"), "old states stay")
