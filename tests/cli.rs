@@ -141,6 +141,7 @@ fn the_check_warns_of_what_may_be_otherwise_at_the_start() {
         assert_eq!(output.status.code(), Some(0), "{config}: {output:?}");
         text(&output.stderr)
     };
+    let profile = |place: &str| format!("[registry.profiles.far]\nrevision = '1'\npublished = '{place}'\n");
     for (config, place, what) in [
         // An address of no host (RFC 5737).
         ("listen = '192.0.2.1:80'".to_owned(), "1:10", "cannot listen on 192.0.2.1"),
@@ -149,6 +150,8 @@ fn the_check_warns_of_what_may_be_otherwise_at_the_start() {
         (format!("{bucket}[s3]\nendpoint = 'http://192.0.2.1'"), "4:13", "set allow_http"),
         (format!("{bucket}[s3]\nprofile = 'no such profile'"), "4:13", "has no aws_access_key_id"),
         (stream(&tables), "4:13", ".claim"),
+        (profile("file:///dev/null/tables"), "3:13", "cannot keep tables there"),
+        (profile("s3://b/p") + "[s3]\nendpoint = 'http://192.0.2.1'", "3:13", "set allow_http"),
     ] {
         let told = told(&config);
         assert!(told.starts_with(&format!("warning: streamcast.toml:{place}: ")) && told.contains(what), "{told}");

@@ -47,7 +47,8 @@ pub fn doubts(config: &Config) -> impl Iterator<Item = Refusal> {
             message: format!("{error}, unless a service manager passes the sockets"),
         }
     });
-    one_address.into_iter().chain(absent_addresses(config)).chain(directories::unwritable(config)).chain(places(config))
+    let addresses = one_address.into_iter().chain(absent_addresses(config));
+    addresses.chain(directories::unwritable(config)).chain(places(config)).chain(profiles(config))
 }
 
 /// Addresses that no interface has. Their ports are not asked for: the broker that is to be replaced may have them.
@@ -77,6 +78,21 @@ fn places(config: &Config) -> impl Iterator<Item = Refusal> {
             format!("unless the journal has this stream already, a start is refused: {error}")
         };
         Some(Refusal { setting: Setting::stream(name, "published"), message })
+    })
+}
+
+/// Storage profiles under which no stream could be made. A start goes on, for those that it has may be elsewhere.
+fn profiles(config: &Config) -> impl Iterator<Item = Refusal> {
+    config.registry.iter().flat_map(|registry| &registry.profiles).filter_map(|profile| {
+        let message = match documents::local_path(profile.published.as_deref()?) {
+            Some(path) => format!(
+                "{}: this user cannot keep tables there: {}",
+                path.display(),
+                directories::may_write(&path).err()?
+            ),
+            None => tables::s3(config).check().err()?.to_string(),
+        };
+        Some(Refusal { setting: Setting::Profile(profile.name.clone()), message })
     })
 }
 

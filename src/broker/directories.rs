@@ -77,9 +77,13 @@ pub(super) fn check(config: &Config) -> Result<(), BrokerError> {
 /// The directories that this user cannot write. The broker's may be another one.
 pub(super) fn unwritable(config: &Config) -> impl Iterator<Item = Refusal> {
     directories(config).filter_map(|Directory { setting, path, what }| {
-        let enter = |place| Ok(access(place, Access::WRITE_OK | Access::EXEC_OK)?);
-        let error = nearest_directory(&path).and_then(enter).err()?;
+        let error = may_write(&path).err()?;
         let message = format!("{}: this user cannot write {what}: {error}; a start by it would fail", path.display());
         Some(Refusal { setting, message })
     })
+}
+
+/// Whether this user may write a directory, or make it.
+pub(super) fn may_write(path: &Path) -> io::Result<()> {
+    Ok(access(nearest_directory(path)?, Access::WRITE_OK | Access::EXEC_OK)?)
 }

@@ -29,6 +29,8 @@ pub enum Setting {
         name: String,
         key: &'static str,
     },
+    /// `published` of the storage profile of that name.
+    Profile(String),
 }
 
 impl Setting {
@@ -55,6 +57,7 @@ impl Setting {
             Self::Key => "tls.key",
             Self::ClientCa => "tls.client_ca",
             Self::Stream { key, .. } => key,
+            Self::Profile(_) => "published",
         }
     }
 
@@ -71,14 +74,18 @@ impl Setting {
             Self::Keys => said.auth.keys == finished.auth.keys,
             Self::Cert => said.tls.cert == finished.tls.cert,
             Self::Key => said.tls.key == finished.tls.key,
-            Self::Stats | Self::ClientCa | Self::Stream { .. } => true,
+            Self::Stats | Self::ClientCa | Self::Stream { .. } | Self::Profile(_) => true,
         }
     }
 
     /// The bytes of its value.
     fn span(&self, document: &DeTable<'_>) -> Option<Range<usize>> {
         let Self::Stream { name, key } = self else {
-            let mut keys = self.key().split('.');
+            let mut keys = match self {
+                Self::Profile(name) => vec!["registry", "profiles", name, self.key()],
+                _ => self.key().split('.').collect(),
+            }
+            .into_iter();
             let first = document.get(keys.next()?)?;
             return keys.try_fold(first, |table, key| table.get_ref().get(key)).map(toml::Spanned::span);
         };
