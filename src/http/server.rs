@@ -24,6 +24,9 @@ const BUSY: &[u8] =
 /// How long accepting pauses after it failed, which is mostly for want of descriptors.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 
+/// How often the log is told while that goes on.
+const TELL_AGAIN: Duration = Duration::from_secs(60);
+
 /// The stack of every thread that may compile or run a validator. The longest chain of operators takes up to 1.4 MB of it on x86-64.
 const STACK_BYTES: usize = 4 << 20;
 
@@ -114,6 +117,7 @@ impl HttpHandle {
         let listener = tokio::net::TcpListener::from_std(listener)?;
         let (http, mut stopping) = (self.clone(), self.0.stopping.subscribe());
         self.0.runtime.spawn(async move {
+            let mut told: Option<Instant> = None;
             loop {
                 let accepted = tokio::select! {
                     accepted = listener.accept() => accepted,
@@ -128,7 +132,10 @@ impl HttpHandle {
                         }
                     }
                     Err(error) => {
-                        tracing::warn!(%error, "a control connection cannot be accepted");
+                        if told.is_none_or(|told| told.elapsed() >= TELL_AGAIN) {
+                            told = Some(Instant::now());
+                            tracing::warn!(%error, "a control connection cannot be accepted");
+                        }
                         tokio::time::sleep(ACCEPT_AGAIN).await;
                     }
                 }
