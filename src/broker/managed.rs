@@ -20,6 +20,7 @@ use crate::registry::{
 };
 use crate::schema::Schema;
 use crate::schema::json::{self, Json};
+use crate::stream::place::is_in_bucket;
 
 /// How long the peers of a stream that stops may take to leave.
 const STOP_PATIENCE: Duration = Duration::from_secs(10);
@@ -193,6 +194,10 @@ impl StreamRuntime for Managed {
 
     fn is_retired(&self, name: &str) -> bool {
         self.document(name).is_some_and(|document| document.retirement.is_some())
+    }
+
+    fn has_bucket(&self, name: &str) -> bool {
+        self.document(name).and_then(|document| document.live_log.published).is_some_and(|place| is_in_bucket(&place))
     }
 
     fn start(&self, stream: &Serve) -> Result<Started, RuntimeError> {

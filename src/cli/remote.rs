@@ -332,6 +332,10 @@ fn hint(code: &str) -> &'static str {
         "precondition_failed" => "; somebody else has changed it meanwhile, try again",
         "transition_pending" => "; an operation is under way, or has failed and waits for the same command again",
         "collection_changed" => "; streams keep changing while they are listed, try again",
+        "profile_revision_changed" => {
+            "; a stream was declared under a profile or a revision that [registry.profiles] does not have, and the broker's log \
+             names them"
+        }
         "must_be_stopped" => "; stop it first",
         "unknown_stream" => {
             "; `remote streams` lists those that are declared this way. Those of the broker's configuration never are, \

@@ -109,6 +109,11 @@ pub trait StreamRuntime: Send + Sync {
         false
     }
 
+    /// Whether the tables that a stream has are in a bucket. One that was taken up may have them where no profile says.
+    fn has_bucket(&self, _name: &str) -> bool {
+        false
+    }
+
     /// Opens a stream, creates it if asked to, and lets connections in.
     ///
     /// # Errors

@@ -43,7 +43,7 @@ pub(super) fn recover(inner: &Arc<Inner>, runtime: &Arc<dyn StreamRuntime>) {
             tracing::error!(stream = record.name, %error, "a stream could not be brought back");
             step.observe(&record.name, State::RecoveryFailed, None);
         }
-        runtime.release_unless_served(&record.name);
+        step.settle(&record);
     }
     inner.queue().open = true;
 }
@@ -132,7 +132,8 @@ impl Step<'_> {
     /// A pending operation, if it may have to wait for a bucket.
     fn needing_bucket(&self, id: &str) -> Option<Operation> {
         let (operation, record) = self.pending(id)?;
-        let is_far = is_in_bucket(self.inner.profile(&record).ok()?.published.as_ref()?);
+        let published = self.inner.profile(&record).ok()?.published.as_deref();
+        let is_far = published.map_or_else(|| self.runtime.has_bucket(&record.name), is_in_bucket);
         let is_done_here = record.desired == Desired::Retired && self.runtime.is_retired(&record.name);
         (is_far && !is_done_here).then_some(operation)
     }
@@ -164,8 +165,18 @@ impl Step<'_> {
                 self.observe(&record.name, State::TransitionFailed, None);
             }
         }
-        self.runtime.release_unless_served(&record.name);
+        self.settle(&record);
         self.keep(&record, Some(&operation));
+    }
+
+    /// A stream that is not served is unknown to clients from here on, which ends them for good. Not so one that only waits for its
+    /// profile to be put back, or to be declared under the new one.
+    fn settle(&self, record: &Record) {
+        if record.desired != Desired::Stopped && self.inner.profile(record).is_err() {
+            self.runtime.hold(std::slice::from_ref(&record.name));
+        } else {
+            self.runtime.release_unless_served(&record.name);
+        }
     }
 
     fn migrate(&self, record: &mut Record, operation: &Operation) -> Result<(), RuntimeError> {
@@ -219,7 +230,13 @@ impl Step<'_> {
     }
 
     fn serve(&self, record: &Record) -> Result<Serve, RuntimeError> {
-        let profile = self.inner.profile(record).map_err(RuntimeError::new)?;
+        let profile = self.inner.profile(record).map_err(|_| {
+            RuntimeError(format!(
+                "it was declared under the profile {:?} with revision {:?}, which the configuration does not have; put that into \
+                 [registry.profiles], or declare the stream again if the revision is meant to be another",
+                record.definition.storage_profile, record.profile_revision
+            ))
+        })?;
         Ok(Serve {
             name: record.name.clone(),
             definition: record.definition.clone(),
@@ -241,6 +258,7 @@ impl Step<'_> {
 
     /// Keeps a step, and tries again until it is kept. False when the broker ends before.
     fn keep(&self, record: &Record, operation: Option<&Operation>) -> bool {
+        let mut is_told = false;
         loop {
             // There is a worker only where there is a store.
             let Some(mut store) = self.inner.store() else { return false };
@@ -258,7 +276,9 @@ impl Step<'_> {
                 }
                 Err(error) => {
                     drop(store);
-                    tracing::error!(%error, "a step of an operation cannot be kept; trying again");
+                    if !std::mem::replace(&mut is_told, true) {
+                        tracing::error!(%error, "a step of an operation cannot be kept; trying again until it is");
+                    }
                     let queue = self.inner.queue();
                     if queue.closing {
                         return false;

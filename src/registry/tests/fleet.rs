@@ -28,6 +28,8 @@ pub struct State {
     pub asked: Vec<String>,
     /// The names whose calls fail.
     pub failing: Vec<String>,
+    /// The names whose tables are in a bucket.
+    pub far: Vec<String>,
     /// Calls that may still be made before the caller's thread ends, and whether the last one is done before.
     pub dies: Option<(usize, bool)>,
     generation: u64,
@@ -174,6 +176,10 @@ impl StreamRuntime for Fleet {
 
     fn is_retired(&self, name: &str) -> bool {
         self.state().stored.get(name).is_some_and(|stored| stored.retired)
+    }
+
+    fn has_bucket(&self, name: &str) -> bool {
+        self.state().far.iter().any(|far| far == name)
     }
 
     fn admission(&self, name: &str) -> Option<Admission> {

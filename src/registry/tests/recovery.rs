@@ -117,6 +117,35 @@ fn a_start_does_not_wait_for_operations_that_need_a_bucket() {
 }
 
 #[test]
+fn nor_for_one_whose_tables_are_in_a_bucket_although_its_profile_names_none() {
+    let mut rig = Rig::new();
+    rig.create("a", "").expect("accepted");
+    rig.work();
+    rig.desire("a", "serving", 1).expect("accepted");
+    rig.fleet.state().far.push("a".to_owned());
+    rig.again();
+    assert!(rig.fleet.state().running.is_empty());
+    assert_eq!(rig.settled("a").1, "serving");
+}
+
+#[test]
+fn clients_of_a_stream_whose_profile_is_gone_are_to_come_back() {
+    let mut rig = Rig::new();
+    for name in ["served", "stopped"] {
+        rig.create(name, "").expect("accepted");
+        rig.work();
+    }
+    rig.desire("served", "serving", 1).expect("accepted");
+    rig.work();
+    rig.fleet.reboot();
+    let mut other = settings();
+    other.rules.profiles.remove("local");
+    rig.registry = Registry::open(rig.root.path(), other).expect("a registry");
+    worker::recover(&rig.registry.0, &(Arc::new(rig.fleet.clone()) as Arc<dyn StreamRuntime>));
+    assert_eq!(rig.fleet.state().held, ["served"]);
+}
+
+#[test]
 fn no_operation_begins_while_a_call_is_judged() {
     let rig = Rig::new();
     let id = rig.create("a", "").expect("accepted").operation_id;
