@@ -1,5 +1,6 @@
 //! What one turn of the writer takes, and what it leaves for later ones.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 
 use super::job::{Append, Job};
@@ -10,10 +11,11 @@ use super::turns::Rounds;
 /// Frames with a transaction of their own that one turn commits at most, so that others get their turn.
 const MAX_ALONE_FRAMES: usize = 16;
 
-/// Bytes of rows from which on a job is large.
-const LARGE_BYTES: usize = 4 << 10;
+/// What a stream may have in a transaction ahead of those that wait aside, in bytes, and what a row counts for beside its own.
+const PASSING_BYTES: usize = 32 << 10;
+const ROW_BYTES: usize = 32;
 
-/// What a stream of large jobs gets into a transaction before it is the next one's turn, and what all get while there are several
+/// What a stream that waits aside gets into a transaction before it is the next one's turn, and what all get while there are several
 /// streams: whoever comes meanwhile waits for that.
 const TURN_BYTES: usize = 256 << 10;
 const MAX_BULK_BYTES: usize = 2 << 20;
@@ -47,12 +49,14 @@ impl Group {
     }
 }
 
-/// Large jobs that come faster than they are committed. A backfill fills the queue with the work of many transactions, and the live
+/// Jobs of streams whose rows come faster than they are committed. A backfill fills the queue with the work of many transactions, and the live
 /// rows of other streams do not queue behind it: it waits here, the jobs of a stream in order and the streams in turns.
 pub(super) struct Bulk {
     waiting: Rounds<u32, Job>,
     /// Whether the last transaction had as much as one gets from here.
     is_behind: bool,
+    /// What streams have brought for this transaction while that is so.
+    brought_bytes: HashMap<u32, usize>,
     /// The stream of the last job, and for how many more transactions it does not count as the only one.
     last_stream: u32,
     company: u32,
@@ -60,7 +64,7 @@ pub(super) struct Bulk {
 
 impl Bulk {
     pub(super) fn new() -> Self {
-        Self { waiting: Rounds::new(), is_behind: false, last_stream: 0, company: 0 }
+        Self { waiting: Rounds::new(), is_behind: false, brought_bytes: HashMap::new(), last_stream: 0, company: 0 }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -76,9 +80,17 @@ impl Bulk {
 
     /// Keeps a job, or gives it back if it need not wait.
     pub(super) fn keep(&mut self, stream: u32, job: Job) -> Option<Job> {
-        let is_large = matches!(&job, Job::Append(append) if append.rows.body.len() >= LARGE_BYTES);
-        if !(self.is_behind && (is_large || self.waiting.has(stream))) {
+        if !self.is_behind {
             return Some(job);
+        }
+        if !self.waiting.has(stream) {
+            let brought = self.brought_bytes.entry(stream).or_default();
+            if let Job::Append(append) = &job {
+                *brought += append.rows.body.len() + ROW_BYTES * append.rows.ends.len();
+            }
+            if *brought <= PASSING_BYTES {
+                return Some(job);
+            }
         }
         self.waiting.push(stream, job);
         None
@@ -104,6 +116,7 @@ impl Bulk {
                 break;
             }
         }
+        self.brought_bytes.clear();
         self.is_behind = !self.is_empty() || group.bytes >= MAX_BULK_BYTES || group.has_filled(1);
     }
 }

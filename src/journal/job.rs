@@ -13,8 +13,8 @@ use crate::wire::publish::Seq;
 pub type ClaimRef = Arc<str>;
 
 /// One thing for the writer to do. Jobs are done in the order they were sent, except that those of a stream without group commit
-/// may be overtaken by anything but other frames of their stream and other jobs of their publisher id, and those of a stream that has
-/// large frames waiting by anything but other jobs of their stream.
+/// may be overtaken by anything but other frames of their stream and other jobs of their publisher id, and those of a stream that brings
+/// more than the writer keeps up with by anything but other jobs of their stream.
 #[derive(Debug)]
 pub enum Job {
     /// Rows to commit.

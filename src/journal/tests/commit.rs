@@ -157,11 +157,24 @@ fn a_backfill_is_overtaken_by_other_streams_and_not_by_its_own() {
 }
 
 #[test]
+fn so_is_one_of_small_frames() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let few = JournalSettings { max_group_rows: 100, ..settings() };
+    let rig = Rig::start_with(dir.path(), &[spec("a"), spec("b")], few);
+    let held = rig.hold();
+    (0..1_000).for_each(|token| rig.append(1, token, 0, &large(1)));
+    rig.append(2, 1_000, 0, &["{}"]);
+    drop(held);
+    assert_eq!(transactions(&rig, 1_001).concat(), Vec::from_iter((0..130).chain([1_000]).chain(130..1_000)));
+    rig.stop();
+}
+
+#[test]
 fn a_backfill_keeps_half_of_each_transaction() {
     let dir = tempfile::tempdir().expect("a directory");
     let rig = four_at_a_time(dir.path());
     let held = rig.hold();
-    (0..8).for_each(|token| rig.append(1, token, 0, &large(4)));
+    (0..8).for_each(|token| rig.append(1, token, 0, &large(32)));
     (20..28).for_each(|token| rig.append(2, token, 0, &["{}"]));
     drop(held);
     assert_eq!(transactions(&rig, 16), [[0, 1, 2, 3], [20, 21, 4, 5], [22, 23, 6, 7], [24, 25, 26, 27]]);
@@ -172,7 +185,7 @@ fn a_backfill_keeps_half_of_each_transaction() {
 fn a_claim_comes_after_a_backfill_and_an_errand_once_its_stream_stops() {
     let dir = tempfile::tempdir().expect("a directory");
     let rig = four_at_a_time(dir.path());
-    let backfill = |seqs: std::ops::Range<u64>, token| seqs.for_each(|seq| rig.append_as("p", token, seq, &large(4)));
+    let backfill = |seqs: std::ops::Range<u64>, token| seqs.for_each(|seq| rig.append_as("p", token, seq, &large(32)));
     let (tell, told) = std::sync::mpsc::channel();
     let count = || {
         let (tell, counters) = (tell.clone(), rig.counters[0].clone());
@@ -185,7 +198,7 @@ fn a_claim_comes_after_a_backfill_and_an_errand_once_its_stream_stops() {
     count();
     rig.claim("p", 2);
     backfill(21..41, 2);
-    (0..40).for_each(|token| rig.append(2, 100 + token, 0, &large(4)));
+    (0..40).for_each(|token| rig.append(2, 100 + token, 0, &large(32)));
     rig.send(Job::Hurry(Some(1)));
     backfill(41..61, 2);
     count();
@@ -210,7 +223,7 @@ fn transactions_of_a_backfill_are_short_only_while_there_is_another_stream() {
     let mut full = Group::new(&settings());
     full.bytes = 8 << 20;
     bulk.complete(&mut full, |_, _| {});
-    let rows = rows(&large(4));
+    let rows = rows(&large(32));
     for _ in 0..1_000 {
         let (claim, first_seq, insert, rows) = (None, None, None, rows.clone());
         let append = Append { stream: 1, service: 1, token: 1, claim, first_seq, rows, frames: 1, ts_us: 0, insert };

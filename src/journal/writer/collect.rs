@@ -55,7 +55,7 @@ impl Worker {
         !(self.alone.is_empty() && self.bulk.is_empty())
     }
 
-    /// Takes everything that is queued, up to the bounds of one transaction. Half of those is left to large frames that wait.
+    /// Takes everything that is queued, up to the bounds of one transaction. Half of those is left to backfills that wait.
     pub(super) fn collect(&mut self, first: Option<Next>) -> Group {
         let mut group = Group::new(&self.store.settings);
         let mut next = first;
