@@ -3,6 +3,7 @@
 use rusqlite::{Connection, OptionalExtension as _, Transaction, params};
 
 use super::error::JournalError;
+use super::evict::STEP;
 use super::office::Office;
 use super::sql;
 
@@ -16,7 +17,7 @@ pub(super) const TABLES: &str = "
     ) STRICT, WITHOUT ROWID;
 ";
 
-/// Batches that one step of a deletion deletes.
+/// Receipts or batches that one step of a deletion deletes, at most.
 const STEP_BATCHES: i64 = 256;
 
 /// A stream that is no more.
@@ -124,7 +125,7 @@ impl Office<'_> {
                 "DELETE FROM batches_{stream} WHERE first_offset IN
                  (SELECT first_offset FROM batches_{stream} ORDER BY first_offset LIMIT ?1)"
             );
-            if connection.execute(&sql, [STEP_BATCHES])? > 0 {
+            if connection.execute(&sql, [batches_of_step(connection, stream)?])? > 0 {
                 return Ok(true);
             }
             connection.execute_batch(&format!("DROP TABLE batches_{stream}"))?;
@@ -142,6 +143,17 @@ impl Office<'_> {
         let sql = "UPDATE deleted SET purged_us = ?2 WHERE stream_id = ?1";
         self.change("note a deletion", |connection| connection.execute(sql, params![stream_id, now_us]).map(drop))
     }
+}
+
+/// How many of the first batches of a stream one step deletes: commits wait for it by their bytes, as for an eviction.
+fn batches_of_step(connection: &Connection, stream: u32) -> rusqlite::Result<i64> {
+    let sql = format!(
+        "SELECT count(*) FROM
+         (SELECT sum(bytes) OVER (ORDER BY first_offset) - bytes AS before FROM
+          (SELECT first_offset, octet_length(body) AS bytes FROM batches_{stream} ORDER BY first_offset LIMIT ?1))
+         WHERE before < ?2"
+    );
+    connection.query_row(&sql, [STEP_BATCHES, STEP.bytes as i64], |row| row.get(0))
 }
 
 /// The streams that are no more; those of one name if it is given.

@@ -101,6 +101,20 @@ fn a_large_batch_is_spread_over_rows_of_bounded_size() {
 }
 
 #[test]
+fn a_step_of_a_deletion_is_bounded_by_bytes() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let rig = Rig::start(dir.path(), &[spec("a")]);
+    rig.append(1, 0, 0, &vec![format!(r#"{{"s":"{}"}}"#, "x".repeat(600 << 10)); 10]);
+    rig.outcomes(1);
+    let steps = super::support::errand(&rig, |office| {
+        office.detach(1);
+        std::iter::repeat_with(|| office.purge_deleted(1).expect("a step")).take_while(|more| *more).count()
+    });
+    assert_eq!(steps, 5);
+    rig.stop();
+}
+
+#[test]
 fn frames_with_a_transaction_of_their_own_let_others_through() {
     let dir = tempfile::tempdir().expect("a directory");
     let alone = |name| StreamSpec { group_commit: false, ..spec(name) };
