@@ -59,8 +59,8 @@ class Failing(Case):
         lake = "seal_every_s = 0.05, publish_every_s = 0.1, clean_every_s = 0.2, snapshot_retention_s = 1, target_seal_rows = 1"
         with Served(lake, s3_head(self.proxy.endpoint), 'published = "s3://tables/kept"', s3_env()) as broker:
             self.proxy.fail("stall", method="GET", path="/00000-", seconds=1)
-            for method in ("DELETE", "POST"):
-                self.proxy.fail("deny", method=method)
+            self.proxy.fail("deny", method="DELETE", path="/t/t/metadata/")
+            self.proxy.fail("deny", method="POST", path=r"\?delete")
             await broker.publish(0, 1)
             refused = lambda: sum(kind == "deny" for kind, *_ in self.proxy.struck)  # noqa: E731
             await asyncio.to_thread(until, refused, "nothing expires")

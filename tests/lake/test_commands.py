@@ -72,6 +72,30 @@ class Commands(unittest.TestCase):
             call("maintain", "--root", root)
             self.assertIn("rows below offset 2001 are cut off already", on_a_terminal("retain", "t", "--max-age", "none", "--root", root))
 
+    def test_one_run_leaves_nothing_that_is_due(self):
+        with Served("maintain = false") as broker:
+            asyncio.run(broker.publish(0, 10))
+            broker.stop()
+            maintain = lambda *more: call("maintain", "--root", broker.root, *more)  # noqa: E731
+            call("retain", "t", "--max-age", "1ms", "--root", broker.root)
+            self.assertIn("rows below offset 11 are cut off", maintain())
+            broker.start()
+            asyncio.run(broker.publish(10, 5))
+            broker.stop()
+            hint = broker.root / "t/t.metadata/version-hint.text"
+            path = hint.with_name(hint.read_text().strip())
+            document = json.loads(path.read_text())
+            document["pending"]["at"] -= 2 * 3600 * 10**6
+            path.write_text(json.dumps(document))
+            for number in range(2_500):
+                left = broker.table() / f"metadata/left-{number}.avro"
+                left.touch()
+                os.utime(left, (0, 0))
+            self.assertIn("so would more files", maintain("--dry-run"))
+            told = maintain()
+            for part in ("files below offset 11 are deleted", "rows below offset 16 are cut off", "2500 files belonged to nothing"):
+                self.assertIn(part, told)
+
     def test_a_load_tells_how_far_it_is(self):
         """A line on a terminal that is written over; nothing of it elsewhere."""
         with Served() as broker:

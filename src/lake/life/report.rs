@@ -155,6 +155,7 @@ impl Root {
             let orphans = swept.orphans.iter().map(|object| object.uri.clone());
             let here = here.into_iter().map(|path| path.display().to_string());
             told.extend(orphans.chain(here).map(|file| format!("{file} belongs to nothing and would be deleted")));
+            told.extend(swept.more.then(|| "so would more files of that kind".to_owned()));
             return Ok(told);
         }
         if !retired {
@@ -169,13 +170,21 @@ impl Root {
             self.lake.publish(stream)?;
         }
         self.lake.complete_documents(stream)?;
-        told.extend(tell(&self.retention_pass(stream)?, "are"));
+        let passed = self.retention_pass(stream)?;
+        told.extend(tell(&passed, "are"));
+        if matches!(passed, Passed::Deleted { .. }) {
+            // Meanwhile others have become too old.
+            told.extend(tell(&self.retention_pass(stream)?, "are"));
+        }
         self.lake.clean(stream)?;
         if self.lake.purge(stream)? {
             told.push("files with erased rows wait until nobody reads them any more".to_owned());
         }
-        let (swept, here) = self.lake.sweep(stream, false)?;
-        let orphans = swept.orphans.len() + here.len();
+        let (mut orphans, mut more) = (0, true);
+        while more {
+            let (swept, here) = self.lake.sweep(stream, false)?;
+            (orphans, more) = (orphans + swept.orphans.len() + here.len(), swept.more);
+        }
         if orphans > 0 {
             told.push(format!("{orphans} files belonged to nothing and are deleted"));
         }

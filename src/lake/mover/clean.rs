@@ -40,6 +40,8 @@ pub(super) const SAFETY_AGE: Duration = Duration::from_secs(3600);
 pub(super) struct Emptied {
     /// Files that are gone.
     pub deleted: usize,
+    /// Whether it has taken as many as it does at once, and deleted some.
+    pub more: bool,
     /// Why the first of those stays that could not be deleted although their disk is there.
     pub refusal: Option<StoreError>,
 }
@@ -49,7 +51,9 @@ pub(super) struct Emptied {
 pub(super) async fn empty_trash(shared: &Arc<Shared>) -> Result<Emptied, MoverError> {
     let mut emptied = Emptied::default();
     let Ok(mut stuck) = shared.emptying.try_lock() else { return Ok(emptied) };
-    for trash in shared.catalog.due_trash(MAX_TRASH)? {
+    let due = shared.catalog.due_trash(MAX_TRASH)?;
+    let is_full = due.len() == MAX_TRASH;
+    for trash in due {
         let owner = || shared.all().into_iter().find(|stream| stream.log == trash.log);
         let Err(error) = shared.store.delete(&trash.uri).await else {
             shared.catalog.forget_trash(&trash.uri)?;
@@ -71,7 +75,7 @@ pub(super) async fn empty_trash(shared: &Arc<Shared>) -> Result<Emptied, MoverEr
         }
         emptied.refusal.get_or_insert(error);
     }
-    Ok(emptied)
+    Ok(Emptied { more: is_full && emptied.deleted > 0, ..emptied })
 }
 
 /// An expiry that has taken so long and could not delete is followed by so many times as long without one. Each reads all that those
@@ -188,7 +192,9 @@ pub(super) async fn sweep_all(
 ) -> Result<(Swept, Vec<PathBuf>), MoverError> {
     let _rewriting = stream.rewriting.lock().await;
     let here = sweep_here(shared, stream, SAFETY_AGE, dry_run).await?;
-    Ok((sweep(shared, stream, dry_run).await?, here))
+    let swept = sweep(shared, stream, dry_run).await?;
+    stream.sweep_due.store(swept.more, Relaxed);
+    Ok((swept, here))
 }
 
 /// Finds files below the table that nothing refers to, and deletes them unless it is a dry run. The caller holds `rewriting`.

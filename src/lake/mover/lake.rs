@@ -351,8 +351,12 @@ impl Lake {
         let stream = self.shared.named(stream)?;
         self.block_on(async {
             evict::evict_by_policy(&self.shared, &stream).await?;
-            if let Some(refusal) = clean::empty_trash(&self.shared).await?.refusal {
-                return Err(refusal.into());
+            loop {
+                match clean::empty_trash(&self.shared).await? {
+                    clean::Emptied { refusal: Some(refusal), .. } => return Err(refusal.into()),
+                    emptied if !emptied.more => break,
+                    _ => {}
+                }
             }
             clean::expire(&self.shared, &stream).await?;
             remains::clear(&self.shared, &stream).await;

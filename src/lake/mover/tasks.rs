@@ -110,8 +110,7 @@ pub(super) fn start(shared: &Arc<Shared>, stream: &Arc<Moved>, stop: &watch::Rec
                 clean::expire(&shared, &stream).await?;
             }
             if sweep {
-                let (swept, _) = clean::sweep_all(&shared, &stream, false).await?;
-                stream.sweep_due.store(swept.more, Relaxed);
+                clean::sweep_all(&shared, &stream, false).await?;
             }
             Ok(())
         }
@@ -130,7 +129,7 @@ pub(super) fn start_purging(shared: &Arc<Shared>, stream: &Arc<Moved>, stop: &wa
     let mut swept = Some(Instant::now());
     run(shared, stream, stop, PURGING, every.clean_every, move |shared, stream, again| {
         let look = is_due(&mut looked, look_every) || again;
-        let sweep = is_due(&mut swept, look_every * PURGE_LOOKS_PER_SWEEP) || again;
+        let sweep = is_due(&mut swept, look_every * PURGE_LOOKS_PER_SWEEP) || stream.sweep_due.load(Relaxed) || again;
         let over = is_due(&mut over, over_every);
         async move {
             if !stream.settings.maintain {

@@ -49,6 +49,21 @@ fn a_file_that_cannot_be_deleted_keeps_no_other_in_the_trash() {
 }
 
 #[test]
+fn a_command_empties_more_trash_than_a_pass_takes() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let here = rig(dir.path(), &[], None, false);
+    let (shared, log) = (here.lake.shared(), here.lake.moved("t").log);
+    for number in 0..1_001 {
+        shared
+            .catalog
+            .discard(&Trash { uri: format!("file://{}/{number}", dir.path().display()), log }, 1)
+            .expect("noted");
+    }
+    here.lake.clean("t").expect("cleaned");
+    assert_eq!(shared.catalog.trash_of(log).expect("read").len(), 0);
+}
+
+#[test]
 fn a_merge_that_waits_for_its_table_lets_others_merge() {
     let dir = tempfile::tempdir().expect("a directory");
     for start in [1, 101, 201, 301] {
