@@ -77,6 +77,9 @@ pub fn run(args: Args) -> Exit {
         Ok(root) => root,
         Err(exit) => return exit,
     };
+    if let Err(exit) = args.root.refuse_retired(&args.name) {
+        return exit;
+    }
     let load = Load {
         stream: &args.name,
         sources: &args.files,

@@ -42,7 +42,7 @@ impl RootArgs {
         Ok(self.place.config_if_meant()?.and_then(|config| config.registry?.profile(profile)?.published.clone()))
     }
 
-    /// Refuses to revive a stream that the broker would retire again.
+    /// Refuses to revive a stream that the broker would retire again, or to advise that.
     pub fn refuse_retired(&self, stream: &str) -> Result<(), Exit> {
         if self.declared(stream)?.is_none_or(|record| record.desired != Desired::Retired) {
             return Ok(());

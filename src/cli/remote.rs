@@ -336,7 +336,10 @@ fn hint(code: &str) -> &'static str {
             "; a stream was declared under a profile or a revision that [registry.profiles] does not have, and the broker's log \
              names them"
         }
-        "must_be_stopped" => "; stop it first",
+        "identity_mismatch" => {
+            "; a stream that has never been served has no log to migrate: serve it and stop it first"
+        }
+        "must_be_stopped" => "; stop it first, unless it is retired, which is for ever",
         "unknown_stream" => {
             "; `remote streams` lists those that are declared this way. Those of the broker's configuration never are, \
              and those of `create` and of the batch API not until `remote create --open-existing` takes them up"

@@ -69,7 +69,8 @@ pub enum LakeError {
     },
     /// The directory of a stream looks like a mount point without its disk, which would hide what is written there now.
     #[error(
-        "stream {stream:?} has rows, and its directory {} is empty; mount its disk. Only if what it had is lost, put any file into it",
+        "stream {stream:?} has rows, and its directory {} is empty; mount its disk. Only if what it had is lost, put any file into it, and `restore` \
+         the streams into a new data root before they take rows",
         .path.display()
     )]
     Empty {
@@ -167,7 +168,7 @@ pub enum LakeError {
     },
     /// Another data root writes the same tables.
     #[error(
-        "the data root {} writes the tables that stream {stream:?} of {} has, so this one is not opened: a copy cannot go on beside the original; if {} is never to run again, move it away and put a link to this one in its place",
+        "the data root {} writes the tables that stream {stream:?} of {} has, so this one is not opened: a copy cannot go on beside the original; if {} is never to run again and has taken no row since it was copied, move it away and put a link to this one in its place; otherwise copy it again",
         .was.display(),
         .is.display(),
         .was.display()
@@ -195,7 +196,8 @@ pub enum LakeError {
     /// The copy of the documents knows of a migration, a retirement or a later stream of the name, and the data root does not.
     #[error(
         "beside its tables the log {log:?} of stream {stream:?} is over, and here it is not: this data root was put back from an older \
-         copy. With the broker stopped, move the data root away, `restore` the stream from there, and publish again what came since"
+         copy. With the broker stopped, leave the data root where it is, `restore` each of its streams into a new one, and publish again \
+         what came since (docs/operations.md)"
     )]
     Outdated {
         /// The stream.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::error::RegistryError;
+use super::judge::etag;
 use super::owner::Inner;
 use super::record::{Desired, Kind, Operation, Record, State, Status};
 use super::runtime::{RuntimeError, Serve, StreamRuntime};
@@ -233,8 +234,9 @@ impl Step<'_> {
         let profile = self.inner.profile(record).map_err(|_| {
             RuntimeError(format!(
                 "it was declared under the profile {:?} with revision {:?}, which the configuration does not have; put that into \
-                 [registry.profiles], or declare the stream again if the revision is meant to be another",
-                record.definition.storage_profile, record.profile_revision
+                 [registry.profiles]. If the revision is meant to be another, PUT its definition again with If-Match: {} \
+                 (docs/operations.md)",
+                record.definition.storage_profile, record.profile_revision, etag(record.revision)
             ))
         })?;
         Ok(Serve {

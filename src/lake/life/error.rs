@@ -203,7 +203,9 @@ pub enum LifeError {
         table: String,
     },
     /// The stream is here.
-    #[error("stream {stream:?} is in the data root already; a stream is restored where nothing of it is left")]
+    #[error(
+        "stream {stream:?} is in the data root already; a stream is restored where nothing of it is left, so name a new one with --root"
+    )]
     Exists {
         /// The stream.
         stream: String,

@@ -88,7 +88,7 @@ pub enum MoverError {
     /// The table has erased rows in a file that the catalog does not know.
     #[error(
         "{uri} has rows that were erased, and lake.db does not know it: this data root was put back from an older copy, or somebody \
-         else has written the table. With the broker stopped, move the data root away, and `restore` the stream from its table"
+         else has written the table. With the broker stopped, leave the data root where it is, and `restore` each of its streams into a new one (docs/operations.md)"
     )]
     Unpurgeable {
         /// The file.
@@ -108,8 +108,8 @@ pub enum MoverError {
     /// The data root is older than the table.
     #[error(
         "the table {location} knows of offsets up to {issued}, and the next row here gets {end}: this data root was put back from \
-         an older copy, so new rows get the offsets of others, and none is published. With the broker stopped, move the data root away, \
-         `restore` the stream from its table, and publish again what came since"
+         an older copy, so new rows get the offsets of others, and none is published. With the broker stopped, leave the data root \
+         where it is, `restore` each of its streams into a new one, and publish again what came since (docs/operations.md)"
     )]
     Behind {
         /// The table.
@@ -122,8 +122,8 @@ pub enum MoverError {
     /// The table is finished, and the data root does not know.
     #[error(
         "the log of the table {location} is over, and here it still takes rows: this data root, or the stream's documents in it, \
-         was put back from an older copy, from before a migration or a retirement. With the broker stopped, move the data root away, \
-         `restore` the stream, and publish again what came since"
+         was put back from an older copy, from before a migration or a retirement. With the broker stopped, leave the data root \
+         where it is, `restore` each of its streams into a new one, and publish again what came since (docs/operations.md)"
     )]
     Ended {
         /// The table.
@@ -132,7 +132,7 @@ pub enum MoverError {
     /// The stream was restored into a data root in the place of this one.
     #[error(
         "the table {location} was restored at {at} into a data root that had the path of this one: this one was put back from an older \
-         copy. With the broker stopped, put that one back, or move this one away and `restore` the stream again"
+         copy. With the broker stopped, put that one back, or `restore` each stream of this one into a new data root"
     )]
     Restored {
         /// The table.
@@ -143,8 +143,8 @@ pub enum MoverError {
     /// The stream was deleted, another was made under its name, and the data root knows of neither.
     #[error(
         "the place of the table {location} is that of another stream of the same name: this data root was put back from an older copy, \
-         from before its stream was deleted. With the broker stopped, move the data root away, and `restore` the stream that is there now \
-         from the place of its tables"
+         from before its stream was deleted. With the broker stopped, `restore` the stream that is there now from the place of its \
+         tables into a new data root, and the other streams of this one as well"
     )]
     Replaced {
         /// The table.
