@@ -101,11 +101,15 @@ impl Bulk {
         std::iter::from_fn(|| self.waiting.pop())
     }
 
-    /// Gives a group its part by `add`: one job at least, and no more if an errand has ended it, as for [`Alone::complete`].
+    /// Gives a group its part by `add`: one job at least. One that an errand has ended gets a turn's worth, as hundreds of those may follow.
     pub(super) fn complete(&mut self, group: &mut Group, mut add: impl FnMut(&mut Group, Job)) {
-        let most_bytes = if self.company > 0 { group.bytes + MAX_BULK_BYTES } else { usize::MAX };
+        let most_bytes = match (&group.errand, self.company) {
+            (Some(_), _) => group.bytes + TURN_BYTES,
+            (None, 0) => usize::MAX,
+            (None, _) => group.bytes + MAX_BULK_BYTES,
+        };
         self.company = self.company.saturating_sub(1);
-        let has_room = |group: &Group| group.errand.is_none() && group.bytes < most_bytes && !group.has_filled(1);
+        let has_room = |group: &Group| group.bytes < most_bytes && !group.has_filled(1);
         while !self.is_empty() {
             let turn_end = group.bytes + TURN_BYTES;
             self.waiting.pop_while(|job| {

@@ -1,8 +1,9 @@
 //! What can be asked of the writer besides rows: streams that come and go while it runs.
 //!
 //! An errand is a function that the writer calls between two transactions, with everything queued before it
-//! committed and delivered and nothing queued after it begun. Only frames that wait for a transaction of their own
-//! may come later. Its work delays every commit, so it is short.
+//! committed and delivered and nothing queued after it begun. Only frames that wait aside, for a transaction of their
+//! own or as part of a backfill, may come later, unless their stream was hurried.
+//! Its work delays every commit, so it is short.
 
 use std::collections::HashMap;
 use std::path::Path;

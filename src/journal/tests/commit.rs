@@ -206,7 +206,7 @@ fn a_claim_comes_after_a_backfill_and_an_errand_once_its_stream_stops() {
     assert!(rig.claimed().0 >= 20, "the mark covers what the older holder had queued");
     let other = rig.counters[1].clone();
     rig.stop();
-    assert_eq!((Vec::from_iter(told.try_iter()), other.rows_total.load(Relaxed)), (vec![5, 60], 40));
+    assert_eq!((Vec::from_iter(told.try_iter()), other.rows_total.load(Relaxed)), (vec![8, 60], 40));
 }
 
 #[test]
