@@ -86,15 +86,15 @@ const RESTS: u32 = 9;
 /// The kind of work that fails during such a rest.
 const EXPIRING: &str = "expiry";
 
-/// Lets go of states of the table that were superseded too long ago.
-pub(super) async fn expire(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), MoverError> {
+/// Lets go of states of the table that were superseded too long ago. False if that rests.
+pub(super) async fn expire(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<bool, MoverError> {
     if stream.expiry_rests_until().is_some_and(|until| Instant::now() < until) {
-        return Ok(());
+        return Ok(false);
     }
     let view = stream.view(&shared.catalog)?;
     let mut slot = stream.table.lock().await;
     recall::find(shared, stream, &mut slot).await?;
-    let Some(table) = slot.as_mut() else { return Ok(()) };
+    let Some(table) = slot.as_mut() else { return Ok(true) };
     table.check_owner(stream.owner.as_ref())?;
     let expire = Expire {
         retention: stream.settings.snapshot_retention,
@@ -117,7 +117,7 @@ pub(super) async fn expire(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<
     if expired.snapshots > 0 {
         tracing::debug!(stream = stream.name, ?expired, "old states of the table are gone");
     }
-    Ok(())
+    Ok(true)
 }
 
 /// The two kinds of work of retention, as a stream's figures name them when they fail.

@@ -75,7 +75,9 @@ async fn clear_log(
         Some(sealed) => finished(shared, stream, sealed).await?,
         None => Arc::clone(stream),
     };
-    expire(shared, &log).await?;
+    if !expire(shared, &log).await? {
+        return Ok(false);
+    }
     if is_last {
         sweep_here(shared, &log, min_age, false).await?;
         while sweep(shared, &log, false).await?.more {}

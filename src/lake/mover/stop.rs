@@ -117,8 +117,8 @@ async fn finish_place(shared: &Arc<Shared>, Place { streams, tasks }: Place, dea
     unfinished.into_iter().flatten().collect()
 }
 
-/// Does `work` for as long as the stream's bucket answers, however slow the link is. Left to themselves its requests would find out
-/// after minutes, each behind the one before.
+/// Does `work` for as long as the stream's bucket answers a small request in time, however long uploads take. Left to themselves
+/// its requests would find out after minutes, each behind the one before.
 pub(super) async fn unless_silent<T>(
     shared: &Shared,
     stream: &Moved,
