@@ -91,7 +91,7 @@ class Commands(unittest.TestCase):
                 left = broker.table() / f"metadata/left-{number}.avro"
                 left.touch()
                 os.utime(left, (0, 0))
-            self.assertIn("so would more files", maintain("--dry-run"))
+            self.assertRegex(maintain("--dry-run"), "(?s)too old since would be cut off.*so would more files")
             told = maintain()
             for part in ("files below offset 11 are deleted", "rows below offset 16 are cut off", "2500 files belonged to nothing"):
                 self.assertIn(part, told)

@@ -150,7 +150,11 @@ impl Root {
         let retired = current.document.retirement.is_some();
         let mut told = Vec::new();
         if dry_run {
-            told.extend(tell(&self.preview_retention(stream, None)?, "would be"));
+            let passed = self.preview_retention(stream, None)?;
+            told.extend(tell(&passed, "would be"));
+            if matches!(passed, Passed::Deleted { .. }) && current.document.retention.is_some() && !retired {
+                told.push("rows that have become too old since would be cut off".to_owned());
+            }
             let (swept, here) = self.lake.sweep(stream, true)?;
             let orphans = swept.orphans.iter().map(|object| object.uri.clone());
             let here = here.into_iter().map(|path| path.display().to_string());
