@@ -195,8 +195,10 @@ impl Step<'_> {
         match record.desired {
             Desired::Stopped => {
                 // A bound stream must be there even while it is stopped: what is lost is never made anew.
-                if record.stream_id.is_some() {
-                    self.runtime.verify(&self.serve(record)?)?;
+                match self.serve(record) {
+                    stream if record.stream_id.is_some() => self.runtime.verify(&stream?)?,
+                    Err(error) => tracing::warn!(stream = record.name, %error, "a stream cannot be shown or served"),
+                    Ok(_) => {}
                 }
                 self.observe(&record.name, State::Stopped, None);
                 return Ok(());
@@ -234,8 +236,8 @@ impl Step<'_> {
         let profile = self.inner.profile(record).map_err(|_| {
             RuntimeError(format!(
                 "it was declared under the profile {:?} with revision {:?}, which the configuration does not have; put that into \
-                 [registry.profiles]. If the revision is meant to be another, PUT its definition again with If-Match: {} \
-                 (docs/operations.md)",
+                 [registry.profiles]. If the revision is meant to be another, PUT its definition again with If-Match: {}, \
+                 or repeat a migration that has failed (docs/operations.md)",
                 record.definition.storage_profile, record.profile_revision, etag(record.revision)
             ))
         })?;
