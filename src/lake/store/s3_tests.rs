@@ -123,6 +123,11 @@ fn keys_that_were_changed_are_taken_after_a_denial() {
     assert!(!bucket.is_outdated(&config, &old), "there are no others");
     deny();
     assert!(bucket.is_outdated(&config, &new));
+
+    let keyless = connect("b", &config, &Ambient::made_up(&[("HOME", "/nowhere")], &[])).expect("connected");
+    let source = "Error performing PUT http://169.254.169.254/latest/api/token".into();
+    keyless.fail(Attempt::Read, "k")(object_store::Error::Generic { store: "S3", source });
+    assert!(keyless.is_outdated(&config, &new), "nor were there any");
 }
 
 /// A bucket that answers nothing but the beginning of an upload, and the first lines of the requests that it keeps waiting.
