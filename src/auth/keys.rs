@@ -123,7 +123,10 @@ impl KeyFile {
         let mut ids = HashSet::new();
         for key in &file.keys {
             if !ids.insert(&key.id) {
-                return Err(AuthError::content(path, format!("the key {} is there twice; revoke it", key.id)));
+                return Err(AuthError::content(
+                    path,
+                    format!("the key {} is there twice; take one out of the file", key.id),
+                ));
             }
             if key.sha256.len() != 64 || HEXLOWER.decode(key.sha256.as_bytes()).is_err() {
                 return Err(AuthError::content(path, format!("the hash of key {} is not a SHA-256", key.id)));

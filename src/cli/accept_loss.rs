@@ -28,7 +28,7 @@ pub fn run(args: Args) -> Exit {
     if is_any {
         note(
             "marks of exactly-once publishers, idempotency keys, validators, erasures and deletions may be older than the rows: send only what \
-             the streams lack, and make the last changes again",
+             the streams lack, with `publish --continue` or under a new id, and make the last changes again",
         );
     }
     match accepted {

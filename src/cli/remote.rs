@@ -322,7 +322,9 @@ fn invalid(declaration: &Value) -> String {
 /// The way out of the refusals that people meet most.
 fn hint(code: &str) -> &'static str {
     match code {
-        "authentication_required" => "; put USER:PASSWORD@ into --broker, or a token into STREAMCAST_TOKEN",
+        "authentication_required" => {
+            "; put USER:PASSWORD@ into --broker, or a token into STREAMCAST_TOKEN, which is used instead if it is set"
+        }
         "forbidden" => {
             "; the broker's configuration needs a [registry], and its policy has to grant this. Without a policy it is \
              managed from its own host only"

@@ -110,7 +110,8 @@ fn hint(error: &io::Error) -> &'static str {
 fn status_hint(status: u16) -> &'static str {
     match status {
         401 => {
-            "; it wants a user and password that are good, ws://user:password@host/name, or such a token in STREAMCAST_TOKEN"
+            "; it wants a user and password that are good, ws://user:password@host/name, or such a token in STREAMCAST_TOKEN, \
+             which is used instead if it is set"
         }
         403 => "; this user may not do that",
         404 => "; something else listens there, or a proxy does not pass `Upgrade` on",

@@ -141,7 +141,7 @@ fn explained(error: &rustls::Error) -> String {
         // Made with `openssl req -x509`, which marks it as an authority's unless told otherwise.
         rustls::Error::InvalidCertificate(other) if format!("{other:?}").contains("CaUsedAsEndEntity") => {
             "the broker's certificate is marked as an authority's (CA:TRUE), and a server needs one of its own: make it \
-             with -addext basicConstraints=critical,CA:FALSE"
+             with -addext basicConstraints=critical,CA:FALSE -addext subjectAltName=DNS:HOST"
                 .to_owned()
         }
         // Another certificate of the same name is trusted, as Debian's for `localhost` is.
