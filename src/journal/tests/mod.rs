@@ -1,5 +1,6 @@
 //! The journal as a whole: real files, real threads, and a sink that tells what it was given.
 
+mod backfill;
 mod commit;
 mod crash;
 mod declare;
