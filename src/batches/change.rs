@@ -90,7 +90,7 @@ impl Service {
     ) -> Result<Arc<Check>, ApiError> {
         self.still_served(stream)?;
         let (id, recorded) = (stream.journal_id, source.clone());
-        let version = self.errand(move |office| office.set_validator(id, recorded.as_deref())).await?;
+        let version = self.writing_errand(move |office| office.set_validator(id, recorded.as_deref())).await?;
         let check = Arc::new(Check::new(version, source, validator));
         stream.set_check(&check);
         Ok(check)
@@ -194,7 +194,7 @@ impl Service {
 
     async fn try_clear(&self, deleted: &Deleted) -> Result<(), ApiError> {
         let stream = deleted.stream;
-        while self.errand(move |office| office.purge_deleted(stream)).await? {
+        while self.writing_errand(move |office| office.purge_deleted(stream)).await? {
             // Others have their turn.
             tokio::task::yield_now().await;
         }
@@ -202,6 +202,6 @@ impl Service {
         self.clearing(move || directory.clear(&owned)).await?;
         self.scrub_away().await?;
         let stream_id = deleted.stream_id.clone();
-        self.errand(move |office| office.note_deleted(&stream_id, now_us())).await
+        self.writing_errand(move |office| office.note_deleted(&stream_id, now_us())).await
     }
 }

@@ -176,7 +176,7 @@ impl Service {
             Erasure::Entries(offsets) => offsets,
             Erasure::Matching(filter) => self.matching(stream, filter).await?,
         };
-        match self.errand(move |office| office.erase(id, &offsets, keyed.as_ref(), now_us())).await? {
+        match self.writing_errand(move |office| office.erase(id, &offsets, keyed.as_ref(), now_us())).await? {
             Erased::Marked(marker) => {
                 if !marker.duplicate {
                     // The marker takes an offset as well.

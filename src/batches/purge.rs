@@ -129,7 +129,7 @@ impl Service {
             self.directory().purge_soon(stream);
             let mut from = Some(PurgeAt::since(first.max(journal.rewritten + 1)));
             while let Some(at) = from {
-                from = self.errand(move |office| office.purge_step(stream, at)).await?;
+                from = self.writing_errand(move |office| office.purge_step(stream, at)).await?;
                 tokio::task::yield_now().await;
             }
             (journal.rewritten, journal.at) = (newest, Instant::now());
@@ -139,7 +139,7 @@ impl Service {
         }
         let through = self.directory().purged_through(stream).map(|through| through.min(journal.scrubbed));
         if let Some(through) = through.filter(|through| *through >= first) {
-            self.errand(move |office| office.note_purged(stream, through, now_us())).await?;
+            self.writing_errand(move |office| office.note_purged(stream, through, now_us())).await?;
         }
         // What is left, or that nothing is, is found out by the next pass.
         Ok(true)
@@ -165,7 +165,7 @@ impl Service {
         if scrubs.is_due(since) {
             let began = Instant::now();
             let mut first = true;
-            while self.errand(move |office| office.scrub_step(first)).await? {
+            while self.writing_errand(move |office| office.scrub_step(first)).await? {
                 first = false;
                 tokio::task::yield_now().await;
             }

@@ -156,6 +156,8 @@ pub struct Service {
     changing: Arc<Semaphore>,
     in_buckets: Arc<Semaphore>,
     clearing: Arc<Semaphore>,
+    /// The one errand that may be queued to write.
+    writing: Arc<Semaphore>,
     pub(super) reads: Reads,
     pub(super) pace: Pace,
 }
@@ -191,6 +193,7 @@ impl Service {
             changing: Arc::new(Semaphore::new(MAX_CHANGING)),
             in_buckets: Arc::new(Semaphore::new(MAX_IN_BUCKETS)),
             clearing: Arc::new(Semaphore::new(MAX_CLEARING)),
+            writing: Arc::new(Semaphore::new(1)),
             reads: Reads::default(),
             pace: Pace::default(),
         }
@@ -418,6 +421,19 @@ impl Service {
             }
             Err(_) => Err(ApiError::unavailable("the broker stops")),
         }
+    }
+
+    /// The same for `work` that takes a sync. These wait for each other here: in the writer's queue a row would wait for all of them.
+    pub(super) async fn writing_errand<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut Office<'_>) -> Result<T, JournalError> + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let turn = Arc::clone(&self.writing).acquire_owned().await;
+        self.errand(move |office| {
+            let _turn = turn;
+            work(office)
+        })
+        .await
     }
 
     /// The streams of the broker.
