@@ -58,7 +58,14 @@ impl Output {
         std::thread::Builder::new().name("output".to_owned()).spawn(move || {
             let mut write_all = || {
                 target.end_half_line().map_err(OutputError::Write)?;
-                while let Some(lines) = receiver.blocking_recv() {
+                while let Some(mut lines) = receiver.blocking_recv() {
+                    if target.is_regular && cursor.is_some() {
+                        // They share the three syncs.
+                        for more in std::iter::from_fn(|| receiver.try_recv().ok()).take(WAITING_BATCHES) {
+                            lines.bytes.extend(more.bytes);
+                            lines.position = more.position.or(lines.position);
+                        }
+                    }
                     write(&mut target, &lines, cursor.as_ref())?;
                 }
                 Ok(())
