@@ -11,6 +11,9 @@ use super::turns::Rounds;
 /// Frames with a transaction of their own that one turn commits at most, so that others get their turn.
 const MAX_ALONE_FRAMES: usize = 16;
 
+/// The same while a backfill waits, whose transactions are short.
+const MAX_ALONE_FRAMES_BESIDE_BULK: usize = 4;
+
 /// What a stream may have in a transaction ahead of those that wait aside, in bytes, and what a row counts for beside its own.
 const PASSING_BYTES: usize = 32 << 10;
 const ROW_BYTES: usize = 32;
@@ -160,8 +163,13 @@ impl Alone {
 
     /// Gives a group its part: all, if it is the last. One that an errand has ended gets one frame, for hundreds of those
     /// may follow each other, and the frames of all other streams wait behind them.
-    pub(super) fn complete(&mut self, group: &mut Group) {
-        let (mut frames, most) = (0, if group.errand.is_some() { 1 } else { MAX_ALONE_FRAMES });
+    pub(super) fn complete(&mut self, group: &mut Group, bulk: &Bulk) {
+        let most = match (&group.errand, bulk.is_empty()) {
+            (Some(_), _) => 1,
+            (None, false) => MAX_ALONE_FRAMES_BESIDE_BULK,
+            (None, true) => MAX_ALONE_FRAMES,
+        };
+        let mut frames = 0;
         while (group.stop || frames < most)
             && let Some(job) = self.0.pop()
         {

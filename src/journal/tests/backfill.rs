@@ -69,6 +69,19 @@ fn a_backfill_keeps_half_of_each_transaction() {
 }
 
 #[test]
+fn few_frames_with_a_sync_of_their_own_come_between_those_of_a_backfill() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let few = JournalSettings { max_group_rows: 4, ..settings() };
+    let rig = Rig::start_with(dir.path(), &[spec("a"), StreamSpec { group_commit: false, ..spec("b") }], few);
+    let held = rig.hold();
+    (0..12).for_each(|token| rig.append(1, token, 0, &large(32)));
+    (20..30).for_each(|token| rig.append(2, token, 0, &["{}"]));
+    drop(held);
+    assert_eq!(transactions(&rig, 22).concat(), Vec::from_iter((0..8).chain(20..24).chain(8..12).chain(24..30)));
+    rig.stop();
+}
+
+#[test]
 fn a_claim_comes_after_a_backfill_and_an_errand_once_its_stream_stops() {
     let dir = tempfile::tempdir().expect("a directory");
     let rig = four_at_a_time(dir.path());

@@ -72,7 +72,7 @@ impl Worker {
         let gathering = &mut self.gathering;
         self.bulk.complete(&mut group, |group, job| share(group, gathering, job));
         self.gathering.closed(group.frames, Instant::now);
-        self.alone.complete(&mut group);
+        self.alone.complete(&mut group, &self.bulk);
         group
     }
 
