@@ -90,7 +90,8 @@ impl Service {
     ) -> Result<Arc<Check>, ApiError> {
         self.still_served(stream)?;
         let (id, recorded) = (stream.journal_id, source.clone());
-        let version = self.writing_errand(move |office| office.set_validator(id, recorded.as_deref())).await?;
+        // It waits for no turn, in which a deletion could pass it.
+        let version = self.errand(move |office| office.set_validator(id, recorded.as_deref())).await?;
         let check = Arc::new(Check::new(version, source, validator));
         stream.set_check(&check);
         Ok(check)
