@@ -42,6 +42,9 @@ from harness.server import free_port  # noqa: E402
 ACCESS_KEY = "testkey"
 SECRET_KEY = "testsecret"
 START_SECONDS = 60
+#: A new server takes one object, and then holds writes back for up to 19 s (seaweedfs/seaweedfs, pull request 9092), which is
+#: nearly all the time that a broker gives a bucket at its start. None is held that comes so long after the first.
+WARM_UP_SECONDS = 15
 VERSION = "4.18"
 
 
@@ -63,7 +66,7 @@ class Server:
         (self.directory / "data").mkdir()
 
     def start(self) -> "Server":
-        if self.directory is None:
+        if is_new := self.directory is None:
             self._prepare()
         s3, s3_grpc, master, master_grpc, volume, volume_grpc, filer, filer_grpc, iceberg = self.ports
         sockets = f"-filer.localSocket={self.directory}/f.sock", f"-s3.localSocket={self.directory}/s.sock"
@@ -86,6 +89,8 @@ class Server:
                     self.stop()
                     raise RuntimeError(f"the S3 server did not start:\n{tail}")
                 time.sleep(0.1)
+        if is_new:
+            time.sleep(WARM_UP_SECONDS)
         return self
 
     def _bucket_is_there(self, bucket: str) -> bool:
