@@ -5,10 +5,11 @@ use std::path::PathBuf;
 use super::ends::Lost;
 use crate::stream::name::NameError;
 
-/// SQLite calls it an I/O error when the index of its log cannot grow.
+/// SQLite calls it an I/O error when the index of its log cannot be made, or grow.
 fn way_out(error: &rusqlite::Error) -> &'static str {
+    use rusqlite::ffi::{SQLITE_FULL, SQLITE_IOERR_SHMOPEN, SQLITE_IOERR_SHMSIZE};
     match error.sqlite_error().map(|error| error.extended_code) {
-        Some(rusqlite::ffi::SQLITE_IOERR_SHMSIZE | rusqlite::ffi::SQLITE_FULL) => "; make room on its disk",
+        Some(SQLITE_IOERR_SHMOPEN | SQLITE_IOERR_SHMSIZE | SQLITE_FULL) => "; make room on its disk",
         _ => "",
     }
 }

@@ -25,6 +25,7 @@ mod forget;
 mod gather;
 mod group;
 mod holes;
+mod index;
 mod insert;
 mod job;
 mod layer;

@@ -14,14 +14,14 @@ use rusqlite::Connection;
 use rustix::fs::FallocateFlags;
 
 use super::error::JournalError;
+use super::index::REGION_BYTES;
 use super::layer::call_on_main_file;
 use super::owner::{no_link, sync_directory};
 
 /// Zeros that are written and synced at once. A commit may have to wait for as many.
 const STEP_BYTES: u64 = 1 << 20;
 
-/// The log's index grows by regions of this size, each for at least so many pages (sqlite.org/walformat.html).
-const REGION_BYTES: i32 = 32 << 10;
+/// A region of the log's index is for at least so many pages (sqlite.org/walformat.html).
 const REGION_PAGES: u64 = 4_062;
 
 /// A write-ahead log on the way to its length.
@@ -108,7 +108,8 @@ pub(super) fn extend_index(connection: &Connection, journal: &Path, bytes: u64) 
     let page_bytes: u32 =
         connection.pragma_query_value(None, "page_size", |row| row.get(0)).map_err(io::Error::other)?;
     let regions = u16::try_from((bytes / u64::from(page_bytes)).div_ceil(REGION_PAGES) + 1).unwrap_or(u16::MAX);
-    require_room(journal, u64::from(regions) * REGION_BYTES as u64)?;
+    let length = std::fs::metadata(journal.with_extension("db-shm"))?.len();
+    require_room(journal, (u64::from(regions) * REGION_BYTES as u64).saturating_sub(length))?;
     for number in 0..regions {
         let mut region = std::ptr::null_mut();
         // SAFETY: the method is that of this open file, and is asked as SQLite asks it. The region goes with SQLite's own.

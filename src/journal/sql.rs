@@ -9,7 +9,8 @@ use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
 use super::error::JournalError;
 use super::layer::connect;
 use super::settings::JournalSettings;
-use super::{ahead, by_pieces, change, checksum, erase, receipts, reserve, together};
+use super::store::VOID;
+use super::{ahead, by_pieces, change, checksum, erase, index, receipts, reserve, together};
 
 /// The journal's file below the data root.
 pub const JOURNAL_FILE: &str = "journal.db";
@@ -82,6 +83,7 @@ pub(super) fn create_batches(stream: u32) -> String {
 /// connection is closed, until [`settle`].
 pub(super) fn open_writer(path: &Path, settings: &JournalSettings) -> Result<Connection, JournalError> {
     let fail = |action| move |source| JournalError::Sql { action, path: path.to_owned(), source };
+    index::keep_room();
     let connection = connect_writer(path, OpenFlags::default()).map_err(fail("open the file"))?;
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).map_err(fail("open the file"))?;
     check_owner(&connection, path)?;
