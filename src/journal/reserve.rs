@@ -126,7 +126,7 @@ pub(super) fn extend_index(connection: &Connection, journal: &Path, bytes: u64) 
 }
 
 /// Fails unless a file's disk has room for all of so many `bytes`, or does not tell: the last of it is of more use to the main file.
-fn require_room(file: &Path, bytes: u64) -> io::Result<()> {
+pub(super) fn require_room(file: &Path, bytes: u64) -> io::Result<()> {
     match rustix::fs::statvfs(file) {
         Ok(disk) if disk.f_blocks > 0 && disk.f_bavail.saturating_mul(disk.f_frsize) < bytes => {
             Err(ErrorKind::StorageFull.into())

@@ -9,7 +9,7 @@ import unittest
 from pathlib import Path
 
 from broker import A, PATIENCE_S, Broker, Case, eventually, http, rows, stream
-from disks import fill, small_disk
+from disks import fill, greedy, small_disk
 from test_causes import comes_to
 
 
@@ -147,6 +147,24 @@ class Full(Case):
                         os.fsync(out.fileno())
                 await broker.start()
                 await self.check(broker, "r", acked)
+
+    async def test_a_start_gives_no_room_away_that_it_needs(self):
+        """Whatever has filled the disk goes on, and takes each block that is freed. At first the log can be moved without any."""
+        with small_disk(64) as disk:
+            async with Broker(*self.STREAMS, root=disk / "root") as broker:
+                await broker.restart(kill=True)
+                await broker.publish("x", rows(0, 1))
+                await fill_all(disk, broker)
+                salts = lambda: (broker.root / "journal.db-wal").read_bytes()[16:24]  # noqa: E731
+                with greedy(disk):
+                    before = salts()
+                    await broker.restart(kill=True)
+                    self.assertNotEqual(salts(), before, "pages that were moved could be recovered once more")
+                    acked, _ = await self.until_failed(broker, "?publish", "r")
+                    self.assertGreater(len(acked), 50_000, "the log has lost its room")
+                    for _ in range(10):
+                        await broker.restart(kill=True)
+                    await self.check(broker, "r", acked)
 
     async def test_no_ack_and_no_row_for_what_failed(self):
         """Frames pipelined into a full disk: each gets one reply, and only committed rows are seen."""

@@ -5,6 +5,7 @@ import os
 import shutil
 import subprocess
 import tempfile
+import threading
 import time
 import unittest
 from pathlib import Path
@@ -51,3 +52,26 @@ def fill(disk: Path, leave: int) -> Path:
                 remaining -= out.write(b"\0" * min(remaining, 65_536))
     assert ballast.stat().st_size > 4 << 20, "nothing to free later"
     return ballast
+
+
+@contextlib.contextmanager
+def greedy(disk: Path):
+    """Takes what is free on a disk, and what becomes free meanwhile."""
+    is_full, over = threading.Event(), threading.Event()
+
+    def take() -> None:
+        with open(disk / "greedy", "ab", buffering=0) as out:
+            while not over.is_set():
+                try:
+                    out.write(bytes(1024))
+                except OSError:
+                    is_full.set()
+
+    thread = threading.Thread(target=take)
+    thread.start()
+    try:
+        assert is_full.wait(60), "the disk never filled"
+        yield
+    finally:
+        over.set()
+        thread.join()
