@@ -91,12 +91,12 @@ pub fn log_of(database: &Path) -> PathBuf {
 /// nothing is written.
 ///
 /// # Errors
-/// When the disk would not have as much left for others, or its file system cannot do that.
-pub fn keep_room_for_log(database: &Path, bytes: u64) -> io::Result<()> {
+/// When the disk would not have `spare_bytes` left for others, or its file system cannot do that.
+pub fn keep_room_for_log(database: &Path, bytes: u64, spare_bytes: u64) -> io::Result<()> {
     let log = log_of(database);
     let missing = bytes.saturating_sub(std::fs::metadata(&log)?.blocks() * 512);
     if missing > 0 {
-        require_room(&log, missing + bytes)?;
+        require_room(&log, missing + spare_bytes)?;
         rustix::fs::fallocate(no_link().write(true).open(&log)?, FallocateFlags::KEEP_SIZE, 0, bytes)?;
     }
     Ok(())

@@ -13,10 +13,10 @@ from disks import fill, greedy, small_disk
 from test_causes import comes_to
 
 
-async def fill_all(disk: Path, broker: Broker) -> None:
-    """Leaves the broker only the room that it keeps for its write-ahead log."""
+async def fill_all(disk: Path, broker: Broker, leave: int = 0) -> None:
+    """Leaves the broker only the room that it keeps for its write-ahead log, and so many bytes."""
     await eventually(lambda: (broker.root / "journal.db-wal").stat().st_size >= 20 << 20, "the whole log")
-    fill(disk, leave=0)
+    fill(disk, leave)
 
 
 class Full(Case):
@@ -165,6 +165,16 @@ class Full(Case):
                     for _ in range(10):
                         await broker.restart(kill=True)
                     await self.check(broker, "r", acked)
+
+    async def test_the_catalog_keeps_its_room_when_its_log_is_emptied(self):
+        with small_disk(64) as disk:
+            async with Broker(root=disk / "root") as broker:
+                await http(broker.port, "POST", "/v1/streams", body=b'{"name":"h"}')
+                await fill_all(disk, broker, leave=4 << 20)
+                log = broker.root / "lake.db-wal"
+                length = log.stat().st_size
+                await http(broker.port, "DELETE", "/v1/streams/h")
+                await eventually(lambda: (found := log.stat()).st_size < length and found.st_blocks * 512 >= 8 << 20, "no room")
 
     async def test_no_ack_and_no_row_for_what_failed(self):
         """Frames pipelined into a full disk: each gets one reply, and only committed rows are seen."""

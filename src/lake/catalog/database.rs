@@ -21,11 +21,13 @@ pub(super) struct Database {
     path: PathBuf,
     /// Whether a change that has failed may come back.
     is_unsure: bool,
+    /// Whether the log had its room when that was last seen to.
+    had_room: bool,
 }
 
 impl Database {
     pub(super) fn open(path: PathBuf) -> Result<Self, CatalogError> {
-        Ok(Self { connection: sql::open(&path)?, path, is_unsure: false })
+        Ok(Self { connection: sql::open(&path)?, path, is_unsure: false, had_room: false })
     }
 
     /// Carries out what changes nothing; `action` is for the error.
@@ -61,8 +63,11 @@ impl Database {
     }
 
     /// Files leave a full disk only after the catalog has noted that they are published, and that they go.
-    pub(super) fn keep_room(&self) {
-        if let Err(error) = keep_room_for_log(&self.path, LOG_ROOM_BYTES) {
+    pub(super) fn keep_room(&mut self) {
+        // What it has lost by being emptied was not meant for others.
+        let kept = keep_room_for_log(&self.path, LOG_ROOM_BYTES, if self.had_room { 0 } else { LOG_ROOM_BYTES });
+        self.had_room = kept.is_ok();
+        if let Err(error) = kept {
             tracing::debug!(%error, "no room is kept for the catalog");
         }
     }
