@@ -5,6 +5,7 @@ import contextlib
 import json
 import os
 import resource
+import sqlite3
 import unittest
 from pathlib import Path
 
@@ -164,6 +165,24 @@ class Full(Case):
                     self.assertGreater(len(acked), 50_000, "the log has lost its room")
                     for _ in range(10):
                         await broker.restart(kill=True)
+                    await self.check(broker, "r", acked)
+
+    async def test_what_a_seal_has_left_waits_for_room_in_the_catalog(self):
+        with small_disk(64) as disk:
+            broker = Broker(*self.STREAMS, root=disk / "root")
+            broker.config["maintenance"] = {"flush_every": 3600}
+            async with broker:
+                acked = (await broker.publish("r", rows(0, 10)))[0]["ok"]
+                await fill_all(disk, broker)
+                with greedy(disk):
+                    with contextlib.closing(sqlite3.connect(broker.root / "lake.db", PATIENCE_S, isolation_level=None)) as catalog:
+                        catalog.executescript("PRAGMA synchronous = OFF; PRAGMA wal_autocheckpoint = 0")
+                        note = "INSERT INTO intents SELECT ?, id, 'sealed', 1, 11, NULL, 0 FROM logs WHERE stream = 'r'"
+                        self.assertEqual(catalog.execute(note, ["r/r/data/sealed/1-11-left.parquet"]).rowcount, 1)
+                        with self.assertRaisesRegex(sqlite3.OperationalError, "full"):
+                            while True:
+                                catalog.execute("UPDATE meta SET writer_epoch = writer_epoch + 1")
+                    await broker.restart(kill=True)
                     await self.check(broker, "r", acked)
 
     async def test_the_catalog_keeps_its_room_when_its_log_is_emptied(self):

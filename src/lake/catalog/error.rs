@@ -76,3 +76,11 @@ pub enum CatalogError {
     #[error("the path of the file {} is not UTF-8", .0.display())]
     NotUtf8(PathBuf),
 }
+
+impl CatalogError {
+    /// Whether a change was refused, and is not made, because the disk is full.
+    #[must_use]
+    pub fn is_out_of_room(&self) -> bool {
+        matches!(self, Self::Sql { source, .. } if source.sqlite_error_code() == Some(rusqlite::ErrorCode::DiskFull))
+    }
+}

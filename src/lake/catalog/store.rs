@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 
-use rusqlite::{Connection, ErrorCode, OptionalExtension as _, Params, Transaction, params};
+use rusqlite::{Connection, OptionalExtension as _, Params, Transaction, params};
 
 use super::database::Database;
 use super::error::CatalogError;
@@ -85,8 +85,8 @@ impl Catalog {
         let sql = "UPDATE meta SET writer_epoch = max(writer_epoch + 1, ?1) RETURNING writer_epoch";
         let epoch: i64 = match database.write(action, |transaction| number(transaction, sql)) {
             // What is there can be read nevertheless, and the clock sees to it that whoever comes next has a higher one.
-            Err(CatalogError::Sql { source, path, .. }) if source.sqlite_error_code() == Some(ErrorCode::DiskFull) => {
-                tracing::warn!(error = %source, catalog = %path.display(), "a writer epoch is not recorded");
+            Err(error) if error.is_out_of_room() => {
+                tracing::warn!(%error, "a writer epoch is not recorded");
                 database.read(action, |connection| number(connection, "SELECT max(writer_epoch + 1, ?1) FROM meta"))?
             }
             epoch => epoch?,

@@ -246,6 +246,12 @@ impl MoverError {
         matches!(self, Self::Behind { .. } | Self::Ended { .. } | Self::Replaced { .. } | Self::Restored { .. })
     }
 
+    /// Whether the catalog has no room for a change.
+    #[must_use]
+    pub fn is_out_of_room(&self) -> bool {
+        matches!(self, Self::Catalog(error) if error.is_out_of_room())
+    }
+
     /// What went wrong with the stream's documents, or with what they say.
     pub(super) fn documents(error: impl std::fmt::Display) -> Self {
         Self::Documents(error.to_string())

@@ -94,9 +94,10 @@ impl Lake {
             in_step::check_table_first(&self.shared, &moved, stream.record).await?;
             clean::sweep_here(&self.shared, &moved, Duration::ZERO, false).await?;
             let asks = if moved.has_tasks() && !moved.is_local() { Asks::Nobody } else { Asks::Table };
+            // Neither a damaged table nor a full disk keeps a stream from being served: the task that merges tries again.
+            let may_wait = |error: &MoverError| matches!(error, MoverError::Table(_)) || error.is_out_of_room();
             match repair::repair(&self.shared, &moved, asks).await {
-                // A table that is damaged keeps no stream from being served, and the task that merges asks it again.
-                Err(error) if error.is_transient() || moved.has_tasks() && matches!(error, MoverError::Table(_)) => {
+                Err(error) if error.is_transient() || moved.has_tasks() && may_wait(&error) => {
                     tracing::warn!(stream = moved.name, %error, "what a crash left cannot be settled yet");
                     Ok(())
                 }
