@@ -26,6 +26,8 @@ const CONSOLE_BACKLOG_BYTES: u64 = 4 << 20;
 pub(super) struct Built {
     pub(super) catalog: Catalog,
     pub(super) console: u32,
+    /// Streams whose making was cut off, and cannot be completed for want of room.
+    pub(super) unfinished: Vec<StreamConfig>,
 }
 
 /// Declares every stream of the configuration, and the console's own. The streams `managed`, if there is a registry, come
@@ -47,7 +49,7 @@ pub(super) fn build(
         console::is_internal,
     );
     bounds.tells_names = managed.is_none();
-    let mut streams = Vec::new();
+    let (mut streams, mut unfinished) = (Vec::new(), Vec::new());
     let mut admitted = admit_all(config, journal, lake.store(), Migrations::Done)?;
     for recorded in undeclared(config, managed.unwrap_or_default(), journal)? {
         admitted.push(admit(Cow::Owned(recorded), journal, lake.store(), false)?);
@@ -68,7 +70,14 @@ pub(super) fn build(
         let documents = match (&record, &schema) {
             (Some(record), Some(schema)) => {
                 let place = Place { config, declared, root: journal.root() };
-                Some(place.settle(lake, record, schema, &counters)?)
+                match place.settle(lake, record, schema, &counters) {
+                    Err(error) if error.is_out_of_room() && may_be_half_made(config, record) => {
+                        tracing::warn!(%error, stream = declared.name, "a stream is not made yet; ask for it again");
+                        unfinished.push(declared.clone());
+                        continue;
+                    }
+                    settled => Some(settled?),
+                }
             }
             _ => None,
         };
@@ -82,7 +91,12 @@ pub(super) fn build(
     }
     let console = streams.len() as u32;
     streams.push(Arc::new(console_stream(console, config)));
-    Ok(Built { catalog: Catalog::new(bounds).with(streams), console })
+    Ok(Built { catalog: Catalog::new(bounds).with(streams), console, unfinished })
+}
+
+/// Whether a stream has never had a row, and is not the configuration's: the request to make it may have got no further than its record.
+fn may_be_half_made(config: &Config, record: &StreamRecord) -> bool {
+    record.end_offset == record.first_offset && config.streams.iter().all(|declared| declared.name != record.name)
 }
 
 /// Creates a stream or opens it. Whether its rows may be numbered is chosen at every start.

@@ -223,3 +223,11 @@ pub enum BrokerError {
         detail: String,
     },
 }
+
+impl BrokerError {
+    /// Whether the disk has no room for the documents of a stream, or for its log in the catalog.
+    pub(super) fn is_out_of_room(&self) -> bool {
+        matches!(self, Self::Lake(error) if error.is_out_of_room())
+            || matches!(self, Self::Mover(error) if error.is_out_of_room())
+    }
+}

@@ -143,7 +143,7 @@ impl Broker {
         )?;
         let (peers, inboxes) = channels(shards).map_err(BrokerError::Thread)?;
         let senders: Vec<_> = peers.iter().map(|peer| peer.inbox.clone()).collect();
-        let Built { catalog, console } = built;
+        let Built { catalog, console, unfinished } = built;
         let catalog = Arc::new(CatalogCell::new(catalog));
         let answers = Answers::default();
         let delivery =
@@ -161,6 +161,7 @@ impl Broker {
             Arc::clone(&lake),
         ));
         streams.heard_by(&answers);
+        streams.await_again(unfinished);
         let batches = Arc::new(Service::new(
             Arc::clone(&streams) as Arc<dyn Directory>,
             writer.sender(),

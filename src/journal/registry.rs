@@ -217,16 +217,22 @@ impl Journal {
         let end = End { offset: record.end_offset, last_ts_us: self.last_ts_us.get(&stream).copied() };
         let path = self.path.clone();
         let fail = |source| JournalError::Sql { action: "delete rows that were moved", path: path.clone(), source };
+        let mut batches = 0;
         loop {
             let transaction = self.connection.transaction().map_err(fail)?;
             let step = evict::step(&transaction, stream, below, end, evict::OFFLINE_STEP).map_err(fail)?;
             transaction.commit().map_err(fail)?;
+            batches += step.batches;
             if !step.more {
                 break;
             }
         }
+        // Every start comes here for every retired stream, also on a full disk or beside a reader.
+        if batches == 0 {
+            return Ok(());
+        }
         // Nothing else moves the write-ahead log while the writer has not started.
-        self.connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |_| Ok(())).map_err(fail)
+        sql::empty_log(&self.connection, &self.path, &self.settings).map_err(fail)
     }
 
     /// The stamp of the last row of a stream, in microseconds.

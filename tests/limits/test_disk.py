@@ -167,6 +167,26 @@ class Full(Case):
                         await broker.restart(kill=True)
                     await self.check(broker, "r", acked)
 
+    async def test_a_stream_that_is_retired_or_half_made_keeps_no_other_from_being_served(self):
+        with small_disk(64) as disk:
+            async with Broker(*self.STREAMS, root=disk / "root") as broker:
+                await broker.stop()
+                broker.tool("retire", "x")
+                await broker.start()
+                create = lambda: http(broker.port, "POST", "/v1/streams", body=b'{"name":"h"}')  # noqa: E731
+                self.assertEqual((await create()).code, 201)
+                await fill_all(disk, broker)
+                acked, _ = await self.until_failed(broker, "?publish", "r")
+                broker.kill()
+                # As if the kill had come between its record and its documents.
+                (broker.root / "h").rename(disk / "h")
+                with greedy(disk):
+                    await broker.start()
+                    await self.check(broker, "r", acked)
+                (disk / "ballast").unlink()
+                self.assertEqual((await create()).code, 409)
+                self.assertEqual((await http(broker.port, "GET", "/v1/streams/h")).code, 200)
+
     async def test_what_a_seal_has_left_waits_for_room_in_the_catalog(self):
         with small_disk(64) as disk:
             broker = Broker(*self.STREAMS, root=disk / "root")
