@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// Lines that standard error did not take. Logging begins before there is a broker.
 pub static LOST_LOG_LINES_TOTAL: AtomicU64 = AtomicU64::new(0);
@@ -16,6 +16,23 @@ pub static LOST_LOG_LINES_TOTAL: AtomicU64 = AtomicU64::new(0);
 #[must_use]
 pub fn now_us() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as i64)
+}
+
+/// When the log is told of something that goes on failing: the first time, and then once a minute.
+#[derive(Debug, Default)]
+pub struct Reminder(Option<Instant>);
+
+impl Reminder {
+    const EVERY: Duration = Duration::from_secs(60);
+
+    /// Whether it is to be told `now`, which it then counts as.
+    pub fn is_due(&mut self, now: Instant) -> bool {
+        let is_due = self.0.is_none_or(|told| now.duration_since(told) >= Self::EVERY);
+        if is_due {
+            self.0 = Some(now);
+        }
+        is_due
+    }
 }
 
 /// Everything that is observed of one broker process.
@@ -449,6 +466,13 @@ impl Histogram {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_failure_that_goes_on_is_told_at_once_and_then_once_a_minute() {
+        let (mut reminder, began) = (Reminder::default(), Instant::now());
+        let told = (0..150).filter(|second| reminder.is_due(began + Duration::from_secs(*second)));
+        assert_eq!(Vec::from_iter(told), [0, 60, 120]);
+    }
 
     #[test]
     fn every_value_is_within_the_bounds_of_its_bucket() {

@@ -40,7 +40,7 @@ const ROOMS: &[Room] = &[
     room("tls", &[], &["Cipher", "Encryption"]),
     room("logging", &["config", "telemetry"], &[]),
     room("config", &["schema", "stream", "wire"], &["cores"]),
-    room("auth", &["schema", "tls"], &[]),
+    room("auth", &["schema", "telemetry", "tls"], &[]),
     room("batches", &["journal", "lake", "schema", "session", "stream", "telemetry", "wire"], &["frame"]),
     room(
         "http",

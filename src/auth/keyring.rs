@@ -9,6 +9,7 @@ use jsonwebtoken::jwk::{Jwk, JwkSet, PublicKeyUse};
 
 use super::file::{IssuerText, read};
 use crate::schema::json;
+use crate::telemetry::Reminder;
 
 /// Largest key set that is read, in bytes.
 const MAX_SET_BYTES: usize = 512 * 1024;
@@ -43,6 +44,7 @@ struct State {
     looked: Option<Instant>,
     /// How long that took.
     took: Duration,
+    reminder: Reminder,
 }
 
 /// A key that can check signatures.
@@ -124,12 +126,17 @@ impl Keyring {
             Source::File(path) => read(path).map_err(|error| error.to_string()),
             Source::Url(url) => fetch(url).map_err(|error| format!("{}: {error}", without_secrets(url))),
         };
-        self.state.lock().unwrap_or_else(PoisonError::into_inner).took = begun.elapsed();
-        match found.and_then(|text| parse(&text)) {
-            Ok(keys) => self.state.lock().unwrap_or_else(PoisonError::into_inner).keys = Arc::new(keys),
-            Err(error) => {
+        let found = found.and_then(|text| parse(&text));
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        state.took = begun.elapsed();
+        match found {
+            Ok(keys) => (state.keys, state.reminder) = (Arc::new(keys), Reminder::default()),
+            Err(error) if state.reminder.is_due(now) => {
+                // The log may keep this thread, and tokens are checked meanwhile.
+                drop(state);
                 tracing::warn!(%error, "the keys of a token issuer cannot be read; any that it had from there stay")
             }
+            Err(_) => {}
         }
     }
 

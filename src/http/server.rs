@@ -15,7 +15,7 @@ use super::errors::HttpError;
 use super::health::Readiness;
 use super::routes::App;
 use super::settings::HttpSettings;
-use crate::telemetry::Telemetry;
+use crate::telemetry::{Reminder, Telemetry};
 
 /// Told to a connection over the limit; the socket's buffer is empty, so this never waits.
 const BUSY: &[u8] =
@@ -23,9 +23,6 @@ const BUSY: &[u8] =
 
 /// How long accepting pauses after it failed, which is mostly for want of descriptors.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
-
-/// How often the log is told while that goes on.
-const TELL_AGAIN: Duration = Duration::from_secs(60);
 
 /// The stack of every thread that may compile or run a validator. The longest chain of operators takes up to 1.4 MB of it on x86-64.
 const STACK_BYTES: usize = 4 << 20;
@@ -117,7 +114,7 @@ impl HttpHandle {
         let listener = tokio::net::TcpListener::from_std(listener)?;
         let (http, mut stopping) = (self.clone(), self.0.stopping.subscribe());
         self.0.runtime.spawn(async move {
-            let mut told: Option<Instant> = None;
+            let mut reminder = Reminder::default();
             loop {
                 let accepted = tokio::select! {
                     accepted = listener.accept() => accepted,
@@ -132,8 +129,7 @@ impl HttpHandle {
                         }
                     }
                     Err(error) => {
-                        if told.is_none_or(|told| told.elapsed() >= TELL_AGAIN) {
-                            told = Some(Instant::now());
+                        if reminder.is_due(Instant::now()) {
                             tracing::warn!(%error, "a control connection cannot be accepted");
                         }
                         tokio::time::sleep(ACCEPT_AGAIN).await;

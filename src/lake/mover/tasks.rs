@@ -15,6 +15,7 @@ use super::error::MoverError;
 use super::shared::Shared;
 use super::stream::Moved;
 use super::{clean, compact, evict, gather, holes, publish, purge, remains, seal};
+use crate::telemetry::Reminder;
 
 /// Waits after a first, second, … failure in a row.
 const BACKOFF: [Duration; 5] = [
@@ -24,9 +25,6 @@ const BACKOFF: [Duration; 5] = [
     Duration::from_secs(5),
     Duration::from_secs(10),
 ];
-
-/// While the same thing goes on failing, it is said this often.
-const SAY_AGAIN: Duration = Duration::from_secs(60);
 
 /// How many times states of the table are looked through while one of them is kept.
 const EXPIRIES_PER_RETENTION: u32 = 12;
@@ -295,15 +293,14 @@ where
 #[derive(Default)]
 struct Failing {
     times: usize,
-    said: Option<Instant>,
+    reminder: Reminder,
 }
 
 impl Failing {
     fn failed(&mut self, stream: &Moved, what: &'static str, error: &MoverError) -> Duration {
         stream.counters.lake.failed(what, error.to_string());
         // The rows of one that is deleted go while it is still worked on.
-        if !stream.counters.is_leaving.load(Relaxed) && self.said.is_none_or(|said| said.elapsed() >= SAY_AGAIN) {
-            self.said = Some(Instant::now());
+        if !stream.counters.is_leaving.load(Relaxed) && self.reminder.is_due(Instant::now()) {
             tracing::warn!(stream = stream.name, %error, times = self.times + 1, "{what} failed and is tried again");
         }
         self.times += 1;
