@@ -70,6 +70,16 @@ pub enum StoreError {
         /// What the store said.
         why: String,
     },
+    /// There are no keys to ask it with. A metadata service that has given none may do so later.
+    #[error(
+        "cannot find keys for {uri}: none are set and this machine's metadata service gives none; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or a profile ({why})"
+    )]
+    NoKeys {
+        /// The object.
+        uri: String,
+        /// What came of asking that service.
+        why: String,
+    },
     /// The store could not be reached or did not do it. Nothing is known to have changed; trying again later is right.
     #[error("cannot {action} {uri}: {why}")]
     Unavailable {
@@ -107,6 +117,7 @@ impl StoreError {
         matches!(
             self,
             Self::Unavailable { .. }
+                | Self::NoKeys { .. }
                 | Self::Ambiguous { .. }
                 | Self::Away { .. }
                 | Self::Replaced { .. }

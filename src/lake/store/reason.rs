@@ -14,9 +14,6 @@ pub(super) enum Attempt {
     Write,
 }
 
-/// The action that fails where there are no keys at all.
-pub(super) const FINDING_KEYS: &str = "find keys for";
-
 /// Translates an error of the S3 client. `secrets` are cut out wherever they occur.
 pub(super) fn translate(error: &object_store::Error, attempt: Attempt, uri: &str, secrets: &[String]) -> StoreError {
     use object_store::Error;
@@ -29,13 +26,7 @@ pub(super) fn translate(error: &object_store::Error, attempt: Attempt, uri: &str
     match error {
         _ if full.contains("NoSuchBucket") => StoreError::NoBucket { uri },
         // The last place where keys are looked for.
-        _ if full.contains("/latest/api/token") => StoreError::Unavailable {
-            action: FINDING_KEYS,
-            uri,
-            why: format!(
-                "none are set and this machine's metadata service gives none; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or a profile ({why})"
-            ),
-        },
+        _ if full.contains("/latest/api/token") => StoreError::NoKeys { uri, why },
         Error::NotFound { .. } => StoreError::NotFound { uri },
         // Answered with 400.
         _ if full.contains("<Code>ExpiredToken</Code>") => StoreError::Denied { uri, why },

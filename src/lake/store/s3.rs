@@ -23,7 +23,7 @@ use super::error::StoreError;
 use super::listing::Listing;
 use super::local::{self, Temporary};
 use super::objects::{MAX_WHOLE_BYTES, Object, Placed, blocking};
-use super::reason::{Attempt, FINDING_KEYS, is_not_implemented, is_of_one_key, translate};
+use super::reason::{Attempt, is_not_implemented, is_of_one_key, translate};
 use super::turns::{InTurns, MAX_REQUESTS, Room, Uploads};
 use super::uri;
 use crate::tls;
@@ -275,7 +275,7 @@ impl Bucket {
         let uri = self.uri(key);
         move |error| {
             let error = translate(&error, attempt, &uri, &self.shared.secrets);
-            if matches!(error, StoreError::Denied { .. } | StoreError::Unavailable { action: FINDING_KEYS, .. }) {
+            if matches!(error, StoreError::Denied { .. } | StoreError::NoKeys { .. }) {
                 self.shared.is_denied.store(true, Relaxed);
             }
             error
