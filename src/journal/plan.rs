@@ -28,7 +28,7 @@ pub(super) struct StreamState {
     pub tag: Tag,
     pub name: String,
     pub group_commit: bool,
-    /// Whether it stops: none of its jobs waits aside, so none is overtaken.
+    /// Whether it stops: its frames share their syncs, and none of its jobs waits aside, so none is overtaken.
     pub is_hurried: bool,
     pub end: EndOffset,
     /// The stamp of the last durable row; no later row gets a lower one.

@@ -266,7 +266,7 @@ impl Worker {
                     let weight = Weight::new(index, &append, self.streams[index].is_in(append.service));
                     // Whether the claim holds is a matter of the frame's place in the queue.
                     let admitted = self.streams[index].admits(&append);
-                    if self.streams[index].group_commit {
+                    if self.streams[index].group_commit || self.streams[index].is_hurried {
                         weights.push(weight);
                         self.plan(&mut shared, index, append, admitted);
                     } else {

@@ -83,7 +83,7 @@ impl Worker {
             Next::Job(Job::Errand(errand)) => group.errand = Some(errand),
             Next::Job(Job::Hurry(stream)) => {
                 let stopping = self.streams.iter_mut().filter(|state| stream.is_none_or(|stream| state.id == stream));
-                stopping.for_each(|state| (state.group_commit, state.is_hurried) = (true, true));
+                stopping.for_each(|state| state.is_hurried = true);
                 // They are taken once more; those of other streams go back to wait.
                 self.backlog = self.alone.drain().chain(self.bulk.drain()).chain(self.backlog.drain(..)).collect();
             }
