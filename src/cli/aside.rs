@@ -64,7 +64,7 @@ impl Aside {
         self.file.is_some()
     }
 
-    /// Adds a row; it is on disk before any row behind it gets its number.
+    /// Adds a row. Where rows are numbered, it is on disk before any behind it gets its number.
     pub fn add(&mut self, refused: &Refused) -> io::Result<()> {
         let Some(file) = &mut self.file else { return Ok(()) };
         let Refused { line, detail } = refused;
@@ -75,11 +75,13 @@ impl Aside {
             entry["continued"] = Value::Bool(true);
         }
         file.write_all(format!("{entry}\n").as_bytes())?;
-        if self.is_file {
-            file.sync_data()?;
-        }
         self.added += 1;
-        Ok(())
+        if self.publisher.is_some() { self.sync() } else { Ok(()) }
+    }
+
+    /// Has the rows on disk that were added.
+    pub fn sync(&self) -> io::Result<()> {
+        self.file.as_ref().filter(|_| self.is_file && self.added > 0).map_or(Ok(()), File::sync_data)
     }
 
     /// What somebody has to know who publishes the same input again.

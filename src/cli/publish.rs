@@ -135,7 +135,10 @@ pub fn run(args: Args) -> Exit {
     if let Some(reminder) = aside.reminder() {
         note(reminder);
     }
-    conclude(result, &plan, &progress, trouble, batches.not_skipped())
+    match trouble.or_else(|| aside.sync().err()) {
+        Some(error) => Exit::File.because(format_args!("the file for refused rows cannot be written: {error}")),
+        None => conclude(result, &plan, &progress, batches.not_skipped()),
+    }
 }
 
 /// Takes an event of the run.
@@ -185,26 +188,17 @@ fn tell(
     ControlFlow::Continue(())
 }
 
-fn conclude(
-    result: Option<Result<(), FeedError>>,
-    plan: &Feed,
-    progress: &Progress,
-    trouble: Option<io::Error>,
-    not_skipped: u64,
-) -> Exit {
+fn conclude(result: Option<Result<(), FeedError>>, plan: &Feed, progress: &Progress, not_skipped: u64) -> Exit {
     match result {
         None => Exit::Interrupted.because(format_args!("interrupted{}", left_open(plan, progress))),
-        Some(Err(stopped @ FeedError::Stopped { .. })) => match trouble {
-            Some(error) => Exit::File.because(format_args!("the file for refused rows cannot be written: {error}")),
-            None if plan.continued => Exit::Failed.because(format_args!(
-                "{stopped}, because numbered rows have no holes; put it right and go on with the input from \
-                 that line: with --continue the lines before it would be stored twice. --refused FILE sets such rows aside",
-            )),
-            None => Exit::Failed.because(format_args!(
-                "{stopped}, because numbered rows have no holes; put it right and run the same input \
-                 again, or set such rows aside with --refused FILE",
-            )),
-        },
+        Some(Err(stopped @ FeedError::Stopped { .. })) if plan.continued => Exit::Failed.because(format_args!(
+            "{stopped}, because numbered rows have no holes; put it right and go on with the input from \
+             that line: with --continue the lines before it would be stored twice. --refused FILE sets such rows aside",
+        )),
+        Some(Err(stopped @ FeedError::Stopped { .. })) => Exit::Failed.because(format_args!(
+            "{stopped}, because numbered rows have no holes; put it right and run the same input \
+             again, or set such rows aside with --refused FILE",
+        )),
         Some(Err(FeedError::Client(error @ ClientError::Address { .. }))) => Exit::Usage.because(error),
         Some(Err(FeedError::Client(error))) if progress.connected && error.is_retryable_later() => {
             Exit::Broker.because(format_args!("{error}; given up{}", left_open(plan, progress)))
