@@ -43,8 +43,14 @@ pub fn run(args: Args) -> Exit {
             Err(error) => exit = failed(&error),
         }
     }
-    match exit {
-        Exit::Done if args.dry_run && quiet => tell("nothing would be deleted\n".to_owned()),
-        exit => exit,
+    if exit != Exit::Done || !args.dry_run {
+        return exit;
+    }
+    match root.due_trash() {
+        Ok(due) if due.is_empty() && quiet => tell("nothing would be deleted\n"),
+        Ok(due) => {
+            tell(String::from_iter(due.iter().map(|uri| format!("{uri} is read no more and would be deleted\n"))))
+        }
+        Err(error) => failed(&error),
     }
 }

@@ -4,8 +4,11 @@ import asyncio
 import json
 import os
 import pty
+import sqlite3
 import subprocess
+import time
 import unittest
+from contextlib import closing
 from pathlib import Path
 
 from served import BINARY, Served
@@ -95,6 +98,21 @@ class Commands(unittest.TestCase):
             told = maintain()
             for part in ("files below offset 11 are deleted", "rows below offset 16 are cut off", "2500 files belonged to nothing"):
                 self.assertIn(part, told)
+
+    def test_a_dry_run_names_the_files_whose_time_is_up(self):
+        with Served("maintain = false") as broker:
+            broker.stop()
+            maintain = lambda *more: call("maintain", "--root", broker.root, *more)  # noqa: E731
+            self.assertEqual(maintain("--dry-run"), "nothing would be deleted\n")
+            due, read = broker.root / "t/due.parquet", broker.root / "t/read.parquet"
+            with closing(sqlite3.connect(broker.root / "lake.db")) as catalog, catalog:
+                for path, in_s in (due, -1), (read, 500):
+                    path.touch()
+                    catalog.execute("INSERT INTO trash VALUES (?, 1, ?)", (path.as_uri(), int((time.time() + in_s) * 1e6)))
+            self.assertEqual(maintain("--dry-run"), f"{due.as_uri()} is read no more and would be deleted\n")
+            self.assertTrue(due.exists())
+            maintain()
+            self.assertEqual((due.exists(), read.exists()), (False, True))
 
     def test_a_load_tells_how_far_it_is(self):
         """A line on a terminal that is written over; nothing of it elsewhere."""

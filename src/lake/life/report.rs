@@ -194,6 +194,14 @@ impl Root {
         }
         Ok(told)
     }
+
+    /// The files that were merged or have left this machine, and whose time is up. Maintaining any stream deletes those of all.
+    ///
+    /// # Errors
+    /// When the catalog cannot be read.
+    pub fn due_trash(&self) -> Result<Vec<String>, LifeError> {
+        Ok(self.lake.catalog().due_trash(isize::MAX as usize)?.into_iter().map(|trash| trash.uri).collect())
+    }
 }
 
 fn tell(passed: &Passed, verb: &str) -> Option<String> {
