@@ -2,6 +2,7 @@
 
 import asyncio
 import subprocess
+import time
 
 from served import BINARY, PATIENCE, Served, offsets_of
 from test_mover import Case, s3_env, s3_head, until
@@ -25,7 +26,7 @@ class Failing(Case):
             return subprocess.run(command, capture_output=True, timeout=2 * PATIENCE).returncode
 
         profile = '[registry.profiles.far]\nrevision = "1"\npublished = "s3://tables/silent"'
-        with Served("", s3_head(self.proxy.endpoint), profile, s3_env()) as broker:
+        with Served("publish_every_s = 600", s3_head(self.proxy.endpoint), profile, s3_env()) as broker:
             (broker.home / "schema").write_text('{"properties":{"id":{"type":"integer"}},"required":["id"]}')
             self.assertEqual(remote("create", "s", "--schema", broker.home / "schema", "--profile", "far"), 0)
             publish = [BINARY, "publish", f"ws://127.0.0.1:{broker.port}/s"]
@@ -61,10 +62,15 @@ class Failing(Case):
             self.proxy.fail("stall", method="GET", path="/00000-", seconds=1)
             self.proxy.fail("deny", method="DELETE", path="/t/t/metadata/")
             self.proxy.fail("deny", method="POST", path=r"\?delete")
+            began = time.monotonic()
             await broker.publish(0, 1)
             refused = lambda: sum(kind == "deny" for kind, *_ in self.proxy.struck)  # noqa: E731
             await asyncio.to_thread(until, refused, "nothing expires")
             await asyncio.sleep(5)
-            self.assertEqual((refused(), broker.metrics()["streamcast_stream_table_failing"]), (1, 1))
+            # An expiry of a second, and nine of rest.
+            self.assertLessEqual(refused(), 1 + (time.monotonic() - began) // 10)
+            self.assertEqual(broker.metrics()["streamcast_stream_table_failing"], 1)
             self.proxy.heal()
-            await asyncio.to_thread(until, lambda: not self.store.keys("tables", "kept/t/t/metadata/00000-"), "old states stay")
+            # The rest has a standstill of the machine in it nine times.
+            is_gone = lambda: not self.store.keys("tables", "kept/t/t/metadata/00000-")  # noqa: E731
+            await asyncio.to_thread(until, is_gone, "old states stay", 5 * PATIENCE)

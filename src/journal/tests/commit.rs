@@ -82,19 +82,14 @@ fn frames_that_queued_together_share_a_transaction_over_all_streams() {
     let dir = tempfile::tempdir().expect("a directory");
     let rig = Rig::start(dir.path(), &[spec("a"), spec("b")]);
     plug(&rig);
+    assert_eq!(rig.outcomes(1), [(999, ok(1, 20_000))]);
+    let held = rig.hold();
     for index in 0..30 {
         rig.append(1 + index % 2, u64::from(index), 10 + i64::from(index), &["{}"]);
     }
-    assert_eq!(rig.outcomes(1), [(999, ok(1, 20_000))]);
-    let mut commits = 0;
-    let mut tokens = Vec::new();
-    while tokens.len() < 30 {
-        let Event::Commit(commit) = rig.event() else { panic!("only commits") };
-        commits += 1;
-        tokens.extend(commit.outcomes.iter().map(|(token, _, _)| *token));
-    }
-    assert_eq!(tokens, (0..30).collect::<Vec<_>>());
-    assert!(commits <= 2, "{commits} transactions for 30 frames that waited together");
+    drop(held);
+    let Event::Commit(commit) = rig.event() else { panic!("only commits") };
+    assert_eq!(Vec::from_iter(commit.outcomes.iter().map(|(token, _, _)| *token)), Vec::from_iter(0..30));
     rig.stop();
     let mut journal = open(dir.path(), settings()).expect("opens again");
     let record = journal.declare(&spec("a")).expect("recorded");
