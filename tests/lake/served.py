@@ -26,6 +26,13 @@ EAGER = "flush_every_s = 0.4, seal_every_s = 0.05, publish_every_s = 0.1, compac
 PATIENCE = 60
 
 
+def until(condition, what: str, patience: float = PATIENCE) -> None:
+    began = time.monotonic()
+    while not condition():
+        assert time.monotonic() - began < patience, f"{what} after {patience} s"
+        time.sleep(0.1)
+
+
 class Served:
     """`with Served() as broker:`; `lake` is an inline table, `stream` more keys of the stream."""
 
@@ -93,6 +100,15 @@ max_replay = "unbounded"
             text = answer.read().decode()
         found = re.findall(rf'^(streamcast_\w+)(?:\{{stream="{stream}"\}})? ([-+.\deE]+)$', text, re.M)
         return {name: float(value) for name, value in found}
+
+    async def comes_to(self, tier: str, end: int) -> None:
+        """Waits until the rows that are "sealed", or "published", end at an offset."""
+        await asyncio.to_thread(until, lambda: self.metrics()[f"streamcast_stream_{tier}_end_offset"] == end, tier)
+
+    def remote(self, *words) -> int:
+        """A call of the control API; its exit status."""
+        command = [BINARY, "remote", "--broker", f"http://127.0.0.1:{self.port}", *words]
+        return subprocess.run(command, capture_output=True, timeout=2 * PATIENCE).returncode
 
     async def publish(self, first: int, count: int, per_frame: int = 100) -> int:
         """Publishes ids from `first` on; returns the id after the last one that was acknowledged."""

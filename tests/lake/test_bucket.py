@@ -4,8 +4,8 @@ import asyncio
 import subprocess
 import time
 
-from served import BINARY, PATIENCE, Served, offsets_of
-from test_mover import Case, s3_env, s3_head, until
+from served import BINARY, PATIENCE, Served, offsets_of, until
+from test_mover import Case, s3_env, s3_head
 
 
 class Failing(Case):
@@ -21,38 +21,30 @@ class Failing(Case):
         self.proxy = self.enterContext(s3.FaultProxy(self.store.endpoint))
 
     def test_a_stream_stops_in_a_silent_bucket_before_its_requests_time_out(self):
-        def remote(*words) -> int:
-            command = [BINARY, "remote", "--broker", f"http://127.0.0.1:{broker.port}", *words]
-            return subprocess.run(command, capture_output=True, timeout=2 * PATIENCE).returncode
-
         profile = '[registry.profiles.far]\nrevision = "1"\npublished = "s3://tables/silent"'
         with Served("publish_every_s = 600", s3_head(self.proxy.endpoint), profile, s3_env()) as broker:
             (broker.home / "schema").write_text('{"properties":{"id":{"type":"integer"}},"required":["id"]}')
-            self.assertEqual(remote("create", "s", "--schema", broker.home / "schema", "--profile", "far"), 0)
+            self.assertEqual(broker.remote("create", "s", "--schema", broker.home / "schema", "--profile", "far"), 0)
             publish = [BINARY, "publish", f"ws://127.0.0.1:{broker.port}/s"]
             subprocess.run(publish, input=b'{"id":1}\n', capture_output=True, timeout=PATIENCE, check=True)
             self.proxy.fail("stall", seconds=10 * PATIENCE)
-            self.assertEqual(remote("stop", "s"), 3)
+            self.assertEqual(broker.remote("stop", "s"), 3)
             self.assertIn("the bucket of s3://tables/silent/s/s has not answered for 10 s", broker.log())
             self.proxy.heal()
-            self.assertEqual([remote(word, "s") for word in ("stop", "serve", "stop")], [0, 0, 0])
+            self.assertEqual([broker.remote(word, "s") for word in ("stop", "serve", "stop")], [0, 0, 0])
             self.assertEqual(offsets_of("s3://tables/silent/s/s", self.store.pyiceberg()), [1])
 
     async def test_the_files_before_one_that_is_refused_are_sent_once(self):
         # Nothing is merged.
         lake = "seal_every_s = 0.05, publish_every_s = 0.1, target_compact_bytes = 1024, target_seal_rows = 500"
         with Served(lake, s3_head(self.proxy.endpoint), 'published = "s3://tables/once"', s3_env()) as broker:
-
-            async def comes_to(name: str) -> None:
-                await asyncio.to_thread(until, lambda: broker.metrics()[f"streamcast_stream_{name}_end_offset"] == 1_001, name)
-
             # Both files wait for the same commit.
             self.proxy.fail("deny", method="PUT", path="/data/sealed/501-", times=2)
             self.proxy.fail("deny", method="GET")
             await broker.publish(0, 1_000, per_frame=1_000)
-            await comes_to("sealed")
+            await broker.comes_to("sealed", 1_001)
             self.proxy.faults.pop()
-            await comes_to("published")
+            await broker.comes_to("published", 1_001)
             sent = [path.split("/")[-1].split("-")[0] for method, path in self.proxy.seen if method == "PUT" and "/data/" in path]
             self.assertEqual(sent, ["1", "501", "501", "501"])
 

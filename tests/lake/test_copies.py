@@ -11,8 +11,8 @@ from pathlib import Path
 import s3
 import streamcast
 from api import Api
-from served import Served, offsets_of
-from test_mover import s3_env, s3_head, until
+from served import Served, offsets_of, until
+from test_mover import s3_env, s3_head
 from test_older import OLDER, Ended, backed_up, call, command, put_back, ways_to_end
 
 

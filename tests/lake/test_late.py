@@ -3,8 +3,8 @@
 import json
 import urllib.request
 
-from served import PATIENCE, Served
-from test_mover import Case, s3_env, s3_head, until
+from served import PATIENCE, Served, until
+from test_mover import Case, s3_env, s3_head
 
 
 class Late(Case):

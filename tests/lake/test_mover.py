@@ -18,7 +18,7 @@ import unittest
 from pathlib import Path
 
 import served
-from served import PATIENCE, Served, offsets_of
+from served import PATIENCE, Served, offsets_of, until
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "support"))
 
@@ -27,13 +27,6 @@ KILLS = int(os.environ.get("KILLS", "12"))
 
 def dense(offsets: list[int]) -> bool:
     return offsets == list(range(1, len(offsets) + 1))
-
-
-def until(condition, what: str, patience: float = PATIENCE) -> None:
-    began = time.monotonic()
-    while not condition():
-        assert time.monotonic() - began < patience, f"{what} after {patience} s"
-        time.sleep(0.1)
 
 
 def s3_head(endpoint: str, stop_timeout_s: int = 60) -> str:
@@ -301,17 +294,13 @@ class Outage(Case):
             # Nothing is merged, which would leave files to be deleted.
             lake = "seal_every_s = 0.05, publish_every_s = 0.1, clean_every_s = 0.2, target_seal_rows = 500, local_max_bytes = 1"
             with Served(lake, s3_head(proxy.endpoint), 'published = "s3://tables/pre"', s3_env(), disk / "root") as broker:
-
-                async def comes_to(name: str, end: int) -> None:
-                    await asyncio.to_thread(until, lambda: broker.metrics()[f"streamcast_stream_{name}_end_offset"] == end, name)
-
-                await comes_to("published", await broker.publish(0, 500) + 1)
+                await broker.comes_to("published", await broker.publish(0, 500) + 1)
                 proxy.fail("refuse")
-                await comes_to("sealed", await broker.publish(500, 500) + 1)
+                await broker.comes_to("sealed", await broker.publish(500, 500) + 1)
                 await asyncio.to_thread(until, lambda: (broker.root / "journal.db-wal").stat().st_size >= 20 << 20, "no whole log")
                 fill(disk, leave=0)
                 proxy.heal()
-                await comes_to("published", 1_001)
+                await broker.comes_to("published", 1_001)
                 # They go a minute later, which is as long as replays may still open them.
                 with contextlib.closing(sqlite3.connect(f"file:{broker.root}/lake.db?mode=ro", uri=True)) as catalog:
                     going = lambda: catalog.execute("SELECT count(*) FROM trash").fetchone()[0]  # noqa: E731

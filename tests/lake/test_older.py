@@ -11,8 +11,8 @@ from contextlib import closing
 import s3
 import streamcast
 from api import Api
-from served import BINARY, PATIENCE, Served, offsets_of
-from test_mover import Case, s3_env, s3_head, until
+from served import BINARY, PATIENCE, Served, offsets_of, until
+from test_mover import Case, s3_env, s3_head
 
 OLDER = "put back from an older copy"
 

@@ -4,13 +4,12 @@ import asyncio
 import http.client
 import json
 import socket
-import subprocess
 import time
 import unittest
 from contextlib import closing, suppress
 
 from api import Api
-from served import BINARY, PATIENCE, Served, offsets_of
+from served import PATIENCE, Served, offsets_of
 from test_mover import Case
 
 
@@ -31,12 +30,9 @@ class Stops(Case):
             self.assertEqual(broker.published(), answered)
 
     async def test_no_erasure_that_is_answered_while_its_stream_stops_leaves_its_row_in_the_table(self):
-        def remote(*words) -> None:
-            subprocess.run([BINARY, "remote", "--broker", f"http://127.0.0.1:{broker.port}", *words], check=True, capture_output=True)
-
         with Served(lake="", head="[registry]") as broker, closing(Api(broker.port)) as api:
             (broker.home / "schema").write_text('{"properties":{"id":{"type":"integer"}},"required":["id"]}')
-            remote("create", "s", "--schema", broker.home / "schema")
+            self.assertEqual(broker.remote("create", "s", "--schema", broker.home / "schema"), 0)
             peers = []
             for entry in api.insert("s", [{"id": id} for id in range(101)]).json["entries"][1:]:
                 body = json.dumps({"entryIds": [entry["id"]]}).encode()
@@ -50,7 +46,7 @@ class Stops(Case):
                 peer.sendall(b"}")
                 erased += peer.recv(4096).startswith(b"HTTP/1.1 200")
                 time.sleep(0.002)
-            remote("stop", "s")
+            self.assertEqual(broker.remote("stop", "s"), 0)
             broker.stop()
             self.assertEqual(len(offsets_of(broker.root / "s/s/published/s")), 101 - erased)
 

@@ -6,8 +6,8 @@ import unittest
 from pathlib import Path
 
 from certificates import certificate
-from served import Served, offsets_of
-from test_mover import Case, s3_env, s3_head, until
+from served import Served, offsets_of, until
+from test_mover import Case, s3_env, s3_head
 
 
 @unittest.skipUnless(shutil.which("openssl"), "makes its certificates with openssl")

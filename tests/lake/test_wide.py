@@ -9,8 +9,8 @@ from pathlib import Path
 import duckdb
 import websockets
 
-from served import PATIENCE, Served
-from test_mover import Case, until
+from served import PATIENCE, Served, until
+from test_mover import Case
 
 COLUMNS, ROWS = 3_000, 16
 LAKE = "target_seal_rows = 2, seal_every_s = 0.05, publish_every_s = 0.1, compact_every_s = 0.1, compact_min_files = 4"

@@ -21,8 +21,8 @@ from pathlib import Path
 import pyarrow.parquet
 import readers
 import served
-from served import EAGER, Served, offsets_of, version_of
-from test_mover import Case, s3_head, until
+from served import EAGER, Served, offsets_of, until, version_of
+from test_mover import Case, s3_head
 
 TESTS = Path(__file__).resolve().parents[1]
 sys.path[:0] = [str(TESTS / "support"), str(TESTS / "batches")]
