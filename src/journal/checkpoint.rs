@@ -19,10 +19,10 @@ use rusqlite::{Connection, ffi};
 
 use super::by_pieces;
 use super::error::JournalError;
-use super::layer;
 use super::settings::JournalSettings;
 use super::sql;
 use super::thread::{CHECKPOINT_SLICE_NS, pin_to, prefer_latency};
+use super::{index, layer};
 
 /// What the writer moves itself, at most, to finish what the thread began.
 const FINISH_BYTES: u64 = 512 << 10;
@@ -92,8 +92,12 @@ impl Condition {
 }
 
 impl Shared {
-    fn failed(&self, error: &rusqlite::Error) {
+    fn failed(&self, connection: &Connection, error: &rusqlite::Error) {
         if is_failed_sync(error) {
+            // First, for the process ends as soon as it knows.
+            if let Err(error) = index::forget_moved(connection) {
+                tracing::error!(%error, "any other process that has the journal open has to be killed before the next start");
+            }
             self.broken.store(true, Ordering::Release);
             tracing::error!(
                 %error,
@@ -225,10 +229,10 @@ impl Checkpointer {
         Duty::Nothing
     }
 
-    /// What came of moving the rest: pages in the log and how many of them are moved.
-    pub(super) fn finished(&mut self, outcome: rusqlite::Result<(u64, u64)>, settings: &JournalSettings) {
+    /// Moves the rest with the writer's `connection`, as far as no reader is in the way.
+    pub(super) fn finish(&mut self, connection: &Connection, settings: &JournalSettings) {
         self.finished += 1;
-        match outcome {
+        match passive(connection) {
             Ok((_, moved)) => {
                 self.shared.succeeded();
                 Moved { log: self.log, pages: moved as u32 }.store(&self.shared.moved);
@@ -240,7 +244,7 @@ impl Checkpointer {
                     tracing::warn!(pages, moved, limit_bytes, "a reader keeps the write-ahead log from starting over");
                 }
             }
-            Err(error) => self.shared.failed(&error),
+            Err(error) => self.shared.failed(connection, &error),
         }
     }
 
@@ -271,8 +275,8 @@ impl Checkpointer {
     }
 
     /// Beginning the log anew failed.
-    pub(super) fn renewal_failed(&self, error: &rusqlite::Error) {
-        self.shared.failed(error);
+    pub(super) fn renewal_failed(&self, connection: &Connection, error: &rusqlite::Error) {
+        self.shared.failed(connection, error);
     }
 
     /// Asks for a pass if anything is left to move.
@@ -353,7 +357,7 @@ fn run(mut connection: Connection, path: &Path, requests: &Receiver<u32>, finish
                 shared.passes.fetch_add(1, Ordering::Relaxed);
                 shared.succeeded();
             }
-            Err(error) => shared.failed(&error),
+            Err(error) => shared.failed(&connection, &error),
         }
         shared.running.store(false, Ordering::Release);
         let _ = finished.try_send(());
@@ -371,6 +375,31 @@ fn sync_file(connection: &Connection) -> rusqlite::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::journal::fault::{Call, arm};
+
+    #[test]
+    fn what_a_failed_sync_has_lost_is_moved_again_by_a_reader_that_closes_last() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("journal.db");
+        let rows = |connection: &Connection| connection.query_row("SELECT count(*) FROM t", [], |row| row.get(0));
+        let writer = sql::open_writer(&path, &JournalSettings::default()).unwrap();
+        writer.execute_batch("CREATE TABLE t (x); CREATE TABLE later (x); INSERT INTO t VALUES (1)").unwrap();
+        let (on_disk, reader) = (std::fs::read(&path).unwrap(), Connection::open(&path).unwrap());
+        reader.execute_batch("BEGIN").unwrap();
+        assert_eq!(rows(&reader), Ok(1));
+        // The pass ends before this, so that SQLite counts its pages as moved without a sync.
+        writer.execute_batch("INSERT INTO later VALUES (1)").unwrap();
+        let checkpointer = Checkpointer::start(&path, &[]).unwrap();
+        let fault = arm(Call::Sync, &path, libc::EIO, 1);
+        checkpointer.ask();
+        checkpointer.wait();
+        assert!(checkpointer.is_broken());
+        drop((fault, checkpointer, writer));
+        let moved_bytes = std::fs::metadata(&path).unwrap().len() as usize;
+        std::fs::write(&path, [on_disk.clone(), vec![0; moved_bytes - on_disk.len()]].concat()).unwrap();
+        drop(reader);
+        assert_eq!(rows(&Connection::open(&path).unwrap()), Ok(1));
+    }
 
     #[test]
     #[should_panic(expected = "the thread that moves the log has ended")]

@@ -112,7 +112,7 @@ impl Office<'_> {
             Ok(_) => Ok(Renewal::Read),
             Err(error) if is_busy(&error) => Ok(Renewal::Read),
             Err(error) => {
-                self.checkpointer.renewal_failed(&error);
+                self.checkpointer.renewal_failed(self.connection, &error);
                 Err(self.refused("begin the write-ahead log anew")(error))
             }
         }

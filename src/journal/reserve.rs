@@ -14,8 +14,7 @@ use rusqlite::Connection;
 use rustix::fs::FallocateFlags;
 
 use super::error::JournalError;
-use super::index::REGION_BYTES;
-use super::layer::call_on_main_file;
+use super::index::{self, REGION_BYTES};
 use super::owner::{no_link, sync_directory};
 
 /// Zeros that are written and synced at once. A commit may have to wait for as many.
@@ -111,12 +110,7 @@ pub(super) fn extend_index(connection: &Connection, journal: &Path, bytes: u64) 
     let length = std::fs::metadata(journal.with_extension("db-shm"))?.len();
     require_room(journal, (u64::from(regions) * REGION_BYTES as u64).saturating_sub(length))?;
     for number in 0..regions {
-        let mut region = std::ptr::null_mut();
-        // SAFETY: the method is that of this open file, and is asked as SQLite asks it. The region goes with SQLite's own.
-        let mapped = call_on_main_file(connection, |file, methods| unsafe {
-            Some(methods.xShmMap?(file, number.into(), REGION_BYTES, 1, &raw mut region))
-        });
-        mapped.map_err(io::Error::other)?;
+        let region = index::region(connection, number).map_err(io::Error::other)?;
         // SQLite writes one byte in 4,096. That leaves holes where blocks are smaller, and a store into one on a full disk is a
         // SIGBUS. This is refused for a region that begins within a page of memory, which was seen to with the one before.
         // SAFETY: the region is mapped, and no byte of it changes.
