@@ -13,6 +13,7 @@ use rusqlite::{Connection, OptionalExtension as _, params};
 
 use super::error::JournalError;
 use super::office::Office;
+use super::sql::checkpoint_within;
 use super::transaction::{Failed, in_transaction};
 use super::{checksum, holes, store};
 
@@ -102,14 +103,9 @@ impl Office<'_> {
             return Ok(Renewal::Moving);
         }
         // Readers take milliseconds; commits must not wait for one that takes longer.
-        let asked = self.connection.busy_timeout(PATIENCE).and_then(|()| {
-            let busy = self.connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get::<_, i64>(0));
-            self.connection.busy_timeout(Duration::from_millis(self.settings.busy_timeout_ms))?;
-            busy
-        });
-        match asked {
-            Ok(0) => self.reserve.begin().map(|()| Renewal::Done),
-            Ok(_) => Ok(Renewal::Read),
+        match checkpoint_within(self.connection, "TRUNCATE", PATIENCE, self.settings) {
+            Ok(false) => self.reserve.begin().map(|()| Renewal::Done),
+            Ok(true) => Ok(Renewal::Read),
             Err(error) if is_busy(&error) => Ok(Renewal::Read),
             Err(error) => {
                 self.checkpointer.renewal_failed(self.connection, &error);

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rusqlite::Connection;
+use rusqlite::{Connection, TransactionBehavior};
 use streamcast_shards::SharedCore;
 
 use super::change::{self, Deleted};
@@ -219,7 +219,9 @@ impl Journal {
         let fail = |source| JournalError::Sql { action: "delete rows that were moved", path: path.clone(), source };
         let mut batches = 0;
         loop {
-            let transaction = self.connection.transaction().map_err(fail)?;
+            // One that has begun by reading does not wait for the lock.
+            let transaction =
+                self.connection.transaction_with_behavior(TransactionBehavior::Immediate).map_err(fail)?;
             let step = evict::step(&transaction, stream, below, end, evict::OFFLINE_STEP).map_err(fail)?;
             transaction.commit().map_err(fail)?;
             batches += step.batches;

@@ -109,7 +109,8 @@ pub(super) fn settle(connection: &Connection, path: &Path, settings: &JournalSet
 /// Moves the log into the file before the writer starts. Where the disk has no room for another, the log keeps its own: the last commits
 /// of a full disk depend on that, and so does the deletion that makes room.
 pub(super) fn empty_log(connection: &Connection, path: &Path, settings: &JournalSettings) -> rusqlite::Result<()> {
-    let checkpoint = |how| connection.query_row(&format!("PRAGMA wal_checkpoint({how})"), [], |_| Ok(()));
+    // Nothing depends on it that would be worth waiting for a reader.
+    let checkpoint = |how| checkpoint_within(connection, how, Duration::ZERO, settings).map(drop);
     // One that has grown far beyond its length may be what fills the disk.
     let is_grown = std::fs::metadata(reserve::log_of(path)).is_ok_and(|log| log.len() > 2 * settings.wal_reserve_bytes);
     if !is_grown && reserve::require_room(path, settings.wal_reserve_bytes).is_err() {
@@ -121,6 +122,19 @@ pub(super) fn empty_log(connection: &Connection, path: &Path, settings: &Journal
         }
     }
     checkpoint("TRUNCATE")
+}
+
+/// A checkpoint of the writer's connection that waits for others no longer than `patience`. Returns whether one was in the way.
+pub(super) fn checkpoint_within(
+    connection: &Connection,
+    how: &str,
+    patience: Duration,
+    settings: &JournalSettings,
+) -> rusqlite::Result<bool> {
+    connection.busy_timeout(patience)?;
+    let is_busy = connection.query_row(&format!("PRAGMA wal_checkpoint({how})"), [], |row| row.get(0));
+    connection.busy_timeout(Duration::from_millis(settings.busy_timeout_ms))?;
+    is_busy
 }
 
 /// Opens the journal for writing once more, after an error that the first connection may not have survived.
