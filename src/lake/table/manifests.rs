@@ -346,9 +346,11 @@ pub(super) async fn write_list(
     Ok(store.put(uri, bytes).await?)
 }
 
-/// Whether a file below a table may hold rows, or bounds of their values: data files, manifests and their lists.
+/// Whether a file below a table may hold rows, or bounds of their values: data files, manifests and their lists, also those that
+/// a crash has left under a temporary name.
 pub(super) fn may_tell_values(uri: &str) -> bool {
-    uri.ends_with(".parquet") || uri.ends_with(".avro")
+    let unnamed = uri.strip_suffix(".tmp").and_then(|rest| rest.rsplit_once('.'));
+    uri.ends_with(".parquet") || unnamed.map_or(uri, |(name, _)| name).ends_with(".avro")
 }
 
 /// Whether a file of an entry that was deleted by `snapshot_id` is meant.

@@ -22,6 +22,18 @@ fn later() -> i64 {
 }
 
 #[tokio::test]
+async fn a_manifest_that_never_got_its_name_is_superseded_and_a_seal_under_way_is_not() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut table = table(dir.path()).await;
+    table.append(&[file(&table, 1, 10)], &at(1)).await.expect("added");
+    for name in ["metadata/.x-m0.avro.0f.tmp", "data/x.parquet.tmp"] {
+        std::fs::write(dir.path().join("log").join(name), "bounds").expect("written");
+    }
+    let found = table.superseded().await.expect("listed");
+    assert!(matches!(&found[..], [only] if only.ends_with("/.x-m0.avro.0f.tmp")), "{found:?}");
+}
+
+#[tokio::test]
 async fn a_state_stays_an_hour_after_it_was_superseded() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut table = table(dir.path()).await;
