@@ -155,26 +155,29 @@ impl Service {
         self.answers.wake(stream.journal_id);
     }
 
-    /// Takes a stream back into service that was to be deleted and is still recorded.
+    /// Takes a recorded stream into service that a failed deletion, or a start without room, has left out of it.
     async fn serve_again(self: Arc<Self>, name: String) {
         loop {
             let (directory, owned) = (self.directory(), name.clone());
             let Err(error) = self.changing(move || directory.serve_again(&owned)).await else { return };
-            tracing::warn!(%error, stream = name, "a stream that could not be deleted cannot be served yet");
+            tracing::warn!(%error, stream = name, "a recorded stream cannot be served yet");
             tokio::time::sleep(TRY_AGAIN).await;
         }
     }
 
     /// Goes on with what an earlier process has left to do. To be called once, where requests are served.
     pub fn resume(self: &Arc<Self>) {
-        let (unpurged, deleted) = {
+        let (unpurged, unserved, deleted) = {
             let mut recorded = self.recorded.lock().unwrap_or_else(PoisonError::into_inner);
             let unfinished = recorded.deleted.iter().filter(|deleted| deleted.purged_us.is_none()).cloned();
             let unfinished: Vec<Deleted> = unfinished.collect();
-            (std::mem::take(&mut recorded.unpurged), unfinished)
+            (std::mem::take(&mut recorded.unpurged), std::mem::take(&mut recorded.unserved), unfinished)
         };
         for deleted in deleted {
             tokio::spawn(Arc::clone(self).clear(deleted));
+        }
+        for name in unserved {
+            tokio::spawn(Arc::clone(self).serve_again(name));
         }
         for stream in unpurged {
             self.purge(stream);

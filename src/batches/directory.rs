@@ -53,7 +53,7 @@ pub trait Directory: Send + Sync {
     /// 409 `history_is_guarded`.
     fn check_unguarded(&self, name: &str) -> Result<(), ApiError>;
 
-    /// Takes a recorded stream into service that a deletion has left out of it.
+    /// Takes a recorded stream into service that a deletion or a start has left out of it.
     ///
     /// # Errors
     /// When the disk refuses.

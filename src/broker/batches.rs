@@ -263,12 +263,6 @@ impl Directory for Streams {
 }
 
 impl Streams {
-    /// Has the next request to make one of these streams complete it as it is recorded. As after any start, the answer is that it exists.
-    pub(super) fn await_again(&self, unfinished: Vec<StreamConfig>) {
-        let asked = |declared: StreamConfig| (declared.name.clone(), Asked { declared, validator: None });
-        self.unfinished().extend(unfinished.into_iter().map(asked));
-    }
-
     fn claim_for_request(&self, name: &str) -> Result<Claim<'_>, ApiError> {
         let busy = || ApiError::unavailable(format!("another change of the stream {name:?} is under way; try again"));
         self.claim_within(name, CLAIM_PATIENCE).ok_or_else(busy)

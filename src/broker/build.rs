@@ -26,8 +26,8 @@ const CONSOLE_BACKLOG_BYTES: u64 = 4 << 20;
 pub(super) struct Built {
     pub(super) catalog: Catalog,
     pub(super) console: u32,
-    /// Streams whose making was cut off, and cannot be completed for want of room.
-    pub(super) unfinished: Vec<StreamConfig>,
+    /// The names of streams whose making cannot be completed for want of room.
+    pub(super) unserved: Vec<String>,
 }
 
 /// Declares every stream of the configuration, and the console's own. The streams `managed`, if there is a registry, come
@@ -49,7 +49,7 @@ pub(super) fn build(
         console::is_internal,
     );
     bounds.tells_names = managed.is_none();
-    let (mut streams, mut unfinished) = (Vec::new(), Vec::new());
+    let (mut streams, mut unserved) = (Vec::new(), Vec::new());
     let mut admitted = admit_all(config, journal, lake.store(), Migrations::Done)?;
     for recorded in undeclared(config, managed.unwrap_or_default(), journal)? {
         admitted.push(admit(Cow::Owned(recorded), journal, lake.store(), false)?);
@@ -72,8 +72,8 @@ pub(super) fn build(
                 let place = Place { config, declared, root: journal.root() };
                 match place.settle(lake, record, schema, &counters) {
                     Err(error) if error.is_out_of_room() && may_be_half_made(config, record) => {
-                        tracing::warn!(%error, stream = declared.name, "a stream is not made yet; ask for it again");
-                        unfinished.push(declared.clone());
+                        tracing::warn!(%error, stream = declared.name, "a stream without rows is served when there is room");
+                        unserved.push(declared.name.clone());
                         continue;
                     }
                     settled => Some(settled?),
@@ -91,7 +91,7 @@ pub(super) fn build(
     }
     let console = streams.len() as u32;
     streams.push(Arc::new(console_stream(console, config)));
-    Ok(Built { catalog: Catalog::new(bounds).with(streams), console, unfinished })
+    Ok(Built { catalog: Catalog::new(bounds).with(streams), console, unserved })
 }
 
 /// Whether a stream has never had a row, and is not the configuration's: the request to make it may have got no further than its record.

@@ -31,7 +31,7 @@ use crate::config::Config;
 use crate::http::console::is_internal;
 use crate::http::{self, HttpHandle, HttpSettings};
 use crate::journal::reader::Readers;
-use crate::journal::{self, JournalSettings, Writer};
+use crate::journal::{self, JournalSettings, Recorded, Writer};
 use crate::lake::catalog::CATALOG_FILE;
 use crate::lake::life;
 use crate::lake::mover::Lake;
@@ -143,7 +143,7 @@ impl Broker {
         )?;
         let (peers, inboxes) = channels(shards).map_err(BrokerError::Thread)?;
         let senders: Vec<_> = peers.iter().map(|peer| peer.inbox.clone()).collect();
-        let Built { catalog, console, unfinished } = built;
+        let Built { catalog, console, unserved } = built;
         let catalog = Arc::new(CatalogCell::new(catalog));
         let answers = Answers::default();
         let delivery =
@@ -161,14 +161,13 @@ impl Broker {
             Arc::clone(&lake),
         ));
         streams.heard_by(&answers);
-        streams.await_again(unfinished);
         let batches = Arc::new(Service::new(
             Arc::clone(&streams) as Arc<dyn Directory>,
             writer.sender(),
             readers.handle(),
             answers,
             Arc::clone(&telemetry),
-            recorded,
+            Recorded { unserved, ..recorded },
             config.memory.max_http_bytes() as usize,
         ));
         let http = start_http(config, &registry, &telemetry, &plan, &peers, (&gate, &certificates, kernel), batches)?;

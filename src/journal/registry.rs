@@ -59,6 +59,8 @@ pub struct Recorded {
     pub unpurged: Vec<u32>,
     /// Streams that are no more.
     pub deleted: Vec<Deleted>,
+    /// The names of streams that a start has had no room to serve.
+    pub unserved: Vec<String>,
 }
 
 /// Takes the data root `root` (made if it is missing) for this process and opens its journal: recovers what
@@ -323,6 +325,7 @@ impl Journal {
     pub fn recorded(&self) -> Result<Recorded, JournalError> {
         let fail = |source| JournalError::Sql { action: "read what is recorded", path: self.path.clone(), source };
         Ok(Recorded {
+            unserved: Vec::new(),
             validators: self.validators()?,
             left_out: holes::totals(&self.connection).map_err(fail)?.into_iter().collect(),
             unpurged: purge::unpurged(&self.connection).map_err(fail)?,

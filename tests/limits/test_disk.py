@@ -173,8 +173,7 @@ class Full(Case):
                 await broker.stop()
                 broker.tool("retire", "x")
                 await broker.start()
-                create = lambda: http(broker.port, "POST", "/v1/streams", body=b'{"name":"h"}')  # noqa: E731
-                self.assertEqual((await create()).code, 201)
+                self.assertEqual((await http(broker.port, "POST", "/v1/streams", body=b'{"name":"h"}')).code, 201)
                 await fill_all(disk, broker)
                 acked, _ = await self.until_failed(broker, "?publish", "r")
                 broker.kill()
@@ -184,8 +183,9 @@ class Full(Case):
                     await broker.start()
                     await self.check(broker, "r", acked)
                 (disk / "ballast").unlink()
-                self.assertEqual((await create()).code, 409)
-                self.assertEqual((await http(broker.port, "GET", "/v1/streams/h")).code, 200)
+                async with asyncio.timeout(2 * PATIENCE_S):
+                    while (await http(broker.port, "GET", "/v1/streams/h")).code != 200:
+                        await asyncio.sleep(0.5)
 
     async def test_what_a_seal_has_left_waits_for_room_in_the_catalog(self):
         with small_disk(64) as disk:
