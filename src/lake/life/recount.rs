@@ -3,7 +3,7 @@
 use super::error::LifeError;
 use super::estate::Grounds;
 use super::finish::{cut_log, layout, manifest_rows, written};
-use crate::lake::columns::{LogStatistics, log_statistics};
+use crate::lake::columns::{LogStatistics, log_statistics, read_manifest_parquet, write_manifest_parquet};
 use crate::lake::documents::{Current, Documents, LiveLog, Order};
 use crate::lake::steps::step;
 use crate::lake::table::Table;
@@ -22,20 +22,15 @@ pub async fn forget_count(grounds: Grounds<'_>, stream: &str, log: &str) -> Resu
     Ok(())
 }
 
-/// The manifest says of a log what the files of its table say now; without `changed`, only if it does not say how many
-/// rows there are.
+/// The manifest says of a log what the files of its table say now. They are always looked at: whoever has changed them may not have
+/// got here.
 ///
 /// # Errors
 /// When documents or the table cannot be read or written.
-pub async fn count_anew(grounds: Grounds<'_>, stream: &str, log: &str, changed: bool) -> Result<(), LifeError> {
+pub async fn count_anew(grounds: Grounds<'_>, stream: &str, log: &str) -> Result<(), LifeError> {
     let documents = grounds.documents(stream);
     let Some((current, mut rows, place)) = row_of(&documents, log).await? else { return Ok(()) };
     let document = &current.document;
-    // Of one that retention cuts it cannot be said yet, and will be when that is done.
-    let is_open = rows[place].record_count.is_none() && cut_log(document).is_none_or(|(cut, _)| cut != log);
-    if !changed && !is_open {
-        return Ok(());
-    }
     let sealed = document.sealed_logs.iter().find(|sealed| sealed.name == log);
     let found: LiveLog = match sealed {
         Some(sealed) => LiveLog {
@@ -53,9 +48,20 @@ pub async fn count_anew(grounds: Grounds<'_>, stream: &str, log: &str, changed: 
     let Some(mut table) = Table::look(grounds.store, &found.table()).await? else { return Ok(()) };
     let files = table.files_with_columns().await?;
     let (start, end) = (rows[place].start_offset, rows[place].end_offset);
-    rows[place] = log_statistics(&layout(stream, &found)?, log, start, end, &files);
-    commit(&documents, &current, rows).await?;
-    step("recount: the log is counted");
+    let mut counted = log_statistics(&layout(stream, &found)?, log, start, end, &files);
+    // A purge leaves the count open. One that is too high tells readers of rows that are lost.
+    if rows[place].record_count > counted.record_count {
+        return Ok(());
+    }
+    // Of one that retention cuts it cannot be said yet, and will be when that is done.
+    counted.record_count.take_if(|_| cut_log(document).is_some_and(|(cut, _)| cut == log));
+    let before = rows.clone();
+    rows[place] = counted;
+    // A manifest has its own order of columns, and not all of them.
+    if read_manifest_parquet(log, write_manifest_parquet(&rows)?.into())? != before {
+        commit(&documents, &current, rows).await?;
+        step("recount: the log is counted");
+    }
     Ok(())
 }
 

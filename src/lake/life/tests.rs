@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::first_newer::first_newer;
 use super::*;
 use crate::journal::{self, JournalSettings, StreamSpec};
-use crate::lake::documents::{Change, Declared, Document, Documents, Order, Pending, ensure};
+use crate::lake::documents::{Change, Current, Declared, Document, Documents, Order, Pending, ensure};
 use crate::lake::mover::{LakeSettings, MoverSettings};
 use crate::lake::table::Table;
 use crate::lake::{LakeError, UNKNOWN_STAMPS};
@@ -222,13 +222,32 @@ fn readers_are_promised_no_rows_that_are_about_to_be_deleted() {
     assert_eq!(promised(), [("r".to_owned(), None)]);
     let lake = Arc::clone(&root.lake);
     let grounds = lake.grounds();
-    for changed in [false, true] {
-        lake.block_on(count_anew(grounds, "r", "r", changed)).expect("counted");
-        assert_eq!(promised(), [("r".to_owned(), None)], "after an erasure");
-    }
+    let documents = Documents::new(&path, "r", None);
+    let current = || lake.block_on(documents.current()).expect("read").expect("there");
+    let rows = || lake.block_on(finish::manifest_rows(&documents, &current())).expect("read");
+    let commit = |before: &Current, rows| {
+        let manifest = finish::written(&before.document, rows).expect("a manifest");
+        lake.block_on(documents.commit(before.document.clone(), manifest, Some(before), Order::HomeFirst))
+            .expect("committed");
+    };
+    let (before, counted) = (current(), rows());
+    lake.block_on(count_anew(grounds, "r", "r")).expect("counted");
+    assert_eq!(current().version, before.version, "nothing has changed");
+    // What a purge leaves that is cut off when the table has changed: bounds that its files do not have.
+    let mut stale = counted.clone();
+    stale[0].columns.iter_mut().for_each(|column| column.range = None);
+    commit(&before, stale);
+    assert_ne!(rows(), counted);
+    lake.block_on(count_anew(grounds, "r", "r")).expect("counted");
+    assert_eq!((rows(), promised()), (counted, vec![("r".to_owned(), None)]), "after an erasure");
     change(&path, |document| document.pending = pending(0));
     assert_eq!(root.retention_pass("r").expect("deleted"), Passed::Deleted { floor: 6, dropped: Vec::new() });
     assert_eq!(promised(), [("r".to_owned(), Some(3))]);
+    let (before, mut short) = (current(), rows());
+    finish::set_count(&mut short, "r", Some(4));
+    commit(&before, short);
+    lake.block_on(count_anew(grounds, "r", "r")).expect("looked");
+    assert_eq!(promised(), [("r".to_owned(), Some(4))], "a table that has lost a row");
 }
 
 #[test]

@@ -118,7 +118,7 @@ pub(super) async fn before(shared: &Arc<Shared>, log: &Moved) -> Result<(), Move
     life::forget_count(shared.grounds(), &log.name, &log.log_name).await.map_err(MoverError::documents)
 }
 
-/// The manifest says of a log that is over what its files say now; without `changed`, only if it says less.
-pub(super) async fn after(shared: &Arc<Shared>, log: &Moved, changed: bool) -> Result<(), MoverError> {
-    life::count_anew(shared.grounds(), &log.name, &log.log_name, changed).await.map_err(MoverError::documents)
+/// The manifest says of a log that is over what its files say now.
+pub(super) async fn after(shared: &Arc<Shared>, log: &Moved) -> Result<(), MoverError> {
+    life::count_anew(shared.grounds(), &log.name, &log.log_name).await.map_err(MoverError::documents)
 }

@@ -82,13 +82,13 @@ async fn purge_log(
     let log = stream.log;
     let begun = shared.catalog.rewritten_through(log)?.is_some_and(|through| through >= newest);
     if !begun {
-        let changed = rewrite_all(shared, stream, is_over).await?;
+        rewrite_all(shared, stream, is_over).await?;
         if is_over {
             // What a crash left half written. A start looks only after the log that takes rows.
             let rewriting = stream.rewriting.lock().await;
             sweep_here(shared, stream, Duration::ZERO, false).await?;
             drop(rewriting);
-            finished::after(shared, stream, changed).await?;
+            finished::after(shared, stream).await?;
         }
         condemn(shared, stream, newest, cut_below).await?;
     }
@@ -104,8 +104,8 @@ async fn purge_log(
     Ok(shared.catalog.first_condemned(log)?.map_or(newest, |marker| marker - 1))
 }
 
-/// Returns whether a file was written anew. Erasures that are made meanwhile count, so that cannot be known before.
-async fn rewrite_all(shared: &Arc<Shared>, stream: &Arc<Moved>, is_over: bool) -> Result<bool, MoverError> {
+/// Writes every file anew that has erased rows, also of erasures that are made meanwhile.
+async fn rewrite_all(shared: &Arc<Shared>, stream: &Arc<Moved>, is_over: bool) -> Result<(), MoverError> {
     let (lake, log) = (Arc::clone(shared), Arc::clone(stream));
     // A seal that read rows before they were erased records its file before this goes on, or has failed.
     blocking(move || delete_failed(&lake, &log, &log.sealing.lock().unwrap_or_else(PoisonError::into_inner))).await?;
@@ -115,7 +115,7 @@ async fn rewrite_all(shared: &Arc<Shared>, stream: &Arc<Moved>, is_over: bool) -
     loop {
         let _rewriting = stream.rewriting.lock().await;
         repair(shared, stream, Asks::Table).await?;
-        let Some(file) = next_with_holes(shared, stream, from).await? else { return Ok(changed) };
+        let Some(file) = next_with_holes(shared, stream, from).await? else { return Ok(()) };
         if left(shared, stream)?.len() >= MAX_UNSETTLED {
             return Err(MoverError::Unsettled { location: stream.location.clone(), attempts: MAX_UNSETTLED });
         }
