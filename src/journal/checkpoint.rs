@@ -92,12 +92,8 @@ impl Condition {
 }
 
 impl Shared {
-    fn failed(&self, connection: &Connection, error: &rusqlite::Error) {
+    fn failed(&self, error: &rusqlite::Error) {
         if is_failed_sync(error) {
-            // First, for the process ends as soon as it knows.
-            if let Err(error) = index::forget_moved(connection) {
-                tracing::error!(%error, "any other process that has the journal open has to be killed before the next start");
-            }
             self.broken.store(true, Ordering::Release);
             tracing::error!(
                 %error,
@@ -229,10 +225,10 @@ impl Checkpointer {
         Duty::Nothing
     }
 
-    /// Moves the rest with the writer's `connection`, as far as no reader is in the way.
-    pub(super) fn finish(&mut self, connection: &Connection, settings: &JournalSettings) {
+    /// What came of moving the rest: pages in the log and how many of them are moved.
+    pub(super) fn finished(&mut self, outcome: rusqlite::Result<(u64, u64)>, settings: &JournalSettings) {
         self.finished += 1;
-        match passive(connection) {
+        match outcome {
             Ok((_, moved)) => {
                 self.shared.succeeded();
                 Moved { log: self.log, pages: moved as u32 }.store(&self.shared.moved);
@@ -244,7 +240,7 @@ impl Checkpointer {
                     tracing::warn!(pages, moved, limit_bytes, "a reader keeps the write-ahead log from starting over");
                 }
             }
-            Err(error) => self.shared.failed(connection, &error),
+            Err(error) => self.shared.failed(&error),
         }
     }
 
@@ -275,8 +271,8 @@ impl Checkpointer {
     }
 
     /// Beginning the log anew failed.
-    pub(super) fn renewal_failed(&self, connection: &Connection, error: &rusqlite::Error) {
-        self.shared.failed(connection, error);
+    pub(super) fn renewal_failed(&self, error: &rusqlite::Error) {
+        self.shared.failed(error);
     }
 
     /// Asks for a pass if anything is left to move.
@@ -357,7 +353,13 @@ fn run(mut connection: Connection, path: &Path, requests: &Receiver<u32>, finish
                 shared.passes.fetch_add(1, Ordering::Relaxed);
                 shared.succeeded();
             }
-            Err(error) => shared.failed(&connection, &error),
+            Err(error) => {
+                // On this connection a write may tell of it as well. First, for the process ends as soon as it knows.
+                if is_failed_sync(&error) {
+                    index::forget_moved(&connection);
+                }
+                shared.failed(&error);
+            }
         }
         shared.running.store(false, Ordering::Release);
         let _ = finished.try_send(());
@@ -377,28 +379,41 @@ mod tests {
     use super::*;
     use crate::journal::fault::{Call, arm};
 
-    #[test]
-    fn what_a_failed_sync_has_lost_is_moved_again_by_a_reader_that_closes_last() {
+    /// Has a `pass` fail to sync pages that count as moved, takes these from the file, and lets a reader be the last to close it.
+    fn nothing_is_lost_by(open: fn(&Path) -> Connection, pass: fn(&Path, &Connection)) {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("journal.db");
         let rows = |connection: &Connection| connection.query_row("SELECT count(*) FROM t", [], |row| row.get(0));
-        let writer = sql::open_writer(&path, &JournalSettings::default()).unwrap();
-        writer.execute_batch("CREATE TABLE t (x); CREATE TABLE later (x); INSERT INTO t VALUES (1)").unwrap();
-        let (on_disk, reader) = (std::fs::read(&path).unwrap(), Connection::open(&path).unwrap());
+        let writer = open(&path);
+        let tables = "PRAGMA journal_mode = WAL; CREATE TABLE t (x); CREATE TABLE later (x); INSERT INTO t VALUES (1)";
+        writer.execute_batch(tables).unwrap();
+        let (mut on_disk, reader) = (std::fs::read(&path).unwrap(), Connection::open(&path).unwrap());
         reader.execute_batch("BEGIN").unwrap();
         assert_eq!(rows(&reader), Ok(1));
-        // The pass ends before this, so that SQLite counts its pages as moved without a sync.
+        // A pass ends before this, so that SQLite counts its pages as moved without a sync.
         writer.execute_batch("INSERT INTO later VALUES (1)").unwrap();
-        let checkpointer = Checkpointer::start(&path, &[]).unwrap();
+        passive(&writer).unwrap();
+        reader.execute_batch("COMMIT").unwrap();
         let fault = arm(Call::Sync, &path, libc::EIO, 1);
-        checkpointer.ask();
-        checkpointer.wait();
-        assert!(checkpointer.is_broken());
-        drop((fault, checkpointer, writer));
-        let moved_bytes = std::fs::metadata(&path).unwrap().len() as usize;
-        std::fs::write(&path, [on_disk.clone(), vec![0; moved_bytes - on_disk.len()]].concat()).unwrap();
+        pass(&path, &writer);
+        assert!(fault.has_struck());
+        drop((fault, writer));
+        on_disk.resize(std::fs::metadata(&path).unwrap().len() as usize, 0);
+        std::fs::write(&path, on_disk).unwrap();
         drop(reader);
         assert_eq!(rows(&Connection::open(&path).unwrap()), Ok(1));
+    }
+
+    #[test]
+    fn what_a_failed_sync_has_lost_is_moved_again_by_whoever_comes_next() {
+        let journal = |path: &Path| sql::open_writer(path, &JournalSettings::default()).unwrap();
+        nothing_is_lost_by(journal, |path, _| {
+            let checkpointer = Checkpointer::start(path, &[]).unwrap();
+            checkpointer.ask();
+            checkpointer.wait();
+        });
+        nothing_is_lost_by(journal, |_, writer| drop(passive(writer)));
+        nothing_is_lost_by(|path| index::open_database(path).unwrap(), |_, writer| drop(passive(writer)));
     }
 
     #[test]

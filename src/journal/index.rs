@@ -3,19 +3,24 @@
 //! Whoever opens a database first clears its index. SQLite does so by cutting the file and letting it grow again, which on a full disk
 //! is a bet on getting the same blocks back: another process may take them, and ext4 has them free only some time later. The start
 //! fails then or, because the index is mapped, ends with SIGBUS. Here the file is overwritten with zeros instead.
+//!
+//! The index says how far the log is moved into the main file. A pass that ends at a reader raises that without a sync, and when a
+//! later sync fails, the system may have dropped these pages. SQLite would go on behind them, in this process or in any other that has
+//! the database open, and then give the log up. So a failed sync sets the number back to none.
 
-use std::ffi::{c_int, c_void};
+use std::ffi::{CStr, c_int};
 use std::fs::File;
 use std::io;
 use std::mem::ManuallyDrop;
 use std::os::fd::FromRawFd as _;
 use std::os::unix::fs::FileExt as _;
-use std::sync::Once;
+use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
+use std::sync::{Once, OnceLock};
 
-use rusqlite::{Connection, ffi};
+use rusqlite::{Connection, OpenFlags, ffi};
 
-use super::layer::call_on_main_file;
+use super::layer::{self, Kind};
 
 /// The index grows by regions of this size (sqlite.org/walformat.html).
 pub(super) const REGION_BYTES: i32 = 32 << 10;
@@ -25,6 +30,8 @@ const CLEARED_BYTES: libc::off_t = 3;
 
 /// Where the first region says how many pages of the log are in the main file (`nBackfill`).
 const MOVED_AT: usize = 96;
+
+static MAIN: Kind<()> = Kind::new(|theirs| ffi::sqlite3_io_methods { xSync: Some(sync), ..theirs });
 
 type Truncate = unsafe extern "C" fn(c_int, libc::off_t) -> c_int;
 
@@ -61,23 +68,60 @@ fn clear(index: &File) -> io::Result<()> {
     (0..index.metadata()?.len().max(1)).step_by(zeros.len()).try_for_each(|at| index.write_all_at(&zeros, at))
 }
 
-/// The memory of a region, which is made if it is not there. It is mapped for as long as the connection is open.
-pub(super) fn region(connection: &Connection, number: u16) -> rusqlite::Result<*mut c_void> {
-    let mut region = std::ptr::null_mut();
-    // SAFETY: the method is that of this open file, and is asked as SQLite asks it. The region goes with SQLite's own.
-    call_on_main_file(connection, |file, methods| unsafe {
-        Some(methods.xShmMap?(file, number.into(), REGION_BYTES, 1, &raw mut region))
-    })?;
-    Ok(region)
+/// Opens a database beside the journal so that a failed sync of its file makes the index forget, as in the journal.
+///
+/// # Errors
+/// When SQLite refuses.
+pub fn open_database(path: &Path) -> rusqlite::Result<Connection> {
+    static REGISTERED: OnceLock<Option<&CStr>> = OnceLock::new();
+    layer::connect(path, OpenFlags::default(), *REGISTERED.get_or_init(|| layer::register(c"streamcast-index", opened)))
 }
 
-/// Has whoever moves the log next begin with its first page. The next start would do so only if it were the first to open the
-/// database, and another process that is the last to close it deletes the log.
-pub(super) fn forget_moved(connection: &Connection) -> rusqlite::Result<()> {
-    let moved = region(connection, 0)?.wrapping_byte_add(MOVED_AT);
-    // SAFETY: the number is within the region and aligned, and everybody reads and writes it as a whole.
-    unsafe { AtomicU32::from_ptr(moved.cast()) }.store(0, SeqCst);
-    Ok(())
+/// Has a main file synced through this module.
+///
+/// # Safety
+/// As [`Kind::take`].
+pub(super) unsafe fn opened(file: *mut ffi::sqlite3_file, _: ffi::sqlite3_filename, flags: c_int) {
+    if flags & ffi::SQLITE_OPEN_MAIN_DB != 0 {
+        // SAFETY: the caller says so.
+        unsafe { MAIN.take(file) };
+    }
+}
+
+unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, flags: c_int) -> c_int {
+    // SAFETY: SQLite calls this for main files that came to `opened`.
+    let Some((calls, ())) = (unsafe { MAIN.parts(file) }) else { return ffi::SQLITE_IOERR_FSYNC };
+    // SAFETY: the arguments are passed on as they came, and the file is open.
+    unsafe {
+        let code = (calls.sync)(file, flags);
+        if code != ffi::SQLITE_OK {
+            forget(file);
+        }
+        code
+    }
+}
+
+/// For a connection that meets a failed sync in another way.
+pub(super) fn forget_moved(connection: &Connection) {
+    // SAFETY: the file is open during the call, which only fails without one.
+    let _ = layer::call_on_main_file(connection, |file, _| unsafe {
+        forget(file);
+        None
+    });
+}
+
+/// Has whoever moves the log next begin with its first page.
+///
+/// # Safety
+/// `file` is an open main file.
+unsafe fn forget(file: *mut ffi::sqlite3_file) {
+    let mut region = std::ptr::null_mut();
+    // SAFETY: the method is that of this open file, and is asked as SQLite asks it. After a failure there is no region.
+    unsafe { (*(*file).pMethods).xShmMap.map(|map| map(file, 0, REGION_BYTES, 0, &raw mut region)) };
+    if !region.is_null() {
+        // SAFETY: the number is within the region and aligned, and everybody reads and writes it as a whole.
+        unsafe { AtomicU32::from_ptr(region.byte_add(MOVED_AT).cast()) }.store(0, SeqCst);
+    }
 }
 
 #[cfg(test)]

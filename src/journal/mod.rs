@@ -64,6 +64,7 @@ pub use ends::{ENDS_FILE, Lost, may_be_copied, note_original};
 pub use erase::{Erased, Marker};
 pub use error::JournalError;
 pub use evict::BURST;
+pub use index::open_database;
 pub use insert::Insert;
 pub use job::{Append, ClaimRef, CommitSink, GroupCommit, Job, Outcome};
 pub use lock::{LOCK_FILE, RootLock, is_locked};
@@ -75,7 +76,7 @@ pub use owner::{
 pub use purge::{PurgeAt, Renewal};
 pub use receipts::{Keyed, Operation, Receipt};
 pub use registry::{Journal, Recorded, open, open_as_it_is};
-pub use reserve::{keep_room_for_log, log_of};
+pub use reserve::{keep_room_for_log, log_of, write_log_again};
 pub use rows::RowReader;
 pub use sender::JobSender;
 pub use settings::JournalSettings;

@@ -108,7 +108,7 @@ impl Office<'_> {
             Ok(true) => Ok(Renewal::Read),
             Err(error) if is_busy(&error) => Ok(Renewal::Read),
             Err(error) => {
-                self.checkpointer.renewal_failed(self.connection, &error);
+                self.checkpointer.renewal_failed(&error);
                 Err(self.refused("begin the write-ahead log anew")(error))
             }
         }

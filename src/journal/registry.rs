@@ -236,7 +236,7 @@ impl Journal {
             return Ok(());
         }
         // Nothing else moves the write-ahead log while the writer has not started.
-        sql::empty_log(&self.connection, &self.path, &self.settings).map_err(fail)
+        sql::empty_log(&self.connection, &self.path, &self.settings).map(drop).map_err(fail)
     }
 
     /// The stamp of the last row of a stream, in microseconds.

@@ -7,14 +7,15 @@
 //! The log's file carries no locks. The main file must never be opened like this: closing it again would drop SQLite's.
 
 use std::io::{self, ErrorKind, Write as _};
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
-use rusqlite::Connection;
+use rusqlite::{Connection, Transaction, TransactionBehavior};
 use rustix::fs::FallocateFlags;
 
 use super::error::JournalError;
-use super::index::{self, REGION_BYTES};
+use super::index::REGION_BYTES;
+use super::layer::call_on_main_file;
 use super::owner::{no_link, sync_directory};
 
 /// Zeros that are written and synced at once. A commit may have to wait for as many.
@@ -101,6 +102,29 @@ pub fn keep_room_for_log(database: &Path, bytes: u64, spare_bytes: u64) -> io::R
     Ok(())
 }
 
+/// Writes the log of a `database` that was just opened over itself, and syncs it: for one that cannot be emptied. Pages whose sync
+/// failed in the last process may be in memory alone, where they count as written, and a loss of power would take along all that is
+/// committed behind them.
+///
+/// # Errors
+/// When this sync fails, too. That it cannot be written, as on a full disk that copies on write, is only warned of.
+pub fn write_log_again(connection: &Connection, database: &Path) -> io::Result<()> {
+    let write = || {
+        let _lock = Transaction::new_unchecked(connection, TransactionBehavior::Immediate).map_err(io::Error::other)?;
+        let log = no_link().read(true).write(true).open(log_of(database))?;
+        let (mut piece, mut at) = (vec![0; STEP_BYTES as usize], 0);
+        while let length @ 1.. = log.read_at(&mut piece, at)? {
+            log.write_all_at(&piece[..length], at)?;
+            at += length as u64;
+        }
+        Ok(log.sync_all())
+    };
+    write().unwrap_or_else(|error: io::Error| {
+        tracing::warn!(%error, database = %database.display(), "the write-ahead log cannot be written once more");
+        Ok(())
+    })
+}
+
 /// Gives the index of an open log room for `bytes` of it, and a region more. A commit that fits into the log and not into the index
 /// fails when it is on disk already; on a full disk it can neither be made void then, nor recovered by the next start.
 pub(super) fn extend_index(connection: &Connection, journal: &Path, bytes: u64) -> io::Result<()> {
@@ -110,7 +134,12 @@ pub(super) fn extend_index(connection: &Connection, journal: &Path, bytes: u64) 
     let length = std::fs::metadata(journal.with_extension("db-shm"))?.len();
     require_room(journal, (u64::from(regions) * REGION_BYTES as u64).saturating_sub(length))?;
     for number in 0..regions {
-        let region = index::region(connection, number).map_err(io::Error::other)?;
+        let mut region = std::ptr::null_mut();
+        // SAFETY: the method is that of this open file, and is asked as SQLite asks it. The region goes with SQLite's own.
+        let mapped = call_on_main_file(connection, |file, methods| unsafe {
+            Some(methods.xShmMap?(file, number.into(), REGION_BYTES, 1, &raw mut region))
+        });
+        mapped.map_err(io::Error::other)?;
         // SQLite writes one byte in 4,096. That leaves holes where blocks are smaller, and a store into one on a full disk is a
         // SIGBUS. This is refused for a region that begins within a page of memory, which was seen to with the one before.
         // SAFETY: the region is mapped, and no byte of it changes.
@@ -132,7 +161,6 @@ pub(super) fn require_room(file: &Path, bytes: u64) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use std::fs::File;
-    use std::os::unix::fs::FileExt as _;
 
     use super::*;
 

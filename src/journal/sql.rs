@@ -96,9 +96,14 @@ pub(super) fn open_writer(path: &Path, settings: &JournalSettings) -> Result<Con
 pub(super) fn settle(connection: &Connection, path: &Path, settings: &JournalSettings) -> Result<(), JournalError> {
     let fail = |source| JournalError::Sql { action: "choose settings", path: path.to_owned(), source };
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, false).map_err(fail)?;
-    // What a crash left in the log is valid where it is; moving it only makes the next start shorter.
-    if let Err(error) = empty_log(connection, path, settings) {
+    let is_empty = empty_log(connection, path, settings).unwrap_or_else(|error| {
         tracing::warn!(%error, journal = %path.display(), "the write-ahead log cannot be moved into the journal yet");
+        false
+    });
+    if !is_empty {
+        let unsynced =
+            |source| JournalError::Io { action: "sync the write-ahead log", path: reserve::log_of(path), source };
+        reserve::write_log_again(connection, path).map_err(unsynced)?;
     }
     if let Err(error) = reserve::extend_index(connection, path, settings.wal_reserve_bytes) {
         tracing::warn!(%error, "no room for the whole index of the write-ahead log; commits fail when it is used up");
@@ -107,18 +112,20 @@ pub(super) fn settle(connection: &Connection, path: &Path, settings: &JournalSet
 }
 
 /// Moves the log into the file before the writer starts. Where the disk has no room for another, the log keeps its own: the last commits
-/// of a full disk depend on that, and so does the deletion that makes room.
-pub(super) fn empty_log(connection: &Connection, path: &Path, settings: &JournalSettings) -> rusqlite::Result<()> {
+/// of a full disk depend on that, and so does the deletion that makes room. False if another process is in the way.
+pub(super) fn empty_log(connection: &Connection, path: &Path, settings: &JournalSettings) -> rusqlite::Result<bool> {
     // Nothing depends on it that would be worth waiting for a reader.
-    let checkpoint = |how| checkpoint_within(connection, how, Duration::ZERO, settings).map(drop);
+    let checkpoint = |how| checkpoint_within(connection, how, Duration::ZERO, settings).map(|is_busy| !is_busy);
     // One that has grown far beyond its length may be what fills the disk.
     let is_grown = std::fs::metadata(reserve::log_of(path)).is_ok_and(|log| log.len() > 2 * settings.wal_reserve_bytes);
     if !is_grown && reserve::require_room(path, settings.wal_reserve_bytes).is_err() {
-        checkpoint("RESTART")?;
+        if !checkpoint("RESTART")? {
+            return Ok(false);
+        }
         // Its pages stay valid until the next commit. After a failed sync the disk has only the older ones, which a crash would put
         // over the newer ones in the file.
         if connection.execute(VOID, []).is_ok() {
-            return Ok(());
+            return Ok(true);
         }
     }
     checkpoint("TRUNCATE")

@@ -305,9 +305,10 @@ impl Store {
         Ok(())
     }
 
-    /// Moves the write-ahead log into the file as far as no reader is in the way.
-    pub(super) fn checkpoint(&self, checkpointer: &mut checkpoint::Checkpointer) {
-        checkpointer.finish(&self.connection, &self.settings);
+    /// Moves the write-ahead log into the file as far as no reader is in the way. Returns the pages in the
+    /// log and how many of them are moved.
+    pub(super) fn checkpoint(&self) -> rusqlite::Result<(u64, u64)> {
+        checkpoint::passive(&self.connection)
     }
 
     /// Moves all of the write-ahead log into the file and empties it, for however long a reader is in the way.

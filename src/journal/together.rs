@@ -14,6 +14,7 @@ use std::sync::OnceLock;
 
 use rusqlite::ffi;
 
+use super::index;
 use super::layer::{self, Calls, Kind};
 
 /// The file system's name for [`rusqlite::Connection::open_with_flags_and_vfs`].
@@ -50,15 +51,13 @@ pub(super) fn vfs() -> Option<&'static CStr> {
     *REGISTERED.get_or_init(|| layer::register(NAME, opened))
 }
 
-/// Has a log go through this module.
+/// Has a log go through this module, and a main file through [`index`].
 ///
 /// # Safety
 /// As [`Kind::take`].
-unsafe fn opened(file: *mut ffi::sqlite3_file, _: ffi::sqlite3_filename, flags: c_int) {
-    if flags & ffi::SQLITE_OPEN_WAL != 0 {
-        // SAFETY: the caller says so.
-        unsafe { LOG.take(file) };
-    }
+unsafe fn opened(file: *mut ffi::sqlite3_file, name: ffi::sqlite3_filename, flags: c_int) {
+    // SAFETY: the caller says so.
+    unsafe { if flags & ffi::SQLITE_OPEN_WAL != 0 { LOG.take(file) } else { index::opened(file, name, flags) } }
 }
 
 /// An open log: how its file is reached, and what is kept of it.

@@ -210,7 +210,7 @@ impl Worker {
         if self.checkpointer.is_nameless() {
             self.store.save_log();
         } else if !self.checkpointer.is_broken() {
-            self.store.checkpoint(&mut self.checkpointer);
+            self.checkpointer.finished(self.store.checkpoint(), &self.store.settings);
         }
         if self.checkpointer.is_broken() {
             self.store.keep_log();
@@ -508,7 +508,7 @@ impl Worker {
         let (pages, page_bytes) = self.store.wal_pages();
         let duty = self.checkpointer.after_commit(pages, page_bytes, &self.store.settings);
         if duty == Duty::Finish {
-            self.store.checkpoint(&mut self.checkpointer);
+            self.checkpointer.finished(self.store.checkpoint(), &self.store.settings);
         }
         let counters = &self.telemetry.writer;
         counters.wal_bytes.store(pages * page_bytes, Relaxed);

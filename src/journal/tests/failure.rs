@@ -235,6 +235,24 @@ fn a_failed_sync_of_the_file_keeps_the_log_for_the_next_start() {
 }
 
 #[test]
+fn a_log_that_a_reader_keeps_is_written_once_more_before_anything_goes_behind_it() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut journal = open(dir.path(), settings()).expect("opens");
+    let reader = rusqlite::Connection::open(journal.path()).expect("opens");
+    reader.execute_batch("BEGIN; SELECT count(*) FROM streams").expect("reads");
+    journal.declare(&spec("a")).expect("recorded");
+    drop(journal);
+    let log = dir.path().join("journal.db-wal");
+    let fault = arm(Call::Write, &log, libc::ENOSPC, 1);
+    assert_eq!(open(dir.path(), settings()).expect("can be read nevertheless").streams().len(), 1);
+    assert!(fault.has_struck());
+    drop(fault);
+    let _fault = arm(Call::Sync, &log, libc::EIO, ALWAYS);
+    let refused = open(dir.path(), settings()).expect_err("nothing is built on it").to_string();
+    assert!(refused.contains("sync the write-ahead log"), "{refused}");
+}
+
+#[test]
 fn what_the_disk_did_not_take_on_the_way_counts_as_a_failed_sync() {
     let row = format!(r#"{{"t":"{}"}}"#, "x".repeat(100_000));
     // An error of the kernel's own is none of the disk's: the sync still has everything to do.

@@ -8,7 +8,7 @@ use rusqlite::{Connection, OptionalExtension as _};
 
 use super::error::CatalogError;
 use super::purges;
-use crate::journal::hand_over;
+use crate::journal::{hand_over, open_database, write_log_again};
 
 /// The catalog's file below the data root.
 pub const CATALOG_FILE: &str = "lake.db";
@@ -77,7 +77,7 @@ const FORMATS: [&str; 3] = [
 /// Opens the catalog and brings it to the current format. The data root's lock keeps other processes away.
 pub(super) fn open(path: &Path) -> Result<Connection, CatalogError> {
     let fail = |action| move |source| CatalogError::Sql { action, path: path.to_owned(), source };
-    let connection = Connection::open(path).map_err(fail("open the file"))?;
+    let connection = open_database(path).map_err(fail("open the file"))?;
     hand_over(path);
     let number = |pragma| {
         connection.pragma_query_value(None, pragma, |row| row.get::<_, i32>(0)).map_err(fail("read the format"))
@@ -96,6 +96,8 @@ pub(super) fn open(path: &Path) -> Result<Connection, CatalogError> {
     }
     configure(&connection).map_err(fail("choose settings"))?;
     // The log of a process whose last sync failed may have what is in memory alone, and nothing is to be built on that.
+    // Also if all of it could be moved: beside a reader the next commit goes behind it.
+    write_log_again(&connection, path).map_err(|source| CatalogError::Unsynced { path: path.to_owned(), source })?;
     if let Err(error) = connection.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |_| Ok(())) {
         tracing::warn!(%error, catalog = %path.display(), "the write-ahead log cannot be moved into the catalog yet");
     }
