@@ -7,6 +7,7 @@ pub mod cli;
 pub mod client;
 pub mod config;
 pub mod demo;
+pub mod disk;
 pub mod http;
 pub mod journal;
 pub mod lake;

@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use super::error::BrokerError;
-use crate::journal::log_of;
+use crate::disk::log_of;
 
 /// The databases as they were when they were opened.
 pub(super) struct Ground {

@@ -10,7 +10,7 @@ use super::error::BrokerError;
 use super::streams::Streams;
 use super::succession;
 use crate::config::{self, Config, Limits, StreamConfig};
-use crate::journal::{StreamRecord, hand_over};
+use crate::journal::StreamRecord;
 use crate::lake::columns::Layout;
 use crate::lake::documents::{Document, Documents, check_published};
 use crate::lake::life;
@@ -47,9 +47,7 @@ pub(super) fn open(config: &Config, root: &Path) -> Result<Registry, BrokerError
     for guard in &chosen.history_guards {
         settings.history_guards.insert(guard.name.clone(), history_guard(guard));
     }
-    let opened = Registry::open(root, settings);
-    ["", "-wal", "-shm"].iter().for_each(|end| hand_over(&root.join(format!("{REGISTRY_FILE}{end}"))));
-    Ok(opened?)
+    Ok(Registry::open(root, settings)?)
 }
 
 fn history_guard(guard: &config::HistoryGuard) -> HistoryGuard {

@@ -8,7 +8,8 @@ use std::path::{Path, PathBuf};
 
 use super::error::BrokerError;
 use crate::config::Config;
-use crate::journal::{Deleted, Journal, remove_for_good, sync_directory, unless_gone};
+use crate::disk::{remove_for_good, sync_directory, unless_gone};
+use crate::journal::{Deleted, Journal};
 use crate::lake::LakeError;
 use crate::lake::catalog::Catalog;
 use crate::lake::documents::{Documents, vacate};

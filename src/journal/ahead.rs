@@ -8,7 +8,7 @@ use std::sync::OnceLock;
 
 use rusqlite::ffi;
 
-use super::layer::{self, Kind};
+use crate::disk::layer::{self, Kind};
 
 /// The file system's name for [`rusqlite::Connection::open_with_flags_and_vfs`].
 const NAME: &CStr = c"streamcast-reader";

@@ -25,8 +25,8 @@ use rusqlite::ffi;
 use streamcast_shards::manner::{give_way, take_breaks};
 use streamcast_shards::writeback::Writeback;
 
-use super::layer::{self, Calls, Kind};
 use super::pass::{Pass, Target};
+use crate::disk::layer::{self, Calls, Kind};
 
 /// The file system's name for [`rusqlite::Connection::open_with_flags_and_vfs`].
 const NAME: &CStr = c"streamcast-checkpoint";

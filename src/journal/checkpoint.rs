@@ -22,7 +22,7 @@ use super::error::JournalError;
 use super::settings::JournalSettings;
 use super::sql;
 use super::thread::{CHECKPOINT_SLICE_NS, pin_to, prefer_latency};
-use super::{index, layer};
+use crate::disk::{index, layer};
 
 /// What the writer moves itself, at most, to finish what the thread began.
 const FINISH_BYTES: u64 = 512 << 10;

@@ -18,7 +18,7 @@ use std::time::UNIX_EPOCH;
 use memmap2::MmapRaw;
 
 use super::error::JournalError;
-use super::owner::{hand_over, no_link};
+use crate::disk::{hand_over, no_link};
 use crate::stream::record::StreamRecord;
 
 /// The file's name below the data root.

@@ -6,7 +6,7 @@ use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use super::error::JournalError;
-use super::owner::{hand_over, make_directory, no_link};
+use crate::disk::{hand_over, make_directory, no_link};
 use crate::stream::name::ROOT_FILES;
 
 /// The lock file's name below the data root.

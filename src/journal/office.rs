@@ -18,7 +18,6 @@ use super::ends::Ends;
 use super::error::JournalError;
 use super::plan::StreamState;
 use super::reserve::Reserve;
-use super::settings::JournalSettings;
 use super::{receipts, records, registry};
 use crate::stream::name::check_durable_name;
 use crate::stream::record::{StreamRecord, StreamSpec};
@@ -56,7 +55,6 @@ pub struct Office<'a> {
     pub(super) ends: &'a mut Ends,
     /// Whether [`Office::close_all`] was called.
     pub(super) is_closed: &'a mut bool,
-    pub(super) settings: &'a JournalSettings,
     /// To be set when a COMMIT has failed.
     pub(super) commit_failed: &'a mut bool,
     pub(super) receipts: &'a receipts::Tally,

@@ -13,9 +13,9 @@ use rusqlite::{Connection, OptionalExtension as _, params};
 
 use super::error::JournalError;
 use super::office::Office;
-use super::sql::checkpoint_within;
 use super::transaction::{Failed, in_transaction};
 use super::{checksum, holes, store};
+use crate::disk::checkpoint_within;
 
 /// Bytes of batches that one step rewrites, about.
 const STEP_BYTES: usize = 1 << 20;
@@ -103,9 +103,9 @@ impl Office<'_> {
             return Ok(Renewal::Moving);
         }
         // Readers take milliseconds; commits must not wait for one that takes longer.
-        match checkpoint_within(self.connection, "TRUNCATE", PATIENCE, self.settings) {
-            Ok(false) => self.reserve.begin().map(|()| Renewal::Done),
-            Ok(true) => Ok(Renewal::Read),
+        match checkpoint_within(self.connection, "TRUNCATE", PATIENCE) {
+            Ok(true) => self.reserve.begin().map(|()| Renewal::Done),
+            Ok(false) => Ok(Renewal::Read),
             Err(error) if is_busy(&error) => Ok(Renewal::Read),
             Err(error) => {
                 self.checkpointer.renewal_failed(&error);

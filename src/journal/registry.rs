@@ -12,7 +12,6 @@ use super::error::JournalError;
 use super::evict::{self, End};
 use super::job::CommitSink;
 use super::lock::RootLock;
-use super::owner::hand_over;
 use super::plan::StreamState;
 use super::settings::JournalSettings;
 use super::sql::{self, JOURNAL_FILE};
@@ -20,6 +19,7 @@ use super::store::Store;
 use super::transaction::in_transaction;
 use super::writer::Writer;
 use super::{holes, purge, receipts, records, succession};
+use crate::disk::hand_over_database;
 use crate::stream::name::check_durable_name;
 use crate::stream::record::{StreamRecord, StreamSpec};
 use crate::telemetry::{StreamCounters, Telemetry};
@@ -87,8 +87,7 @@ pub fn open_as_it_is(root: &Path, settings: JournalSettings) -> Result<Journal, 
     let lock = RootLock::acquire(root)?;
     let path = lock.root().join(JOURNAL_FILE);
     let connection = sql::open_writer(&path, &settings)?;
-    // SQLite gives its logs the owner that the file had when they were made.
-    [JOURNAL_FILE, "journal.db-wal", "journal.db-shm"].iter().for_each(|file| hand_over(&lock.root().join(file)));
+    hand_over_database(&path);
     let mut journal = Journal {
         lock,
         path,
@@ -236,7 +235,7 @@ impl Journal {
             return Ok(());
         }
         // Nothing else moves the write-ahead log while the writer has not started.
-        sql::empty_log(&self.connection, &self.path, &self.settings).map(drop).map_err(fail)
+        sql::empty_log(&self.connection, &self.path, &self.settings).map_err(fail)
     }
 
     /// The stamp of the last row of a stream, in microseconds.

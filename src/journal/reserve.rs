@@ -7,16 +7,16 @@
 //! The log's file carries no locks. The main file must never be opened like this: closing it again would drop SQLite's.
 
 use std::io::{self, ErrorKind, Write as _};
-use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use rusqlite::{Connection, Transaction, TransactionBehavior};
+use rusqlite::Connection;
 use rustix::fs::FallocateFlags;
 
 use super::error::JournalError;
-use super::index::REGION_BYTES;
-use super::layer::call_on_main_file;
-use super::owner::{no_link, sync_directory};
+use crate::disk::index::REGION_BYTES;
+use crate::disk::layer::call_on_main_file;
+use crate::disk::{index_of, log_of, no_link, sync_directory};
 
 /// Zeros that are written and synced at once. A commit may have to wait for as many.
 const STEP_BYTES: u64 = 1 << 20;
@@ -79,14 +79,6 @@ impl Reserve {
     }
 }
 
-/// The write-ahead log of a database.
-#[must_use]
-pub fn log_of(database: &Path) -> PathBuf {
-    let mut log = database.as_os_str().to_owned();
-    log.push("-wal");
-    log.into()
-}
-
 /// Has the disk set `bytes` aside for the write-ahead log of an open `database`, unless it has. The log keeps its length, and
 /// nothing is written.
 ///
@@ -102,36 +94,13 @@ pub fn keep_room_for_log(database: &Path, bytes: u64, spare_bytes: u64) -> io::R
     Ok(())
 }
 
-/// Writes the log of a `database` that was just opened over itself, and syncs it: for one that cannot be emptied. Pages whose sync
-/// failed in the last process may be in memory alone, where they count as written, and a loss of power would take along all that is
-/// committed behind them.
-///
-/// # Errors
-/// When this sync fails, too. That it cannot be written, as on a full disk that copies on write, is only warned of.
-pub fn write_log_again(connection: &Connection, database: &Path) -> io::Result<()> {
-    let write = || {
-        let _lock = Transaction::new_unchecked(connection, TransactionBehavior::Immediate).map_err(io::Error::other)?;
-        let log = no_link().read(true).write(true).open(log_of(database))?;
-        let (mut piece, mut at) = (vec![0; STEP_BYTES as usize], 0);
-        while let length @ 1.. = log.read_at(&mut piece, at)? {
-            log.write_all_at(&piece[..length], at)?;
-            at += length as u64;
-        }
-        Ok(log.sync_all())
-    };
-    write().unwrap_or_else(|error: io::Error| {
-        tracing::warn!(%error, database = %database.display(), "the write-ahead log cannot be written once more");
-        Ok(())
-    })
-}
-
 /// Gives the index of an open log room for `bytes` of it, and a region more. A commit that fits into the log and not into the index
 /// fails when it is on disk already; on a full disk it can neither be made void then, nor recovered by the next start.
 pub(super) fn extend_index(connection: &Connection, journal: &Path, bytes: u64) -> io::Result<()> {
     let page_bytes: u32 =
         connection.pragma_query_value(None, "page_size", |row| row.get(0)).map_err(io::Error::other)?;
     let regions = u16::try_from((bytes / u64::from(page_bytes)).div_ceil(REGION_PAGES) + 1).unwrap_or(u16::MAX);
-    let length = std::fs::metadata(journal.with_extension("db-shm"))?.len();
+    let length = std::fs::metadata(index_of(journal))?.len();
     require_room(journal, (u64::from(regions) * REGION_BYTES as u64).saturating_sub(length))?;
     for number in 0..regions {
         let mut region = std::ptr::null_mut();
@@ -161,6 +130,7 @@ pub(super) fn require_room(file: &Path, bytes: u64) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use std::fs::File;
+    use std::os::unix::fs::FileExt as _;
 
     use super::*;
 

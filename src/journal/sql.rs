@@ -7,10 +7,11 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
 
 use super::error::JournalError;
-use super::layer::connect;
 use super::settings::JournalSettings;
 use super::store::VOID;
-use super::{ahead, by_pieces, change, checksum, erase, index, receipts, reserve, together};
+use super::{ahead, by_pieces, change, checksum, erase, receipts, reserve, together};
+use crate::disk::layer::connect;
+use crate::disk::{checkpoint_within, index, log_of, write_log_again};
 
 /// The journal's file below the data root.
 pub const JOURNAL_FILE: &str = "journal.db";
@@ -88,6 +89,8 @@ pub(super) fn open_writer(path: &Path, settings: &JournalSettings) -> Result<Con
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).map_err(fail("open the file"))?;
     check_owner(&connection, path)?;
     configure_writer(&connection, settings).map_err(fail("choose settings"))?;
+    let unsynced = |source| JournalError::Io { action: "sync the write-ahead log", path: log_of(path), source };
+    write_log_again(&connection, path).map_err(unsynced)?;
     upgrade(&connection, path)?;
     Ok(connection)
 }
@@ -96,14 +99,8 @@ pub(super) fn open_writer(path: &Path, settings: &JournalSettings) -> Result<Con
 pub(super) fn settle(connection: &Connection, path: &Path, settings: &JournalSettings) -> Result<(), JournalError> {
     let fail = |source| JournalError::Sql { action: "choose settings", path: path.to_owned(), source };
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, false).map_err(fail)?;
-    let is_empty = empty_log(connection, path, settings).unwrap_or_else(|error| {
+    if let Err(error) = empty_log(connection, path, settings) {
         tracing::warn!(%error, journal = %path.display(), "the write-ahead log cannot be moved into the journal yet");
-        false
-    });
-    if !is_empty {
-        let unsynced =
-            |source| JournalError::Io { action: "sync the write-ahead log", path: reserve::log_of(path), source };
-        reserve::write_log_again(connection, path).map_err(unsynced)?;
     }
     if let Err(error) = reserve::extend_index(connection, path, settings.wal_reserve_bytes) {
         tracing::warn!(%error, "no room for the whole index of the write-ahead log; commits fail when it is used up");
@@ -112,36 +109,20 @@ pub(super) fn settle(connection: &Connection, path: &Path, settings: &JournalSet
 }
 
 /// Moves the log into the file before the writer starts. Where the disk has no room for another, the log keeps its own: the last commits
-/// of a full disk depend on that, and so does the deletion that makes room. False if another process is in the way.
-pub(super) fn empty_log(connection: &Connection, path: &Path, settings: &JournalSettings) -> rusqlite::Result<bool> {
+/// of a full disk depend on that, and so does the deletion that makes room. Another process may be in the way.
+pub(super) fn empty_log(connection: &Connection, path: &Path, settings: &JournalSettings) -> rusqlite::Result<()> {
     // Nothing depends on it that would be worth waiting for a reader.
-    let checkpoint = |how| checkpoint_within(connection, how, Duration::ZERO, settings).map(|is_busy| !is_busy);
+    let checkpoint = |how| checkpoint_within(connection, how, Duration::ZERO);
     // One that has grown far beyond its length may be what fills the disk.
-    let is_grown = std::fs::metadata(reserve::log_of(path)).is_ok_and(|log| log.len() > 2 * settings.wal_reserve_bytes);
+    let is_grown = std::fs::metadata(log_of(path)).is_ok_and(|log| log.len() > 2 * settings.wal_reserve_bytes);
     if !is_grown && reserve::require_room(path, settings.wal_reserve_bytes).is_err() {
-        if !checkpoint("RESTART")? {
-            return Ok(false);
-        }
         // Its pages stay valid until the next commit. After a failed sync the disk has only the older ones, which a crash would put
         // over the newer ones in the file.
-        if connection.execute(VOID, []).is_ok() {
-            return Ok(true);
+        if !checkpoint("RESTART")? || connection.execute(VOID, []).is_ok() {
+            return Ok(());
         }
     }
-    checkpoint("TRUNCATE")
-}
-
-/// A checkpoint of the writer's connection that waits for others no longer than `patience`. Returns whether one was in the way.
-pub(super) fn checkpoint_within(
-    connection: &Connection,
-    how: &str,
-    patience: Duration,
-    settings: &JournalSettings,
-) -> rusqlite::Result<bool> {
-    connection.busy_timeout(patience)?;
-    let is_busy = connection.query_row(&format!("PRAGMA wal_checkpoint({how})"), [], |row| row.get(0));
-    connection.busy_timeout(Duration::from_millis(settings.busy_timeout_ms))?;
-    is_busy
+    checkpoint("TRUNCATE").map(drop)
 }
 
 /// Opens the journal for writing once more, after an error that the first connection may not have survived.

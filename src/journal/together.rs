@@ -14,8 +14,8 @@ use std::sync::OnceLock;
 
 use rusqlite::ffi;
 
-use super::index;
-use super::layer::{self, Calls, Kind};
+use crate::disk::index;
+use crate::disk::layer::{self, Calls, Kind};
 
 /// The file system's name for [`rusqlite::Connection::open_with_flags_and_vfs`].
 const NAME: &CStr = c"streamcast-journal";

@@ -315,10 +315,8 @@ impl Worker {
 
     fn run_errand(&mut self, errand: Errand) {
         let mut moved = Vec::new();
-        let settings = self.store.settings.clone();
         self.store.lend(|connection, path, commit_failed, receipts| {
             let (streams, index, checkpointer) = (&mut self.streams, &mut self.index, &mut self.checkpointer);
-            let (settings, moved) = (&settings, &mut moved);
             errand.run(&mut Office {
                 connection,
                 path,
@@ -328,10 +326,9 @@ impl Worker {
                 reserve: &mut self.reserve,
                 ends: &mut self.ends,
                 is_closed: &mut self.is_closed,
-                settings,
                 commit_failed,
                 receipts,
-                moved,
+                moved: &mut moved,
             });
         });
         if !moved.is_empty() {

@@ -15,6 +15,14 @@ pub enum RegistryError {
         /// What SQLite said.
         source: rusqlite::Error,
     },
+    /// What the last process has left cannot be made sure of.
+    #[error("cannot sync the write-ahead log of the registry {}: {source}; look at the disk", .path.display())]
+    Unsynced {
+        /// The database.
+        path: PathBuf,
+        /// What the system said.
+        source: std::io::Error,
+    },
     /// The file is something else, or was written by a later program.
     #[error("{} is not a registry that this program can read: {what}", .path.display())]
     Foreign {

@@ -9,6 +9,7 @@ use rusqlite::{Connection, OptionalExtension as _, Row, Transaction, params};
 use super::definition::Definition;
 use super::error::RegistryError;
 use super::record::{Desired, Kind, Operation, Record, Status};
+use crate::disk::{hand_over_database, open_database, write_log_again};
 use crate::schema::json::{self, Json};
 
 /// The registry's file below the data root.
@@ -97,13 +98,8 @@ impl Store {
     /// When SQLite refuses, the file is something else, belongs to another broker or is damaged.
     pub fn open(root: &Path, broker_id: &str) -> Result<(Self, Loaded), RegistryError> {
         let path = root.join(REGISTRY_FILE);
-        let fail = |action| {
-            let path = path.clone();
-            move |source| RegistryError::Sql { action, path, source }
-        };
-        let connection = Connection::open(&path).map_err(fail("open the database"))?;
-        connection.busy_timeout(Duration::from_secs(2)).map_err(fail("open the database"))?;
-        let mut store = Self { connection, path: path.clone() };
+        let mut store = Self { connection: connect(&path)?, path };
+        hand_over_database(&store.path);
         store.prepare(broker_id)?;
         let loaded = store.load()?;
         Ok((store, loaded))
@@ -114,8 +110,8 @@ impl Store {
         let fail = move |source| RegistryError::Sql { action: "read the head", path: path.clone(), source };
         let format = format_of(&self.connection, &self.path)?;
         self.connection.pragma_update(None, "journal_mode", "wal").map_err(&fail)?;
-        self.connection.pragma_update(None, "synchronous", "full").map_err(&fail)?;
         self.connection.pragma_update(None, "temp_store", "memory").map_err(&fail)?;
+        before_changes(&self.connection, &self.path)?;
         if format < FORMAT {
             let transaction = self.connection.transaction().map_err(&fail)?;
             transaction.execute_batch(TABLES).map_err(&fail)?;
@@ -299,6 +295,20 @@ impl Store {
     }
 }
 
+fn connect(path: &Path) -> Result<Connection, RegistryError> {
+    let fail = |source| RegistryError::Sql { action: "open the database", path: path.to_owned(), source };
+    let connection = open_database(path).map_err(fail)?;
+    connection.busy_timeout(Duration::from_secs(2)).map_err(fail)?;
+    Ok(connection)
+}
+
+/// Sees to it that what is committed lasts.
+fn before_changes(connection: &Connection, path: &Path) -> Result<(), RegistryError> {
+    let fail = |source| RegistryError::Sql { action: "choose settings", path: path.to_owned(), source };
+    connection.pragma_update(None, "synchronous", "full").map_err(fail)?;
+    write_log_again(connection, path).map_err(|source| RegistryError::Unsynced { path: path.to_owned(), source })
+}
+
 /// The format of a registry, 0 if it is empty. Any other file is refused, and so is that of a later version.
 fn format_of(connection: &Connection, path: &Path) -> Result<i32, RegistryError> {
     let fail = |source| RegistryError::Sql { action: "read the head", path: path.to_owned(), source };
@@ -328,10 +338,13 @@ fn open_for_command(path: &Path) -> Result<Option<Connection>, RegistryError> {
     if !path.exists() {
         return Ok(None);
     }
-    let fail = |source| RegistryError::Sql { action: "open the database", path: path.to_owned(), source };
-    let connection = Connection::open(path).map_err(fail)?;
-    connection.busy_timeout(Duration::from_secs(2)).map_err(fail)?;
-    Ok((format_of(&connection, path)? > 0).then_some(connection))
+    let connection = connect(path)?;
+    if format_of(&connection, path)? == 0 {
+        return Ok(None);
+    }
+    // Also for who only looks: the last to close the database moves its log.
+    before_changes(&connection, path)?;
+    Ok(Some(connection))
 }
 
 /// The streams that are declared in the data root `root`, as far as they can be read. A registry that is not there declares nothing.
@@ -370,12 +383,12 @@ pub fn declared(root: &Path, stream: &str) -> Result<Option<Record>, RegistryErr
 pub fn rebind(root: &Path, stream: &str, stream_id: &str) -> Result<(), RegistryError> {
     let path = root.join(REGISTRY_FILE);
     let Some(connection) = open_for_command(&path)? else { return Ok(()) };
-    let write = || {
-        connection.pragma_update(None, "synchronous", "full")?;
-        let sql = "UPDATE streams SET stream_id = ?2 WHERE name = ?1 AND stream_id IS NOT NULL AND stream_id <> ?2";
-        connection.execute(sql, [stream, stream_id])
-    };
-    write().map(drop).map_err(|source| RegistryError::Sql { action: "write a stream", path: path.clone(), source })
+    let sql = "UPDATE streams SET stream_id = ?2 WHERE name = ?1 AND stream_id IS NOT NULL AND stream_id <> ?2";
+    connection.execute(sql, [stream, stream_id]).map(drop).map_err(|source| RegistryError::Sql {
+        action: "write a stream",
+        path: path.clone(),
+        source,
+    })
 }
 
 fn put_record(transaction: &Transaction<'_>, record: &Record) -> rusqlite::Result<usize> {

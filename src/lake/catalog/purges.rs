@@ -5,9 +5,10 @@ use std::time::Duration;
 use rusqlite::{OptionalExtension as _, params};
 
 use super::error::CatalogError;
-use super::sql::{BUSY_TIMEOUT, void};
+use super::sql::void;
 use super::store::Catalog;
 use super::view::LogId;
+use crate::disk::checkpoint_within;
 
 pub(super) const TABLES: &str = "
     CREATE TABLE purges (
@@ -113,13 +114,9 @@ impl Catalog {
     /// When SQLite refuses.
     pub fn empty_log(&self) -> Result<bool, CatalogError> {
         let mut database = self.lock();
-        let emptied = database.read("empty the write-ahead log", |connection| {
-            // Seals and replays wait for the catalog meanwhile.
-            connection.busy_timeout(Duration::ZERO)?;
-            let busy = connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get::<_, bool>(0));
-            connection.busy_timeout(BUSY_TIMEOUT)?;
-            Ok(!busy?)
-        });
+        // Seals and replays wait for the catalog meanwhile.
+        let emptied = database
+            .read("empty the write-ahead log", |connection| checkpoint_within(connection, "TRUNCATE", Duration::ZERO));
         database.keep_room();
         emptied
     }

@@ -8,13 +8,13 @@ use rusqlite::{Connection, OptionalExtension as _};
 
 use super::error::CatalogError;
 use super::purges;
-use crate::journal::{hand_over, open_database, write_log_again};
+use crate::disk::{hand_over_database, open_database, write_log_again};
 
 /// The catalog's file below the data root.
 pub const CATALOG_FILE: &str = "lake.db";
 
 /// How long a statement waits for another process.
-pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
+const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// `scul` in ASCII.
 const APPLICATION_ID: i32 = 0x7363_756c;
@@ -78,7 +78,7 @@ const FORMATS: [&str; 3] = [
 pub(super) fn open(path: &Path) -> Result<Connection, CatalogError> {
     let fail = |action| move |source| CatalogError::Sql { action, path: path.to_owned(), source };
     let connection = open_database(path).map_err(fail("open the file"))?;
-    hand_over(path);
+    hand_over_database(path);
     let number = |pragma| {
         connection.pragma_query_value(None, pragma, |row| row.get::<_, i32>(0)).map_err(fail("read the format"))
     };
@@ -95,8 +95,6 @@ pub(super) fn open(path: &Path) -> Result<Connection, CatalogError> {
         return Err(CatalogError::Foreign { path: path.to_owned(), application_id, format });
     }
     configure(&connection).map_err(fail("choose settings"))?;
-    // The log of a process whose last sync failed may have what is in memory alone, and nothing is to be built on that.
-    // Also if all of it could be moved: beside a reader the next commit goes behind it.
     write_log_again(&connection, path).map_err(|source| CatalogError::Unsynced { path: path.to_owned(), source })?;
     if let Err(error) = connection.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |_| Ok(())) {
         tracing::warn!(%error, catalog = %path.display(), "the write-ahead log cannot be moved into the catalog yet");

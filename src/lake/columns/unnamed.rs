@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::error::ColumnsError;
-use crate::journal::sync_directory;
+use crate::disk::sync_directory;
 use crate::lake::DataFile;
 
 /// A finished file that has no name yet.

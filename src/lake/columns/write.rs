@@ -27,7 +27,7 @@ use super::footer;
 use super::layout::Layout;
 use super::sort;
 use super::unnamed::{Unnamed, remove};
-use crate::journal::{hand_over, make_directory_below};
+use crate::disk::{hand_over, make_directory_below};
 
 /// How files are written.
 #[derive(Debug, Clone)]

@@ -10,7 +10,7 @@ use super::files;
 use super::model::Document;
 use super::place::lies_in;
 use super::uri::local_path;
-use crate::journal::remove_for_good;
+use crate::disk::remove_for_good;
 use crate::lake::error::LakeError;
 use crate::lake::owner::host_name;
 use crate::lake::store::{check_mounted, put_file_if_absent};

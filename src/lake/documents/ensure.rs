@@ -15,7 +15,7 @@ use super::model::{Document, LiveLog, system_schema};
 use super::place::{check_neighbours, has_table, take_along};
 use super::remote::Objects;
 use super::uri::local_path;
-use crate::journal;
+use crate::disk;
 use crate::lake::error::LakeError;
 use crate::lake::store::{StoreError, local_uri};
 use crate::schema::json;
@@ -311,7 +311,7 @@ fn check_no_table(stream: &str, published: &str) -> Result<(), LakeError> {
 }
 
 fn make_for_tables(path: &Path) -> Result<(), LakeError> {
-    journal::make_directory(path).map_err(|source| LakeError::Io {
+    disk::make_directory(path).map_err(|source| LakeError::Io {
         action: "make the directory for tables",
         path: path.to_owned(),
         source,

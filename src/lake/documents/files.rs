@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use tokio::runtime::Builder;
 
-use crate::journal::{self, hand_over, no_link, remove_for_good};
+use crate::disk::{self, hand_over, no_link, remove_for_good};
 use crate::lake::error::LakeError;
 
 /// The file in the directory of versions that names the current one.
@@ -140,7 +140,7 @@ pub(super) fn write(path: &Path, bytes: &[u8]) -> Result<(), LakeError> {
     {
         let is_copy =
             |above: &&Path| above.file_name().and_then(OsStr::to_str).is_some_and(|name| name.starts_with(COPY));
-        journal::make_directory_below(directory.ancestors().find(is_copy).and_then(Path::parent), directory)
+        disk::make_directory_below(directory.ancestors().find(is_copy).and_then(Path::parent), directory)
             .map_err(|source| LakeError::Io { action: "create", path: directory.to_owned(), source })?;
     }
     let mut temporary = path.as_os_str().to_owned();
@@ -187,7 +187,7 @@ pub(super) fn names(directory: &Path) -> Result<Vec<String>, LakeError> {
 
 /// Makes a directory and those above it.
 pub(super) fn make_directory(path: &Path) -> Result<(), LakeError> {
-    journal::make_directory(path).map_err(|source| LakeError::Io { action: "create", path: path.to_owned(), source })
+    disk::make_directory(path).map_err(|source| LakeError::Io { action: "create", path: path.to_owned(), source })
 }
 
 /// Waits for the lock of a stream's documents. It is released when the file is closed.
@@ -218,7 +218,7 @@ pub(super) async fn lock(versions: &Path) -> Result<File, LakeError> {
 }
 
 pub(super) fn sync_directory(path: &Path) -> Result<(), LakeError> {
-    journal::sync_directory(path).map_err(|source| LakeError::Io { action: "sync", path: path.to_owned(), source })
+    disk::sync_directory(path).map_err(|source| LakeError::Io { action: "sync", path: path.to_owned(), source })
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use super::files::{MANIFEST, TEMPORARY, VERSION, VERSIONS};
 use super::model::log_number;
-use crate::journal::{hand_over, make_directory, sync_directory, unless_gone};
+use crate::disk::{hand_over, make_directory, sync_directory, unless_gone};
 
 /// A copy of the documents while it is made, and when it is complete. No stream is called like them.
 const PARTIAL: &str = ".partial";

@@ -6,7 +6,8 @@ use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
 
 use super::error::LifeError;
 use super::restore::Wanted;
-use crate::journal::{is_locked, log_of};
+use crate::disk::log_of;
+use crate::journal::is_locked;
 
 /// Refuses a stream whose directory `home` is such a server's, while that runs or has rows from `published_end` on.
 pub(super) fn check_buffer(home: &Path, log: &str, published_end: i64, wanted: &Wanted<'_>) -> Result<(), LifeError> {

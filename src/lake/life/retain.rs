@@ -11,7 +11,7 @@ use super::error::LifeError;
 use super::estate::Grounds;
 use super::finish::{cut_log, manifest_rows, mark, set_count, written};
 use super::first_newer::{first_newer, first_newer_in_live};
-use crate::journal::remove_for_good;
+use crate::disk::remove_for_good;
 use crate::lake::LakeError;
 use crate::lake::columns::Layout;
 use crate::lake::documents::{

@@ -16,7 +16,7 @@ use super::in_step::check_copy;
 use super::recall;
 use super::shared::{Shared, blocking};
 use super::stream::Moved;
-use crate::journal::remove_for_good;
+use crate::disk::remove_for_good;
 use crate::lake::columns::UNFINISHED_SUFFIX;
 use crate::lake::life::{LifeError, Passed, cutting_pass, deletion_pass, retention};
 use crate::lake::store::StoreError;

@@ -15,7 +15,7 @@ use streamcast_shards::writeback;
 use super::error::StoreError;
 use super::objects::{MAX_WHOLE_BYTES, Object};
 use super::uri;
-use crate::journal::{self, hand_over, no_link};
+use crate::disk::{self, hand_over, no_link};
 
 /// How long a lock is waited for. Its holders make a few requests.
 const MAX_LOCK_WAIT: Duration = Duration::from_secs(30);
@@ -134,7 +134,7 @@ pub(super) fn delete(paths: &[PathBuf]) -> Result<(), StoreError> {
         }
     }
     for directory in touched {
-        match journal::sync_directory(directory) {
+        match disk::sync_directory(directory) {
             Err(error) if !absent(&error) => return Err(fail("sync", directory)(error)),
             _ => {}
         }
@@ -225,12 +225,12 @@ fn object(path: &Path, metadata: &fs::Metadata) -> Result<Object, StoreError> {
 /// Makes the directory of a file that is going to be written, as far as it is below `required`.
 pub(super) fn make_parent(required: Option<&Path>, path: &Path) -> Result<(), StoreError> {
     let Some(parent) = path.parent() else { return Ok(()) };
-    journal::make_directory_below(required, parent).map_err(fail("create", parent))
+    disk::make_directory_below(required, parent).map_err(fail("create", parent))
 }
 
 pub(super) fn sync_parent(path: &Path) -> Result<(), StoreError> {
     let Some(parent) = path.parent() else { return Ok(()) };
-    journal::sync_directory(parent).map_err(fail("sync", parent))
+    disk::sync_directory(parent).map_err(fail("sync", parent))
 }
 
 /// Not there, or below something that is not a directory.

@@ -145,3 +145,15 @@ fn a_change_that_was_refused_is_not_there_after_a_restart() {
     assert!(rig.registry.close(Duration::from_secs(60)));
     assert!(!is_found_after_a_kill());
 }
+
+#[test]
+fn nothing_is_built_on_a_log_that_cannot_be_synced() {
+    let rig = Rig::new();
+    rig.create("a", "").expect("created");
+    let root = rig.root.path();
+    let syncs = fault::arm(Call::Sync, &root.join("registry.db-wal"), libc::EIO, usize::MAX);
+    assert!(matches!(Store::open(root, "primary"), Err(RegistryError::Unsynced { .. })));
+    assert!(matches!(rebind(root, "a", "another"), Err(RegistryError::Unsynced { .. })));
+    drop(syncs);
+    assert_eq!(Store::open(root, "primary").expect("a store").1.records.len(), 1);
+}

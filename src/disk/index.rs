@@ -23,7 +23,7 @@ use rusqlite::{Connection, OpenFlags, ffi};
 use super::layer::{self, Kind};
 
 /// The index grows by regions of this size (sqlite.org/walformat.html).
-pub(super) const REGION_BYTES: i32 = 32 << 10;
+pub(crate) const REGION_BYTES: i32 = 32 << 10;
 
 /// The length that SQLite cuts an index to, and no other file (`unixLockSharedMemory`).
 const CLEARED_BYTES: libc::off_t = 3;
@@ -35,8 +35,8 @@ static MAIN: Kind<()> = Kind::new(|theirs| ffi::sqlite3_io_methods { xSync: Some
 
 type Truncate = unsafe extern "C" fn(c_int, libc::off_t) -> c_int;
 
-/// Holds for every database that the process opens afterwards; the journal is the first.
-pub(super) fn keep_room() {
+/// Holds for every database that the process opens afterwards.
+pub(crate) fn keep_room() {
     static REPLACED: Once = Once::new();
     REPLACED.call_once(|| {
         // SAFETY: without a name the default file system is found, or none; what is registered stays.
@@ -68,12 +68,14 @@ fn clear(index: &File) -> io::Result<()> {
     (0..index.metadata()?.len().max(1)).step_by(zeros.len()).try_for_each(|at| index.write_all_at(&zeros, at))
 }
 
-/// Opens a database beside the journal so that a failed sync of its file makes the index forget, as in the journal.
+/// Opens a database so that its index keeps its room, and forgets when a sync of the file fails. Whoever is going to change it calls
+/// [`write_log_again`](super::write_log_again) first.
 ///
 /// # Errors
 /// When SQLite refuses.
 pub fn open_database(path: &Path) -> rusqlite::Result<Connection> {
     static REGISTERED: OnceLock<Option<&CStr>> = OnceLock::new();
+    keep_room();
     layer::connect(path, OpenFlags::default(), *REGISTERED.get_or_init(|| layer::register(c"streamcast-index", opened)))
 }
 
@@ -81,7 +83,7 @@ pub fn open_database(path: &Path) -> rusqlite::Result<Connection> {
 ///
 /// # Safety
 /// As [`Kind::take`].
-pub(super) unsafe fn opened(file: *mut ffi::sqlite3_file, _: ffi::sqlite3_filename, flags: c_int) {
+pub(crate) unsafe fn opened(file: *mut ffi::sqlite3_file, _: ffi::sqlite3_filename, flags: c_int) {
     if flags & ffi::SQLITE_OPEN_MAIN_DB != 0 {
         // SAFETY: the caller says so.
         unsafe { MAIN.take(file) };
@@ -102,7 +104,7 @@ unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, flags: c_int) -> c_int {
 }
 
 /// For a connection that meets a failed sync in another way.
-pub(super) fn forget_moved(connection: &Connection) {
+pub(crate) fn forget_moved(connection: &Connection) {
     // SAFETY: the file is open during the call, which only fails without one.
     let _ = layer::call_on_main_file(connection, |file, _| unsafe {
         forget(file);
@@ -126,16 +128,20 @@ unsafe fn forget(file: *mut ffi::sqlite3_file) {
 
 #[cfg(test)]
 mod tests {
+    use rusqlite::config::DbConfig;
+
     use super::*;
-    use crate::journal::settings::JournalSettings;
-    use crate::journal::sql;
 
     #[test]
     fn an_index_that_was_left_is_cleared_and_keeps_its_length() {
         let directory = tempfile::tempdir().unwrap();
-        let (path, index) = (directory.path().join("journal.db"), directory.path().join("journal.db-shm"));
-        let open = || sql::open_writer(&path, &JournalSettings::default()).unwrap();
-        open().execute_batch("CREATE TABLE t (x)").unwrap();
+        let (path, index) = (directory.path().join("any.db"), directory.path().join("any.db-shm"));
+        let open = || {
+            let connection = open_database(&path).unwrap();
+            connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).unwrap();
+            connection
+        };
+        open().execute_batch("PRAGMA journal_mode = WAL; CREATE TABLE t (x)").unwrap();
         let mut stale = std::fs::read(&index).unwrap();
         stale.resize(3 * REGION_BYTES as usize, 7);
         open().execute_batch("INSERT INTO t VALUES (5)").unwrap();

@@ -1,4 +1,4 @@
-//! A layer of the journal's own over SQLite's file system: it is told of every file that is opened through it, and may put
+//! A layer of our own over SQLite's file system: it is told of every file that is opened through it, and may put
 //! functions of its own in place of some of that file's. Everything else stays SQLite's.
 
 use std::ffi::{CStr, c_int, c_void};
@@ -11,14 +11,14 @@ use rusqlite::{Connection, OpenFlags, ffi};
 type File = *mut ffi::sqlite3_file;
 
 /// What SQLite's own file system does with a kind of file.
-pub(super) struct Calls {
-    pub(super) read: unsafe extern "C" fn(File, *mut c_void, c_int, i64) -> c_int,
-    pub(super) write: unsafe extern "C" fn(File, *const c_void, c_int, i64) -> c_int,
-    pub(super) truncate: unsafe extern "C" fn(File, i64) -> c_int,
-    pub(super) sync: unsafe extern "C" fn(File, c_int) -> c_int,
-    pub(super) file_size: unsafe extern "C" fn(File, *mut i64) -> c_int,
-    pub(super) control: unsafe extern "C" fn(File, c_int, *mut c_void) -> c_int,
-    pub(super) lock: unsafe extern "C" fn(File, c_int, c_int, c_int) -> c_int,
+pub(crate) struct Calls {
+    pub(crate) read: unsafe extern "C" fn(File, *mut c_void, c_int, i64) -> c_int,
+    pub(crate) write: unsafe extern "C" fn(File, *const c_void, c_int, i64) -> c_int,
+    pub(crate) truncate: unsafe extern "C" fn(File, i64) -> c_int,
+    pub(crate) sync: unsafe extern "C" fn(File, c_int) -> c_int,
+    pub(crate) file_size: unsafe extern "C" fn(File, *mut i64) -> c_int,
+    pub(crate) control: unsafe extern "C" fn(File, c_int, *mut c_void) -> c_int,
+    pub(crate) lock: unsafe extern "C" fn(File, c_int, c_int, c_int) -> c_int,
     close: unsafe extern "C" fn(File) -> c_int,
 }
 
@@ -32,7 +32,7 @@ struct Tables {
 }
 
 /// A kind of file that goes through a layer, which keeps a `T` for each that is open.
-pub(super) struct Kind<T> {
+pub(crate) struct Kind<T> {
     replace: fn(ffi::sqlite3_io_methods) -> ffi::sqlite3_io_methods,
     tables: OnceLock<Option<Tables>>,
     kept: PhantomData<fn() -> T>,
@@ -46,7 +46,7 @@ static OWN_AT: OnceLock<usize> = OnceLock::new();
 
 impl<T: Default> Kind<T> {
     /// `replace` puts the layer's functions into a table, except the one that closes.
-    pub(super) const fn new(replace: fn(ffi::sqlite3_io_methods) -> ffi::sqlite3_io_methods) -> Self {
+    pub(crate) const fn new(replace: fn(ffi::sqlite3_io_methods) -> ffi::sqlite3_io_methods) -> Self {
         Self { replace, tables: OnceLock::new(), kept: PhantomData }
     }
 
@@ -54,7 +54,7 @@ impl<T: Default> Kind<T> {
     ///
     /// # Safety
     /// `file` has just come to an [`Opened`].
-    pub(super) unsafe fn take(&'static self, file: File) {
+    pub(crate) unsafe fn take(&'static self, file: File) {
         // SAFETY: the file is open, so its table is set; those of SQLite's own file system are constants.
         let Some(theirs) = (unsafe { (*file).pMethods.as_ref() }) else { return };
         let Some(tables) = self.tables.get_or_init(|| self.tables_from(theirs)) else { return };
@@ -68,7 +68,7 @@ impl<T: Default> Kind<T> {
     }
 
     #[cfg(test)]
-    pub(super) fn has_taken_any(&self) -> bool {
+    pub(crate) fn has_taken_any(&self) -> bool {
         self.tables.get().is_some_and(Option::is_some)
     }
 
@@ -92,7 +92,7 @@ impl<T: Default> Kind<T> {
     /// # Safety
     /// `file` was taken as this kind and is not closed, and what an earlier call gave for it is no longer used: SQLite uses a
     /// file on one thread at a time.
-    pub(super) unsafe fn parts<'a>(&self, file: File) -> Option<(&'static Calls, &'a mut T)> {
+    pub(crate) unsafe fn parts<'a>(&self, file: File) -> Option<(&'static Calls, &'a mut T)> {
         // SAFETY: `take` has put a pointer there, which is valid until `close`.
         let (tables, kept) = unsafe { slot::<T>(file)?.read().as_mut() }?;
         Some((&tables.calls, kept))
@@ -120,7 +120,7 @@ unsafe extern "C" fn close<T>(file: File) -> c_int {
 }
 
 /// Is told of a file that SQLite's own file system has just opened, with the name and the flags it was asked for.
-pub(super) type Opened = unsafe fn(File, ffi::sqlite3_filename, c_int);
+pub(crate) type Opened = unsafe fn(File, ffi::sqlite3_filename, c_int);
 
 type OpenCall = unsafe extern "C" fn(*mut ffi::sqlite3_vfs, ffi::sqlite3_filename, File, c_int, *mut c_int) -> c_int;
 
@@ -132,7 +132,7 @@ struct Layer {
 }
 
 /// Registers a layer under `name` and gives that back; `None` where SQLite has no file system to build on.
-pub(super) fn register(name: &'static CStr, opened: Opened) -> Option<&'static CStr> {
+pub(crate) fn register(name: &'static CStr, opened: Opened) -> Option<&'static CStr> {
     // SAFETY: without a name the default file system is found, or none.
     let below = unsafe { ffi::sqlite3_vfs_find(std::ptr::null()) };
     // SAFETY: what SQLite has registered is valid and stays.
@@ -173,7 +173,7 @@ unsafe extern "C" fn open(
 }
 
 /// Opens a database through a layer, or without one where there is none.
-pub(super) fn connect(path: &Path, flags: OpenFlags, layer: Option<&'static CStr>) -> rusqlite::Result<Connection> {
+pub(crate) fn connect(path: &Path, flags: OpenFlags, layer: Option<&'static CStr>) -> rusqlite::Result<Connection> {
     match layer {
         Some(name) => Connection::open_with_flags_and_vfs(path, flags, name),
         None => Connection::open_with_flags(path, flags),
@@ -181,7 +181,7 @@ pub(super) fn connect(path: &Path, flags: OpenFlags, layer: Option<&'static CStr
 }
 
 /// Calls a method of a connection's main file, which is open meanwhile. `call` gives its code, or `None` if there is no such method.
-pub(super) fn call_on_main_file(
+pub(crate) fn call_on_main_file(
     connection: &Connection,
     call: impl FnOnce(File, &ffi::sqlite3_io_methods) -> Option<c_int>,
 ) -> rusqlite::Result<()> {

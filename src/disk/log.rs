@@ -1,0 +1,90 @@
+//! The write-ahead log of an SQLite database.
+
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use rusqlite::config::DbConfig;
+use rusqlite::{Connection, Transaction, TransactionBehavior};
+
+use super::owner::{hand_over, no_link};
+
+/// What a log has before its first page, and before each (sqlite.org/fileformat2.html#walformat).
+const HEADER_BYTES: u64 = 32;
+const PAGE_HEADER_BYTES: u64 = 24;
+
+/// The write-ahead log of a database.
+#[must_use]
+pub fn log_of(database: &Path) -> PathBuf {
+    beside(database, "-wal")
+}
+
+/// The index of that log.
+#[must_use]
+pub fn index_of(database: &Path) -> PathBuf {
+    beside(database, "-shm")
+}
+
+fn beside(database: &Path, ending: &str) -> PathBuf {
+    let mut path = database.as_os_str().to_owned();
+    path.push(ending);
+    path.into()
+}
+
+/// [Hands over](hand_over) a database with its log, to which SQLite gives the owner that the file had when the log was made.
+pub fn hand_over_database(database: &Path) {
+    [database, &log_of(database), &index_of(database)].into_iter().for_each(hand_over);
+}
+
+/// A checkpoint, `PASSIVE`, `RESTART` or `TRUNCATE`, that waits for others no longer than `patience`. False if one was in the way.
+///
+/// # Errors
+/// When SQLite refuses.
+pub fn checkpoint_within(connection: &Connection, how: &str, patience: Duration) -> rusqlite::Result<bool> {
+    let usual_ms: u32 = connection.pragma_query_value(None, "busy_timeout", |row| row.get(0))?;
+    connection.busy_timeout(patience)?;
+    let is_busy = connection.query_row(&format!("PRAGMA wal_checkpoint({how})"), [], |row| row.get::<_, bool>(0));
+    connection.busy_timeout(Duration::from_millis(usual_ms.into()))?;
+    Ok(!is_busy?)
+}
+
+/// Writes what is in the log of a `database` that was just opened over itself, and syncs it. Pages whose sync failed in the last
+/// process may be in memory alone, where they count as written. A loss of power would take along all that is committed behind them,
+/// or leave the file with some of them and no log to complete it. So this comes before any commit or checkpoint.
+///
+/// # Errors
+/// When this sync fails, too; closing the connection leaves the log alone then. That it cannot be written, as on a full disk that
+/// copies on write, is only warned of.
+pub fn write_log_again(connection: &Connection, database: &Path) -> io::Result<()> {
+    match overwrite(connection, database) {
+        Ok(log) => log.map_or(Ok(()), |log| log.sync_all()).inspect_err(|_| {
+            // The error is told in any case.
+            let _ = connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true);
+        }),
+        Err(error) => {
+            tracing::warn!(%error, database = %database.display(), "the write-ahead log cannot be written once more");
+            Ok(())
+        }
+    }
+}
+
+/// The log, unless there was nothing in it.
+fn overwrite(connection: &Connection, database: &Path) -> Result<Option<File>, Box<dyn std::error::Error>> {
+    let pages: i64 = connection.query_row("PRAGMA wal_checkpoint(NOOP)", [], |row| row.get(1))?;
+    let Ok(pages @ 1..) = u64::try_from(pages) else { return Ok(None) };
+    let page_bytes: u32 = connection.pragma_query_value(None, "page_size", |row| row.get(0))?;
+    let end = HEADER_BYTES + pages * (PAGE_HEADER_BYTES + u64::from(page_bytes));
+    let _lock = Transaction::new_unchecked(connection, TransactionBehavior::Immediate)?;
+    // The log's file carries no locks, which closing it would drop.
+    let log = no_link().read(true).write(true).open(log_of(database))?;
+    let (mut piece, mut at) = (vec![0; 256 << 10], 0);
+    while at < end
+        && let length @ 1.. = log.read_at(&mut piece, at)?
+    {
+        log.write_all_at(&piece[..length], at)?;
+        at += length as u64;
+    }
+    Ok(Some(log))
+}

@@ -1,0 +1,13 @@
+//! What the journal, the lake and the registry need alike to keep something on a disk: files that belong to the owner of the data
+//! root, names that outlast a loss of power, and SQLite databases that build on nothing whose sync has failed.
+
+pub(crate) mod index;
+pub(crate) mod layer;
+mod log;
+mod owner;
+
+pub use index::open_database;
+pub use log::{checkpoint_within, hand_over_database, index_of, log_of, write_log_again};
+pub use owner::{
+    hand_over, make_directory, make_directory_below, no_link, remove_for_good, sync_directory, unless_gone,
+};
