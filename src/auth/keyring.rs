@@ -175,9 +175,10 @@ fn verifier(key: &Jwk) -> Option<Verifier> {
 /// Gets a key set over HTTP. Runs on a thread that may wait.
 fn fetch(url: &str) -> Result<String, String> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|e| e.to_string())?;
-    runtime.block_on(async {
-        tokio::time::timeout(FETCH_TIMEOUT, get(url)).await.unwrap_or_else(|_| Err("no answer in time".to_owned()))
-    })
+    let fetched = runtime.block_on(async { tokio::time::timeout(FETCH_TIMEOUT, get(url)).await });
+    // Dropping it would wait for a name server that does not answer.
+    runtime.shutdown_background();
+    fetched.unwrap_or_else(|_| Err("no answer in time".to_owned()))
 }
 
 /// A URL as it may stand in the log: without user, password and query.

@@ -191,6 +191,13 @@ pub fn runtime() -> io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()
 }
 
+/// Runs all that a runtime is for. The search for a host's name that was given up is not waited for, as dropping the runtime would.
+pub fn run_to_end<T>(runtime: tokio::runtime::Runtime, work: impl Future<Output = T>) -> T {
+    let outcome = runtime.block_on(work);
+    runtime.shutdown_background();
+    outcome
+}
+
 /// Seconds, whole or with a fraction.
 ///
 /// # Errors

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::aside::Aside;
-use super::common::{ReachArgs, Signals, runtime, seconds};
+use super::common::{ReachArgs, Signals, run_to_end, runtime, seconds};
 use super::exit::{EXIT_CODES, Exit};
 use super::progress::Progress;
 use super::tell::{counted, note};
@@ -123,7 +123,7 @@ pub fn run(args: Args) -> Exit {
     let mut batches = Batches::new(lines, limits, std::mem::take(&mut aside.before));
     let mut progress = Progress::new(args.quiet);
     let mut trouble = None;
-    let result = runtime.block_on(async {
+    let result = run_to_end(runtime, async {
         let mut signals = Signals::listen().with_hangup();
         let report = |event: FeedEvent<'_>| tell(event, &plan, &mut aside, &mut progress, &mut trouble);
         tokio::select! {

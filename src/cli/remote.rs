@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::common::{OrderArgs, ReachArgs, runtime};
+use super::common::{OrderArgs, ReachArgs, run_to_end, runtime};
 use super::exit::Exit;
 use super::tell::tell;
 use crate::client::{ClientError, Control, ControlAnswer, Method, Precondition, encode};
@@ -131,7 +131,7 @@ pub fn run(args: Args) -> Exit {
         Err(error) => return Exit::Failed.because(error),
     };
     let session = Session { control, wait: Duration::from_secs(args.wait) };
-    match runtime.block_on(session.run(args.verb)) {
+    match run_to_end(runtime, session.run(args.verb)) {
         Ok(()) => Exit::Done,
         Err(Trouble::Client(error)) => Exit::client(&error),
         Err(Trouble::Refused(why)) => Exit::Broker.because(why),

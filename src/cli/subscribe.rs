@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use tokio::sync::watch;
 
-use super::common::{ReachArgs, Signals, runtime, seconds};
+use super::common::{ReachArgs, Signals, run_to_end, runtime, seconds};
 use super::exit::{EXIT_CODES, Exit};
 use super::output::{Lines, Output, OutputError};
 use super::tell::note;
@@ -105,7 +105,7 @@ pub fn run(args: Args) -> Exit {
         Ok(started) => started,
         Err(error) => return Exit::Failed.because(error),
     };
-    let (result, written) = runtime.block_on(async {
+    let (result, written) = run_to_end(runtime, async {
         let mut signals = Signals::listen();
         let mut follower = Follower::new(follow);
         let result = printer.run(&mut follower, &output, &mut signals).await;

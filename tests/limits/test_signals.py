@@ -4,6 +4,7 @@ import asyncio
 import os
 import re
 import signal
+import socket
 import subprocess
 import tempfile
 import unittest
@@ -83,6 +84,21 @@ class Outputs(Commands):
             with open("/dev/full", "w") as full:
                 told = await self.command("ingest", "r", broker.home / "rows.ndjson", "--root", broker.root, stdout=full, code=4)
             self.assertIn("2 rows loaded", told)
+
+
+@unittest.skipIf(subprocess.run("unshare --mount --pid --fork true", shell=True, capture_output=True).returncode, "needs namespaces")
+class Confined(Commands):
+    async def test_no_name_server_is_waited_for(self):
+        with socket.socket(type=socket.SOCK_DGRAM) as silent, tempfile.NamedTemporaryFile("w") as settings:
+            address = "127.53.%d.%d" % divmod(os.getpid() % 65536, 256)
+            silent.bind((address, 53))
+            silent.settimeout(PATIENCE_S)
+            print(f"nameserver {address}\noptions timeout:30 attempts:5", file=settings, flush=True)
+            prefix = "unshare", "--mount", "sh", "-c", f'mount --bind {settings.name} /etc/resolv.conf && exec "$@"', "-"
+            subscriber = await self.begin("subscribe", "ws://broker.example/r", prefix=prefix)
+            await asyncio.to_thread(silent.recv, 512)
+            subscriber.terminate()
+            await self.end(subscriber)
 
 
 if __name__ == "__main__":
