@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
+use super::tell::write_until_asked;
 use crate::client::{Refused, SetAside, sync_name};
+use crate::logging::PATIENCE_MS;
 use crate::schema::json;
 
 /// Where refused rows are set aside.
@@ -23,7 +25,7 @@ pub struct Aside {
     pub before: SetAside,
     /// `stream_id` of the stream that has refused them, and then of the one that is connected.
     pub stream_id: Option<String>,
-    /// Rows that were added.
+    /// Rows that were added to one on a disk.
     added: u64,
 }
 
@@ -33,9 +35,10 @@ impl Aside {
     pub fn open(path: Option<&Path>, stream: &str, publisher: Option<&str>, continued: bool) -> Result<Self, String> {
         let Some(path) = path else { return Ok(Self::default()) };
         let told = |error: io::Error| format!("{}: {error}", path.display());
-        let mut file = OpenOptions::new().read(true).append(true).create(true).open(path).map_err(told)?;
+        // Who reads a pipe itself never learns that its reader has gone.
+        let is_file = !is_device(path);
+        let mut file = OpenOptions::new().read(is_file).append(true).create(true).open(path).map_err(told)?;
         let (mut before, mut stream_id) = (SetAside::new(), None);
-        let is_file = file.metadata().map_err(told)?.is_file();
         if is_file {
             // As /dev/fd/3 it is in a directory that is on no disk.
             path.canonicalize().map_or(Ok(()), |path| sync_name(&path)).map_err(told)?;
@@ -74,14 +77,18 @@ impl Aside {
         if self.continued {
             entry["continued"] = Value::Bool(true);
         }
-        file.write_all(format!("{entry}\n").as_bytes())?;
+        let entry = format!("{entry}\n").into_bytes();
+        if !self.is_file {
+            return write_until_asked(file, &entry, PATIENCE_MS);
+        }
+        file.write_all(&entry)?;
         self.added += 1;
-        if self.publisher.is_some() { self.sync() } else { Ok(()) }
+        if self.publisher.is_some() { file.sync_data() } else { Ok(()) }
     }
 
-    /// Has the rows on disk that were added.
+    /// Has the rows on disk that were added and are not yet.
     pub fn sync(&self) -> io::Result<()> {
-        self.file.as_ref().filter(|_| self.is_file && self.added > 0).map_or(Ok(()), File::sync_data)
+        self.file.as_ref().filter(|_| self.publisher.is_none() && self.added > 0).map_or(Ok(()), File::sync_data)
     }
 
     /// What somebody has to know who publishes the same input again.
@@ -95,6 +102,11 @@ impl Aside {
             )
         })
     }
+}
+
+/// Whether there is a device or a pipe at `path`.
+pub fn is_device(path: &Path) -> bool {
+    path.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir())
 }
 
 /// Every line as JSON, null if it is none. A last line without an end is completed: a whole one gets its line break, and half

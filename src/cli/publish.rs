@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::aside::Aside;
+use super::aside::{Aside, is_device};
 use super::common::{ReachArgs, Signals, run_to_end, runtime, seconds};
 use super::exit::{EXIT_CODES, Exit};
 use super::progress::Progress;
@@ -85,7 +85,6 @@ pub fn run(args: Args) -> Exit {
     if args.refused.as_deref().is_some_and(|refused| is_input(refused, &args.file)) {
         return Exit::Usage.because("--refused names the input, which would never end; name another file");
     }
-    let is_device = |path: &Path| path.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir());
     if publisher.is_some() && !args.continued && args.refused.as_deref().is_some_and(is_device) {
         return Exit::Usage.because(
             "--refused names a device or a pipe; with --publisher the next run has to read it, so name a file",

@@ -2,7 +2,8 @@
 //! panic then.
 
 use std::fmt::Display;
-use std::io::{self, Write as _};
+use std::io::{self, Write};
+use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use super::exit::Exit;
@@ -38,16 +39,25 @@ pub fn note(text: impl Display) {
 
 /// Writes to standard error what does not end its line: progress, which is written over, and questions.
 pub fn show(text: impl Display) {
-    let mut out = io::stderr();
+    let patience_ms = if IS_GIVEN_UP.load(Relaxed) { 0 } else { PATIENCE_MS };
+    let written = write_until_asked(&mut io::stderr(), text.to_string().as_bytes(), patience_ms);
+    IS_GIVEN_UP.fetch_or(written.is_err_and(|error| error.kind() == io::ErrorKind::TimedOut), Relaxed);
+}
+
+/// Writes to a pipe or a device, for as long as it takes or until the command is asked to end.
+///
+/// # Errors
+/// The output's, and `TimedOut` if it has taken nothing for `patience_ms` then.
+pub fn write_until_asked(out: &mut (impl Write + AsRawFd), bytes: &[u8], patience_ms: i32) -> io::Result<()> {
     // A pipe that has room takes so much without waiting.
-    for piece in text.to_string().as_bytes().chunks(libc::PIPE_BUF) {
-        while stays_full(&out, if IS_GIVEN_UP.load(Relaxed) { 0 } else { PATIENCE_MS }) {
+    bytes.chunks(libc::PIPE_BUF).try_for_each(|piece| {
+        while stays_full(out, patience_ms) {
             if IS_IMPATIENT.load(Relaxed) {
-                return IS_GIVEN_UP.store(true, Relaxed);
+                return Err(io::Error::new(io::ErrorKind::TimedOut, "it takes nothing, and the command is to end"));
             }
         }
-        let _ = out.write_all(piece);
-    }
+        out.write_all(piece)
+    })
 }
 
 /// A number with what it counts.

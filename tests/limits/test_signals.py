@@ -3,6 +3,7 @@
 import asyncio
 import os
 import re
+import select
 import signal
 import socket
 import subprocess
@@ -42,6 +43,24 @@ class Outputs(Commands):
             uri, full = f"ws://127.0.0.1:{broker.port}/r", self.full_pipe()
             await self.ends(await self.begin("publish", uri, stderr=full), signal.SIGTERM, 130)
             await self.ends(await self.begin("demo", "--listen", "127.0.0.1:0", stdout=full), signal.SIGTERM, 0)
+
+    async def test_nobody_reads_the_refused_rows(self):
+        async with Broker(stream("r", A)) as broker:
+            (broker.home / "bad").write_text('{"bad":1}\n' * 5000)
+            words = "publish", broker.uri("r"), broker.home / "bad", "--refused", "/dev/stdout"
+            for has_left in (False, True):
+                out, into = os.pipe()
+                with open(out, "rb", 0) as reader, open(into, "wb"):
+                    publisher = await self.begin(*words, stdout=into)
+                    await asyncio.to_thread(reader.read, 1)
+                    if has_left:
+                        reader.close()
+                        self.assertIn("refused rows cannot be written", await self.end(publisher, 4))
+                    else:
+                        await eventually(lambda: not select.select([], [into], [], 0)[1], "the pipe is full")
+                        publisher.terminate()
+                        # 130 if it has not come to the next row yet.
+                        self.assertIn(await asyncio.wait_for(publisher.wait(), PATIENCE_S), (4, 130))
 
     async def test_the_end_of_the_terminal_is_an_interruption(self):
         async with Broker(stream("r", A)) as broker:
