@@ -56,6 +56,15 @@ enum Command {
 pub fn main() -> ExitCode {
     let app = App::parse();
     crate::broker::survive_file_limit();
+    let takes_signals = |command: &Command| {
+        matches!(
+            command,
+            Command::Serve(_) | Command::Demo(_) | Command::Ingest(_) | Command::Publish(_) | Command::Subscribe(_)
+        )
+    };
+    if !app.command.as_ref().is_none_or(takes_signals) {
+        super::common::end_by_signals();
+    }
     let exit = match app.command {
         None => serve::run(app.serve),
         Some(Command::Serve(args)) => serve::run(args),

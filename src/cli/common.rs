@@ -259,6 +259,17 @@ impl Signals {
     }
 }
 
+/// For a command that does not listen to [`Signals`]: they end it at once, also as the first process of a container, from which the
+/// kernel keeps those that it does not take.
+pub fn end_by_signals() {
+    if std::process::id() == 1 {
+        for signal in [libc::SIGINT, libc::SIGTERM] {
+            // SAFETY: the action ends the process and does nothing else, which a signal handler may.
+            let _ = unsafe { signal_hook_registry::register(signal, move || libc::_exit(128 + signal)) };
+        }
+    }
+}
+
 fn core_number(text: &str) -> Result<usize, String> {
     text.parse().ok().filter(|core| *core <= config::MAX_CORE).ok_or_else(|| "write the number of one core".to_owned())
 }

@@ -119,6 +119,16 @@ class Confined(Commands):
             subscriber.terminate()
             await self.end(subscriber)
 
+    async def test_the_first_process_of_a_container_is_interrupted_like_any(self):
+        with socket.create_server(("127.0.0.1", 0)) as silent:
+            silent.settimeout(PATIENCE_S)
+            words = "remote", "--broker", f"http://127.0.0.1:{silent.getsockname()[1]}", "streams"
+            # The signal goes to the group; unshare waits for its child and passes the status on.
+            command = await self.begin(*words, prefix=("unshare", "--pid", "--kill-child"), start_new_session=True)
+            with (await asyncio.to_thread(silent.accept))[0]:
+                os.killpg(command.pid, signal.SIGINT)
+                await self.end(command, 130)
+
 
 if __name__ == "__main__":
     unittest.main()

@@ -103,7 +103,7 @@ struct Measured {
 
 /// The file has a name until the end: ZFS leaves out the syncs of one that has none.
 fn measure(place: &Path) -> io::Result<Measured> {
-    let path = place.join(format!(".streamcast-doctor-{}", std::process::id()));
+    let path = place.join(format!(".streamcast-doctor-{}", uuid::Uuid::new_v4().simple()));
     let mut file = OpenOptions::new().write(true).create_new(true).open(&path)?;
     let append = times(&mut file);
     let overwrite = append.is_ok().then(|| file.seek(SeekFrom::Start(0)).and_then(|_| times(&mut file)));
