@@ -1,5 +1,6 @@
 //! Structured logs on standard error: text for a person at a terminal, one JSON object a line for everybody else.
 
+use std::fmt::{self, Write as _};
 use std::fs::File;
 use std::io::{self, IsTerminal, Write};
 use std::os::fd::AsRawFd;
@@ -9,6 +10,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use tracing_subscriber::EnvFilter;
+use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 
 use crate::telemetry::LOST_LOG_LINES_TOTAL;
 
@@ -115,6 +118,34 @@ impl Write for Impatient {
     }
 }
 
+/// A text that may come from anybody, as one line that tells a terminal to do nothing: control characters other than the tab are
+/// written as JSON writes them. So a line of JSON means the same afterwards.
+#[must_use]
+pub fn printable(text: &str) -> String {
+    let mut line = String::with_capacity(text.len());
+    for character in text.chars() {
+        match character {
+            '\n' => line.push_str("\\n"),
+            _ if character.is_control() && character != '\t' => {
+                let _ = write!(line, "\\u{:04x}", u32::from(character));
+            }
+            _ => line.push(character),
+        }
+    }
+    line
+}
+
+/// The fields of a line of text, [`printable`]: errors quote what peers have sent.
+struct PrintableFields;
+
+impl<'w> FormatFields<'w> for PrintableFields {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'w>, fields: R) -> fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        writer.write_str(&printable(&text))
+    }
+}
+
 /// The form of a line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum LogForm {
@@ -160,7 +191,7 @@ pub fn init(level: &str, form: LogForm) -> Result<(), LoggingError> {
     if json {
         builder.json().flatten_event(true).with_current_span(false).with_span_list(false).try_init()
     } else {
-        builder.with_ansi(terminal).with_target(false).try_init()
+        builder.fmt_fields(PrintableFields).with_ansi(terminal).with_target(false).try_init()
     }
     .map_err(|_| LoggingError::Twice)
 }
@@ -181,5 +212,27 @@ mod tests {
         if std::env::var_os(FILTER_VARIABLE).is_none() {
             assert!(matches!(init("trades=loud", LogForm::Auto), Err(LoggingError::Filter(_))));
         }
+    }
+
+    #[test]
+    fn json_is_the_same_when_it_is_printable() {
+        let text: String = ('\0'..'\u{200}').collect();
+        let line = printable(&serde_json::to_string(&text).unwrap());
+        assert!(!line.contains(char::is_control));
+        assert_eq!(serde_json::from_str::<String>(&line).unwrap(), text);
+    }
+
+    #[test]
+    fn no_field_begins_a_line_of_text() {
+        let mut file = tempfile::tempfile().unwrap();
+        let builder = tracing_subscriber::fmt().with_writer(file.try_clone().unwrap()).with_ansi(false);
+        let error = "a\nINFO forged\x1b[2J";
+        tracing::subscriber::with_default(
+            builder.fmt_fields(PrintableFields).finish(),
+            || tracing::warn!(%error, "no"),
+        );
+        io::Seek::rewind(&mut file).unwrap();
+        let text = io::read_to_string(file).unwrap();
+        assert!(text.ends_with("no error=a\\nINFO forged\\u001b[2J\n"), "{text}");
     }
 }

@@ -7,6 +7,7 @@ use super::life::{RootArgs, failed};
 use super::tell::{counted, tell};
 use super::times::{moment, span};
 use crate::lake::life::{LogReport, StreamReport};
+use crate::logging::printable;
 
 /// Show a stream: its logs, offsets, files and tables, and what is not published yet
 #[derive(Debug, clap::Args)]
@@ -58,7 +59,7 @@ fn as_text(report: &StreamReport) -> String {
                 files.published_end
             );
         }
-        text += &format!("    columns {}\n", log.columns.join(", "));
+        text += &format!("    columns {}\n", printable(&log.columns.join(", ")));
     }
     text
 }

@@ -1,5 +1,6 @@
 //! `subscribe`: rows of a stream to standard output.
 
+use std::io::IsTerminal as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use super::exit::{EXIT_CODES, Exit};
 use super::output::{Lines, Output, OutputError};
 use super::tell::note;
 use crate::client::{Address, ClientError, Cursor, Event, Follow, Follower, Greeting, Position, Row};
+use crate::logging::printable;
 use crate::schema::json;
 
 /// Most bytes of rows handed to the output at once.
@@ -96,6 +98,7 @@ pub fn run(args: Args) -> Exit {
     let mut printer = Printer {
         limit: args.limit,
         rows_only: args.rows,
+        at_terminal: std::io::stdout().is_terminal(),
         quiet: args.quiet,
         with_cursor: cursor.is_some(),
         printed: 0,
@@ -158,6 +161,8 @@ enum End {
 struct Printer {
     limit: Option<u64>,
     rows_only: bool,
+    /// Some terminals obey the control characters that JSON leaves as they are.
+    at_terminal: bool,
     quiet: bool,
     with_cursor: bool,
     printed: u64,
@@ -228,7 +233,11 @@ impl Printer {
 
     fn print(&mut self, row: &Row, bytes: &mut Vec<u8>) {
         let text = if self.rows_only { row.json() } else { row.frame() };
-        bytes.extend_from_slice(text.as_bytes());
+        if self.at_terminal {
+            bytes.extend_from_slice(printable(text).as_bytes());
+        } else {
+            bytes.extend_from_slice(text.as_bytes());
+        }
         bytes.push(b'\n');
         self.printed += 1;
     }

@@ -7,7 +7,7 @@ use std::os::fd::AsRawFd;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use super::exit::Exit;
-use crate::logging::{PATIENCE_MS, stays_full};
+use crate::logging::{PATIENCE_MS, printable, stays_full};
 
 /// Whether the command was asked to end.
 static IS_IMPATIENT: AtomicBool = AtomicBool::new(false);
@@ -65,10 +65,7 @@ pub fn counted(count: u64, what: &str) -> String {
     format!("{count} {what}{}", if count == 1 { "" } else { "s" })
 }
 
+/// Names of columns and reasons of a broker may be among them.
 fn lines(text: impl Display) -> String {
-    let mut text = text.to_string();
-    if !text.is_empty() && !text.ends_with('\n') {
-        text.push('\n');
-    }
-    text
+    text.to_string().lines().map(|line| printable(line) + "\n").collect()
 }
