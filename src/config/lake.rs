@@ -177,12 +177,13 @@ pub(super) fn published(table: &mut Table<'_>) -> Result<Option<String>, ConfigE
         let refused = |why| table.source.error(span, format!("`published` cannot be \"{}\": {why}", short(&value)));
         return checked.map(|()| Some(trimmed.to_owned())).map_err(refused);
     }
-    let message = format!(
-        "`published` must be a place such as \"s3://bucket/prefix\" or \"file:///srv/tables\", without `%`, `?`, `#`, \
-         `@` and quotes, not \"{}\"",
-        short(&value)
-    );
-    Err(table.source.error(span, message))
+    let message = "`published` must be a place such as \"s3://bucket/prefix\" or \"file:///srv/tables\", without `%`, `?`, `#`, \
+                   `@` and quotes";
+    // That is how keys are written into a URL.
+    if value.contains(['@', '?']) {
+        return Err(table.source.error(span, message).without_excerpt());
+    }
+    Err(table.source.error(span, format!("{message}, not \"{}\"", short(&value))))
 }
 
 fn table<'s>(outer: &mut Table<'s>, key: &'static str, what: &'static str) -> Result<Option<Table<'s>>, ConfigError> {

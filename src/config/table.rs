@@ -92,7 +92,9 @@ impl<'s> Table<'s> {
             Some(near) => format!("did you mean `{near}`?"),
             None => format!("known keys are {}", self.known.join(", ")),
         };
-        Err(self.source.error(key.span(), format!("unknown key `{}` in {}; {hint}", short(name), self.what)))
+        let error = self.source.error(key.span(), format!("unknown key `{}` in {}; {hint}", short(name), self.what));
+        let is_secret = ["secret", "token", "password"].iter().any(|word| name.to_lowercase().contains(word));
+        Err(if is_secret { error.without_excerpt() } else { error })
     }
 
     fn scalar<T>(

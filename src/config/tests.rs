@@ -453,3 +453,16 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_key_in_the_wrong_place_is_not_repeated() {
+    for text in [
+        format!("{STREAM}published = 's3://id:SECRET@bucket/p'"),
+        format!("{STREAM}published = 's3://bucket/p?key=SECRET'"),
+        "[s3]\naws_secret_access_key = 'SECRET'".to_owned(),
+    ] {
+        let error = parse(&text).expect_err("refused");
+        assert!(error.position().is_some() && error.excerpt().is_none(), "{text}");
+        assert!(!error.to_string().contains("SECRET"), "{error}");
+    }
+}
