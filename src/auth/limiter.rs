@@ -79,14 +79,15 @@ fn left(failures: f64, at: Instant, pace: Pace, now: Instant) -> f64 {
     (failures - forgotten).max(0.0)
 }
 
-/// What an address counts with: itself, or the whole /64 of IPv6, which one host has for itself.
+/// What an address counts with: itself, or the whole /64 of IPv6, which one host may have for itself. Behind NAT64 all of
+/// IPv4 comes from one of those (RFC 6052).
 #[must_use]
 pub fn network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
-        IpAddr::V6(address) => {
-            let [a, b, c, d, ..] = address.segments();
-            IpAddr::V6(Ipv6Addr::new(a, b, c, d, 0, 0, 0, 0))
-        }
+        IpAddr::V6(address) => match address.segments() {
+            [0x64, 0xff9b, 0, 0, 0, 0, ..] => IpAddr::V6(address),
+            [a, b, c, d, ..] => IpAddr::V6(Ipv6Addr::new(a, b, c, d, 0, 0, 0, 0)),
+        },
         address => address,
     }
 }
@@ -125,6 +126,11 @@ mod tests {
             limiter.failed(ip(address), PACE, now);
         }
         assert!(limiter.blocks(ip("2001:db8::4"), PACE, now) && !limiter.blocks(ip("2001:db8:0:1::1"), PACE, now));
+    }
+
+    #[test]
+    fn those_behind_a_translator_are_told_apart() {
+        assert_ne!(network(ip("64:ff9b::1.2.3.4")), network(ip("64:ff9b::1.2.3.5")));
     }
 
     #[test]
