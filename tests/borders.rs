@@ -45,7 +45,7 @@ const ROOMS: &[Room] = &[
     room("tls", &[], &["Cipher", "Encryption"]),
     room("logging", &["config", "telemetry"], &[]),
     room("config", &["schema", "stream", "wire"], &["cores"]),
-    room("auth", &["schema", "telemetry", "tls"], &[]),
+    room("auth", &["schema", "telemetry", "tls"], &["cores"]),
     room("batches", &["journal", "lake", "schema", "session", "stream", "telemetry", "wire"], &["frame"]),
     room(
         "http",

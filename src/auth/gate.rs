@@ -123,11 +123,12 @@ impl Gate {
         Self(Arc::new(Inner::new(PolicySources::default(), None, local)))
     }
 
-    /// The gate of a policy; [`Gate::public`] if there is no source for one.
+    /// The gate of a policy; [`Gate::public`] if there is no source for one. Credentials are checked on `cores`, anywhere if
+    /// there are none.
     ///
     /// # Errors
     /// When the policy cannot be read, or its threads do not start.
-    pub fn open(sources: &PolicySources) -> Result<Self, AuthError> {
+    pub fn open(sources: &PolicySources, cores: &[usize]) -> Result<Self, AuthError> {
         if !sources.any() {
             return Ok(Self::public());
         }
@@ -138,7 +139,7 @@ impl Gate {
             let mut inner = Inner::new(sources.clone(), Some(Arc::new(policy)), Principal::public());
             let weak = Weak::clone(weak);
             let current = move || weak.upgrade().and_then(|inner| inner.policy());
-            match Pool::start(threads, Arc::clone(&inner.limiter), current) {
+            match Pool::start(threads, cores, Arc::clone(&inner.limiter), current) {
                 Ok(pool) => inner.pool = Some(pool),
                 Err(error) => failed = Some(error),
             }

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, bounded, select_biased};
+use streamcast_shards::cores::pin_to;
 
 use super::credential::{Credential, Fingerprint};
 use super::error::AuthError;
@@ -79,12 +80,13 @@ struct Shared {
 }
 
 impl Pool {
-    /// Starts the threads. `current` gives the policy whose issuers' keys are kept fresh.
+    /// Starts the threads on `cores`, anywhere if there are none. `current` gives the policy whose issuers' keys are kept fresh.
     ///
     /// # Errors
     /// When the system gives no thread.
     pub fn start(
         threads: u32,
+        cores: &[usize],
         limiter: Arc<Limiter>,
         current: impl Fn() -> Option<Arc<Policy>> + Send + Clone + 'static,
     ) -> Result<Self, AuthError> {
@@ -94,10 +96,13 @@ impl Pool {
         let shared = Arc::new(Shared { waiting, limiter, guesses, turned_away: Limiter::new(), parked });
         for number in 0..threads {
             let (queues, shared, current) = (queues.clone(), Arc::clone(&shared), current.clone());
-            let name = format!("auth-{number}");
+            let (name, cores) = (format!("auth-{number}"), cores.to_vec());
             std::thread::Builder::new()
                 .name(name)
-                .spawn(move || run(&queues, &shared, &current))
+                .spawn(move || {
+                    pin_to(&cores);
+                    run(&queues, &shared, &current);
+                })
                 .map_err(AuthError::Thread)?;
         }
         Ok(Self { tokens, passwords, shared })
@@ -247,13 +252,15 @@ impl Shared {
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
+    use streamcast_shards::cores::allowed_cores;
+
     use super::super::policy::PolicySources;
     use super::*;
 
     #[test]
     fn tokens_have_room_of_their_own_and_go_before_passwords() {
         let policy = Arc::new(Policy::load(&PolicySources::default()).unwrap());
-        let pool = Pool::start(1, Arc::new(Limiter::new()), || None).unwrap();
+        let pool = Pool::start(1, &[], Arc::new(Limiter::new()), || None).unwrap();
         // The thread waits until it is heard.
         let (tell, told) = bounded(0);
         let check = |credential, number: usize| {
@@ -280,7 +287,7 @@ mod tests {
             counted.fetch_add(1, Ordering::Relaxed);
             None
         };
-        let pool = Pool::start(1, Arc::new(Limiter::new()), current).unwrap();
+        let pool = Pool::start(1, &[], Arc::new(Limiter::new()), current).unwrap();
         for number in 0..CHECKS {
             let tell = told.0.clone();
             let done: Done = Box::new(move |checked| tell.send(checked.clone()).unwrap());
@@ -290,5 +297,16 @@ mod tests {
             assert_eq!(told.1.recv_timeout(Duration::from_secs(60)), Ok(Checked::Wrong));
         }
         assert!(looks.load(Ordering::Relaxed) >= usize::from(CHECKS) - 1);
+    }
+
+    #[test]
+    fn checks_keep_to_their_cores() {
+        let (core, (tell, told)) = (allowed_cores()[0], bounded(1));
+        let current = move || {
+            let _ = tell.try_send(allowed_cores());
+            None
+        };
+        let _pool = Pool::start(1, &[core], Arc::new(Limiter::new()), current).unwrap();
+        assert_eq!(told.recv().unwrap(), [core]);
     }
 }

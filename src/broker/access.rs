@@ -9,13 +9,14 @@ use crate::auth::{Gate, PolicySources};
 use crate::config::{Config, KernelUse};
 use crate::tls::{Certificates, Handshaken, KernelTls, Record, TlsFiles};
 
-/// The gate that a configuration asks for. A registry without a policy is this very host's to manage.
-pub(super) fn gate(config: &Config) -> Result<Gate, BrokerError> {
+/// The gate that a configuration asks for. A registry without a policy is this very host's to manage. It checks
+/// credentials on `cores`, anywhere if there are none.
+pub(super) fn gate(config: &Config, cores: &[usize]) -> Result<Gate, BrokerError> {
     let sources = PolicySources { policy: config.auth.policy.clone(), keys: config.auth.keys.clone() };
     if config.registry.is_some() && !sources.any() {
         return Ok(Gate::public_with_local_control());
     }
-    Ok(Gate::open(&sources)?)
+    Ok(Gate::open(&sources, cores)?)
 }
 
 /// Whether these addresses may be served: beyond this host only with a policy, or when somebody has said that none is

@@ -18,7 +18,7 @@ use crate::stream::place::is_in_bucket;
 /// The first thing that would keep a broker from starting.
 pub fn check(config: &Config) -> Result<(), BrokerError> {
     directories::check(config)?;
-    access::gate(config)?;
+    access::gate(config, &[])?;
     access::certificates(config, false)?;
     let root = resolved(&config.root);
     // Its documents name it, whatever streams there will be.

@@ -92,7 +92,8 @@ impl Broker {
         }
         directories::check(config)?;
         report_cores(&plan, &allowed);
-        let gate = access::gate(config)?;
+        // All on the writer's core, the guesses of strangers would hold up every commit.
+        let gate = access::gate(config, if plan.shares_background() { &[] } else { &plan.background })?;
         let kernel = access::kernel(config);
         let certificates = access::certificates(config, kernel.is_some())?;
         let shards = plan.shards.len();
