@@ -37,6 +37,10 @@ pub fn probe_io_uring() -> Result<(), ProbeError> {
         Some(libc::ENOMEM) => ProbeError::Memlock,
         _ => ProbeError::Other(error),
     })?;
+    // No operation tells of them; this came with them, in Linux 5.13.
+    if !ring.params().is_feature_resource_tagging() {
+        return Err(ProbeError::Lacks { operation: "multishot polls" });
+    }
     let mut probe = io_uring::Probe::new();
     ring.submitter().register_probe(&mut probe)?;
     let needed = [
