@@ -47,7 +47,8 @@ pub fn memory_limit(root: &Path) -> Option<MemoryLimit> {
 
 /// The directories below `root` of the process's groups and of those above them, in hierarchies that may have `controller`.
 fn groups(root: &Path, controller: &str) -> Vec<PathBuf> {
-    let read = |path: &str| std::fs::read_to_string(root.join(path)).unwrap_or_default();
+    // The name of any mount point may be no UTF-8.
+    let read = |path: &str| String::from_utf8_lossy(&std::fs::read(root.join(path)).unwrap_or_default()).into_owned();
     let (groups, mounts) = (read("proc/self/cgroup"), read("proc/self/mountinfo"));
     let found = mounts.lines().filter_map(|line| Mount::parse(line, controller)).filter_map(|mount| {
         let group = groups.lines().find_map(|line| mount.group(line, controller))?;
@@ -217,5 +218,15 @@ mod tests {
         }
         assert_eq!(quota("", "", &[]), None);
         assert_eq!(cpu_quota(Path::new("/no/such/root")), None);
+    }
+
+    #[test]
+    fn a_mount_point_in_another_encoding_hides_no_limit() {
+        let limit = made_up("0::/\n", "", &[("sys/fs/cgroup/memory.max", "2000\n")], |root| {
+            let mounts = [b"28 1 0:25 / /caf\xe9 rw - tmpfs none rw\n", UNIFIED.as_bytes()].concat();
+            std::fs::write(root.join("proc/self/mountinfo"), mounts).expect("a file");
+            memory_limit(root)
+        });
+        assert_eq!(limit.map(|limit| limit.bytes), Some(2000));
     }
 }
