@@ -261,7 +261,8 @@ impl StreamCounters {
     /// Where the rows of a stream end that ends at `end`: whoever reads up to there waits for no row that never comes.
     #[must_use]
     pub fn rows_end(&self, end: i64) -> i64 {
-        if self.erased_tail.1.load(Acquire) == end { self.erased_tail.0.load(Acquire) } else { end }
+        // Between the two looks a later erasure may have been noted.
+        if self.erased_tail.1.load(Acquire) == end { self.erased_tail.0.load(Acquire).min(end) } else { end }
     }
 }
 
