@@ -141,6 +141,19 @@ class Calls(ApiCase):
         self.assertEqual(follower.event()["data"]["entry"]["id"], 10)
         follower.close()
 
+    async def test_who_follows_from_the_head_can_go_on_there_before_the_first_event(self):
+        self.api.create("h")
+        # First there is no head yet.
+        for number in range(2):
+            follower = Follow(self.broker.port, "h", "head")
+            told = follower.event()
+            follower.close()
+            self.assertEqual(list(told), ["id"])
+            self.api.insert("h", [{"n": number}])
+            follower = Follow(self.broker.port, "h", "head", last_event_id=told["id"])
+            self.assertEqual(follower.event()["data"]["entry"], {"n": number})
+            follower.close()
+
     async def test_a_page_has_no_more_than_eight_mebibytes(self):
         api = self.api
         api.create("wide")

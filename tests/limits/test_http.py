@@ -98,7 +98,7 @@ class LittleMemory(Case):
             await asyncio.sleep(1)
             for peer in self.peers:
                 peer.close()
-            await asyncio.wait_for(reader.readuntil(b"\nid: "), PATIENCE_S)
+            await asyncio.wait_for(reader.readuntil(b"\ndata: "), PATIENCE_S)
 
     async def test_a_download_that_waits_for_room_ends_when_its_reader_leaves(self):
         async with Broker(stream("r", A), max_memory_bytes=64 << 20) as broker:

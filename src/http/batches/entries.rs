@@ -138,11 +138,12 @@ pub async fn read(call: Call) -> Answer {
         Form::Page => page(&call, &stream, &wanted, wait).await,
         Form::Events => {
             // An empty one is that of a reader who had no event yet.
-            if let Some(last) = call.headers.get("last-event-id").filter(|last| !last.is_empty()) {
+            let last = call.headers.get("last-event-id").filter(|last| !last.is_empty());
+            if let Some(last) = last {
                 let last = last.to_str().map_err(|_| ApiError::cursor())?;
                 wanted.after = Some(stream.position(last)?);
             }
-            follow::events(&call, stream, wanted).await
+            follow::events(&call, stream, wanted, last.is_none() && query.get("after") == Some("head")).await
         }
         Form::RecordBatches if query.get("limit").is_none() => follow::record_batches(&call, stream, wanted).await,
         Form::RecordBatches => {

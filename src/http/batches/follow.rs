@@ -80,12 +80,15 @@ impl Reader {
     }
 }
 
-/// Follows the stream with server-sent events whose ids are cursors.
-pub async fn events(call: &Call, stream: Arc<Stream>, wanted: Wanted) -> Answer {
+/// Follows the stream with server-sent events whose ids are cursors. Who has asked for the head, `is_at_head`, is told where that was:
+/// after a connection that is lost before the first event it would be another.
+pub async fn events(call: &Call, stream: Arc<Stream>, wanted: Wanted, is_at_head: bool) -> Answer {
+    // Said at once, so that whoever connects knows that it is. An id without data makes no event.
+    let place = is_at_head.then(|| stream.tokens.cursor(wanted.after.unwrap_or(stream.served.first_offset)));
+    let hello = format!(": follows\n{}\n", place.map(|cursor| format!("id: {cursor}\n")).unwrap_or_default());
     let wanted = Wanted { limit: MAX_PAGE_ROWS, ..wanted };
     let follower = Follower::for_ever(Arc::clone(&call.service), stream, wanted).await?;
-    // Said at once, so that whoever connects knows that it is.
-    let hello = stream::once(async { Ok(Bytes::from_static(b": follows\n\n")) });
+    let hello = stream::once(async { Ok(Bytes::from(hello)) });
     // What it takes is seen by what is sent.
     let reader = Reader { activity: None, ..Reader::new(call, follower) };
     let rows = stream::unfold(Some(reader), |reader| async move {
