@@ -121,25 +121,28 @@ class Subscriber:
     def name(self) -> str:
         return f"{self.label} subscriber of {self.stream.name}"
 
-    def target(self) -> str:
-        query = []
+    def first(self) -> int | None:
+        """The offset to ask for."""
         if self.start == "back":
-            query.append(f"offset={self.rng.randint(max(1, self.stream.next - 5000), self.stream.next)}")
-        elif self.start == "resume":
-            query.append(f"offset={self.last + 1}")
+            return self.rng.randint(max(1, self.stream.next - 5000), self.stream.next)
+        return self.last + 1 if self.start == "resume" else None
+
+    def target(self, first: int | None) -> str:
+        query = [f"offset={first}"] if first else []
         if self.who is not None:
             query.append("where=" + json.dumps({"who": self.who}, separators=(",", ":")).replace('"', "%22"))
         return f"/{self.stream.name}?" + "&".join(query) if query else f"/{self.stream.name}"
 
     async def run(self, port: int, stop: asyncio.Event) -> None:
+        first = self.first()
         try:
-            peer = await Peer.open(port, self.target(), receive_buffer=4096 if self.slow else None)
+            peer = await Peer.open(port, self.target(first), receive_buffer=4096 if self.slow else None)
         except ENDS:
             return
         visit = None
         try:
             hello = json.loads(await peer.first())
-            visit = Visit((hello["replay"] or [hello["end_offset"]])[0], self.who, self.label)
+            visit = Visit(first or hello["end_offset"], self.who, self.label)
             self.stream.visits.append(visit)
             while True:
                 for payload in await peer.take():

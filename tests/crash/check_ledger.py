@@ -51,6 +51,11 @@ class Judge(unittest.TestCase):
     def test_a_hole_in_an_exactly_once_sequence(self):
         self.blamed(stream(("a", 1), ("a", 3), exactly_once=True), "lost")
 
+    def test_a_row_with_other_content(self):
+        log = stream()
+        log.append(frame(1, "a", 1).replace(b"xx", b"xy"))
+        self.blamed(log, "changed")
+
     def test_a_row_twice(self):
         self.blamed(stream(("a", 1), ("a", 2), ("a", 1)), "duplicated")
 

@@ -52,6 +52,8 @@ class Stream:
             self.blame("offsets not dense", f"{offset} after {self.next - 1}")
             return
         who, n, first, size = row["who"], row["n"], row["first"], row["size"]
+        if row != json.loads(Row.text(who, n, first, size)):
+            self.blame("changed", f"{who}.{n} at {offset} is not what was published: {row}")
         last = self.highest.get(who, 0)
         if n == last or (n < last and self._in_log(who, n)):
             self.blame("duplicated", f"{who}.{n} again at {offset}")

@@ -14,6 +14,7 @@ the log is read on and judged:
   reused      an offset carries other bytes than somebody was sent before
   missing     a subscriber saw a row that is gone, or missed one that it was owed
   torn        part of a frame
+  changed     a row has other values than were published
 
 A killed process leaves the page cache intact: tests/power adds the loss of it. The broker runs under the
 conformance adapter, so `--adapter ../conformance/adapter_reference.py` judges the Python package by the same rules.
@@ -113,6 +114,9 @@ class Storm:
         else:
             self.moments["under load"] += 1
         self.server.kill()
+        status = self.server.process.returncode
+        if status != -signal.SIGKILL and not (draw < 0.2 and status in (0, -signal.SIGTERM)):
+            raise SystemExit(f"seed {self.seed}: the broker ended on its own, with {status}: {self.server.tail()}")
         await self.ended(tasks)
 
     async def killed_while_starting(self) -> None:
@@ -238,7 +242,7 @@ class Storm:
             f"{sum(s.acked for s in self.streams)} rows acked, {sum(s.next - 1 for s in self.streams)} in the log,"
             f" {sum(s.shown for s in self.streams)} delivered, {repeated} repeats recognised"
         )
-        named = ("lost", "duplicated", "reordered", "reused", "missing", "torn")
+        named = ("lost", "duplicated", "reordered", "reused", "missing", "torn", "changed")
         others = [kind for kind in wrong if kind not in named]
         print(", ".join(f"{wrong[kind]} {kind}" for kind in (*named, *others)))
         self.failed = bool(wrong)
