@@ -6,6 +6,8 @@ import random
 import sqlite3
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 from api import Api, apart, until
 from api_case import ApiCase
@@ -144,6 +146,11 @@ class History(ApiCase):
         self.assertEqual(offsets, [offset for offset in range(1, 601) if offset not in gone] + [602])
         peer.abort()
 
+    def threads(self, *works) -> list[asyncio.Future]:
+        """Each begins at once on a thread of its own; who waits for one gets what it has raised."""
+        pool = self.enterContext(ThreadPoolExecutor(len(works)))
+        return [asyncio.wrap_future(pool.submit(work)) for work in works]
+
     async def test_rows_come_while_others_are_erased(self):
         rows = [{"id": number, "price": 1, "name": "x" * 20} for number in range(500)]
         ids = [entry["id"] for _ in range(8) for entry in self.api.insert("t", rows).json["entries"]]
@@ -154,8 +161,8 @@ class History(ApiCase):
             while ids and not over.is_set():
                 self.assertEqual(api.erase("t", entryIds=[ids.pop()]).status, 200)
 
-        erasing = threading.Thread(target=erase)
-        erasing.start()
+        (erasing,) = self.threads(erase)
+        self.addCleanup(over.set)
         for _ in range(5):
             peer = await Peer.open(self.broker.port, "/t?offset=1")
             await peer.first()
@@ -164,7 +171,7 @@ class History(ApiCase):
             peer.abort()
         self.assertTrue(ids, "they are still being erased")
         over.set()
-        await apart(erasing.join)
+        await erasing
 
     async def test_concurrent_retries_end_in_one_commit(self):
         body = {"entries": [{"id": 1, "price": 1}], "idempotencyKey": "same"}
@@ -175,9 +182,7 @@ class History(ApiCase):
             for _ in range(5):
                 answers.append(api.call("POST", "/v1/streams/t/entries", body).json)
 
-        threads = [threading.Thread(target=ask) for _ in range(16)]
-        [thread.start() for thread in threads]
-        [await apart(thread.join) for thread in threads]
+        await asyncio.gather(*self.threads(*[ask] * 16))
         self.assertEqual(sum(not one["duplicate"] for one in answers), 1)
         self.assertEqual({json.dumps(one | {"duplicate": None}) for one in answers}.__len__(), 1)
         self.assertEqual(len(self.api.everything("t")), 1)
@@ -202,8 +207,8 @@ class History(ApiCase):
                 elif answer.status not in (429, 503):
                     raise AssertionError(answer.body)
 
-        threads = [threading.Thread(target=producer, args=(number,)) for number in range(6)]
-        [thread.start() for thread in threads]
+        threads = self.threads(*(partial(producer, number) for number in range(6)))
+        self.addCleanup(over.set)
         kills, began = 0, time.monotonic()
         # On a machine that is slow it takes longer until there is enough to judge.
         while (spent := time.monotonic() - began) < 11 or (len(results) <= 50 and spent < 3 * PATIENCE_S):
@@ -212,7 +217,7 @@ class History(ApiCase):
             kills += 1
         await asyncio.sleep(1)
         over.set()
-        [await apart(thread.join) for thread in threads]
+        await asyncio.gather(*threads)
         found = {}
         for one in self.api.everything("t", limit=10000):
             found.setdefault((int(one["entry"]["price"]), one["entry"]["id"]), []).append(one["offset"])

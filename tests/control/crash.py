@@ -14,6 +14,7 @@ import asyncio
 import json
 import random
 import shutil
+import signal
 import sys
 import tempfile
 import time
@@ -60,9 +61,9 @@ class Rows:
             self.acked = number
             await asyncio.sleep(0.001)
 
-    async def judge(self, port: int, first: int) -> None:
-        """Reads the log from `first` on: every acknowledged row once, in order."""
-        peer = await Conn.open(port, f"/{self.stream.name}?offset={first}", headers=basic("admin"))
+    async def judge(self, port: int) -> None:
+        """Reads the whole log: every acknowledged row once, in order."""
+        peer = await Conn.open(port, f"/{self.stream.name}?offset=0", headers=basic("admin"))
         hello = await peer.recv(60)
         check(hello.kind == "text", f"{self.stream.name}: {hello}")
         start, end = json.loads(hello.text)["replay"] or (0, 0)
@@ -72,9 +73,8 @@ class Rows:
             check(row.kind == "text", f"{self.stream.name}: {row}")
             seen.append(json.loads(row.text)[2]["id"])
         peer.abort()
-        wanted = list(range(seen[0], seen[0] + len(seen))) if seen else []
-        check(seen == wanted, f"{self.stream.name}: rows out of order or twice")
-        check(not seen or seen[-1] >= self.acked, f"{self.stream.name}: acknowledged {self.acked}, last is {seen[-1:]}")
+        check(seen == list(range(1, len(seen) + 1)), f"{self.stream.name}: rows are missing, out of order or there twice")
+        check(len(seen) >= self.acked, f"{self.stream.name}: acknowledged {self.acked}, last is {seen[-1:]}")
 
 
 async def change(stream: Managed, port: int) -> None:
@@ -118,7 +118,7 @@ async def verdict(streams: list[Managed], rows: list[Rows], port: int) -> None:
         view = await settled(port, stream.name)
         stream.judge(view)
         if stream.desired in ("serving", "retired"):
-            await written.judge(port, 0)
+            await written.judge(port)
 
 
 async def run(args, server: Server) -> dict:
@@ -139,9 +139,10 @@ async def run(args, server: Server) -> dict:
             under_way = await until_the_kill(tasks, streams, dice.uniform(0.01, args.life))
             server.kill()
             await cancelled(tasks)
+            check(server.process.returncode == -signal.SIGKILL, f"the broker ended on its own: {server.tail()}")
             for task in tasks:
-                if not task.cancelled() and isinstance(task.exception(), Failure):
-                    raise task.exception()
+                if not task.cancelled():
+                    task.result()
             await server.start()
             await verdict(streams, rows, server.port)
             counts["kills"] += 1

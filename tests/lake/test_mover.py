@@ -157,7 +157,7 @@ class Kills(Case):
                 nonlocal acknowledged
                 try:
                     while True:
-                        acknowledged = await broker.publish(acknowledged, 200, 50)
+                        acknowledged = await broker.publish(acknowledged, 50, 50)
                 except (OSError, served.websockets.WebSocketException):
                     pass
 
@@ -171,10 +171,11 @@ class Kills(Case):
             rows = await broker.replay()
             self.assertTrue(dense([offset for offset, _ in rows]), "a replay has a hole, or an offset twice")
             ids = [each for _, each in rows]
-            # A frame whose answer was lost may be there; it was sent again then, and is there twice.
-            self.assertTrue(set(range(acknowledged)) <= set(ids), "an acknowledged row is missing")
+            self.assertTrue(ids == list(range(len(ids))), "a row is missing, out of order or there twice")
+            # A frame whose answer was lost may be there.
+            self.assertIn(len(ids) - acknowledged, (0, 50))
             self.assertLessEqual(len(published), len(rows))
-            acknowledged = max(ids, default=-1) + 1
+            acknowledged = len(ids)
         await asyncio.to_thread(broker.stop)
         published = await asyncio.to_thread(published_now)
         self.assertEqual([offset for offset, _ in rows], published[: len(rows)])
