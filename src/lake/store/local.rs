@@ -84,6 +84,11 @@ pub(super) fn copy(from: &Path, to: &Path) -> Result<(Temporary, u64), StoreErro
 #[derive(Debug)]
 pub(super) struct Temporary(PathBuf);
 
+/// A URI, or if it is that of a [`Temporary`] one with the ending that the file was to have.
+pub(in crate::lake) fn without_temporary_ending(uri: &str) -> &str {
+    uri.strip_suffix(".tmp").and_then(|rest| rest.rsplit_once('.')).map_or(uri, |(name, _)| name)
+}
+
 impl Temporary {
     /// An empty file beside `path`.
     pub(super) fn beside(path: &Path) -> Result<(Self, File), StoreError> {

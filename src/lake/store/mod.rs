@@ -16,7 +16,7 @@ mod uri;
 pub use config::{S3Config, Secret, StoreConfig};
 pub use error::StoreError;
 pub use listing::Listing;
-pub(in crate::lake) use local::{absent, put_if_absent as put_file_if_absent};
+pub(in crate::lake) use local::{absent, put_if_absent as put_file_if_absent, without_temporary_ending};
 pub use mounts::check_mounted;
 pub(in crate::lake) use mounts::is_same;
 pub use objects::{Lock, Object, Placed, Store};

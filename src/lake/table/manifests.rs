@@ -12,7 +12,7 @@ use iceberg::spec::{
 };
 
 use crate::lake::data_file::{ColumnStats, DataFile, UNKNOWN_STAMPS};
-use crate::lake::store::Store;
+use crate::lake::store::{Store, without_temporary_ending};
 
 use super::error::TableError;
 use super::index::{Index, Live};
@@ -349,8 +349,7 @@ pub(super) async fn write_list(
 /// Whether a file below a table may hold rows, or bounds of their values: data files, manifests and their lists, also those that
 /// a crash has left under a temporary name.
 pub(super) fn may_tell_values(uri: &str) -> bool {
-    let unnamed = uri.strip_suffix(".tmp").and_then(|rest| rest.rsplit_once('.'));
-    uri.ends_with(".parquet") || unnamed.map_or(uri, |(name, _)| name).ends_with(".avro")
+    uri.ends_with(".parquet") || without_temporary_ending(uri).ends_with(".avro")
 }
 
 /// Whether a file of an entry that was deleted by `snapshot_id` is meant.
