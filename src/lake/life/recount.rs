@@ -2,9 +2,9 @@
 
 use super::error::LifeError;
 use super::estate::Grounds;
-use super::finish::{cut_log, layout, manifest_rows, written};
-use crate::lake::columns::{LogStatistics, log_statistics, read_manifest_parquet, write_manifest_parquet};
-use crate::lake::documents::{Current, Documents, LiveLog, Order};
+use super::finish::{layout, manifest_rows, written};
+use crate::lake::columns::{LogStatistics, log_statistics, read_manifest_parquet};
+use crate::lake::documents::{Change, Current, Documents, LiveLog, Order};
 use crate::lake::steps::step;
 use crate::lake::table::Table;
 
@@ -16,7 +16,7 @@ pub async fn forget_count(grounds: Grounds<'_>, stream: &str, log: &str) -> Resu
     let documents = grounds.documents(stream);
     let Some((current, mut rows, place)) = row_of(&documents, log).await? else { return Ok(()) };
     if rows[place].record_count.take().is_some() {
-        commit(&documents, &current, rows).await?;
+        commit(&documents, &current, written(&current.document, rows)?).await?;
         step("recount: the count is open");
     }
     Ok(())
@@ -48,18 +48,19 @@ pub async fn count_anew(grounds: Grounds<'_>, stream: &str, log: &str) -> Result
     let Some(mut table) = Table::look(grounds.store, &found.table()).await? else { return Ok(()) };
     let files = table.files_with_columns().await?;
     let (start, end) = (rows[place].start_offset, rows[place].end_offset);
-    let mut counted = log_statistics(&layout(stream, &found)?, log, start, end, &files);
+    let counted = log_statistics(&layout(stream, &found)?, log, start, end, &files);
     // A purge leaves the count open. One that is too high tells readers of rows that are lost.
     if rows[place].record_count > counted.record_count {
         return Ok(());
     }
-    // Of one that retention cuts it cannot be said yet, and will be when that is done.
-    counted.record_count.take_if(|_| cut_log(document).is_some_and(|(cut, _)| cut == log));
     let before = rows.clone();
     rows[place] = counted;
+    let manifest = written(document, rows)?;
     // A manifest has its own order of columns, and not all of them.
-    if read_manifest_parquet(log, write_manifest_parquet(&rows)?.into())? != before {
-        commit(&documents, &current, rows).await?;
+    if let Change::Replace(bytes) = &manifest
+        && read_manifest_parquet(log, bytes.clone().into())? != before
+    {
+        commit(&documents, &current, manifest).await?;
         step("recount: the log is counted");
     }
     Ok(())
@@ -73,10 +74,8 @@ async fn row_of(documents: &Documents, log: &str) -> Result<Option<(Current, Vec
     Ok(place.map(|place| (current, rows, place)))
 }
 
-async fn commit(documents: &Documents, current: &Current, rows: Vec<LogStatistics>) -> Result<(), LifeError> {
-    let document = current.document.clone();
+async fn commit(documents: &Documents, current: &Current, manifest: Change) -> Result<(), LifeError> {
     // Readers must not be promised rows that are about to go.
-    let manifest = written(&document, rows)?;
-    documents.commit(document, manifest, Some(current), Order::CopyFirst).await?;
+    documents.commit(current.document.clone(), manifest, Some(current), Order::CopyFirst).await?;
     Ok(())
 }
