@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 import resource
+import signal
 import socket
 import time
 import unittest
@@ -230,15 +231,16 @@ class Stopping(Case):
             del peers
 
     async def test_peers_are_told_1001(self):
-        async with Broker(stream("r", A)) as broker:
-            sub, pub = await Conn.open(broker.port, "/r"), await Conn.open(broker.port, "/r?publish")
-            for peer in (sub, pub):
-                await peer.recv()
-            stopping = asyncio.create_task(broker.stop())
-            for peer in (sub, pub):
-                event = await peer.recv()
-                self.assertEqual((event.kind, event.code), ("close", 1001))
-            self.assertEqual(await stopping, 0)
+        for number in signal.SIGTERM, signal.SIGINT:
+            async with Broker(stream("r", A), prefix=("env", "--default-signal=INT")) as broker:
+                sub, pub = await Conn.open(broker.port, "/r"), await Conn.open(broker.port, "/r?publish")
+                for peer in (sub, pub):
+                    await peer.recv()
+                broker.signal(number)
+                for peer in (sub, pub):
+                    event = await peer.recv()
+                    self.assertEqual((event.kind, event.code), ("close", 1001))
+                self.assertEqual(await asyncio.to_thread(broker.process.wait, PATIENCE_S), 0)
 
 
 class Replays(Case):

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import ctypes
+import errno
 import json
 import os
 import select
@@ -42,6 +43,17 @@ def names_of_threads(broker: Broker) -> dict[int, str]:
 
 def thread_of(broker: Broker, name: str) -> int:
     return min(thread for thread, found in names_of_threads(broker).items() if found == name)
+
+
+def refuses(broker: Broker) -> bool:
+    with socket.socket() as caller:
+        caller.settimeout(1)
+        return caller.connect_ex(("127.0.0.1", broker.port)) == errno.ECONNREFUSED
+
+
+def has_ended(broker: Broker) -> bool:
+    """Also while one of its threads is held, and it cannot be waited for."""
+    return ") Z " in Path(f"/proc/{broker.process.pid}/stat").read_text()
 
 
 @contextlib.contextmanager
@@ -403,6 +415,7 @@ class LateWriter(Late):
                 await self.stop_behind_a_row(broker, publisher)
                 await eventually(lambda: "no longer accepting" in broker.log_path.read_text(), "it does not stop")
                 self.assertEqual((call("GET", "/readyz"), call("GET", "/healthz")), (503, 200))
+                await eventually(lambda: refuses(broker), "it still listens")
             self.assertEqual(json.loads(await publisher.first()), {"ok": [1]})
             self.assertEqual(await asyncio.to_thread(broker.process.wait, PATIENCE_S), 0)
 
@@ -411,11 +424,32 @@ class LateWriter(Late):
             publisher, _ = await broker.attach("r", "?publish")
             with held(broker, "sc-writer"):
                 await self.stop_behind_a_row(broker, publisher)
-                await eventually(lambda: ") Z " in Path(f"/proc/{broker.process.pid}/stat").read_text(), "it does not end")
+                await eventually(lambda: has_ended(broker), "it does not end")
             self.assertEqual(await asyncio.to_thread(broker.process.wait, PATIENCE_S), 1)
             self.assertIn("the writer did not commit what was queued", broker.log_path.read_text())
             with self.assertRaises(Closed):
                 await publisher.first()
+
+    async def test_a_second_signal_does_not_wait_for_it(self):
+        async with Broker(stream("r", A), args=TWO_CORES, stop_timeout_s=4 * PATIENCE_S) as broker:
+            publisher, _ = await broker.attach("r", "?publish")
+            with held(broker, "sc-writer"):
+                await self.stop_behind_a_row(broker, publisher)
+                # Those that follow at once are the same request.
+                await eventually(lambda: os.kill(broker.process.pid, signal.SIGTERM) or has_ended(broker), "it does not end")
+            self.assertEqual(await asyncio.to_thread(broker.process.wait, PATIENCE_S), 128 + signal.SIGTERM)
+
+    async def test_what_has_waited_for_it_is_grouped_as_is_configured(self):
+        for declared, settings, commits in ({}, {}, 1), ({"group_commit": False}, {}, 10), ({}, {"group_rows": 2}, 5):
+            async with Broker(stream("r", A, **declared), args=TWO_CORES, **settings) as broker:
+                publishers = [(await broker.attach("r", "?publish"))[0] for _ in range(10)]
+                with held(broker, "sc-writer"):
+                    for publisher in publishers:
+                        publisher.send(row(1).encode())
+                    await comes_to(broker, QUEUED_ROWS, lambda found: found == 10)
+                await comes_to(broker, "streamcast_group_rows_sum", lambda found: found == 10)
+                # The last may be counted a moment before it is queued.
+                self.assertIn((await broker.metrics())["streamcast_group_rows_count"], (commits, commits + 1), (declared, settings))
 
     async def stop_behind_a_row(self, broker: Broker, publisher: Peer) -> None:
         publisher.send(row(1).encode())

@@ -1,0 +1,50 @@
+"""Who runs on which core, and what is told of that and of the shards' work (operations.md)."""
+
+import json
+import os
+import unittest
+
+from broker import A, Broker, rows, stream
+from test_backlog import WIDE, Stalled
+from test_causes import comes_to
+from test_commands import Commands
+from test_late_shard import thread_of
+
+ALLOWED = sorted(os.sched_getaffinity(0))
+
+
+class Cores(Commands):
+    async def test_a_core_that_is_not_there_is_named_and_the_others_are_used(self):
+        core = ALLOWED[0]
+        self.assertIn("not there: 8000", await self.command("--check", "--cores", f"{core},8000"))
+        async with Broker(stream("r", A), args=["--cores", f"{core},8000"]) as broker:
+            told = [json.loads(line) for line in broker.log_path.read_text().splitlines() if line.startswith("{")]
+            self.assertEqual([line["unavailable"] for line in told if "unavailable" in line], ["8000"])
+            self.assertEqual([(line["shards"], line["writer"]) for line in told if line["message"] == "cores"], [(str(core), core)])
+
+    @unittest.skipIf(len(ALLOWED) < 2, "needs two cores")
+    async def test_threads_are_where_they_were_asked_to_be(self):
+        first, second = ALLOWED[:2]
+        for words, wanted in (
+            (["--cores", f"{first},{second}"], (first, second, second)),
+            (["--cores", second, "--writer-core", first, "--background-cores", second], (second, first, second)),
+        ):
+            async with Broker(stream("r", A), args=words) as broker:
+                # All three have worked then.
+                await broker.publish("r", rows(0, 1))
+                await broker.metrics()
+                found = [os.sched_getaffinity(thread_of(broker, name)) for name in ("shard-0", "sc-writer", "http")]
+                self.assertEqual(found, [{core} for core in wanted], words)
+
+    async def test_a_subscriber_that_is_behind_shows_in_the_lag_of_its_shard(self):
+        async with Broker(stream("r", A, max_backlog=100_000), args=["--cores", ALLOWED[0]]) as broker:
+            peer, _ = await Stalled.open(broker, "r")
+            await broker.publish("r", *[rows(0, 100, WIDE)] * 50)
+            await comes_to(broker, 'streamcast_feed_max_lag_frames{shard="0"}', lambda found: 0 < found <= 5000)
+            await comes_to(broker, 'streamcast_longest_turn_seconds{shard="0"}', bool)
+            peer.abort()
+            await comes_to(broker, 'streamcast_feed_max_lag_frames{shard="0"}', lambda found: found == 0)
+
+
+if __name__ == "__main__":
+    unittest.main()
