@@ -54,12 +54,21 @@ class Samples:
     """What the broker tells a page of itself every second, held back while `held`."""
 
     held = False
+    #: A stream that they leave out, as if there were too many and it were not among the busiest.
+    without = None
 
     def watch(self, page):
         page.route_web_socket(re.compile("/_console"), self.connected)
 
     def connected(self, socket):
-        socket.connect_to_server().on_message(lambda message: self.held or socket.send(message))
+        socket.connect_to_server().on_message(lambda message: self.held or socket.send(self.changed(message)))
+
+    def changed(self, message: str) -> str:
+        frame = json.loads(message)
+        if self.without is None or not isinstance(frame, list):
+            return message
+        frame[2]["streams"] = [stream for stream in frame[2]["streams"] if stream["name"] != self.without]
+        return json.dumps(frame)
 
 
 class Page(unittest.TestCase):
@@ -215,6 +224,7 @@ class Console(Page):
             for text, expected in [
                 ("symbol=BTC-USD", {"BTC-USD"}),
                 ('{"symbol":["ETH-USD","SOL-USD"],"side":1}', {"ETH-USD", "SOL-USD"}),
+                ('symbol="ETH-USD"|SOL-USD|"no such|one"', {"ETH-USD", "SOL-USD"}),
                 ("symbol=EUR-USD|USD-JPY side=-1", {"EUR-USD", "USD-JPY"}),
             ]:
                 self.filter(page, text)
@@ -231,6 +241,7 @@ class Console(Page):
             for text, says in [
                 ('{"symbol":', "not JSON"),
                 ("symbol", "expected column=value"),
+                ("side=1 side=-1", "named twice"),
                 ("nowhere=1", "4400"),
                 ('{"symbol":{"a":1}}', "4400"),
             ]:

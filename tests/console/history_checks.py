@@ -249,6 +249,30 @@ class History(checks.Page):
             page.locator("#publish-button").click()
             expect(page.locator("#publish-replies li").first).to_contain_text("stored at offset 1")
 
+    def test_the_chosen_stream_stays_when_it_is_not_among_the_busiest(self):
+        samples = checks.Samples()
+        with self.page(prepare=samples.watch) as page:
+            self.choose(page, "orders")
+            samples.without = "orders"
+            expect(page.locator("#streams-aside")).to_contain_text("the busiest")
+            expect(page.locator("#tail-stream")).to_have_value("orders")
+            page.locator("#browse-first").click()
+            self.status(page, "offsets 1 to")
+            page.locator("#browse-last").click()
+            self.status(page, "the newest")
+
+    def test_the_oldest_rows_that_pass_a_filter_stay_when_none_is_before_them(self):
+        with self.page() as page:
+            self.choose(page, "orders")
+            self.status(page, "the newest")
+            page.locator("#browse-where").fill("kind=b")
+            page.locator("#browse-offset").fill("2")
+            page.locator("#browse-where").press("Enter")
+            self.status(page, "offsets 2 to .* where")
+            page.locator("#browse-previous").click()
+            expect(page.locator("#browse-previous")).to_be_disabled()
+            self.status(page, "offsets 2 to .* where")
+
     def test_a_deleted_stream_is_told(self):
         self.broker.call("POST", "/v1/streams", {"name": "shortlived"})
         samples = checks.Samples()

@@ -86,7 +86,7 @@ class Browse {
   }
 
   previous() {
-    if (this.where !== null) this.back(this.from);
+    if (this.where !== null) this.back(this.from, true);
     else this.load({ offset: Math.max(0, this.from - this.limit), before: this.from });
   }
 
@@ -119,8 +119,8 @@ class Browse {
     this.took(entries, start.after ? entries[0]?.offset ?? this.from : begins, whole ? entries.at(-1)?.cursor ?? answer.body.cursor : answer.body.cursor, answer.body.head);
   }
 
-  /** A filtered page that ends before `end`: looked for in steps, each further back. */
-  async back(end) {
+  /** A filtered page that ends before `end`: looked for in steps, each further back. With `stays` the page is kept if there is none. */
+  async back(end, stays = false) {
     const turn = this.began();
     let found = [], until = end, head = null, next = null;
     for (let look = 0; look < MOST_LOOKS && until > 1 && found.length < this.limit; look += 1) {
@@ -142,6 +142,11 @@ class Browse {
       }
       found = [...piece, ...found];
       until = Math.min(until, from);
+    }
+    if (stays && !found.length && until <= 1) {
+      this.took(this.entries, this.from, this.next, head ?? this.head);
+      byId("browse-previous").disabled = true;
+      return;
     }
     found = found.slice(-this.limit);
     this.took(found, found[0]?.offset ?? until, found.at(-1)?.cursor ?? next, head);

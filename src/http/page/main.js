@@ -3,11 +3,11 @@
 const SAMPLES = "_console", HISTORY = "/console/history";
 const KEPT_SAMPLES = 300, QUIET_MS = 4000, NAMES_POLL_MS = 5000, MOST_STREAMS = 5;
 
-const state = { samples: [], named: null, chosen: null, lastRow: null, heard: 0 };
+const state = { samples: [], named: null, chosen: null, quiet: null, lastRow: null, heard: 0 };
 
 const total = (items, key) => items.reduce((sum, item) => sum + (item[key] ?? 0), 0);
 const latest = () => state.samples.at(-1);
-const streamOf = (name) => (state.named ?? latest()?.streams)?.find((stream) => stream.name === name) ?? null;
+const streamOf = (name) => [...state.named ?? latest()?.streams ?? [], state.quiet].find((stream) => stream?.name === name) ?? null;
 const endOffsetOf = (name) => streamOf(name)?.end_offset ?? null;
 
 /** Rates of a stream over the last minute, oldest first. */
@@ -78,6 +78,7 @@ function showConnect() {
 function choose(name, byHand) {
   if (byHand) byId("tail-where").value = "";
   state.chosen = name;
+  state.quiet = streamOf(name);
   byId("tail-stream").value = name;
   if (byHand) history.replaceState(null, "", `#${encodeURIComponent(name)}`);
   tail.show(name);
@@ -102,6 +103,9 @@ function keep(sample) {
 function showOptions(sample) {
   const select = byId("tail-stream");
   const names = sample.streams.map((stream) => stream.name);
+  // Of many streams a sample has the busiest. The chosen one stays, as it was last seen, when it is not among them.
+  state.quiet = sample.stream_count > names.length ? streamOf(state.chosen) : null;
+  if (state.quiet && !names.includes(state.chosen)) names.push(state.chosen);
   const listed = [...select.options].map((option) => option.value);
   if (names.length !== listed.length || names.some((name, index) => name !== listed[index])) {
     select.replaceChildren(...names.map((name) => el("option", { value: name, text: shown(name) })));
@@ -123,7 +127,8 @@ function showTables(sample) {
     (row, stream) => row.classList.toggle("chosen", stream.name === state.chosen));
   setText(byId("lake-aside"), `journal ${bytes(sample.writer.journal_bytes)}, its log ${bytes(sample.writer.wal_bytes)}`);
   shards.update(sample.shards.map((shard, index) => ({ ...shard, index })), (shard) => shard.index);
-  const first = state.samples[0].closed;
+  // A broker that has started since counts from nothing.
+  const first = state.samples[0].process.started === sample.process.started ? state.samples[0].closed : {};
   const causes = Object.entries(sample.closed).map(([cause, all]) => ({ cause, total: all, recent: Math.max(0, all - (first[cause] ?? 0)) }));
   const most = Math.max(1, ...causes.map(({ total: all }) => all));
   const told = causes.filter(({ cause, total: all }) => all > 0 || ALWAYS_SHOWN.has(cause));
@@ -210,8 +215,8 @@ async function listByName() {
 /** Everything anew for whoever has signed in. */
 session.onChange(() => {
   state.subscription?.close();
-  state.named = null;
   const figures = session.may("data.read", SAMPLES);
+  if (figures) state.named = null;
   for (const part of document.querySelectorAll("[data-figures]")) part.hidden = !figures;
   byId("no-figures").hidden = figures;
   state.subscription = new Subscription(SAMPLES, () => "", samples);

@@ -36,14 +36,15 @@ function filterText(input, columns) {
     return text;
   }
   const where = new Map();
-  const term = /\s*,?\s*([^\s=,{}"]+)\s*=\s*("(?:[^"\\]|\\.)*"|[^\s,]+)/y;
+  const one = /"(?:[^"\\]|\\.)*"|[^\s,|]+/g;
+  const term = new RegExp(String.raw`\s*,?\s*([^\s=,{}"]+)\s*=\s*((?:${one.source})(?:\|(?:${one.source}))*)`, "y");
   while (term.lastIndex < text.length) {
     const from = term.lastIndex;
     const found = term.exec(text);
     if (!found) throw new Error(`expected column=value at “${text.slice(from).trim()}”`);
     const [, column, raw] = found;
-    const values = raw.startsWith('"') ? [raw] : raw.split("|");
-    const parsed = values.map((value) => filterValue(value, columns?.[column]));
+    if (where.has(column)) throw new Error(`${column} is named twice; write ${column}=one|other for either`);
+    const parsed = raw.match(one).map((value) => filterValue(value, columns?.[column]));
     where.set(column, parsed.length === 1 ? parsed[0] : `[${parsed}]`);
   }
   return `{${[...where].map(([column, value]) => `${JSON.stringify(column)}:${value}`)}}`;
