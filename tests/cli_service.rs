@@ -218,5 +218,9 @@ fn the_host_is_tuned_only_for_cores_and_interfaces_that_it_has() {
         assert!(output.status.code() == Some(2) && output.stdout.is_empty(), "{output:?}");
         assert!(String::from_utf8_lossy(&output.stderr).contains(told), "{output:?}");
     }
-    assert!(tune(&["--cores", "0", "--nic", "lo"]).status.success());
+    let output = tune(&["--cores", "0", "--nic", "lo"]);
+    assert!(
+        output.status.success() && String::from_utf8_lossy(&output.stderr).contains("lo has no interrupts"),
+        "{output:?}"
+    );
 }
