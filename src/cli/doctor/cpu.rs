@@ -9,7 +9,13 @@ use super::report::Finding;
 pub fn check(host: &Host, request: &CoreRequest, allowed: &[usize]) -> Vec<Finding> {
     let plan = match plan(request, allowed) {
         Ok(plan) => plan,
-        Err(error) => return vec![Finding::fail("cores", error.to_string(), "name others with --cores")],
+        Err(error) => {
+            return vec![Finding::fail(
+                "cores",
+                error.to_string(),
+                "name others with --cores, or reach isolated ones with taskset -c",
+            )];
+        }
     };
     let busy = busy(&plan);
     vec![
@@ -105,7 +111,9 @@ fn isolation(host: &Host, busy: &[usize]) -> Finding {
             "for the lowest latency leave a core to everything else: choose fewer with --cores, then isolate those";
         return Finding::warn("isolation", found, fix);
     }
-    let fix = format!("for the lowest latency boot with isolcpus={cores} nohz_full={cores} rcu_nocbs={cores}");
+    let fix = format!(
+        "for the lowest latency boot with isolcpus={cores} nohz_full={cores} rcu_nocbs={cores}, and start with taskset -c or CPUAffinity="
+    );
     Finding::warn("isolation", found, fix)
 }
 
