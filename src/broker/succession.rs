@@ -4,10 +4,10 @@ use std::sync::Arc;
 
 use super::error::BrokerError;
 use super::streams::Streams;
+use super::tables::mover_settings;
 use crate::journal::{Adopted, JournalError, Office, StreamRecord};
 use crate::lake::documents::LiveLog;
 use crate::lake::life::{self, Estate, LakeMoving, Ledger, LifeError};
-use crate::lake::mover::MoverSettings;
 use crate::schema::Schema;
 
 /// The journal of a running broker.
@@ -90,7 +90,7 @@ pub(super) fn row(
     offset: i64,
 ) -> Result<Option<String>, BrokerError> {
     let lake = streams.lake();
-    life::add(lake, record, live, &MoverSettings::default(), true)?;
+    life::add(lake, record, live, &mover_settings(&streams.config().lake), true)?;
     let row = streams.row(record.id, offset);
     lake.remove(record.id);
     row
@@ -112,7 +112,7 @@ fn with(
     documents.sync_home()?;
     life::follow(&mut ledger, &record, &current.document)?;
     let record = streams.record(name)?.ok_or_else(missing)?;
-    life::add(&lake, &record, &current.document.live_log, &MoverSettings::default(), false)?;
+    life::add(&lake, &record, &current.document.live_log, &mover_settings(&streams.config().lake), false)?;
     let moving = LakeMoving(Arc::clone(&lake));
     let mut estate = Estate { grounds: lake.grounds(), ledger: &mut ledger, moving: &moving };
     let outcome = lake.block_on(work(&mut estate));

@@ -32,14 +32,14 @@ impl RootArgs {
         registry::declared(&self.path()?, stream).map_err(|error| Exit::File.because(error))
     }
 
-    /// How the configuration declares a stream, if one is meant and does.
+    /// How the configuration declares a stream, if it does.
     pub fn stream_config(&self, stream: &str) -> Result<Option<StreamConfig>, Exit> {
-        Ok(self.place.config_if_meant()?.and_then(|config| config.streams.into_iter().find(|it| it.name == stream)))
+        Ok(self.place.config()?.streams.into_iter().find(|it| it.name == stream))
     }
 
     /// Where a profile of the configuration has tables, if it says.
     pub fn place_of(&self, profile: &str) -> Result<Option<String>, Exit> {
-        Ok(self.place.config_if_meant()?.and_then(|config| config.registry?.profile(profile)?.published.clone()))
+        Ok(self.place.config()?.registry.and_then(|registry| registry.profile(profile)?.published.clone()))
     }
 
     /// Refuses to revive a stream that the broker would retire again, or to advise that.

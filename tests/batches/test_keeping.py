@@ -9,7 +9,7 @@ from contextlib import contextmanager
 import streamcast
 from api import until
 from api_case import ApiCase
-from broker import A, stream
+from broker import A, Closed, row, stream
 
 RETENTION = "/v1/streams/{}/retention"
 
@@ -88,6 +88,19 @@ class Declared(ApiCase):
 
     settings = {"registry.profiles.local.revision": "1"}
     declaration = {"schema": A, "storage_profile": "local", "initialization": "create_if_absent"}
+
+    async def test_what_a_declaration_sets_holds(self):
+        for name, more in ("near", {"max_replay": 2, "limits": {"max_message_bytes": 200}}), ("far", {"replay_published": True}):
+            self.control(name, self.declaration | more, If_None_Match="*")
+            self.control(name, {"state": "serving"}, "desired", If_Match='"1"')
+            await self.broker.publish(name, *(row(number) for number in range(5)))
+        with self.assertRaises(Closed) as too_far:
+            await self.broker.attach("near", "?offset=1")
+        with self.assertRaises(Closed) as too_long:
+            await self.broker.publish("near", row(1, "x" * 200))
+        self.assertEqual((too_far.exception.code, too_long.exception.code), (4416, 1009))
+        await self.offline("flush", "far", "--evict")
+        self.assertEqual(len(await self.broker.log_of("far")), 5)
 
     async def test_a_guarded_history_is_served_after_every_end_and_kept_whole(self):
         whole = {"exactly_once": True, "replay_published": True, "max_replay": None}

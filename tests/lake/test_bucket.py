@@ -34,6 +34,15 @@ class Failing(Case):
             self.assertEqual([broker.remote(word, "s") for word in ("stop", "serve", "stop")], [0, 0, 0])
             self.assertEqual(offsets_of("s3://tables/silent/s/s", self.store.pyiceberg()), [1])
 
+    async def test_a_store_without_conditions_is_sent_none(self):
+        head = s3_head(self.proxy.endpoint) + "conditional_put = false"
+        for header in "if-none-match", "if-match":
+            self.proxy.fail("unknown", method="PUT", header=header)
+        with Served(head=head, stream='published = "s3://tables/plain"', env=s3_env()) as broker:
+            await broker.publish(0, 3)
+            await broker.comes_to("published", 4)
+            self.assertEqual(self.proxy.struck, [])
+
     async def test_the_files_before_one_that_is_refused_are_sent_once(self):
         # Nothing is merged.
         lake = "seal_every_s = 0.05, publish_every_s = 0.1, target_compact_bytes = 1024, target_seal_rows = 500"

@@ -55,7 +55,7 @@ class Commands(unittest.TestCase):
             call("maintain", "--root", root, "--dry-run")
             self.assertEqual(below(root), before)
             self.assertEqual(show()["unsealed_rows"], 2_000)
-            call("maintain", "--root", root)
+            call("maintain", "--config", broker.config)
             self.assertEqual(broker.published(), list(range(1, 2_001)))
             self.assertEqual((show()["unsealed_rows"], show()["unpublished_rows"]), (0, 0))
             self.assertLess(show()["logs"][0]["files"]["files"], 4)

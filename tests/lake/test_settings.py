@@ -1,0 +1,73 @@
+"""What is set arrives where it counts, by each way that a stream and a setting can come."""
+
+import asyncio
+import json
+import subprocess
+import unittest
+
+from served import BINARY, PATIENCE, Served
+from test_commands import call
+from test_mover import Case
+from test_older import call as ask
+
+SMALL_FILES = "maintain = false, target_seal_rows = 10, target_compact_bytes = 1024"
+
+
+def schema(broker: Served, kind: str = "integer"):
+    path = broker.home / "schema"
+    path.write_text(json.dumps({"properties": {"id": {"type": kind}}, "required": ["id"]}))
+    return path
+
+
+def publish(broker: Served, name: str, count: int, *words) -> None:
+    command = [BINARY, "publish", f"ws://127.0.0.1:{broker.port}/{name}", "--batch", "1", *words]
+    subprocess.run(command, input=b'{"id":1}\n' * count, capture_output=True, timeout=PATIENCE, check=True)
+
+
+def files(broker: Served, name: str) -> int:
+    return json.loads(call("show", name, "--root", broker.root, "--json"))["logs"][0]["files"]["files"]
+
+
+class Settings(Case):
+    async def test_the_lake_of_a_stream_holds_in_a_broker(self):
+        with Served("publish_every_s = 3600", stream='lake = { acknowledge = "table" }') as broker:
+            self.assertEqual(await asyncio.to_thread(ask, broker, "POST", "/v1/streams/t/entries", {"entries": [{"id": 1}]}), 200)
+            self.assertEqual(broker.published(), [1])
+
+    def test_a_command_moves_rows_as_is_said_for_their_stream_or_for_all(self):
+        with Served(SMALL_FILES, stream="lake = { target_seal_rows = 15 }") as broker:
+            broker.stop()
+            call("create", "u", "--schema", schema(broker), "--config", broker.config)
+            broker.start()
+            for name in "tu":
+                publish(broker, name, 30)
+            broker.stop()
+            for name in "tu":
+                call("flush", name, "--config", broker.config)
+            self.assertEqual([files(broker, name) for name in "tu"], [2, 3])
+
+    def test_a_retirement_over_the_control_api_moves_them_so_too(self):
+        with Served(SMALL_FILES, "[registry]") as broker:
+            self.assertEqual(broker.remote("create", "s", "--schema", schema(broker), "--exactly-once"), 0)
+            publish(broker, "s", 30, "--publisher", "p")
+            self.assertEqual(broker.remote("retire", "s"), 0)
+            broker.stop()
+            self.assertEqual(files(broker, "s"), 3)
+
+    def test_a_restore_heeds_the_usual_configuration_and_a_buffer_unless_told(self):
+        with Served() as broker:
+            publish(broker, "t", 3)
+            broker.stop()
+            words = BINARY, "restore", "t", "--published", f"file://{broker.root}", "--root", broker.home / "new"
+            restore = lambda *more: subprocess.run([*words, *more], cwd=broker.home, capture_output=True, text=True, timeout=PATIENCE)  # noqa: E731
+            declared = broker.config.read_text()
+            broker.config.write_text(declared.replace('"integer"', '"string"'))
+            self.assertIn("declared", restore().stderr)
+            broker.config.write_text(declared)
+            (broker.root / "t/t/buffer.db").write_text("no database")
+            self.assertIn("cannot be asked for rows that are not published", restore().stderr)
+            self.assertEqual(restore("--ignore-replica").returncode, 0)
+
+
+if __name__ == "__main__":
+    unittest.main()
