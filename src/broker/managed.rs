@@ -9,6 +9,7 @@ use super::batches::CLAIM_PATIENCE;
 use super::error::BrokerError;
 use super::streams::Streams;
 use super::succession;
+use super::tables::Place;
 use crate::config::{self, Config, Limits, StreamConfig};
 use crate::journal::StreamRecord;
 use crate::lake::columns::Layout;
@@ -21,6 +22,7 @@ use crate::registry::{
 use crate::schema::Schema;
 use crate::schema::json::{self, Json};
 use crate::stream::place::is_in_bucket;
+use crate::telemetry::StreamCounters;
 
 /// How long the peers of a stream that stops may take to leave.
 const STOP_PATIENCE: Duration = Duration::from_secs(10);
@@ -230,6 +232,20 @@ impl StreamRuntime for Managed {
             return Ok(());
         }
         self.streams.stop(name, STOP_PATIENCE).map_err(RuntimeError::new)
+    }
+
+    fn finish_stop(&self, stream: &Serve) -> Result<(), RuntimeError> {
+        let (Some(record), Some(document)) = (self.record(stream)?, self.document(&stream.name)) else { return Ok(()) };
+        if document.live_log.name != record.log {
+            // A migration has published all of that log.
+            return Ok(());
+        }
+        let schema = Schema::compile(&document.live_log.schema, true).map_err(RuntimeError::new)?;
+        let counters = Arc::new(StreamCounters::new(&record.name, true, Some(record.end_offset)));
+        let place = Place { config: self.streams.config(), declared: &declared(stream), root: self.streams.root() };
+        let lake = self.streams.lake();
+        place.settle(lake, &record, &schema, &counters).map_err(RuntimeError::new)?;
+        lake.leave(record.id, STOP_PATIENCE).map_err(RuntimeError::new)
     }
 
     fn verify(&self, stream: &Serve) -> Result<(), RuntimeError> {

@@ -128,6 +128,14 @@ pub trait StreamRuntime: Send + Sync {
     /// When its rows cannot be brought to an end. It is out of service nevertheless.
     fn stop(&self, name: &str) -> Result<(), RuntimeError>;
 
+    /// Publishes and purges what a stop has left that has failed or was cut short.
+    ///
+    /// # Errors
+    /// When that cannot be done now either.
+    fn finish_stop(&self, _stream: &Serve) -> Result<(), RuntimeError> {
+        Ok(())
+    }
+
     /// Checks that a stopped stream is there and is the one it is bound to.
     ///
     /// # Errors

@@ -150,6 +150,7 @@ impl Step<'_> {
         self.runtime.hold(std::slice::from_ref(&record.name));
         let outcome = match operation.kind {
             Kind::Migration => self.migrate(&mut record, &operation),
+            Kind::Desired if record.desired == Desired::Stopped => self.stop(&mut record),
             Kind::Definition | Kind::Desired => self.reconcile(&mut record),
         };
         match outcome {
@@ -178,6 +179,17 @@ impl Step<'_> {
         } else {
             self.runtime.release_unless_served(&record.name);
         }
+    }
+
+    fn stop(&self, record: &mut Record) -> Result<(), RuntimeError> {
+        if record.stream_id.is_some() && self.runtime.admission(&record.name).is_none() {
+            self.observe(&record.name, State::Stopping, None);
+            // It does not fail for this: only a stream that is stopped can be declared anew, whatever has become of its bucket.
+            if let Err(error) = self.serve(record).and_then(|stream| self.runtime.finish_stop(&stream)) {
+                tracing::warn!(stream = record.name, %error, "the last rows of a stopped stream are published when it is served again");
+            }
+        }
+        self.reconcile(record)
     }
 
     fn migrate(&self, record: &mut Record, operation: &Operation) -> Result<(), RuntimeError> {

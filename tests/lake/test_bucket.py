@@ -31,8 +31,9 @@ class Failing(Case):
             self.assertEqual(broker.remote("stop", "s"), 3)
             self.assertIn("the bucket of s3://tables/silent/s/s has not answered for 10 s", broker.log())
             self.proxy.heal()
-            self.assertEqual([broker.remote(word, "s") for word in ("stop", "serve", "stop")], [0, 0, 0])
-            self.assertEqual(offsets_of("s3://tables/silent/s/s", self.store.pyiceberg()), [1])
+            for word in "stop", "serve", "stop":
+                self.assertEqual(broker.remote(word, "s"), 0)
+                self.assertEqual(offsets_of("s3://tables/silent/s/s", self.store.pyiceberg()), [1])
 
     async def test_a_store_without_conditions_is_sent_none(self):
         head = s3_head(self.proxy.endpoint) + "conditional_put = false"
