@@ -6,7 +6,7 @@ use super::error::BrokerError;
 use super::streams::Streams;
 use super::tables::mover_settings;
 use crate::journal::{Adopted, JournalError, Office, StreamRecord};
-use crate::lake::documents::LiveLog;
+use crate::lake::documents::{LiveLog, check_same};
 use crate::lake::life::{self, Estate, LakeMoving, Ledger, LifeError};
 use crate::schema::Schema;
 
@@ -107,6 +107,8 @@ fn with(
     let record = streams.record(name)?.ok_or_else(missing)?;
     let documents = lake.grounds().documents(name);
     let current = lake.block_on(documents.current())?.ok_or_else(missing)?;
+    check_same(&current, &record)?;
+    let current = lake.block_on(documents.take_along(streams.root(), current))?;
     let mut ledger = WritersLedger(streams);
     // A change that was cut off may have left the journal behind the document.
     documents.sync_home()?;
@@ -115,7 +117,7 @@ fn with(
     life::add(&lake, &record, &current.document.live_log, &mover_settings(&streams.config().lake), false)?;
     let moving = LakeMoving(Arc::clone(&lake));
     let mut estate = Estate { grounds: lake.grounds(), ledger: &mut ledger, moving: &moving };
-    let outcome = lake.block_on(work(&mut estate));
+    let outcome = lake.check_copy(name).map_err(LifeError::from).and_then(|()| lake.block_on(work(&mut estate)));
     let evicted = matches!(outcome, Ok(true)).then(|| lake.evict(name));
     lake.remove(record.id);
     outcome?;

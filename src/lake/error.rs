@@ -94,6 +94,17 @@ pub enum LakeError {
         /// As the journal has it.
         recorded: String,
     },
+    /// The document was set back.
+    #[error(
+        "the document of stream {stream:?} does not know its log {log:?}: it is an older copy. Put the newer {stream}/{stream}.metadata \
+         back, or the whole data root from one backup"
+    )]
+    OldDocument {
+        /// The stream.
+        stream: String,
+        /// The log that the journal has.
+        log: String,
+    },
     /// Another version was committed in between.
     #[error("the metadata document of stream {stream:?} was changed by somebody else meanwhile; try again")]
     Changed {

@@ -81,6 +81,41 @@ def is_purged(broker: Served) -> bool:
         return bool(api.get("/v1/streams/t/erasures").json["erasures"][0]["purgedAt"])
 
 
+class Foreign(Case):
+    """The directory of a stream of the control API is exchanged while that is stopped."""
+
+    def with_rows(self, count: int) -> Served:
+        broker = self.enterContext(Served("maintain = false", "[registry]"))
+        (broker.home / "schema").write_text('{"properties":{"id":{"type":"integer"}},"required":["id"]}')
+        self.assertEqual(broker.remote("create", "s", "--schema", broker.home / "schema"), 0)
+        publish = [BINARY, "publish", f"ws://127.0.0.1:{broker.port}/s", "--batch", "1", "--window", "1"]
+        subprocess.run(publish, input=b'{"id":1}\n' * count, capture_output=True, timeout=PATIENCE, check=True)
+        self.assertEqual(broker.remote("stop", "s"), 0)
+        return broker
+
+    def fails_with(self, broker: Served, directory, verb: str) -> None:
+        """And goes well when its own is back."""
+        (broker.root / "s").rename(broker.home / "own")
+        shutil.copytree(directory, broker.root / "s")
+        self.assertEqual(broker.remote(verb, "s"), 3)
+        shutil.rmtree(broker.root / "s")
+        (broker.home / "own").rename(broker.root / "s")
+        self.assertEqual(broker.remote(verb, "s"), 0, broker.log())
+
+    def test_that_of_another_stream_takes_no_row_out_of_the_journal(self):
+        other, broker = self.with_rows(3), self.with_rows(5)
+        self.assertEqual(other.remote("retire", "s"), 0)
+        self.fails_with(broker, other.root / "s", "retire")
+        self.assertEqual(offsets_of(broker.root / "s/s/published/s"), [1, 2, 3, 4, 5])
+
+    def test_one_from_before_a_migration_is_not_served(self):
+        broker = self.with_rows(3)
+        shutil.copytree(broker.root / "s", broker.home / "earlier")
+        (broker.home / "schema").write_text('{"properties":{"id":{"type":"integer"},"x":{"type":["string","null"]}},"required":["id"]}')
+        self.assertEqual(broker.remote("migrate", "s", "--schema", broker.home / "schema"), 0)
+        self.fails_with(broker, broker.home / "earlier", "serve")
+
+
 class Ended(Case):
     def done(self, broker: Served, *words, **how) -> None:
         done = command(broker, *words, **how)

@@ -196,8 +196,8 @@ fn fill(document: &mut Document, root: &Path, stream: &StreamRecord, declared: &
     Ok(())
 }
 
-/// Refuses the documents of another stream.
-pub(in crate::lake) fn check_same(found: &Current, stream: &StreamRecord) -> Result<(), LakeError> {
+/// Refuses the documents of another stream, and those from before its log was begun.
+pub(crate) fn check_same(found: &Current, stream: &StreamRecord) -> Result<(), LakeError> {
     let document = &found.document;
     for (what, found_there, recorded) in
         [("stream", &document.stream, &stream.name), ("stream_id", &document.stream_id, &stream.stream_id)]
@@ -210,6 +210,9 @@ pub(in crate::lake) fn check_same(found: &Current, stream: &StreamRecord) -> Res
                 recorded: format!("{recorded:?}"),
             });
         }
+    }
+    if document.is_older_than(&stream.log) {
+        return Err(LakeError::OldDocument { stream: stream.name.clone(), log: stream.log.clone() });
     }
     Ok(())
 }

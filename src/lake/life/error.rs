@@ -24,17 +24,6 @@ pub enum LifeError {
         /// The stream.
         stream: String,
     },
-    /// The document was set back.
-    #[error(
-        "the document of stream {stream:?} does not know its log {log:?}: it is an older copy. Put the newer {stream}/{stream}.metadata \
-         back, or the whole data root from one backup"
-    )]
-    OldDocument {
-        /// The stream.
-        stream: String,
-        /// The log that the journal has.
-        log: String,
-    },
     /// It gets no more rows.
     #[error("stream {stream:?} is retired; take it up again with `revive` first")]
     Retired {

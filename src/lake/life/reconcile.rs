@@ -7,7 +7,7 @@ use super::ledger::Ledger;
 use crate::journal::Journal;
 use crate::lake::UNKNOWN_STAMPS;
 use crate::lake::catalog::{Catalog, LogView, Tier};
-use crate::lake::documents::{Document, Documents, at_home};
+use crate::lake::documents::{Document, Documents, at_home, check_same};
 use crate::lake::error::LakeError;
 use crate::schema::Schema;
 use crate::stream::name::check_durable_name;
@@ -24,6 +24,7 @@ pub fn reconcile(root: &Path, journal: &mut Journal) -> Result<(), LifeError> {
     for record in journal.streams().into_iter().filter(|record| check_durable_name(&record.name).is_ok()) {
         let Some(current) = Documents::read_home(root, &record.name)? else { continue };
         if current.document.stream_id == record.stream_id {
+            check_same(&current, &record)?;
             let documents = Documents::new(root, &record.name, None);
             // Before anything else is done: a copy must not touch what another data root has.
             let current = at_home(documents.take_along(root, current)).map_err(|source| LakeError::Io {
@@ -78,15 +79,12 @@ pub(super) fn is_of_later_journal(log: &LogView, record: &StreamRecord) -> bool 
     log.is_of(&record.stream_id) && beyond.any(|file| file.tier != Tier::Ingested)
 }
 
-/// Brings one stream's record to what its document says. Rows of a log that is finished are in its table.
+/// Brings one stream's record to what its document says, which has passed `check_same`. Rows of a log that is finished are in its table.
 ///
 /// # Errors
-/// When the journal cannot be written, or is further than the document: that is always written first.
+/// When the journal cannot be written.
 pub fn follow(ledger: &mut dyn Ledger, record: &StreamRecord, document: &Document) -> Result<(), LifeError> {
     let live = &document.live_log;
-    if document.is_older_than(&record.log) {
-        return Err(LifeError::OldDocument { stream: record.name.clone(), log: record.log.clone() });
-    }
     if let Some(retirement) = &document.retirement {
         ledger.evict(record.id, retirement.end_offset)?;
         ledger.forget_marks(record.id)?;

@@ -260,7 +260,10 @@ fn a_document_from_before_a_migration_is_not_followed_and_a_new_one_finds_the_ta
     let table = root.document("r").expect("read").expect("there").document.live_log.table();
     drop(root);
     change(&path, |document| *document = earlier.clone());
-    assert!(matches!(Root::open(&path, &LakeSettings::default()), Err(LifeError::OldDocument { .. })));
+    assert!(matches!(
+        Root::open(&path, &LakeSettings::default()),
+        Err(LifeError::Lake(crate::lake::LakeError::OldDocument { .. }))
+    ));
     fs::remove_dir_all(path.join("r/r.metadata"))
         .and(fs::remove_file(path.join("r/r.metadata.json")))
         .expect("deleted");
