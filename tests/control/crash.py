@@ -22,9 +22,12 @@ from pathlib import Path
 
 from fleet import HERE, OPTIONS, Failure, Managed, check, settled
 
+sys.path.append(str(HERE.parent / "lake"))
+
 from harness.control import basic  # noqa: E402
 from harness.server import Adapter, Server  # noqa: E402
 from harness.ws import Conn  # noqa: E402
+from served import offsets_of  # noqa: E402
 
 LOST = (OSError, asyncio.IncompleteReadError, TimeoutError, ValueError)
 
@@ -62,19 +65,25 @@ class Rows:
             await asyncio.sleep(0.001)
 
     async def judge(self, port: int) -> None:
-        """Reads the whole log: every acknowledged row once, in order."""
+        """Reads the present log: every acknowledged row once, in order."""
         peer = await Conn.open(port, f"/{self.stream.name}?offset=0", headers=basic("admin"))
         hello = await peer.recv(60)
         check(hello.kind == "text", f"{self.stream.name}: {hello}")
-        start, end = json.loads(hello.text)["replay"] or (0, 0)
+        start, end = json.loads(hello.text)["replay"] or (1, 1)
         seen = []
         for _ in range(end - start):
             row = await peer.recv(60)
             check(row.kind == "text", f"{self.stream.name}: {row}")
             seen.append(json.loads(row.text)[2]["id"])
         peer.abort()
-        check(seen == list(range(1, len(seen) + 1)), f"{self.stream.name}: rows are missing, out of order or there twice")
-        check(len(seen) >= self.acked, f"{self.stream.name}: acknowledged {self.acked}, last is {seen[-1:]}")
+        check(seen == list(range(start, end)), f"{self.stream.name}: rows are missing, out of order or there twice")
+        check(end > self.acked, f"{self.stream.name}: acknowledged {self.acked}, and it ends before {end}")
+
+    def judge_tables(self, root: Path) -> None:
+        """After an orderly stop the tables of all its logs have them."""
+        found = sorted(offset for table in root.glob(f"{self.stream.name}/*/published/*") for offset in offsets_of(table))
+        check(found == list(range(1, len(found) + 1)), f"{self.stream.name}: its tables have a hole, or a row twice")
+        check(len(found) >= self.acked, f"{self.stream.name}: acknowledged {self.acked}, its tables have {len(found)}")
 
 
 async def change(stream: Managed, port: int) -> None:
@@ -126,7 +135,7 @@ async def run(args, server: Server) -> dict:
     counts = {"kills": 0, "operations cut short": 0, "changes": 0, "rows": 0}
     streams = [Managed(f"s{n}", dice) for n in range(args.streams)]
     rows = [Rows(stream) for stream in streams]
-    before = {"changes": 0, "rows": 0}
+    before, all_rows = {"changes": 0, "rows": 0}, list(rows)
     await server.start()
     try:
         for kill in range(args.kills):
@@ -134,6 +143,7 @@ async def run(args, server: Server) -> dict:
                 before = {key: counts[key] for key in ("changes", "rows")}
                 streams = [Managed(f"s{kill}-{n}", dice) for n in range(args.streams)]
                 rows = [Rows(stream) for stream in streams]
+                all_rows += rows
             tasks = [asyncio.create_task(change(stream, server.port)) for stream in streams]
             tasks += [asyncio.create_task(written.publish(server.port)) for written in rows]
             under_way = await until_the_kill(tasks, streams, dice.uniform(0.01, args.life))
@@ -150,6 +160,8 @@ async def run(args, server: Server) -> dict:
             counts["changes"] = before["changes"] + sum(stream.revision for stream in streams)
             counts["rows"] = before["rows"] + sum(written.acked for written in rows)
         check(await server.stop() == 0, "the broker did not stop in order")
+        for written in all_rows:
+            written.judge_tables(server.root)
     finally:
         server.kill()
     return counts
