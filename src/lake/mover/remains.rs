@@ -8,6 +8,8 @@ use std::time::Duration;
 use super::clean::{SAFETY_AGE, empty_trash, expire, sweep, sweep_here};
 use super::error::MoverError;
 use super::finished::finished;
+use super::purge::forget_emptied;
+use super::repair::{Asks, repair};
 use super::shared::Shared;
 use super::stream::Moved;
 use crate::lake::documents::{Documents, SealedLog};
@@ -75,6 +77,11 @@ async fn clear_log(
         Some(sealed) => finished(shared, stream, sealed).await?,
         None => Arc::clone(stream),
     };
+    // A purge that was cut off: a file that the catalog still names would outlast the last state that tells of it.
+    if !repair(shared, &log, Asks::Table).await? {
+        return Ok(false);
+    }
+    forget_emptied(shared, &log).await?;
     if !expire(shared, &log).await? {
         return Ok(false);
     }

@@ -180,3 +180,22 @@ fn a_merge_that_outlasts_its_task_leaves_no_file() {
         assert_eq!(merged(), 1);
     });
 }
+
+#[test]
+fn a_purge_that_was_cut_off_long_ago_leaves_no_file_of_a_finished_log() {
+    let dir = tempfile::tempdir().expect("a directory");
+    append(dir.path(), &[], 1..11);
+    next_log(&mut Root::open(dir.path(), &LakeSettings::default()).expect("opens"));
+    erase(dir.path(), &[], (1..11).collect());
+    let here = rig_with(dir.path(), &[], None, true, still());
+    let (shared, stream) = (here.lake.shared(), here.lake.moved("t"));
+    let place = here.lake.root().join("t/t/published/t");
+    let location = format!("file://{}", place.display());
+    let mut table = here.lake.block_on(Table::open(here.lake.store(), &location)).expect("read").expect("a table");
+    // The catalog does not hear of it.
+    here.lake.block_on(table.purge(1..11, &[], &publish::commit(&shared, &stream))).expect("the table has none");
+    std::thread::sleep(Duration::from_millis(3));
+    here.lake.block_on(remains::clear_all(&shared, &stream, Duration::ZERO)).expect("cleared");
+    super::purge::purge(&here.lake);
+    assert!(data_files(&place).is_empty());
+}

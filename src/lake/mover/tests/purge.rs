@@ -61,7 +61,7 @@ pub(super) fn eager() -> MoverSettings {
 }
 
 /// Purges until nothing is left to do; files that are superseded are let go of at once, or a millisecond later.
-fn purge(lake: &Lake) {
+pub(super) fn purge(lake: &Lake) {
     for _ in 0..TRIES {
         if !lake.purge("t").expect("purged") {
             return;
