@@ -21,7 +21,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 
@@ -121,9 +121,18 @@ class Place:
             found["pending"]["at"] = 0
         return found
 
+    def marked(self):
+        """The logs whose tables say to a reader that they are finished."""
+        found = []
+        for entry in self.logs():
+            with suppress(FileNotFoundError):
+                if "litelink.retired" in json.loads(Path(metadata_file(entry)).read_text()).get("properties", {}):
+                    found.append(entry["name"])
+        return found
+
     def state(self):
         report = json.loads(call("show", "r", "--root", self.root, "--json").stdout)
-        return {"document": self.shape(), "rows": self.rows(), "end": report["end_offset"], "marks": self.mark()}
+        return {"document": self.shape(), "rows": self.rows(), "end": report["end_offset"], "marks": self.mark(), "marked": self.marked()}
 
 
 async def served(place: Place, schema, published, retired=False, ahead=0):

@@ -119,6 +119,8 @@ pub(super) async fn mark(
     if table.retired().is_none() {
         table.retire(&Retired { through: (through > 1).then(|| through - 1), at: time::iso(at_us) }).await?;
         step("table marked");
+    } else if table.is_hint_behind() {
+        table.repair().await?;
     }
     Ok(())
 }

@@ -33,9 +33,14 @@ pub struct Deletion {
 /// [`TableError::NotRetired`], or the store's.
 pub async fn delete_all(store: &Store, location: &str, dry_run: bool) -> Result<Deletion, TableError> {
     let location = location.trim_end_matches('/');
-    let Some(last) = marked_version(store, location).await? else {
+    let Some(mut table) = marked(store, location).await? else {
         return left_over(store, location, dry_run).await;
     };
+    // The version that it names must outlast it.
+    if table.hint_is_behind && !dry_run {
+        table.repair().await?;
+    }
+    let last = table.metadata_uri();
     let (hint, lock) = (names::hint(location), format!("{}/.lock", names::metadata_directory(location)));
     let mut deletion = Deletion::default();
     let lasting = [hint.clone(), last.clone(), lock.clone()];
@@ -70,12 +75,12 @@ pub async fn delete_unnamed(store: &Store, location: &str) -> Result<(), TableEr
     delete_below(store, &format!("{location}/data"), |_| true, false, &mut Deletion::default()).await
 }
 
-/// The URI of the version that has the mark; `None` if there is no version at all.
-async fn marked_version(store: &Store, location: &str) -> Result<Option<String>, TableError> {
+/// The table at the version that has the mark; `None` if there is no version at all.
+async fn marked(store: &Store, location: &str) -> Result<Option<Table>, TableError> {
     // A deletion that was cut off may have left only the version that the hint had named.
     let Some(table) = Table::remains(store, location).await? else { return Ok(None) };
     if table.properties().contains_key(RETIRED) {
-        Ok(Some(table.metadata_uri()))
+        Ok(Some(table))
     } else {
         Err(TableError::NotRetired { location: location.to_owned() })
     }

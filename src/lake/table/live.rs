@@ -142,6 +142,12 @@ impl Table {
         self.catch_up().await
     }
 
+    /// Whether there is anything to [repair](Table::repair), as far as is known.
+    #[must_use]
+    pub fn is_hint_behind(&self) -> bool {
+        self.hint_is_behind
+    }
+
     /// [`Table::repair`] for those who hold the lock.
     pub(super) async fn catch_up(&mut self) -> Result<bool, TableError> {
         self.refresh().await?;
