@@ -110,6 +110,17 @@ max_replay = "unbounded"
         command = [BINARY, "remote", "--broker", f"http://127.0.0.1:{self.port}", *words]
         return subprocess.run(command, capture_output=True, timeout=2 * PATIENCE).returncode
 
+    def id_schema(self) -> Path:
+        """A file with the schema of rows that have an `id` and nothing else."""
+        path = self.home / "id-schema"
+        path.write_text('{"properties":{"id":{"type":"integer"}},"required":["id"]}')
+        return path
+
+    def publish_to(self, name: str, count: int, *words) -> None:
+        """Such rows to any stream, by the command, each in a frame of its own."""
+        command = [BINARY, "publish", f"ws://127.0.0.1:{self.port}/{name}", "--batch", "1", *words]
+        subprocess.run(command, input=b'{"id":1}\n' * count, capture_output=True, timeout=PATIENCE, check=True)
+
     async def publish(self, first: int, count: int, per_frame: int = 100) -> int:
         """Publishes ids from `first` on; returns the id after the last one that was acknowledged."""
         async with websockets.connect(f"ws://127.0.0.1:{self.port}/t?publish=1", max_size=None) as socket:

@@ -1,10 +1,9 @@
 """What a bucket that fails may cost: no other stream's time, and no work twice."""
 
 import asyncio
-import subprocess
 import time
 
-from served import BINARY, PATIENCE, Served, offsets_of, until
+from served import PATIENCE, Served, offsets_of, until
 from test_mover import Case, s3_env, s3_head
 
 
@@ -23,10 +22,8 @@ class Failing(Case):
     def test_a_stream_stops_in_a_silent_bucket_before_its_requests_time_out(self):
         profile = '[registry.profiles.far]\nrevision = "1"\npublished = "s3://tables/silent"'
         with Served("publish_every_s = 600", s3_head(self.proxy.endpoint), profile, s3_env()) as broker:
-            (broker.home / "schema").write_text('{"properties":{"id":{"type":"integer"}},"required":["id"]}')
-            self.assertEqual(broker.remote("create", "s", "--schema", broker.home / "schema", "--profile", "far"), 0)
-            publish = [BINARY, "publish", f"ws://127.0.0.1:{broker.port}/s"]
-            subprocess.run(publish, input=b'{"id":1}\n', capture_output=True, timeout=PATIENCE, check=True)
+            self.assertEqual(broker.remote("create", "s", "--schema", broker.id_schema(), "--profile", "far"), 0)
+            broker.publish_to("s", 1)
             self.proxy.fail("stall", seconds=10 * PATIENCE)
             self.assertEqual(broker.remote("stop", "s"), 3)
             self.assertIn("the bucket of s3://tables/silent/s/s has not answered for 10 s", broker.log())

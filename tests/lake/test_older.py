@@ -86,10 +86,8 @@ class Foreign(Case):
 
     def with_rows(self, count: int) -> Served:
         broker = self.enterContext(Served("maintain = false", "[registry]"))
-        (broker.home / "schema").write_text('{"properties":{"id":{"type":"integer"}},"required":["id"]}')
-        self.assertEqual(broker.remote("create", "s", "--schema", broker.home / "schema"), 0)
-        publish = [BINARY, "publish", f"ws://127.0.0.1:{broker.port}/s", "--batch", "1", "--window", "1"]
-        subprocess.run(publish, input=b'{"id":1}\n' * count, capture_output=True, timeout=PATIENCE, check=True)
+        self.assertEqual(broker.remote("create", "s", "--schema", broker.id_schema()), 0)
+        broker.publish_to("s", count, "--window", "1")
         self.assertEqual(broker.remote("stop", "s"), 0)
         return broker
 

@@ -13,17 +13,6 @@ from test_older import call as ask
 SMALL_FILES = "maintain = false, target_seal_rows = 10, target_compact_bytes = 1024"
 
 
-def schema(broker: Served, kind: str = "integer"):
-    path = broker.home / "schema"
-    path.write_text(json.dumps({"properties": {"id": {"type": kind}}, "required": ["id"]}))
-    return path
-
-
-def publish(broker: Served, name: str, count: int, *words) -> None:
-    command = [BINARY, "publish", f"ws://127.0.0.1:{broker.port}/{name}", "--batch", "1", *words]
-    subprocess.run(command, input=b'{"id":1}\n' * count, capture_output=True, timeout=PATIENCE, check=True)
-
-
 def files(broker: Served, name: str) -> int:
     return json.loads(call("show", name, "--root", broker.root, "--json"))["logs"][0]["files"]["files"]
 
@@ -37,10 +26,10 @@ class Settings(Case):
     def test_a_command_moves_rows_as_is_said_for_their_stream_or_for_all(self):
         with Served(SMALL_FILES, stream="lake = { target_seal_rows = 15 }") as broker:
             broker.stop()
-            call("create", "u", "--schema", schema(broker), "--config", broker.config)
+            call("create", "u", "--schema", broker.id_schema(), "--config", broker.config)
             broker.start()
             for name in "tu":
-                publish(broker, name, 30)
+                broker.publish_to(name, 30)
             broker.stop()
             for name in "tu":
                 call("flush", name, "--config", broker.config)
@@ -48,15 +37,15 @@ class Settings(Case):
 
     def test_a_retirement_over_the_control_api_moves_them_so_too(self):
         with Served(SMALL_FILES, "[registry]") as broker:
-            self.assertEqual(broker.remote("create", "s", "--schema", schema(broker), "--exactly-once"), 0)
-            publish(broker, "s", 30, "--publisher", "p")
+            self.assertEqual(broker.remote("create", "s", "--schema", broker.id_schema(), "--exactly-once"), 0)
+            broker.publish_to("s", 30, "--publisher", "p")
             self.assertEqual(broker.remote("retire", "s"), 0)
             broker.stop()
             self.assertEqual(files(broker, "s"), 3)
 
     def test_a_restore_heeds_the_usual_configuration_and_a_buffer_unless_told(self):
         with Served() as broker:
-            publish(broker, "t", 3)
+            broker.publish_to("t", 3)
             broker.stop()
             words = BINARY, "restore", "t", "--published", f"file://{broker.root}", "--root", broker.home / "new"
             restore = lambda *more: subprocess.run([*words, *more], cwd=broker.home, capture_output=True, text=True, timeout=PATIENCE)  # noqa: E731

@@ -31,8 +31,7 @@ class Stops(Case):
 
     async def test_no_erasure_that_is_answered_while_its_stream_stops_leaves_its_row_in_the_table(self):
         with Served(lake="", head="[registry]") as broker, closing(Api(broker.port)) as api:
-            (broker.home / "schema").write_text('{"properties":{"id":{"type":"integer"}},"required":["id"]}')
-            self.assertEqual(broker.remote("create", "s", "--schema", broker.home / "schema"), 0)
+            self.assertEqual(broker.remote("create", "s", "--schema", broker.id_schema()), 0)
             peers = []
             for entry in api.insert("s", [{"id": id} for id in range(101)]).json["entries"][1:]:
                 body = json.dumps({"entryIds": [entry["id"]]}).encode()
