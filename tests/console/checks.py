@@ -56,6 +56,8 @@ class Samples:
     held = False
     #: A stream that they leave out, as if there were too many and it were not among the busiest.
     without = None
+    #: How many messages the page has been given.
+    given = 0
 
     def watch(self, page):
         page.route_web_socket(re.compile("/_console"), self.connected)
@@ -63,7 +65,17 @@ class Samples:
     def connected(self, socket):
         socket.connect_to_server().on_message(lambda message: self.held or socket.send(self.changed(message)))
 
+    def one_more(self, page):
+        """Returns when the page has been given another."""
+        before = self.given
+        for _ in range(WAIT_MS // 100):
+            page.wait_for_timeout(100)
+            if self.given > before:
+                return
+        raise AssertionError("no sample came")
+
     def changed(self, message: str) -> str:
+        self.given += 1
         frame = json.loads(message)
         if self.without is None or not isinstance(frame, list):
             return message

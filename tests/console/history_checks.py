@@ -253,6 +253,8 @@ class History(checks.Page):
         samples = checks.Samples()
         with self.page(prepare=samples.watch) as page:
             self.choose(page, "orders")
+            # One that lists every stream comes between.
+            samples.one_more(page)
             samples.without = "orders"
             expect(page.locator("#streams-aside")).to_contain_text("the busiest")
             expect(page.locator("#tail-stream")).to_have_value("orders")

@@ -104,8 +104,9 @@ function showOptions(sample) {
   const select = byId("tail-stream");
   const names = sample.streams.map((stream) => stream.name);
   // Of many streams a sample has the busiest. The chosen one stays, as it was last seen, when it is not among them.
-  state.quiet = sample.stream_count > names.length ? streamOf(state.chosen) : null;
-  if (state.quiet && !names.includes(state.chosen)) names.push(state.chosen);
+  const listsIt = names.includes(state.chosen);
+  state.quiet = listsIt || sample.stream_count > names.length ? streamOf(state.chosen) : null;
+  if (state.quiet && !listsIt) names.push(state.chosen);
   const listed = [...select.options].map((option) => option.value);
   if (names.length !== listed.length || names.some((name, index) => name !== listed[index])) {
     select.replaceChildren(...names.map((name) => el("option", { value: name, text: shown(name) })));
