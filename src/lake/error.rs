@@ -216,6 +216,20 @@ pub enum LakeError {
         /// The log that the data root takes for the last.
         log: String,
     },
+    /// The data root has lost its documents, and their copy is of a stream that has gone on without it.
+    #[error(
+        "stream {stream:?} has no documents in this data root, and their copy {copy} is not taken: {why}. Put the data root's own \
+         {stream}/{stream}.metadata back; or leave the data root as it is, with rows that it has not published, and `restore` the \
+         stream into a new one (docs/operations.md)"
+    )]
+    GoneOn {
+        /// The stream.
+        stream: String,
+        /// Where the copy is.
+        copy: String,
+        /// What tells so.
+        why: String,
+    },
     /// A bucket cannot be read or written.
     #[error(transparent)]
     Store(#[from] StoreError),

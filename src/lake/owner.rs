@@ -5,6 +5,8 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
+use super::store::is_same;
+
 /// The data root that took a stream over from the one that wrote it before. That one does not have the `id`, wherever it is
 /// and whatever it is called. A stream that was never restored has no owner: there is nobody else who could have it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,9 +33,9 @@ impl Owner {
         }
     }
 
-    /// Whether it was on this machine, at the path `data_root`.
+    /// Whether it was on this machine, at a path that leads to `data_root`.
     pub(super) fn was_at(&self, data_root: &Path) -> bool {
-        Path::new(&self.data_root) == data_root && self.host == host_name()
+        is_same(Path::new(&self.data_root), data_root) && self.host == host_name()
     }
 
     /// Whether what `found` owns may be written by `ours`.

@@ -167,6 +167,18 @@ class OnDisk(Anywhere, Ended):
             broker.start()
             self.assertEqual(await ids(broker), [0, 1, 2, 3, 4])
 
+    async def test_so_do_those_of_a_retired_stream_whose_end_an_erasure_has_moved(self):
+        with self.served() as broker:
+            await backed_up(broker)
+            self.done(broker, "retire", "t")
+            broker.start()
+            self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": 1}}), 200)
+            broker.stop()
+            shutil.rmtree(broker.root / "t/t.metadata")
+            (broker.root / "t/t.metadata.json").rename(broker.root / "t/any")
+            broker.start()
+            self.assertEqual(document(broker)["retirement"]["end_offset"], 4)
+
     async def test_damaged_holes_of_a_data_root_are_not_given_up_with_the_documents_beside_a_table(self):
         with self.served() as broker:
             await backed_up(broker)

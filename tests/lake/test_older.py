@@ -3,6 +3,7 @@
 import json
 import re
 import shutil
+import sqlite3
 import subprocess
 import tempfile
 import unittest
@@ -301,6 +302,30 @@ class OnDisk(Ended):
             broker.start()
             until(lambda: is_purged(broker), "it is not purged")
             self.assertEqual(offsets_of(f"{tables}/t/t"), [1, 3])
+
+    async def test_one_without_documents_does_not_take_those_of_a_stream_that_was_restored_since(self):
+        for way, in_its_place in (None, False), ("retire", True), ("migrate", True):
+            with (self.subTest(way), tempfile.TemporaryDirectory() as tables,
+                  Served("flush_every_s = 0", stream=f'published = "file://{tables}"') as broker):
+                broker.config.write_text(re.sub("schema = .*", "durable = true", broker.config.read_text()))
+                await broker.publish(0, 3)
+                broker.stop()
+                broker.root.rename(broker.home / "backup")
+                new = broker.root if in_its_place else broker.home / "new"
+                self.done(broker, "restore", "t", "--published", f"file://{tables}/t", root=new)
+                if way:
+                    self.done(broker, *ways_to_end(broker)[way], root=new)
+                new.rename(broker.home / "away")
+                (broker.home / "backup").rename(broker.root)
+                shutil.rmtree(broker.root / "t/t.metadata")
+                # An empty directory is refused for itself.
+                (broker.root / "t/t.metadata.json").rename(broker.root / "t/any")
+                # As a service manager does it.
+                for _ in range(2):
+                    with self.assertRaisesRegex(AssertionError, "is not taken"):
+                        broker.start()
+                with closing(sqlite3.connect(broker.root / "journal.db")) as journal:
+                    self.assertEqual(journal.execute("SELECT sum(count) FROM batches_1").fetchone(), (3,))
 
     async def test_a_stream_whose_documents_are_lost_can_be_retired_again(self):
         with Served() as broker:

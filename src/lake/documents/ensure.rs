@@ -111,7 +111,7 @@ async fn ensure_there(root: &Path, stream: &StreamRecord, declared: &Declared<'_
         let live = live_log(stream, below(prefix, &stream.name), None)?;
         found = documents.copy_of(&Document::new(&stream.name, &stream.stream_id, live)).await?;
         if let Some(there) = &found {
-            check_same(there, stream)?;
+            check_own_copy(root, there, stream)?;
             let manifest = documents.manifest(there).await?.map_or(Change::Clear, Change::Replace);
             found = Some(documents.commit(there.document.clone(), manifest, None, Order::HomeFirst).await?);
         }
@@ -215,6 +215,21 @@ pub(crate) fn check_same(found: &Current, stream: &StreamRecord) -> Result<(), L
         return Err(LakeError::OldDocument { stream: stream.name.clone(), log: stream.log.clone() });
     }
     Ok(())
+}
+
+/// Refuses a copy that cannot stand in for the lost documents of `root`. By that of another owner this data root would write and delete
+/// that one's tables; and the journal follows one whose log is over, and gives up rows that no table has.
+fn check_own_copy(root: &Path, copy: &Current, stream: &StreamRecord) -> Result<(), LakeError> {
+    check_same(copy, stream)?;
+    let Document { owner, live_log, retirement, .. } = &copy.document;
+    let why = if let Some(owner) = owner.as_ref().filter(|owner| !owner.was_at(root)) {
+        format!("by it the stream belongs to {owner}")
+    } else if live_log.name != stream.log || retirement.as_ref().is_some_and(|end| end.end_offset > stream.end_offset) {
+        format!("it knows of an end of the log {:?} that the journal has not come to", stream.log)
+    } else {
+        return Ok(());
+    };
+    Err(LakeError::GoneOn { stream: stream.name.clone(), copy: copy.source.clone(), why })
 }
 
 /// Where the tables of a log are if nothing was declared: below its own directory. Readers open it as it stands, so
