@@ -36,7 +36,7 @@ static MAIN: Kind<()> = Kind::new(|theirs| ffi::sqlite3_io_methods { xSync: Some
 type Truncate = unsafe extern "C" fn(c_int, libc::off_t) -> c_int;
 
 /// Holds for every database that the process opens afterwards.
-pub(crate) fn keep_room() {
+pub(super) fn keep_room() {
     static REPLACED: Once = Once::new();
     REPLACED.call_once(|| {
         // SAFETY: without a name the default file system is found, or none; what is registered stays.
@@ -75,7 +75,6 @@ fn clear(index: &File) -> io::Result<()> {
 /// When SQLite refuses.
 pub fn open_database(path: &Path) -> rusqlite::Result<Connection> {
     static REGISTERED: OnceLock<Option<&CStr>> = OnceLock::new();
-    keep_room();
     layer::connect(path, OpenFlags::default(), *REGISTERED.get_or_init(|| layer::register(c"streamcast-index", opened)))
 }
 

@@ -172,8 +172,9 @@ unsafe extern "C" fn open(
     code
 }
 
-/// Opens a database through a layer, or without one where there is none.
+/// Opens a database through a layer, or without one where there is none. Its index keeps its room.
 pub(crate) fn connect(path: &Path, flags: OpenFlags, layer: Option<&'static CStr>) -> rusqlite::Result<Connection> {
+    super::index::keep_room();
     match layer {
         Some(name) => Connection::open_with_flags_and_vfs(path, flags, name),
         None => Connection::open_with_flags(path, flags),

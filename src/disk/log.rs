@@ -50,6 +50,16 @@ pub fn checkpoint_within(connection: &Connection, how: &str, patience: Duration)
     Ok(!is_busy?)
 }
 
+/// What the last process has left in a write-ahead log cannot be made sure of.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot sync the write-ahead log {}: {source}; look at the disk", .log.display())]
+pub struct Unsynced {
+    /// The log's file.
+    pub log: PathBuf,
+    /// What the system said.
+    pub source: io::Error,
+}
+
 /// Writes what is in the log of a `database` that was just opened over itself, and syncs it. Pages whose sync failed in the last
 /// process may be in memory alone, where they count as written. A loss of power would take along all that is committed behind them,
 /// or leave the file with some of them and no log to complete it. So this comes before any commit or checkpoint.
@@ -57,11 +67,12 @@ pub fn checkpoint_within(connection: &Connection, how: &str, patience: Duration)
 /// # Errors
 /// When this sync fails, too; closing the connection leaves the log alone then. That it cannot be written, as on a full disk that
 /// copies on write, is only warned of.
-pub fn write_log_again(connection: &Connection, database: &Path) -> io::Result<()> {
+pub fn write_log_again(connection: &Connection, database: &Path) -> Result<(), Unsynced> {
     match overwrite(connection, database) {
-        Ok(log) => log.map_or(Ok(()), |log| log.sync_all()).inspect_err(|_| {
+        Ok(log) => log.map_or(Ok(()), |log| log.sync_all()).map_err(|source| {
             // The error is told in any case.
             let _ = connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true);
+            Unsynced { log: log_of(database), source }
         }),
         Err(error) => {
             tracing::warn!(%error, database = %database.display(), "the write-ahead log cannot be written once more");

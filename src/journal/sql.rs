@@ -11,7 +11,7 @@ use super::settings::JournalSettings;
 use super::store::VOID;
 use super::{ahead, by_pieces, change, checksum, erase, receipts, reserve, together};
 use crate::disk::layer::connect;
-use crate::disk::{checkpoint_within, index, log_of, write_log_again};
+use crate::disk::{Unsynced, checkpoint_within, log_of, write_log_again};
 
 /// The journal's file below the data root.
 pub const JOURNAL_FILE: &str = "journal.db";
@@ -84,12 +84,12 @@ pub(super) fn create_batches(stream: u32) -> String {
 /// connection is closed, until [`settle`].
 pub(super) fn open_writer(path: &Path, settings: &JournalSettings) -> Result<Connection, JournalError> {
     let fail = |action| move |source| JournalError::Sql { action, path: path.to_owned(), source };
-    index::keep_room();
     let connection = connect_writer(path, OpenFlags::default()).map_err(fail("open the file"))?;
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).map_err(fail("open the file"))?;
     check_owner(&connection, path)?;
     configure_writer(&connection, settings).map_err(fail("choose settings"))?;
-    let unsynced = |source| JournalError::Io { action: "sync the write-ahead log", path: log_of(path), source };
+    let unsynced =
+        |Unsynced { log, source }| JournalError::Io { action: "sync the write-ahead log", path: log, source };
     write_log_again(&connection, path).map_err(unsynced)?;
     upgrade(&connection, path)?;
     Ok(connection)

@@ -16,13 +16,8 @@ pub enum RegistryError {
         source: rusqlite::Error,
     },
     /// What the last process has left cannot be made sure of.
-    #[error("cannot sync the write-ahead log of the registry {}: {source}; look at the disk", .path.display())]
-    Unsynced {
-        /// The database.
-        path: PathBuf,
-        /// What the system said.
-        source: std::io::Error,
-    },
+    #[error(transparent)]
+    Unsynced(#[from] crate::disk::Unsynced),
     /// The file is something else, or was written by a later program.
     #[error("{} is not a registry that this program can read: {what}", .path.display())]
     Foreign {

@@ -306,7 +306,7 @@ fn connect(path: &Path) -> Result<Connection, RegistryError> {
 fn before_changes(connection: &Connection, path: &Path) -> Result<(), RegistryError> {
     let fail = |source| RegistryError::Sql { action: "choose settings", path: path.to_owned(), source };
     connection.pragma_update(None, "synchronous", "full").map_err(fail)?;
-    write_log_again(connection, path).map_err(|source| RegistryError::Unsynced { path: path.to_owned(), source })
+    Ok(write_log_again(connection, path)?)
 }
 
 /// The format of a registry, 0 if it is empty. Any other file is refused, and so is that of a later version.

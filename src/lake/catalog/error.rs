@@ -30,13 +30,8 @@ pub enum CatalogError {
         source: rusqlite::Error,
     },
     /// What the last process has left cannot be made sure of.
-    #[error("cannot sync the write-ahead log of the catalog {}: {source}; look at the disk", .path.display())]
-    Unsynced {
-        /// The catalog's file.
-        path: PathBuf,
-        /// What the system said.
-        source: std::io::Error,
-    },
+    #[error(transparent)]
+    Unsynced(#[from] crate::disk::Unsynced),
     /// The file is of a later version.
     #[error(
         "the catalog {} was written by a later version: its format is {found}, and this one knows none above {known}; run that version",

@@ -95,7 +95,7 @@ pub(super) fn open(path: &Path) -> Result<Connection, CatalogError> {
         return Err(CatalogError::Foreign { path: path.to_owned(), application_id, format });
     }
     configure(&connection).map_err(fail("choose settings"))?;
-    write_log_again(&connection, path).map_err(|source| CatalogError::Unsynced { path: path.to_owned(), source })?;
+    write_log_again(&connection, path)?;
     if let Err(error) = connection.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |_| Ok(())) {
         tracing::warn!(%error, catalog = %path.display(), "the write-ahead log cannot be moved into the catalog yet");
     }

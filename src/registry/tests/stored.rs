@@ -152,8 +152,8 @@ fn nothing_is_built_on_a_log_that_cannot_be_synced() {
     rig.create("a", "").expect("created");
     let root = rig.root.path();
     let syncs = fault::arm(Call::Sync, &root.join("registry.db-wal"), libc::EIO, usize::MAX);
-    assert!(matches!(Store::open(root, "primary"), Err(RegistryError::Unsynced { .. })));
-    assert!(matches!(rebind(root, "a", "another"), Err(RegistryError::Unsynced { .. })));
+    assert!(matches!(Store::open(root, "primary"), Err(RegistryError::Unsynced(_))));
+    assert!(matches!(rebind(root, "a", "another"), Err(RegistryError::Unsynced(_))));
     drop(syncs);
     assert_eq!(Store::open(root, "primary").expect("a store").1.records.len(), 1);
 }
