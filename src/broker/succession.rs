@@ -6,7 +6,7 @@ use super::error::BrokerError;
 use super::streams::Streams;
 use super::tables::mover_settings;
 use crate::journal::{Adopted, JournalError, Office, StreamRecord};
-use crate::lake::documents::{LiveLog, check_same};
+use crate::lake::documents::{Documents, LiveLog};
 use crate::lake::life::{self, Estate, LakeMoving, Ledger, LifeError};
 use crate::schema::Schema;
 
@@ -105,14 +105,10 @@ fn with(
     let lake = Arc::clone(streams.lake());
     let missing = || LifeError::NoStream { stream: name.to_owned() };
     let record = streams.record(name)?.ok_or_else(missing)?;
-    let documents = lake.grounds().documents(name);
-    let current = lake.block_on(documents.current())?.ok_or_else(missing)?;
-    check_same(&current, &record)?;
-    let current = lake.block_on(documents.take_along(streams.root(), current))?;
+    let current = Documents::read_home(streams.root(), name)?.ok_or_else(missing)?;
     let mut ledger = WritersLedger(streams);
     // A change that was cut off may have left the journal behind the document.
-    documents.sync_home()?;
-    life::follow(&mut ledger, &record, &current.document)?;
+    let current = life::catch_up(streams.root(), &mut ledger, &record, current)?;
     let record = streams.record(name)?.ok_or_else(missing)?;
     life::add(&lake, &record, &current.document.live_log, &mover_settings(&streams.config().lake), false)?;
     let moving = LakeMoving(Arc::clone(&lake));

@@ -39,7 +39,7 @@ pub use ledger::Ledger;
 pub use loss::GivenUp;
 pub use migrate::{Migrated, may_migrate, migrate};
 pub use moving::{LakeMoving, add};
-pub use reconcile::{follow, follow_files, reconcile};
+pub use reconcile::{catch_up, follow_files, reconcile};
 pub use recount::{count_anew, forget_count};
 pub use report::{FilesReport, LogReport, StreamReport};
 pub use restore::{FENCE, Restored, Shape, Wanted, restore};

@@ -7,7 +7,7 @@ use super::ledger::Ledger;
 use crate::journal::Journal;
 use crate::lake::UNKNOWN_STAMPS;
 use crate::lake::catalog::{Catalog, LogView, Tier};
-use crate::lake::documents::{Document, Documents, at_home, check_same};
+use crate::lake::documents::{Current, Document, Documents, at_home, check_same};
 use crate::lake::error::LakeError;
 use crate::schema::Schema;
 use crate::stream::name::check_durable_name;
@@ -24,21 +24,35 @@ pub fn reconcile(root: &Path, journal: &mut Journal) -> Result<(), LifeError> {
     for record in journal.streams().into_iter().filter(|record| check_durable_name(&record.name).is_ok()) {
         let Some(current) = Documents::read_home(root, &record.name)? else { continue };
         if current.document.stream_id == record.stream_id {
-            check_same(&current, &record)?;
-            let documents = Documents::new(root, &record.name, None);
-            // Before anything else is done: a copy must not touch what another data root has.
-            let current = at_home(documents.take_along(root, current)).map_err(|source| LakeError::Io {
-                action: "wait for the documents below",
-                path: root.to_owned(),
-                source,
-            })??;
-            if record.log != current.document.live_log.name || current.document.retirement.is_some() {
-                documents.sync_home()?;
-            }
-            follow(journal, &record, &current.document)?;
+            catch_up(root, journal, &record, current)?;
         }
     }
     Ok(())
+}
+
+/// The same for one stream, whose document in the data root is `current`. Gives that back as it is afterwards.
+///
+/// # Errors
+/// As [`reconcile`], and when the document is another stream's, or older than the journal.
+pub fn catch_up(
+    root: &Path,
+    ledger: &mut dyn Ledger,
+    record: &StreamRecord,
+    current: Current,
+) -> Result<Current, LifeError> {
+    check_same(&current, record)?;
+    let documents = Documents::new(root, &record.name, None);
+    // Before anything else is done: a copy must not touch what another data root has.
+    let current = at_home(documents.take_along(root, current)).map_err(|source| LakeError::Io {
+        action: "wait for the documents below",
+        path: root.to_owned(),
+        source,
+    })??;
+    if record.log != current.document.live_log.name || current.document.retirement.is_some() {
+        documents.sync_home()?;
+    }
+    follow(ledger, record, &current.document)?;
+    Ok(current)
 }
 
 /// Moves the ends of streams behind their files: those of a bulk load were never in the journal.
@@ -83,7 +97,7 @@ pub(super) fn is_of_later_journal(log: &LogView, record: &StreamRecord) -> bool 
 ///
 /// # Errors
 /// When the journal cannot be written.
-pub fn follow(ledger: &mut dyn Ledger, record: &StreamRecord, document: &Document) -> Result<(), LifeError> {
+pub(super) fn follow(ledger: &mut dyn Ledger, record: &StreamRecord, document: &Document) -> Result<(), LifeError> {
     let live = &document.live_log;
     if let Some(retirement) = &document.retirement {
         ledger.evict(record.id, retirement.end_offset)?;
