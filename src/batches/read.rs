@@ -139,12 +139,9 @@ impl Service {
     ) -> Result<Found, ApiError> {
         let until = until.unwrap_or_else(|| stream.end());
         let head = Some(until).filter(|end| *end > stream.served.first_offset);
-        if head.is_none() || wanted.after == Some(until) {
-            return match wanted.after {
-                Some(after) if after > until => Err(ApiError::cursor()),
-                // Where there is no item yet there is one boundary, whatever it was called.
-                _ => Ok(Found { next: head, head, ..Found::default() }),
-            };
+        // Without an item the origin is the end. A cursor before it is of rows that had gone before a restore.
+        if wanted.after.map_or(head.is_none(), |after| after == until) {
+            return Ok(Found { next: head, head, ..Found::default() });
         }
         let start = self.start(stream, wanted.after, until).await?;
         self.rows(stream, wanted, (start, until), max_bytes).await

@@ -54,6 +54,21 @@ class Keeping(ApiCase):
         self.assertLess(abs(time.time() - time.mktime(time.strptime(kept["pendingSince"][:19], "%Y-%m-%dT%H:%M:%S")) + time.timezone), 120)
         self.assertEqual(api.insert("t", [row]).json["offset"], 6)
 
+    async def test_a_cursor_has_expired_also_where_a_stream_is_restored_without_a_row(self):
+        api, lost = self.api, self.broker.root
+        made = api.insert("t", [{"id": 1, "price": 1.5}] * 5).json
+        api.close()
+        self.assertEqual(await self.broker.stop(), 0)
+        for words in ("retain", "t", "--max-age", "1ms"), ("maintain", "t"), ("retire", "t"):
+            self.broker.tool(*words)
+        self.broker.root = self.broker.home / "other"
+        self.broker.tool("restore", "t", "--published", f"file://{lost}", "--revive")
+        await self.broker.start()
+        self.assertEqual(api.read("t", after=made["committedCursor"]).json, {"entries": [], "cursor": None, "head": None})
+        expired = api.read("t", after=made["startCursor"])
+        self.assertEqual(expired.code, (410, "cursor_expired"))
+        self.assertEqual(expired.json["error"]["details"]["earliest"], made["committedCursor"])
+
     async def test_reading_begins_at_an_offset(self):
         api = self.api
         api.create("events")
