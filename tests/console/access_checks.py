@@ -1,5 +1,6 @@
 """Signing in, and what is offered to whom, with a broker that has a policy."""
 
+import base64
 import re
 import threading
 import time
@@ -188,6 +189,15 @@ class Access(checks.Page):
         expect(page.locator("#tail-stream option")).to_have_text(["trades"])
         expect(page.locator("#tail-status")).to_contain_text("Subscribed")
         expect(page.locator("#browse-stream")).to_have_text("trades")
+        self.calm(page)
+
+    def test_who_may_not_see_figures_sees_the_newest_rows_after_an_erasure(self):
+        ops = {"Authorization": "Basic " + base64.b64encode(f"ops:{PASSWORD}".encode()).decode()}
+        made = self.broker.call("POST", "/v1/streams/trades/entries", {"entries": [{"id": 0}] * 200 + [{"id": 1}] * 200}, ops)
+        self.broker.call("POST", "/v1/streams/trades/erasures", {"where": {"id": 0}}, ops)
+        page = self.opened()
+        self.sign_in(page, "desk", PASSWORD)
+        expect(page.locator("#browse-status")).to_contain_text(f"to {made['entries'][-1]['offset']}, the newest")
         self.calm(page)
 
     def test_what_is_wrong_is_told(self):

@@ -36,6 +36,7 @@ pub struct StreamView {
     state: String,
     created_at: String,
     cursor: Option<String>,
+    end_offset: i64,
     entry_count: i64,
     validator: Option<String>,
     validator_version: u64,

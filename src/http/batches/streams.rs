@@ -184,6 +184,7 @@ fn view_with(stream: &Stream, validator: Option<&str>, version: u64) -> Value {
         "state": if served.retired.is_some() { "retired" } else { "active" },
         "createdAt": iso_millis(served.created_us),
         "cursor": stream.head().map(|head| stream.tokens.cursor(head)),
+        "endOffset": stream.end(),
         "entryCount": stream.entry_count(),
         "validator": validator,
         "validatorVersion": version,

@@ -201,7 +201,7 @@ async function listByName() {
   for (let after = ""; ; ) {
     const { status, body } = await session.ask("GET", `${BATCHES}?limit=1000${after}`);
     if (status !== 200) break;
-    named.push(...body.streams.map((stream) => ({ name: stream.name, durable: true, end_offset: stream.entryCount + 1 })));
+    named.push(...body.streams.map((stream) => ({ name: stream.name, durable: true, end_offset: stream.endOffset })));
     if (body.next === null || named.length >= 1000) {
       state.named = named;
       showOptions({ streams: named });
