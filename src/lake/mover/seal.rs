@@ -4,9 +4,8 @@
 //! catalog records it and drops the note, in one transaction. From then on its rows are sealed and may leave the
 //! journal. A crash before leaves a file that the next start deletes, and an error one that the next seal does.
 
-use std::sync::atomic::AtomicUsize;
-use std::sync::atomic::Ordering::{Relaxed, SeqCst};
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use streamcast_shards::manner::{Manner, in_manner};
@@ -162,22 +161,25 @@ pub(super) fn manner(overdue_bytes: i64, awaited: bool) -> Manner {
 /// than whoever publishes, whatever its manner. Where seals fail nobody is slowed down.
 pub(super) struct Slowed<'s> {
     telemetry: &'s Telemetry,
-    /// How many there are.
-    count: &'s AtomicUsize,
+    /// How many there are. Held while the writer is told: the last to go must not take back what the next has said.
+    count: &'s Mutex<usize>,
 }
 
 impl<'s> Slowed<'s> {
-    pub(super) fn begin(telemetry: &'s Telemetry, count: &'s AtomicUsize, overdue_bytes: i64) -> Self {
-        count.fetch_add(1, SeqCst);
-        telemetry.writer.overdue_bytes.store(overdue_bytes.max(0), SeqCst);
+    pub(super) fn begin(telemetry: &'s Telemetry, count: &'s Mutex<usize>, overdue_bytes: i64) -> Self {
+        let mut seals = count.lock().unwrap_or_else(PoisonError::into_inner);
+        *seals += 1;
+        telemetry.writer.overdue_bytes.store(overdue_bytes.max(0), Relaxed);
         Self { telemetry, count }
     }
 }
 
 impl Drop for Slowed<'_> {
     fn drop(&mut self) {
-        if self.count.fetch_sub(1, SeqCst) == 1 {
-            self.telemetry.writer.overdue_bytes.store(0, SeqCst);
+        let mut seals = self.count.lock().unwrap_or_else(PoisonError::into_inner);
+        *seals -= 1;
+        if *seals == 0 {
+            self.telemetry.writer.overdue_bytes.store(0, Relaxed);
         }
     }
 }

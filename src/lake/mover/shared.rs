@@ -2,7 +2,6 @@
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 
@@ -64,7 +63,7 @@ pub(super) struct Shared {
     /// stands for the others.
     pub emptying: tokio::sync::Mutex<HashMap<LogId, String>>,
     /// Seals that are under way and let the writer know what is overdue.
-    pub slowing: AtomicUsize,
+    pub slowing: Mutex<usize>,
     pub asked_buckets: Mutex<Waited>,
     pub cursors: Cursors,
     pub max_row_group_bytes: u64,
@@ -91,7 +90,7 @@ impl Shared {
             seals: Semaphore::new(MAX_SEALS),
             routine_seals: Semaphore::new(MAX_SEALS),
             emptying: tokio::sync::Mutex::default(),
-            slowing: AtomicUsize::new(0),
+            slowing: Mutex::default(),
             asked_buckets: Mutex::default(),
             cursors: Cursors::new(settings.max_replay_file_bytes),
             max_row_group_bytes: settings.max_row_group_bytes.unwrap_or(u64::MAX),

@@ -1,9 +1,8 @@
 //! A lake on a real data root: rows go in through the journal, and every way out gives the same rows.
 
 use std::path::Path;
-use std::sync::Arc;
-use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex};
 
 use crossbeam_channel::{bounded, unbounded};
 use streamcast_shards::manner::Manner;
@@ -462,7 +461,7 @@ fn rows_that_come_wait_for_those_that_go_only_when_very_many_are_left() {
 
 #[test]
 fn the_writer_makes_pauses_until_the_last_seal_is_through() {
-    let (telemetry, count) = (Telemetry::new(1), AtomicUsize::new(0));
+    let (telemetry, count) = (Telemetry::new(1), Mutex::new(0));
     let overdue_bytes = || telemetry.writer.overdue_bytes.load(Relaxed);
     let one = seal::Slowed::begin(&telemetry, &count, 5);
     let other = seal::Slowed::begin(&telemetry, &count, 7);
@@ -472,6 +471,21 @@ fn the_writer_makes_pauses_until_the_last_seal_is_through() {
     assert_eq!(overdue_bytes(), 0);
     drop(seal::Slowed::begin(&telemetry, &count, -3));
     assert_eq!(overdue_bytes(), 0);
+}
+
+#[test]
+fn a_seal_that_ends_takes_no_pauses_from_one_that_begins() {
+    let (telemetry, count) = (Telemetry::new(1), Mutex::new(0));
+    let seals = || {
+        for _ in 0..200_000 {
+            let _slowed = seal::Slowed::begin(&telemetry, &count, 5);
+            assert_eq!(telemetry.writer.overdue_bytes.load(Relaxed), 5);
+        }
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(seals);
+        seals();
+    });
 }
 
 #[test]
