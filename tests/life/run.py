@@ -346,6 +346,8 @@ class Restore(Case):
 
     def result(self):
         state = super().result()
+        waiting = json.loads(call("show", "r", "--root", self.place.root, "--json").stdout)["unpublished_rows"]
+        check(waiting == 0, f"{waiting} offsets that are left out count as rows that wait")
         # One that was cut off may have left offsets out already.
         return state | {"end": state["end"] % (1 << 40)}
 

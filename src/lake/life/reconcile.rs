@@ -4,7 +4,8 @@ use std::path::Path;
 
 use super::error::LifeError;
 use super::ledger::Ledger;
-use crate::journal::Journal;
+use super::restore::FENCE;
+use crate::journal::{Journal, RowReader};
 use crate::lake::UNKNOWN_STAMPS;
 use crate::lake::catalog::{Catalog, LogView, Tier};
 use crate::lake::documents::{Current, Document, Documents, at_home, check_same};
@@ -73,6 +74,7 @@ pub fn follow_files(root: &Path, catalog: &Catalog, journal: &mut Journal) -> Re
             // It was another stream's, which had the name before.
             continue;
         }
+        follow_fence(catalog, journal, &log, &record)?;
         // Of the others the lake is going to tell.
         let last = log.files.last().filter(|last| last.end > record.end_offset && !is_of_later_journal(&log, &record));
         let Some(last) = last else { continue };
@@ -83,6 +85,20 @@ pub fn follow_files(root: &Path, catalog: &Catalog, journal: &mut Journal) -> Re
             let last_ts_us = if last.ts_us == UNKNOWN_STAMPS { 0 } else { last.ts_us.1 };
             journal.advance(record.id, last.end, last_ts_us)?;
         }
+    }
+    Ok(())
+}
+
+/// Tells the catalog of the offsets that a restore has left out, if that was cut off before it could.
+fn follow_fence(catalog: &Catalog, journal: &Journal, log: &LogView, record: &StreamRecord) -> Result<(), LifeError> {
+    let (from, end) = (log.sealed_end, record.end_offset);
+    // What counts as sealed leaves the journal, so there must be no row among them.
+    if end - from >= FENCE
+        && log.files.iter().all(|file| file.published)
+        && RowReader::open(journal.path())?.skipped_between(record.id, from, end)? == end.abs_diff(from)
+        && let Err(error) = catalog.leave_out(log.id, end)
+    {
+        tracing::warn!(%error, stream = record.name, "the catalog does not know yet of the offsets that are left out");
     }
     Ok(())
 }

@@ -249,7 +249,7 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     // Last: what the catalog takes for sealed may be deleted from the journal, and until now the journal could go on at another
     // offset if the broker was started in place of this being repeated.
     if let Err(error) = estate.grounds.catalog.leave_out(log.id, next_offset) {
-        // It is restored, and would be refused another time. The first file that is sealed has the same effect.
+        // It is restored, and would be refused another time. The next start does it, or the first file that is sealed.
         tracing::warn!(%error, stream, "the catalog does not know yet of the offsets that are left out");
     }
     let needs_former =
