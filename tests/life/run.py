@@ -235,6 +235,13 @@ class Retire(Case):
     def command(self):
         return "retire", "r", "--root", self.place.root
 
+    def readable(self):
+        super().readable()
+        # Once the document has it, nobody needs to run it again: whoever opens the root lets go of the files.
+        report = json.loads(call("show", "r", "--root", self.place.root, "--json").stdout)
+        local = report["logs"][-1]["files"]["local_files"]
+        check(report["retired_us"] is None or local == 0, f"{local} files of a retired stream stay in the local tier")
+
 
 class Revive(Case):
     def prepare(self):

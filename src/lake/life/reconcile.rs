@@ -62,11 +62,16 @@ pub fn catch_up(
 /// When documents cannot be read or the journal cannot be written.
 pub fn follow_files(root: &Path, catalog: &Catalog, journal: &mut Journal) -> Result<(), LifeError> {
     for record in journal.streams() {
-        for over in catalog.logs(&record.name).iter().filter(|log| log.name != record.log) {
-            // A finished log is read from its table.
-            let starts: Vec<i64> = over.files.iter().filter(|file| file.local).map(|file| file.start).collect();
-            if !starts.is_empty() {
-                catalog.leave_local(over.id, &starts, now_us())?;
+        for log in catalog.logs(&record.name) {
+            let starts: Vec<i64> = log.files.iter().filter(|file| file.local).map(|file| file.start).collect();
+            // A finished log is read from its table, and so is the last one of a retired stream.
+            if !starts.is_empty() && (log.name != record.log || is_retired(root, &record)?) {
+                match catalog.leave_local(log.id, &starts, now_us()) {
+                    Err(error) if error.is_out_of_room() => {
+                        tracing::warn!(%error, stream = record.name, "files of a finished log stay for now");
+                    }
+                    outcome => drop(outcome?),
+                }
             }
         }
         let Ok(log) = catalog.find(&record.name, &record.log) else { continue };
@@ -107,6 +112,13 @@ fn follow_fence(catalog: &Catalog, journal: &Journal, log: &LogView, record: &St
 pub(super) fn is_of_later_journal(log: &LogView, record: &StreamRecord) -> bool {
     let mut beyond = log.files.iter().rev().take_while(|file| file.end > record.end_offset);
     log.is_of(&record.stream_id) && beyond.any(|file| file.tier != Tier::Ingested)
+}
+
+/// Whether the document of a stream says that it has ended. One that is called like a file of the broker has none.
+fn is_retired(root: &Path, record: &StreamRecord) -> Result<bool, LifeError> {
+    let has_ended = |document: &Document| document.stream_id == record.stream_id && document.retirement.is_some();
+    Ok(check_durable_name(&record.name).is_ok()
+        && Documents::read_home(root, &record.name)?.is_some_and(|current| has_ended(&current.document)))
 }
 
 /// Brings one stream's record to what its document says, which has passed `check_same`. Rows of a log that is finished are in its table.
