@@ -8,6 +8,7 @@ import subprocess
 import tempfile
 import unittest
 from contextlib import closing
+from pathlib import Path
 
 import s3
 import streamcast
@@ -326,6 +327,17 @@ class OnDisk(Ended):
                         broker.start()
                 with closing(sqlite3.connect(broker.root / "journal.db")) as journal:
                     self.assertEqual(journal.execute("SELECT sum(count) FROM batches_1").fetchone(), (3,))
+
+    async def test_a_copy_stays_one_that_was_started_while_the_original_was_away_with_the_tables(self):
+        with tempfile.TemporaryDirectory() as home:
+            disk = Path(home) / "disk"
+            with Served(root=disk / "root", stream=f'published = "file://{disk}/tables"') as broker:
+                await backed_up(broker)
+                away = disk.rename(Path(home) / "away")
+                for words in ("flush", "t"), ():
+                    self.refused(broker, *words, root=broker.home / "backup", why="mount its disk")
+                away.rename(disk)
+                self.refused(broker, "flush", "t", root=broker.home / "backup", why="a copy cannot go on beside the original")
 
     async def test_a_stream_whose_documents_are_lost_can_be_retired_again(self):
         with Served() as broker:

@@ -12,7 +12,7 @@ use super::commit::{Change, Current, Documents, Order};
 use super::files::at_home;
 use super::home::{any_file, in_the_way, is_empty};
 use super::model::{Document, LiveLog, system_schema};
-use super::place::{check_neighbours, has_table, take_along};
+use super::place::{check_neighbours, has_table, take_along_if_sure};
 use super::remote::Objects;
 use super::uri::local_path;
 use crate::disk;
@@ -188,7 +188,7 @@ fn fill(document: &mut Document, root: &Path, stream: &StreamRecord, declared: &
     if live.start_ts.is_none() {
         live.start_ts = declared.first_ts_us;
     }
-    take_along(document, root)?;
+    take_along_if_sure(document, root, stream)?;
     document.has_directory |= document.chosen_directory().is_some_and(|directory| directory.exists());
     if document.data_root.is_none() {
         document.data_root = root.to_str().map(str::to_owned);

@@ -7,7 +7,7 @@ use super::commit::{Change, Current, Documents};
 use super::ensure::{default_prefix, new_default_prefix};
 use super::model::{Document, SealedLog, log_number};
 use super::uri::local_path;
-use crate::journal::JOURNAL_FILE;
+use crate::journal::{JOURNAL_FILE, StreamRecord, may_be_copied};
 use crate::lake::error::LakeError;
 use crate::lake::store::{Store, check_mounted, is_same};
 
@@ -18,9 +18,9 @@ impl Documents {
     /// # Errors
     /// [`LakeError::Copied`] when another data root, which is still there, writes the stream, [`LakeError::Moved`] when
     /// tables did not come along, or when the documents cannot be read or written.
-    pub async fn take_along(&self, root: &Path, current: Current) -> Result<Current, LakeError> {
+    pub async fn take_along(&self, root: &Path, record: &StreamRecord, current: Current) -> Result<Current, LakeError> {
         let mut document = current.document.clone();
-        if !take_along(&mut document, root)? {
+        if !take_along_if_sure(&mut document, root, record)? {
             return Ok(current);
         }
         let manifest = self.manifest(&current).await?.map_or(Change::Clear, Change::Replace);
@@ -82,11 +82,25 @@ impl Document {
     }
 }
 
+/// As [`take_along`], but a data root that may be a copy changes nothing while the disk of its tables is away: the original may be away
+/// with it. The lake refuses such a stream.
+pub(super) fn take_along_if_sure(
+    document: &mut Document,
+    root: &Path,
+    record: &StreamRecord,
+) -> Result<bool, LakeError> {
+    let is_away = || document.required_directory().is_some_and(|directory| check_mounted(&directory).is_err());
+    if !document.is_written_by(root) && is_away() && may_be_copied(root, record) {
+        return take_along(&mut document.clone(), root).map(|_| false);
+    }
+    take_along(document, root)
+}
+
 /// Makes a document say that `root` writes its stream, if another data root did before. Returns whether it changed.
 ///
 /// # Errors
 /// [`LakeError::Copied`] when the other one is still there, and [`LakeError::Moved`] when tables did not come along.
-pub(super) fn take_along(document: &mut Document, root: &Path) -> Result<bool, LakeError> {
+fn take_along(document: &mut Document, root: &Path) -> Result<bool, LakeError> {
     if document.is_written_by(root) {
         return Ok(false);
     }

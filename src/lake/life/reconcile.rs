@@ -44,7 +44,7 @@ pub fn catch_up(
     check_same(&current, record)?;
     let documents = Documents::new(root, &record.name, None);
     // Before anything else is done: a copy must not touch what another data root has.
-    let current = at_home(documents.take_along(root, current)).map_err(|source| LakeError::Io {
+    let current = at_home(documents.take_along(root, record, current)).map_err(|source| LakeError::Io {
         action: "wait for the documents below",
         path: root.to_owned(),
         source,
