@@ -174,6 +174,7 @@ unsafe extern "C" fn open(
 
 /// Opens a database through a layer, or without one where there is none. Its index keeps its room.
 pub(crate) fn connect(path: &Path, flags: OpenFlags, layer: Option<&'static CStr>) -> rusqlite::Result<Connection> {
+    super::log::check_not_missing(path)?;
     super::index::keep_room();
     match layer {
         Some(name) => Connection::open_with_flags_and_vfs(path, flags, name),

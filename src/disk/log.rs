@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use rusqlite::config::DbConfig;
-use rusqlite::{Connection, Transaction, TransactionBehavior};
+use rusqlite::{Connection, Transaction, TransactionBehavior, ffi};
 
 use super::owner::{hand_over, no_link};
 
@@ -31,6 +31,25 @@ fn beside(database: &Path, ending: &str) -> PathBuf {
     let mut path = database.as_os_str().to_owned();
     path.push(ending);
     path.into()
+}
+
+/// Refuses to make a database beside a log that has been written to: SQLite would delete that, with the last commits of the one that
+/// is missing.
+pub(super) fn check_not_missing(database: &Path) -> rusqlite::Result<()> {
+    let (log, mut magic) = (log_of(database), [0; 4]);
+    let is_there = database.metadata().map_or_else(|error| error.kind() != io::ErrorKind::NotFound, |it| it.len() > 0);
+    if is_there
+        || !log.is_file()
+        || File::open(&log).and_then(|log| log.read_exact_at(&mut magic, 0)).is_err()
+        || magic == [0; 4]
+    {
+        return Ok(());
+    }
+    let why = format!(
+        "it is missing or empty, and its write-ahead log is there; put it back. Only if it is lost, delete {}",
+        log.display()
+    );
+    Err(rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_CANTOPEN), Some(why)))
 }
 
 /// [Hands over](hand_over) a database with its log, to which SQLite gives the owner that the file had when the log was made.

@@ -339,6 +339,23 @@ class OnDisk(Ended):
                 away.rename(disk)
                 self.refused(broker, "flush", "t", root=broker.home / "backup", why="a copy cannot go on beside the original")
 
+    async def test_a_start_without_a_database_leaves_its_log_alone(self):
+        with Served("flush_every_s = 0", "[registry]") as broker:
+            for number, name in enumerate(("journal.db", "lake.db", "registry.db")):
+                # Each of the logs has a commit.
+                self.assertEqual(broker.remote("create", f"s{number}", "--schema", broker.id_schema()), 0)
+                await broker.publish(number, 1)
+                broker.kill()
+                aside = (broker.root / name).rename(broker.home / name)
+                with self.assertRaisesRegex(AssertionError, f"Only if it is lost, delete .*/{name}-wal"):
+                    broker.start()
+                aside.rename(broker.root / name)
+                broker.start()
+            self.assertEqual(broker.remote("stop", "s2"), 0)
+            broker.stop()
+            self.done(broker, "flush", "t")
+            self.assertEqual(offsets_of(broker.root / "t/t/published/t"), [1, 2, 3])
+
     async def test_a_stream_whose_documents_are_lost_can_be_retired_again(self):
         with Served() as broker:
             await backed_up(broker)
