@@ -28,7 +28,6 @@ pub const ENDS_FILE: &str = "journal.ends";
 type Slot = [[u8; 8]; 4];
 
 const SLOT_BYTES: usize = size_of::<Slot>();
-const IDENTITY_AT: u64 = 16;
 
 /// The file grows by this much.
 const STEP_BYTES: usize = 4096;
@@ -74,13 +73,14 @@ pub fn may_be_copied(root: &Path, record: &StreamRecord) -> bool {
 
 /// Notes that a stream has not gone on elsewhere, so that nobody has to ask again. It takes no rows meanwhile.
 pub fn note_original(root: &Path, record: &StreamRecord) {
-    let at = u64::from(record.id) * SLOT_BYTES as u64 + IDENTITY_AT;
-    let note = |file: File| match noted(&file, record)? {
-        Some(_) => file.write_all_at(&identity(&file)?.to_le_bytes(), at),
-        // The writer gives it a slot when it starts.
-        None => Ok(()),
+    let path = root.join(ENDS_FILE);
+    let note = |file: File| {
+        hand_over(&path);
+        let end = noted(&file, record)?.map_or(record.end_offset, |(end, _)| end);
+        let slot = Tag::of(record).slot(end, identity(&file)?);
+        file.write_all_at(slot.as_flattened(), u64::from(record.id) * SLOT_BYTES as u64)
     };
-    if let Err(error) = no_link().read(true).write(true).open(root.join(ENDS_FILE)).and_then(note) {
+    if let Err(error) = no_link().read(true).write(true).create(true).truncate(false).open(&path).and_then(note) {
         tracing::debug!(%error, stream = record.name, "the next start may ask again whether the data root is an older copy");
     }
 }
@@ -137,8 +137,8 @@ impl Ends {
         ends.slot(streams.iter().map(|record| record.id).max().unwrap_or(0));
         let Ok(file) = File::open(&ends.path) else { return ends };
         for record in streams.iter().filter(|record| matches!(noted(&file, record), Ok(None))) {
-            // Of one that has rows nobody knows yet where it took them.
-            ends.write(record.id, Tag::of(record), record.end_offset, record.end_offset == record.first_offset);
+            // Nobody knows yet where it has gone on, even if it has no row here.
+            ends.write(record.id, Tag::of(record), record.end_offset, false);
         }
         ends
     }
@@ -240,14 +240,14 @@ mod tests {
         let copied = |root: &Path| streams.each_ref().map(|record| may_be_copied(root, record));
         assert_eq!(copied(original.path()), [true; 3]);
         Ends::open(original.path(), &[StreamRecord { end_offset: 1, ..record(1, "a") }, record(2, "b")]);
-        assert_eq!(copied(original.path()), [false, true, true], "the second has rows from who knows where");
-        note_original(original.path(), &streams[1]);
+        assert_eq!(copied(original.path()), [true; 3], "one without rows may have some elsewhere");
+        streams[..2].iter().for_each(|record| note_original(original.path(), record));
         fs::copy(original.path().join(ENDS_FILE), copy.path().join(ENDS_FILE)).unwrap();
         assert_eq!((copied(original.path()), copied(copy.path())), ([false, false, true], [true; 3]));
         Ends::open(copy.path(), &streams[..2]).note(1, Tag::of(&streams[0]), 6);
         assert_eq!(copied(copy.path()), [false, true, true]);
         streams.iter().for_each(|record| note_original(copy.path(), record));
-        assert_eq!(copied(copy.path()), [false, false, true]);
+        assert_eq!(copied(copy.path()), [false; 3]);
         assert_eq!(ends_lost(copy.path(), &streams), [6]);
     }
 

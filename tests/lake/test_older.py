@@ -356,6 +356,21 @@ class OnDisk(Ended):
             self.done(broker, "flush", "t")
             self.assertEqual(offsets_of(broker.root / "t/t/published/t"), [1, 2, 3])
 
+    async def test_it_is_taken_for_a_copy_also_by_a_stream_that_had_no_row_yet(self):
+        with tempfile.TemporaryDirectory() as home:
+            disk = Path(home) / "disk"
+            with Served(head=f'[registry.profiles.p]\nrevision = "1"\npublished = "file://{disk}/tables"') as broker:
+                self.assertEqual(broker.remote("create", "s", "--schema", broker.id_schema(), "--profile", "p"), 0)
+                await backed_up(broker)
+                broker.start()
+                broker.publish_to("s", 2)
+                broker.stop()
+                put_back(broker)
+                disk.rename(Path(home) / "away")
+                broker.start()
+                until(lambda: "this data root may be a copy" in broker.log(), "it is not refused")
+                self.assertNotEqual(call(broker, "POST", "/v1/streams/s/entries", {"entries": [{"id": 1}]}), 200)
+
     async def test_a_stream_whose_documents_are_lost_can_be_retired_again(self):
         with Served() as broker:
             await backed_up(broker)
