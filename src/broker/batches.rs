@@ -254,7 +254,7 @@ impl Directory for Streams {
         // The catalog has the least and the greatest values of every file. It comes last: on a full disk it needs the room of the files.
         let claim = self.claim_for_request(&deleted.name)?;
         if self.record(&deleted.name).map_err(|error| failed(&error))?.is_none() {
-            remains::forget_files(self.lake().catalog(), &deleted.name).map_err(|error| failed(&error))?;
+            remains::forget_files(self.lake().catalog(), deleted).map_err(|error| failed(&error))?;
         }
         drop(claim);
         let is_wiped = self.lake().catalog().wipe_log().map_err(|error| ApiError::unavailable(error.to_string()))?;

@@ -27,30 +27,30 @@ pub(super) fn trash(root: &Path, deleted: &Deleted) -> PathBuf {
     root.join(TRASH).join(&deleted.stream_id)
 }
 
-/// Takes what there is of deleted streams called `name` out of the way of the next one, which may be recorded already.
+/// Takes what there is of deleted streams of one name out of the way of the next one, which may be recorded already.
 ///
 /// # Errors
 /// When the disk refuses.
 pub(super) fn clear_the_way<'a>(
     root: &Path,
     catalog: &Catalog,
-    name: &str,
     deletions: impl IntoIterator<Item = &'a Deleted>,
     is_recorded: bool,
 ) -> Result<(), BrokerError> {
-    let mut deletions = deletions.into_iter().peekable();
-    if deletions.peek().is_some() && !is_recorded {
-        forget_files(catalog, name)?;
+    let deletions: Vec<_> = deletions.into_iter().collect();
+    if !is_recorded {
+        deletions.iter().try_for_each(|deleted| forget_files(catalog, deleted))?;
     }
     move_away(root, deletions, is_recorded)
 }
 
-/// Takes the logs of deleted streams called `name` out of the catalog, where none of that name is recorded: the next has other files.
+/// Takes the logs of a deleted stream out of the catalog, where none of its name is recorded: the next has other files. Those of a later
+/// stream stay, of which an older journal knows nothing.
 ///
 /// # Errors
 /// When the disk refuses.
-pub(super) fn forget_files(catalog: &Catalog, name: &str) -> Result<(), BrokerError> {
-    for log in catalog.logs(name) {
+pub(super) fn forget_files(catalog: &Catalog, deleted: &Deleted) -> Result<(), BrokerError> {
+    for log in catalog.logs(&deleted.name).iter().filter(|log| log.is_of(&deleted.stream_id)) {
         catalog.remove_log(log.id).map_err(MoverError::from)?;
     }
     Ok(())
@@ -85,7 +85,7 @@ pub(super) fn clear_all_ways(
         by_name.entry(&deleted.name).or_default().push(deleted);
     }
     for (name, same) in by_name {
-        let cleared = clear_the_way(lake.root(), lake.catalog(), name, same, journal.record(name).is_some());
+        let cleared = clear_the_way(lake.root(), lake.catalog(), same, journal.record(name).is_some());
         if config.streams.iter().any(|declared| declared.name == name) {
             cleared?;
         } else if let Err(error) = cleared {

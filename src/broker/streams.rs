@@ -329,7 +329,7 @@ impl Streams {
     /// Takes what deleted streams called `name` may have left out of the way of the next one. Returns whether the name is free.
     pub(super) fn clear_the_way(&self, name: &str) -> Result<bool, BrokerError> {
         let (deletions, is_recorded) = self.holders_of(name)?;
-        remains::clear_the_way(&self.root, self.lake.catalog(), name, &deletions, is_recorded)?;
+        remains::clear_the_way(&self.root, self.lake.catalog(), &deletions, is_recorded)?;
         Ok(!is_recorded)
     }
 

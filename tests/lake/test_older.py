@@ -56,15 +56,20 @@ def put_back(broker: Served) -> None:
     (broker.home / "backup").rename(broker.root)
 
 
+def delete(broker: Served, stream: str) -> None:
+    """Returns when nothing of it is left."""
+    with closing(Api(broker.port)) as api:
+        gone = api.call("DELETE", f"/v1/streams/{stream}", None, {}).json["id"]
+        until(lambda: api.get(f"/v1/streams/{gone}").json["error"].get("details", {}).get("state") == "deleted", "it is not deleted")
+
+
 async def made_again(broker: Served) -> None:
     """Puts back a copy whose stream was deleted since. Another of its name has as many rows."""
     await backed_up(broker)
     declared = broker.config.read_text()
     broker.config.write_text(declared.partition("[[stream]]")[0])
     broker.start()
-    with closing(Api(broker.port)) as api:
-        gone = api.call("DELETE", "/v1/streams/t", None, {}).json["id"]
-        until(lambda: api.get(f"/v1/streams/{gone}").json["error"].get("details", {}).get("state") == "deleted", "it is not deleted")
+    delete(broker, "t")
     broker.stop()
     broker.config.write_text(declared)
     broker.start()
@@ -370,6 +375,26 @@ class OnDisk(Ended):
                 broker.start()
                 until(lambda: "this data root may be a copy" in broker.log(), "it is not refused")
                 self.assertNotEqual(call(broker, "POST", "/v1/streams/s/entries", {"entries": [{"id": 1}]}), 200)
+
+    async def test_an_older_journal_has_no_files_forgotten_of_the_stream_that_followed_a_deleted_one(self):
+        with Served() as broker:
+            journal = broker.root / "journal.db"
+            self.assertEqual(call(broker, "POST", "/v1/streams", {"name": "s"}), 201)
+            delete(broker, "s")
+            broker.stop()
+            older = journal.read_bytes()
+            broker.start()
+            self.assertEqual(call(broker, "POST", "/v1/streams", {"name": "s"}), 201)
+            broker.publish_to("s", 3)
+            broker.stop()
+            right = journal.read_bytes()
+            journal.write_bytes(older)
+            broker.start()
+            broker.stop()
+            journal.write_bytes(right)
+            broker.start()
+            broker.stop()
+            self.assertEqual(offsets_of(broker.root / "s/s/published/s"), [1, 2, 3])
 
     async def test_a_stream_whose_documents_are_lost_can_be_retired_again(self):
         with Served() as broker:
