@@ -30,6 +30,8 @@ from harness.ws import Conn  # noqa: E402
 from served import offsets_of  # noqa: E402
 
 LOST = (OSError, asyncio.IncompleteReadError, TimeoutError, ValueError)
+#: The last stop publishes the rows of all streams, and gives that up when its time is over.
+STOP_S = 120
 
 
 class Rows:
@@ -159,7 +161,7 @@ async def run(args, server: Server) -> dict:
             counts["operations cut short"] += under_way
             counts["changes"] = before["changes"] + sum(stream.revision for stream in streams)
             counts["rows"] = before["rows"] + sum(written.acked for written in rows)
-        check(await server.stop() == 0, "the broker did not stop in order")
+        check(await server.stop(2 * STOP_S) == 0, "the broker did not stop in order")
         for written in all_rows:
             written.judge_tables(server.root)
     finally:
@@ -178,7 +180,7 @@ def main() -> None:
     args = parser.parse_args()
     work = Path(tempfile.mkdtemp(prefix="control-crash-"))
     try:
-        counts = asyncio.run(run(args, Server(Adapter(str(args.adapter)), work / "root", dict(OPTIONS))))
+        counts = asyncio.run(run(args, Server(Adapter(str(args.adapter)), work / "root", OPTIONS | {"stop_timeout_s": STOP_S})))
         print(f"seed {args.seed}: " + ", ".join(f"{value} {key}" for key, value in counts.items()))
         print("1 passed, 0 failed")
     except Failure as failure:

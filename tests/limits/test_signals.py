@@ -114,7 +114,7 @@ class Confined(Commands):
             silent.settimeout(PATIENCE_S)
             print(f"nameserver {address}\noptions timeout:30 attempts:5", file=settings, flush=True)
             prefix = "unshare", "--mount", "sh", "-c", f'mount --bind {settings.name} /etc/resolv.conf && exec "$@"', "-"
-            subscriber = await self.begin("subscribe", "ws://broker.example/r", prefix=prefix)
+            subscriber = await self.begin("subscribe", "ws://broker.example/r", "--wait", str(PATIENCE_S), prefix=prefix)
             await asyncio.to_thread(silent.recv, 512)
             subscriber.terminate()
             await self.end(subscriber)
