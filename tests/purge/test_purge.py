@@ -9,6 +9,7 @@ import json
 import os
 import re
 import secrets
+import shutil
 import signal
 import sqlite3
 import sys
@@ -173,6 +174,40 @@ def migrate(broker: Served, *more: str) -> None:
     wider.write_text(json.dumps({"type": "object", "required": ["id"], "properties": columns}))
     offline(broker, "migrate", "t", "--schema", str(wider))
     broker.config.write_text(re.sub("schema = .*", f"schema = '{wider.read_text()}'", broker.config.read_text()))
+
+
+class Untold(Case):
+    async def test_nothing_counts_as_purged_while_the_documents_of_an_earlier_log_are_away(self):
+        with Served(f"clean_every_s = 0.1, snapshot_retention_s = {RETENTION}") as broker:
+            def erasures(method: str, body: dict | None = None) -> dict:
+                with contextlib.closing(Api(broker.port)) as api:
+                    return api.call(method, "/v1/streams/t/erasures", body, {}).json
+
+            def is_purged() -> bool:
+                return bool(erasures("GET")["erasures"][0]["purgedAt"])
+
+            await broker.publish(0, 3)
+            broker.stop()
+            migrate(broker, "x")
+            table, documents = broker.root / "t/t/published/t", broker.root / "t/t.metadata"
+            # No file can be written anew.
+            (table / "data/compacted").touch(exist_ok=False)
+            broker.start()
+            self.assertEqual(erasures("POST", {"where": {"id": 1}})["erased"], 1)
+            broker.kill()
+            (table / "data/compacted").unlink()
+            aside = documents.rename(broker.home / "aside")
+            (broker.root / "t/t.metadata.json").unlink()
+            broker.start()
+            until(lambda: "do not tell of its log" in broker.log() or is_purged(), "nothing comes of the erasure")
+            self.assertFalse(is_purged())
+            self.assertIn("error", erasures("POST", {"where": {"id": 2}}), "it would be said to have found nothing")
+            broker.stop()
+            shutil.rmtree(documents)
+            aside.rename(documents)
+            broker.start()
+            until(is_purged, "it is not purged")
+            self.assertEqual(offsets_of(table), [1, 3])
 
 
 class SeveralLogs(unittest.TestCase):

@@ -23,7 +23,8 @@ pub(super) async fn find(
     most: usize,
 ) -> Result<Vec<i64>, MoverError> {
     // Purged or not, all of them are looked at.
-    let mut logs = finished::find(shared, stream, i64::MAX).await?.logs;
+    let finished::Finished { mut logs, untold, .. } = finished::find(shared, stream, i64::MAX).await?;
+    untold.map_or(Ok(()), Err)?;
     logs.push(Arc::clone(stream));
     let (shared, current, handle) = (Arc::clone(shared), Arc::clone(stream), Handle::current());
     blocking(move || {

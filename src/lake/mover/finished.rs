@@ -8,7 +8,7 @@ use super::error::MoverError;
 use super::shared::Shared;
 use super::stream::{LakeStream, Moved};
 use crate::lake::catalog::{NewFile, Tier};
-use crate::lake::documents::{Documents, SealedLog};
+use crate::lake::documents::{Document, Documents, SealedLog, local_path};
 use crate::lake::life;
 use crate::lake::table::Table;
 use crate::schema::Schema;
@@ -26,6 +26,8 @@ pub(super) struct Finished {
     pub has_dropped: bool,
     /// The offset below which retention is deleting files, if it is.
     pub cut_below: Option<i64>,
+    /// Why not all logs are known, if the document stands in for one that is away.
+    pub untold: Option<MoverError>,
 }
 
 /// What is over of a stream, but for logs that are purged of what erasures up to `newest` took.
@@ -47,10 +49,25 @@ pub(super) async fn find(shared: &Arc<Shared>, stream: &Arc<Moved>, newest: i64)
             logs.push(finished(shared, stream, log).await?);
         }
     }
+    let untold = untold(shared, stream, &document);
     // Files that are being deleted leave the catalog before they leave the table.
     let cut_below = document.pending.as_ref().filter(|pending| pending.is_due(now_us())).map(|pending| pending.floor);
     let has_dropped = document.pending.is_some_and(|pending| !pending.dropped.is_empty()) || cut_below.is_some();
-    Ok(Finished { logs, is_retired: document.retirement.is_some(), has_dropped, cut_below })
+    Ok(Finished { logs, is_retired: document.retirement.is_some(), has_dropped, cut_below, untold })
+}
+
+/// Tells of a log with files that the catalog has and the document lacks, unless its table was deleted.
+fn untold(shared: &Shared, stream: &Moved, document: &Document) -> Option<MoverError> {
+    let log = shared.catalog.logs(&stream.name).into_iter().find(|log| {
+        log.is_of(&stream.stream_id)
+            && !log.files.is_empty()
+            && document.tables().all(|(_, name)| name != log.name)
+            && local_path(&log.location).is_none_or(|table| table.exists())
+    })?;
+    let (name, table) = (&log.name, &log.location);
+    Some(MoverError::documents(format!(
+        "they do not tell of its log {name:?}; put the earlier ones back. Only if they are lost, delete {table}"
+    )))
 }
 
 fn is_purged(shared: &Shared, stream: &str, log: &str, newest: i64) -> Result<bool, MoverError> {

@@ -42,7 +42,7 @@ const MAX_UNSETTLED: usize = 3;
 pub(super) async fn purge(shared: &Arc<Shared>, stream: &Arc<Moved>, look: bool) -> Result<bool, MoverError> {
     let id = stream.id;
     let Some(newest) = shared.read(|reader| Ok(reader.last_unpurged(id)?))? else { return Ok(false) };
-    let Finished { logs, is_retired, has_dropped, cut_below } = finished::find(shared, stream, newest).await?;
+    let Finished { logs, is_retired, has_dropped, cut_below, untold } = finished::find(shared, stream, newest).await?;
     let (mut through, mut failed) = (newest, None);
     let over = logs.into_iter().map(|log| (log, true));
     for (log, is_over) in [(Arc::clone(stream), is_retired)].into_iter().chain(over) {
@@ -56,7 +56,7 @@ pub(super) async fn purge(shared: &Arc<Shared>, stream: &Arc<Moved>, look: bool)
             Err(error) => failed = failed.or(Some(error)),
         }
     }
-    failed.map_or(Ok(()), Err)?;
+    failed.or(untold).map_or(Ok(()), Err)?;
     // Logs that retention has dropped are neither searched nor written anew: what they have goes when they are deleted.
     if has_dropped {
         return Ok(true);
