@@ -67,7 +67,7 @@ pub(super) fn admit<'c>(
             Some(record) => journal.check(&StreamSpec { exactly_once: record.exactly_once, ..spec })?,
             None => {
                 journal.check(&spec)?;
-                let declared = Declared { published, first_ts_us: None, bucket: Some(Arc::new(store.clone())) };
+                let declared = Declared { published, bucket: Some(Arc::new(store.clone())), ..Declared::default() };
                 match prepare_new(root, name, &declared) {
                     Err(LakeError::Taken { .. } | LakeError::Claimed { .. })
                         if !unfinished(journal, name)?.is_empty() =>

@@ -44,7 +44,12 @@ impl Place<'_> {
     ) -> Result<StreamDocuments, BrokerError> {
         let published = self.declared.published.as_deref();
         let bucket = Some(Arc::new(lake.store().clone()) as Arc<dyn Objects>);
-        let declared = Declared { published, first_ts_us: lake.first_ts_us(record), bucket };
+        let declared = Declared {
+            published,
+            first_ts_us: lake.first_ts_us(record),
+            has_files_at_home: lake.has_files_at_home(record),
+            bucket,
+        };
         let document = documents::ensure(self.root, record, &declared)?;
         let live = &document.live_log;
         let retired = document.retirement.is_some();

@@ -67,10 +67,10 @@ pub enum LakeError {
         /// What is in its way.
         path: PathBuf,
     },
-    /// The directory of a stream looks like a mount point without its disk, which would hide what is written there now.
+    /// The directory of a stream is away, or looks like a mount point without its disk. Its return would hide what is written there now.
     #[error(
-        "stream {stream:?} has rows, and its directory {} is empty; mount its disk. Only if what it had is lost, put any file into it, and `restore` \
-         the streams into a new data root before they take rows",
+        "stream {stream:?} has rows, and its directory {} is missing or is empty; mount its disk, or put it back. Only if what it had is \
+         lost, have it there with any file in it, and delete the stream, or `restore` the streams into a new data root before they take rows",
         .path.display()
     )]
     Empty {

@@ -396,6 +396,19 @@ class OnDisk(Ended):
             broker.stop()
             self.assertEqual(offsets_of(broker.root / "s/s/published/s"), [1, 2, 3])
 
+    async def test_a_stream_waits_for_the_directory_that_has_its_files(self):
+        for is_declared in False, True:
+            broker = Served()
+            broker.config.write_text(broker.config.read_text() + f'published = "file://{broker.root}"' * is_declared)
+            with self.subTest(is_declared=is_declared), broker:
+                await backed_up(broker)
+                self.done(broker, "flush", "t")
+                away = (broker.root / "t").rename(broker.home / "away")
+                with self.assertRaisesRegex(AssertionError, "is missing .* put it back"):
+                    broker.start()
+                away.rename(broker.root / "t")
+                broker.start()
+
     async def test_a_stream_whose_documents_are_lost_can_be_retired_again(self):
         with Served() as broker:
             await backed_up(broker)

@@ -33,6 +33,8 @@ pub struct Declared<'a> {
     pub published: Option<&'a str>,
     /// The stamp of its first row, in microseconds, if there is one.
     pub first_ts_us: Option<i64>,
+    /// Whether rows of it are nowhere but in files of its directory in the data root.
+    pub has_files_at_home: bool,
     /// The way to a bucket, if tables are in one.
     pub bucket: Option<Arc<dyn Objects>>,
 }
@@ -44,7 +46,7 @@ pub struct Declared<'a> {
 ///
 /// # Errors
 /// When a place cannot be read or written, the root cannot be named in a document, documents of another stream are
-/// in the way, the tables are declared to be elsewhere, or the directory of a stream that has rows is empty.
+/// in the way, the tables are declared to be elsewhere, or the directory of a stream that has rows is empty or missing.
 pub fn ensure(root: &Path, stream: &StreamRecord, declared: &Declared<'_>) -> Result<Document, LakeError> {
     ensure_within(root, stream, declared, BUCKET_PATIENCE)
 }
@@ -57,7 +59,8 @@ fn ensure_within(
 ) -> Result<Document, LakeError> {
     let work = ensure_there(root, stream, declared);
     let home = Documents::read_home(root, &stream.name)?;
-    if stream.end_offset > stream.first_offset && is_empty(root, &stream.name) {
+    let is_missing = declared.has_files_at_home && !root.join(&stream.name).exists();
+    if is_missing || stream.end_offset > stream.first_offset && is_empty(root, &stream.name) {
         return Err(LakeError::Empty { stream: stream.name.clone(), path: root.join(&stream.name) });
     }
     match declared.published.filter(|prefix| home.is_none() && is_in_bucket(prefix)) {

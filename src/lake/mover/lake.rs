@@ -175,6 +175,16 @@ impl Lake {
         }
     }
 
+    /// Whether rows of a stream are nowhere but in files of its directory in the data root.
+    #[must_use]
+    pub fn has_files_at_home(&self, record: &StreamRecord) -> bool {
+        let (home, logs) = (self.root().join(&record.name), self.shared.catalog.logs(&record.name));
+        let mut files = logs.iter().filter(|log| log.is_of(&record.stream_id)).flat_map(|log| &log.files);
+        files.any(|file| {
+            (!file.published || file.is_shared()) && file.path.as_deref().is_some_and(|path| path.starts_with(&home))
+        })
+    }
+
     /// The stamp of the first row of a stream's current log, in microseconds, as far as it can be told.
     #[must_use]
     pub fn first_ts_us(&self, record: &StreamRecord) -> Option<i64> {
