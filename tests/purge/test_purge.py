@@ -30,6 +30,7 @@ sys.path[:0] = [str(TESTS / "support"), str(TESTS / "batches")]
 
 import s3  # noqa: E402
 from api import Api  # noqa: E402
+from test_older import is_purged  # noqa: E402
 
 RETENTION = 2
 # Hardly anything is kept here: what is erased is for the most part in the bucket only.
@@ -179,13 +180,6 @@ def migrate(broker: Served, *more: str) -> None:
 class Untold(Case):
     async def test_nothing_counts_as_purged_while_the_documents_of_an_earlier_log_are_away(self):
         with Served(f"clean_every_s = 0.1, snapshot_retention_s = {RETENTION}") as broker:
-            def erasures(method: str, body: dict | None = None) -> dict:
-                with contextlib.closing(Api(broker.port)) as api:
-                    return api.call(method, "/v1/streams/t/erasures", body, {}).json
-
-            def is_purged() -> bool:
-                return bool(erasures("GET")["erasures"][0]["purgedAt"])
-
             await broker.publish(0, 3)
             broker.stop()
             migrate(broker, "x")
@@ -193,20 +187,22 @@ class Untold(Case):
             # No file can be written anew.
             (table / "data/compacted").touch(exist_ok=False)
             broker.start()
-            self.assertEqual(erasures("POST", {"where": {"id": 1}})["erased"], 1)
+            with contextlib.closing(Api(broker.port)) as api:
+                self.assertEqual(api.erase("t", where={"id": 1}).json["erased"], 1)
             broker.kill()
             (table / "data/compacted").unlink()
             aside = documents.rename(broker.home / "aside")
             (broker.root / "t/t.metadata.json").unlink()
             broker.start()
-            until(lambda: "do not tell of its log" in broker.log() or is_purged(), "nothing comes of the erasure")
-            self.assertFalse(is_purged())
-            self.assertIn("error", erasures("POST", {"where": {"id": 2}}), "it would be said to have found nothing")
+            until(lambda: "do not tell of its log" in broker.log() or is_purged(broker), "nothing comes of the erasure")
+            self.assertFalse(is_purged(broker))
+            with contextlib.closing(Api(broker.port)) as api:
+                self.assertIn("error", api.erase("t", where={"id": 2}).json, "it would be said to have found nothing")
             broker.stop()
             shutil.rmtree(documents)
             aside.rename(documents)
             broker.start()
-            until(is_purged, "it is not purged")
+            until(lambda: is_purged(broker), "it is not purged")
             self.assertEqual(offsets_of(table), [1, 3])
 
 
