@@ -50,7 +50,7 @@ pub(super) fn clear_the_way<'a>(
 /// # Errors
 /// When the disk refuses.
 pub(super) fn forget_files(catalog: &Catalog, deleted: &Deleted) -> Result<(), BrokerError> {
-    for log in catalog.logs(&deleted.name).iter().filter(|log| log.is_of(&deleted.stream_id)) {
+    for log in catalog.logs_of(&deleted.name, &deleted.stream_id) {
         catalog.remove_log(log.id).map_err(MoverError::from)?;
     }
     Ok(())

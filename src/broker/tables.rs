@@ -47,7 +47,7 @@ impl Place<'_> {
         let declared = Declared {
             published,
             first_ts_us: lake.first_ts_us(record),
-            has_files_at_home: lake.has_files_at_home(record),
+            misses_files: lake.misses_files(record),
             bucket,
         };
         let document = documents::ensure(self.root, record, &declared)?;

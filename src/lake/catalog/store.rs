@@ -126,6 +126,11 @@ impl Catalog {
         found
     }
 
+    /// Those of them that the stream with this id has, and not another of its name.
+    pub fn logs_of(&self, stream: &str, stream_id: &str) -> impl Iterator<Item = Arc<LogView>> {
+        self.logs(stream).into_iter().filter(move |log| log.is_of(stream_id))
+    }
+
     /// A log of a stream by name.
     ///
     /// # Errors

@@ -33,8 +33,8 @@ pub struct Declared<'a> {
     pub published: Option<&'a str>,
     /// The stamp of its first row, in microseconds, if there is one.
     pub first_ts_us: Option<i64>,
-    /// Whether rows of it are nowhere but in files of its directory in the data root.
-    pub has_files_at_home: bool,
+    /// Whether its directory is missing from the data root, with files whose rows are nowhere else.
+    pub misses_files: bool,
     /// The way to a bucket, if tables are in one.
     pub bucket: Option<Arc<dyn Objects>>,
 }
@@ -59,8 +59,7 @@ fn ensure_within(
 ) -> Result<Document, LakeError> {
     let work = ensure_there(root, stream, declared);
     let home = Documents::read_home(root, &stream.name)?;
-    let is_missing = declared.has_files_at_home && !root.join(&stream.name).exists();
-    if is_missing || stream.end_offset > stream.first_offset && is_empty(root, &stream.name) {
+    if declared.misses_files || stream.end_offset > stream.first_offset && is_empty(root, &stream.name) {
         return Err(LakeError::Empty { stream: stream.name.clone(), path: root.join(&stream.name) });
     }
     match declared.published.filter(|prefix| home.is_none() && is_in_bucket(prefix)) {

@@ -385,7 +385,7 @@ impl Root {
         Declared {
             published: self.streams.get(&record.name).and_then(|chosen| chosen.published.as_deref()),
             first_ts_us: self.journal.last_ts_us(record.id).filter(|_| record.end_offset > record.first_offset),
-            has_files_at_home: self.lake.has_files_at_home(record),
+            misses_files: self.lake.misses_files(record),
             bucket: Some(Arc::new(self.lake.store().clone())),
         }
     }

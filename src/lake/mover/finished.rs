@@ -58,9 +58,8 @@ pub(super) async fn find(shared: &Arc<Shared>, stream: &Arc<Moved>, newest: i64)
 
 /// Tells of a log with files that the catalog has and the document lacks, unless its table was deleted.
 fn untold(shared: &Shared, stream: &Moved, document: &Document) -> Option<MoverError> {
-    let log = shared.catalog.logs(&stream.name).into_iter().find(|log| {
-        log.is_of(&stream.stream_id)
-            && !log.files.is_empty()
+    let log = shared.catalog.logs_of(&stream.name, &stream.stream_id).find(|log| {
+        !log.files.is_empty()
             && document.tables().all(|(_, name)| name != log.name)
             && local_path(&log.location).is_none_or(|table| table.exists())
     })?;

@@ -175,14 +175,18 @@ impl Lake {
         }
     }
 
-    /// Whether rows of a stream are nowhere but in files of its directory in the data root.
+    /// Whether the directory of a stream is missing from the data root, with files whose rows are nowhere else.
     #[must_use]
-    pub fn has_files_at_home(&self, record: &StreamRecord) -> bool {
-        let (home, logs) = (self.root().join(&record.name), self.shared.catalog.logs(&record.name));
-        let mut files = logs.iter().filter(|log| log.is_of(&record.stream_id)).flat_map(|log| &log.files);
-        files.any(|file| {
-            (!file.published || file.is_shared()) && file.path.as_deref().is_some_and(|path| path.starts_with(&home))
-        })
+    pub fn misses_files(&self, record: &StreamRecord) -> bool {
+        let home = self.root().join(&record.name);
+        let is_at_home = |path: &Path| path.starts_with(&home);
+        let mut logs = self.shared.catalog.logs_of(&record.name, &record.stream_id);
+        !home.exists()
+            && logs.any(|log| {
+                log.files
+                    .iter()
+                    .any(|file| (!file.published || file.is_shared()) && file.path.as_deref().is_some_and(is_at_home))
+            })
     }
 
     /// The stamp of the first row of a stream's current log, in microseconds, as far as it can be told.

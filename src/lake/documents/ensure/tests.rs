@@ -262,7 +262,7 @@ fn a_bucket_has_the_same_documents_and_gives_them_back() {
     let declared = Declared {
         published: Some("s3://b/pre"),
         first_ts_us: None,
-        has_files_at_home: false,
+        misses_files: false,
         bucket: Some(Arc::clone(&bucket) as _),
     };
     let document = ensure(dir.path(), &record("trades"), &declared).expect("written");
@@ -284,7 +284,7 @@ fn the_bucket_of_a_known_stream_is_not_asked_and_that_of_a_new_one_not_for_ever(
     let to = |bucket: Arc<dyn Objects>, first_ts_us| Declared {
         published: Some("s3://b/pre"),
         first_ts_us,
-        has_files_at_home: false,
+        misses_files: false,
         bucket: Some(bucket),
     };
     let (there, gone): (Arc<dyn Objects>, Arc<dyn Objects>) = (Arc::clone(&bucket) as _, Arc::new(Away));
@@ -315,7 +315,7 @@ fn a_new_stream_in_a_bucket_has_a_name_that_a_uri_can_have() {
     let dir = tempfile::tempdir().expect("a directory");
     for name in ["n#1", "n?1"] {
         let bucket = Some(Arc::new(Bucket::default()) as Arc<dyn Objects>);
-        let declared = Declared { published: Some("s3://b/pre"), first_ts_us: None, has_files_at_home: false, bucket };
+        let declared = Declared { published: Some("s3://b/pre"), first_ts_us: None, misses_files: false, bucket };
         let error = ensure(dir.path(), &record(name), &declared).expect_err("nobody could read it").to_string();
         assert!(error.contains(&format!("s3://b/pre/{name}")) && error.contains("call the stream"), "{error}");
         for published in [None, Some("file:///pub")] {
@@ -376,7 +376,7 @@ fn a_bucket_belongs_to_the_data_root_that_restored_the_stream_last() {
     let declared = Declared {
         published: Some("s3://b/pre"),
         first_ts_us: None,
-        has_files_at_home: false,
+        misses_files: false,
         bucket: Some(Arc::clone(&bucket)),
     };
     let (lost, new) = (dir.path().join("lost"), dir.path().join("new"));
