@@ -73,14 +73,12 @@ pub fn may_be_copied(root: &Path, record: &StreamRecord) -> bool {
 
 /// Notes that a stream has not gone on elsewhere, so that nobody has to ask again. It takes no rows meanwhile.
 pub fn note_original(root: &Path, record: &StreamRecord) {
-    let path = root.join(ENDS_FILE);
     let note = |file: File| {
-        hand_over(&path);
         let end = noted(&file, record)?.map_or(record.end_offset, |(end, _)| end);
         let slot = Tag::of(record).slot(end, identity(&file)?);
         file.write_all_at(slot.as_flattened(), u64::from(record.id) * SLOT_BYTES as u64)
     };
-    if let Err(error) = no_link().read(true).write(true).create(true).truncate(false).open(&path).and_then(note) {
+    if let Err(error) = open(&root.join(ENDS_FILE)).and_then(note) {
         tracing::debug!(%error, stream = record.name, "the next start may ask again whether the data root is an older copy");
     }
 }
@@ -173,10 +171,14 @@ impl Ends {
     }
 }
 
+/// Opens the file for writing, or makes it.
+fn open(path: &Path) -> io::Result<File> {
+    no_link().read(true).write(true).create(true).truncate(false).open(path).inspect(|_| hand_over(path))
+}
+
 /// Opens the file with at least so many `bytes`. All of them are written: a store into a hole on a full disk is a SIGBUS.
 fn extended(path: &Path, bytes: usize) -> io::Result<File> {
-    let file = no_link().read(true).write(true).create(true).truncate(false).open(path)?;
-    hand_over(path);
+    let file = open(path)?;
     let mut content = fs::read(path)?;
     content.resize(content.len().max(bytes), 0);
     file.write_all_at(&content, 0)?;
