@@ -9,7 +9,7 @@ use rusqlite::{Connection, OptionalExtension as _, Row, Transaction, params};
 use super::definition::Definition;
 use super::error::RegistryError;
 use super::record::{Desired, Kind, Operation, Record, Status};
-use crate::disk::{hand_over_database, open_database, write_log_again};
+use crate::disk::{checkpoint_within, hand_over_database, open_database, write_log_again};
 use crate::schema::json::{self, Json};
 
 /// The registry's file below the data root.
@@ -137,9 +137,8 @@ impl Store {
     /// # Errors
     /// When SQLite refuses.
     pub fn empty_log(&self) -> Result<bool, RegistryError> {
-        let busy = self.connection.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get::<_, bool>(0));
         let fail = |source| RegistryError::Sql { action: "empty the write-ahead log", path: self.path.clone(), source };
-        Ok(!busy.map_err(fail)?)
+        checkpoint_within(&self.connection, "TRUNCATE", Duration::ZERO).map_err(fail)
     }
 
     fn load(&self) -> Result<Loaded, RegistryError> {

@@ -96,6 +96,13 @@ class Loss(Case):
             await broker.stop()
             self.assertIn("6 rows are published", broker.tool("flush", "r"))
 
+    async def test_an_orderly_stop_leaves_every_database_whole_in_its_file(self):
+        async with Broker(stream("r", A), registry={}) as broker:
+            await broker.publish("r", rows(1, 3))
+            remote(broker, "create", "m", "--schema", schema_file(broker, A))
+            await broker.stop()
+            self.assertEqual([log.name for log in broker.root.glob("*-wal") if log.stat().st_size], [])
+
     async def test_a_log_that_is_deleted_under_a_broker_is_saved_by_a_stop(self):
         for name in "journal.db-wal", "lake.db-wal", "registry.db-wal":
             with self.subTest(name):

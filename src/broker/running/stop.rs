@@ -1,16 +1,18 @@
 //! The orderly stop: listeners first, so that nobody new comes; then every peer gets its answers and a 1001; then the writer commits
 //! what is left; then the threads end.
 
+use std::fs::File;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::mpsc;
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use streamcast_shards::{Command, Peer};
 
 use super::{Broker, BrokerError, end_shards};
+use crate::disk::{log_of, unless_gone};
 use crate::lake::catalog::CATALOG_FILE;
-use crate::lake::mover::Unfinished;
-use crate::registry::REGISTRY_FILE;
+use crate::lake::mover::{Lake, Unfinished};
+use crate::registry::{REGISTRY_FILE, Registry};
 use crate::session::Remote;
 
 /// How often the stop looks whether everybody is gone.
@@ -62,10 +64,12 @@ impl Broker {
         self.finish_tables(deadline);
         // An open reader would keep the write-ahead log's file from being folded in.
         drop(self.readers);
+        // The catalog and the registry have too many owners to be closed.
         let committed = if self.ground.check_others().is_ok() {
+            let patience = deadline.saturating_duration_since(Instant::now()) / 2;
+            empty_logs(Arc::clone(&self.lake), self.registry.clone(), patience);
             self.writer.stop(deadline.saturating_duration_since(Instant::now()).max(Duration::from_secs(1)))
         } else {
-            // These two have too many owners to be closed.
             save(CATALOG_FILE, || self.lake.catalog().empty_log());
             save(REGISTRY_FILE, || self.registry.empty_log());
             self.writer.stop_and_save_log()
@@ -105,6 +109,24 @@ impl Broker {
 
     fn connections(&self) -> isize {
         self.peers.iter().map(|peer| peer.connections.load(Relaxed)).sum()
+    }
+}
+
+/// Leaves the catalog and the registry whole in their files, as far as the time and other readers allow: a write-ahead log that
+/// stays would be written into whatever database is put in their place.
+fn empty_logs(lake: Arc<Lake>, registry: Registry, patience: Duration) {
+    let (done, emptied) = mpsc::channel();
+    // On a thread, which a disk that hangs may keep.
+    let _ = std::thread::Builder::new().name("stop".to_owned()).spawn(move || {
+        let (catalog, declared) = (lake.catalog().empty_log(), registry.empty_log());
+        // SQLite syncs a log for a commit, and not when it has cut it off.
+        let logs = [CATALOG_FILE, REGISTRY_FILE].map(|database| log_of(&lake.root().join(database)));
+        let synced = logs.map(|log| unless_gone(File::open(log).and_then(|log| log.sync_all())));
+        drop((lake, registry));
+        done.send(matches!((catalog, declared, synced), (Ok(true), Ok(true), [Ok(()), Ok(())])))
+    });
+    if emptied.recv_timeout(patience) != Ok(true) {
+        tracing::info!("{CATALOG_FILE} or {REGISTRY_FILE} still needs its write-ahead log");
     }
 }
 
