@@ -48,6 +48,9 @@ const PIECE_BYTES: usize = 8 * 1024;
 /// A subscriber changes over if it has at most this left to take of its frames as they are.
 const NEAR_BYTES: u64 = 64 * 1024;
 
+/// For somebody who waits, a compressor forgets after so many bytes as well: it would be too far behind after all those frames.
+const MEMORY_BYTES: usize = NEAR_BYTES as usize / 2;
+
 /// The reserved bit that says that a message is compressed (RFC 7692 section 6).
 const COMPRESSED: u8 = 0x40;
 
@@ -224,6 +227,16 @@ impl<S> Engine<S> {
         self.conn(id).is_some_and(|conn| conn.inflates)
     }
 
+    /// Whether the feed keeps so much for a held peer that inflates, that it might not come to change over. On a way that carries
+    /// the stream only compressed it would never catch up then.
+    #[must_use]
+    pub fn is_late_for_deflated(&self, id: ConnId) -> bool {
+        self.conn(id).filter(|conn| conn.inflates).and_then(|conn| conn.sub).is_some_and(|(feed, slot)| {
+            let found = &self.feeds[feed as usize];
+            found.ring.end() - found.slots[slot as usize].position > NEAR_BYTES / 4
+        })
+    }
+
     /// The feed of compressed frames beside `feed`, if anybody takes them. Those who wait for it join whenever it forgets.
     pub(crate) fn deflated_beside(&mut self, feed: u32) -> Option<u32> {
         let found = self.feeds.get(feed as usize)?;
@@ -232,10 +245,14 @@ impl<S> Engine<S> {
         }
         let there = found.beside.map(|beside| &self.feeds[beside as usize]);
         let followed = there.filter(|there| !there.slots.is_empty()).and_then(|there| there.deflated.as_ref());
-        if followed.is_some_and(|deflated| deflated.compressor.frames < MEMORY_FRAMES) {
+        let young = followed.map(|deflated| &deflated.compressor).filter(|it| it.frames < MEMORY_FRAMES);
+        if young.is_some_and(|compressor| compressor.bytes < MEMORY_BYTES || !found.has_inflating) {
             return found.beside;
         }
         let joins = found.joins_deflated();
+        if young.is_some() && joins.is_empty() {
+            return found.beside;
+        }
         if followed.is_none() && joins.is_empty() {
             self.look_for_inflating(feed);
             return None;

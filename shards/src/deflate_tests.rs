@@ -255,6 +255,24 @@ fn who_changes_over_in_the_middle_of_a_frame_gets_the_rest_of_it_before_a_close(
 }
 
 #[test]
+fn who_joins_a_feed_of_wide_rows_changes_over_before_it_is_too_far_behind() {
+    let (mut engine, feed) = engine();
+    let _other = Peer::subscribed(&mut engine, feed, true);
+    append_in_time(&mut engine, feed, 0..1);
+    let mut late = Peer::subscribed(&mut engine, feed, true);
+    let wide: Vec<String> = (0..100).map(|number| row(number).repeat(20)).collect();
+    for row in wide.chunks(1) {
+        let (bytes, ends) = frames(row);
+        allow_time(&mut engine);
+        engine.append(feed, &bytes, &ends);
+    }
+    flush(&mut engine);
+    late.read(&mut engine);
+    assert_eq!(late.messages(), wide);
+    assert!(late.inflater.compressed > 50, "{} are compressed", late.inflater.compressed);
+}
+
+#[test]
 fn frames_go_as_they_are_when_compressing_has_had_its_time() {
     let (mut engine, feed) = engine();
     let mut peer = Peer::subscribed(&mut engine, feed, true);

@@ -80,6 +80,9 @@ struct Replay {
     plain: bool,
     /// Whether such a peer had next to nothing left to take when the last page came.
     awaited: bool,
+    /// The rows that had come live when it last read on to get them compressed. A peer that waits for pages does so only while they
+    /// become fewer.
+    outrun_by: i64,
     /// When the subscriber asked for it; `None` if it was sent to the log.
     asked: Option<Instant>,
 }
@@ -95,6 +98,7 @@ impl Replay {
             erased: i64::MAX,
             plain: false,
             awaited: false,
+            outrun_by: i64::MAX,
             asked: None,
         }
     }
@@ -364,17 +368,24 @@ impl SessionApp {
     /// The log is read up to where it was to be read.
     fn caught_up(&mut self, engine: &mut Engine<Session>, id: ConnId) {
         self.settle_conflated(engine, id);
+        let is_late = engine.is_late_for_deflated(id);
         let Some(Session::Subscriber(session)) = engine.session(id) else { return };
         let Phase::Replay(replay) = &mut session.phase else { return };
-        if replay.attached {
-            session.phase = Phase::Live;
-            return engine.release(id);
-        }
         let hub = &mut self.hubs[session.stream.index as usize];
         let frontier = hub.frontier.unwrap_or(replay.until);
         let behind = frontier - replay.next;
+        let is_near = behind <= i64::from(session.stream.settings.max_backlog_frames);
+        if replay.attached {
+            // Of conflated rows the log gives far more than the feed has.
+            let reads_on = is_late && is_near && session.conflate.is_none();
+            if !reads_on || replay.awaited && behind >= replay.outrun_by {
+                session.phase = Phase::Live;
+                return engine.release(id);
+            }
+            replay.outrun_by = behind;
+        }
         replay.until = frontier;
-        replay.attached = behind <= i64::from(session.stream.settings.max_backlog_frames);
+        replay.attached = is_near;
         if replay.attached {
             let wanted = session.wanted.clone();
             if behind <= 0 {

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import zlib
 
 import streamcast as sc
 import websockets
@@ -11,6 +12,7 @@ from broker import A, Broker, Case, row, rows, stream
 from harness.ws import Conn
 
 COUNT = 3_000
+OFFER = {"Sec-WebSocket-Extensions": "permessage-deflate"}
 
 
 def tick(n: int) -> dict:
@@ -71,8 +73,7 @@ class Compression(Case):
 
             async def replay(live: int) -> list[bool]:
                 """Which frames are compressed, if so many rows come behind the greeting."""
-                offer = {"Sec-WebSocket-Extensions": "permessage-deflate"}
-                peer = await Conn.open(broker.port, "/r?offset=1&where=%7B%22id%22:7%7D", offer)
+                peer = await Conn.open(broker.port, "/r?offset=1&where=%7B%22id%22:7%7D", OFFER)
                 await peer.recv()
                 for _ in range(live):
                     publisher.send(row(7).encode())
@@ -90,6 +91,31 @@ class Compression(Case):
                 if not any((await replay(10))[-5:]):
                     return
             self.fail("it was compressed to its end")
+
+    async def test_rows_that_came_during_a_replay_are_compressed_too(self):
+        """A way that carries the stream only compressed would never catch up with them otherwise."""
+        self.assertGreater(await self.compressed_behind_a_replay(""), 0.9)
+
+    async def test_but_not_conflated_ones_of_which_the_log_would_give_more(self):
+        self.assertEqual(await self.compressed_behind_a_replay("&conflate=id&every_ms=1"), 0)
+
+    async def compressed_behind_a_replay(self, query: str) -> float:
+        """The share of the rows that came while a long replay was not read."""
+        old, live = 400_000, 4_000
+        async with Broker(stream("r", A, max_replay=None), compression=True, keepalive_ping_s=600) as broker:
+            await broker.publish("r", *(rows(first, 5_000) for first in range(0, old, 5_000)))
+            peer = await Conn.open(broker.port, f"/r?offset=1{query}", OFFER, rcvbuf=4096)
+            await peer.recv()
+            await broker.publish("r", rows(old, live))
+            inflate, compressed = zlib.decompressobj(-15), []
+            for offset in range(1, old + live + 1):
+                head, length = await peer.reader.readexactly(2)
+                frame = await peer.reader.readexactly(length)
+                compressed.append(bool(head & 0x40))
+                frame = inflate.decompress(frame + b"\0\0\xff\xff") if compressed[-1] else frame
+                self.assertTrue(frame.startswith(b"[%d," % offset), frame)
+            peer.writer.close()
+            return sum(compressed[old:]) / live
 
     async def test_an_offer_is_taken_up_from_subscribers_and_only_if_configured(self):
         for configured in (False, True):
