@@ -13,7 +13,9 @@ use crate::journal::{Deleted, Journal};
 use crate::lake::LakeError;
 use crate::lake::catalog::Catalog;
 use crate::lake::documents::{Documents, vacate};
+use crate::lake::life::check_own_directory;
 use crate::lake::mover::{Lake, MoverError};
+use crate::lake::store::{Store, StoreConfig};
 
 /// Where the directories of deleted streams wait to be removed, below the data root: `<UUID>/<name>`. No stream is
 /// called like it.
@@ -115,7 +117,7 @@ pub(super) fn tell_unrecorded(journal: &Journal, deletions: &[Deleted]) {
 /// are served, the caller has the claim of the name.
 ///
 /// # Errors
-/// When the disk refuses.
+/// When the disk refuses, and while the directory has tables of another data root.
 pub(super) fn move_away<'a>(
     root: &Path,
     deletions: impl IntoIterator<Item = &'a Deleted>,
@@ -132,6 +134,11 @@ pub(super) fn move_away<'a>(
         return Ok(());
     };
     let failed = |source| LakeError::Io { action: "move away", path: root.join(name), source };
+    if root.join(name).is_dir() {
+        // Another data root may have restored the stream since its deletion began. Not every caller has a lake, and no bucket is asked.
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().map_err(failed)?;
+        runtime.block_on(check_own_directory(&Store::new(StoreConfig::default()), root, name))?;
+    }
     Ok(vacate(root, name, &trash).map_err(failed)?)
 }
 

@@ -7,7 +7,7 @@ from contextlib import closing
 from pathlib import Path
 
 from broker import A, Broker, Case, eventually, http, row, rows, stream
-from test_places import WIDER, an_hour_passes, document_of, schema_file
+from test_places import WIDER, an_hour_passes, document_of, has_any, schema_file
 
 
 def move_and_link(broker: Broker) -> None:
@@ -136,6 +136,36 @@ class Moves(Case):
         original.symlink_to(broker.root)
         load(broker, 4)
         self.assertEqual(published(broker), [1, 2, 3, 4])
+
+    async def test_a_deletion_that_is_taken_up_again_spares_what_was_restored_meanwhile(self):
+        broker = await self.with_rows()
+        former, heir = broker.root, broker.home / "new"
+        await broker.start()
+        # As if the crash had come before anything was moved.
+        (former / ".deleted").touch()
+        self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/r")).code, 202)
+        broker.kill()
+        (former / ".deleted").unlink()
+        broker.root = heir
+        broker.tool("restore", "r", "--published", f"file://{former}")
+        load(broker, 4)
+        broker.root = former
+        await broker.start()
+        await broker.stop()
+        broker.root = heir
+        self.assertEqual(published(broker), [1, 2, 3, 4])
+        broker.root = former
+        with self.assertRaisesRegex(AssertionError, "belongs to"):
+            broker.tool("create", "r", "--schema", schema_file(broker, A))
+        # It ends when the other one has deleted the stream, too.
+        broker.root = heir
+        await broker.start()
+        self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/r")).code, 202)
+        await eventually(lambda: not has_any(broker, "r.metadata"), "the deletion")
+        await broker.stop()
+        broker.root = former
+        await broker.start()
+        await eventually(lambda: not has_any(broker, "r.metadata"), "the first deletion")
 
     async def test_behind_a_link_a_deletion_spares_the_next_stream_of_the_name(self):
         broker = await self.with_rows()
