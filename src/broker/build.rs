@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 use super::declared::{Admitted, Migrations, admit, admit_all};
 use super::error::BrokerError;
-use super::tables::{Place, StreamDocuments};
+use super::tables::{Place, StreamDocuments, has_documents};
 use crate::config::{Config, Slow, StreamConfig};
 use crate::http::console;
 use crate::journal::{Journal, StreamRecord, StreamSpec};
@@ -54,8 +54,12 @@ pub(super) fn build(
     for recorded in undeclared(config, managed.unwrap_or_default(), journal)? {
         admitted.push(admit(Cow::Owned(recorded), journal, lake.store(), false)?);
     }
-    for Admitted { declared, schema } in admitted {
-        let declared = &*declared;
+    // Only settling tells whether the data root is an older copy, and a start that is refused must not have taken a place for tables.
+    let mut in_turn: Vec<_> = admitted.into_iter().enumerate().collect();
+    in_turn.sort_by_cached_key(|(_, admitted)| is_unplaced(journal, &admitted.declared.name));
+    let mut ready = Vec::new();
+    for (position, Admitted { declared: kept, schema }) in in_turn {
+        let declared = &*kept;
         let record = match spec(declared, schema.as_ref()) {
             Some(spec) => Some(recorded(journal, spec)?),
             None => None,
@@ -81,17 +85,27 @@ pub(super) fn build(
             }
             _ => None,
         };
-        if let Some(record) = &record {
-            journal.attach_counters(record.id, Arc::clone(&counters));
+        ready.push((position, kept, Parts { schema, record, documents, counters }));
+    }
+    ready.sort_by_key(|(position, ..)| *position);
+    for (_, declared, parts) in ready {
+        if let Some(record) = &parts.record {
+            journal.attach_counters(record.id, Arc::clone(&parts.counters));
         }
-        telemetry.add_stream(Arc::clone(&counters));
-        let parts = Parts { schema, record, documents, counters };
-        let settings = settings(config, declared);
-        streams.push(Arc::new(served(declared, settings, streams.len() as u32, shards, parts)));
+        telemetry.add_stream(Arc::clone(&parts.counters));
+        let settings = settings(config, &declared);
+        streams.push(Arc::new(served(&declared, settings, streams.len() as u32, shards, parts)));
     }
     let console = streams.len() as u32;
     streams.push(Arc::new(console_stream(console, config)));
     Ok(Built { catalog: Catalog::new(bounds).with(streams), console, unserved })
+}
+
+/// Whether a stream has neither rows nor documents, so that settling it takes a place for its tables.
+fn is_unplaced(journal: &Journal, name: &str) -> bool {
+    journal
+        .record(name)
+        .is_none_or(|record| record.end_offset == record.first_offset && !has_documents(journal.root(), record))
 }
 
 /// Whether a stream has never had a row, and is not the configuration's: the request to make it may have got no further than its record.

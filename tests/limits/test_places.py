@@ -407,6 +407,25 @@ class Refused(Case):
             broker.config["streams"] = [*before, stream("new", WIDER)]
             await broker.start()
 
+    async def test_an_older_copy_that_is_refused_claims_nothing_for_a_new_stream(self):
+        async with publishing() as broker:
+            await broker.stop()
+            backup = shutil.copytree(broker.root, broker.home / "backup")
+            await broker.start()
+            await broker.publish("r", row(1))
+            await broker.stop()
+            broker.tool("flush", "r")
+            shutil.rmtree(broker.root)
+            shutil.copytree(backup, broker.root)
+            broker.config["streams"].insert(0, stream("new", A, published=f"file://{broker.home}/tables"))
+            with self.assertRaisesRegex(StartFailed, "restore"):
+                await broker.start()
+            broker.root = broker.home / "restored"
+            broker.tool("restore", "r", "--published", f"file://{broker.home}/tables")
+            await broker.start()
+            await broker.publish("r", row(2))
+            self.assertEqual(await ids(broker), [1, 2])
+
     async def test_the_table_of_a_lost_root_leads_to_restore(self):
         async with publishing() as broker:
             await broker.publish("r", row(1))
