@@ -126,6 +126,54 @@ class Moves(Case):
         broker.root = heir
         self.assertEqual(published(broker), [4])
 
+    async def begun_anew(self, broker: Broker, former: Path) -> None:
+        """The former root deletes its stream, and has the row 7 in another one of the name."""
+        broker.root = former
+        await broker.start()
+        self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/r")).code, 202)
+        await broker.stop()
+        broker.tool("create", "r", "--schema", schema_file(broker, A))
+        load(broker, 7)
+
+    async def test_a_deletion_that_is_taken_up_again_spares_the_next_stream_of_the_former_root(self):
+        broker = await self.with_rows()
+        former, heir = broker.root, broker.home / "new"
+        broker.root = heir
+        broker.tool("restore", "r", "--published", f"file://{former}")
+        with document_of(heir) as document:
+            remains = heir / ".deleted" / document["stream_id"]
+        # Its documents stay when its table is gone, as after a crash.
+        remains.mkdir(parents=True)
+        (remains / ".doomed").touch()
+        await broker.start()
+        self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/r")).code, 202)
+        await eventually(lambda: "cannot be cleared yet" in broker.log_path.read_text(), "the end of the table")
+        broker.kill()
+        (remains / ".doomed").unlink()
+        await self.begun_anew(broker, former)
+        broker.root = heir
+        await broker.start()
+        await eventually(lambda: not remains.exists(), "the end of the deletion")
+        broker.root = former
+        self.assertEqual(published(broker), [7])
+
+    async def test_a_log_that_is_dropped_once_more_spares_the_next_stream_of_the_former_root(self):
+        broker = await self.with_rows()
+        former, heir = broker.root, broker.home / "new"
+        broker.root = heir
+        broker.tool("restore", "r", "--published", f"file://{former}")
+        broker.tool("migrate", "r", "--schema", schema_file(broker, WIDER))
+        broker.tool("retain", "r", "--max-age", "1ms")
+        broker.tool("maintain", "r")
+        an_hour_passes(heir)
+        # As if a crash had come between the table and the document.
+        shutil.rmtree(former / "r/r/published/r")
+        await self.begun_anew(broker, former)
+        broker.root = heir
+        broker.tool("maintain", "r")
+        broker.root = former
+        self.assertEqual(published(broker), [7])
+
     async def test_a_copy_with_tables_goes_on_only_behind_a_link(self):
         broker = await self.with_rows()
         original, broker.root = broker.root, shutil.copytree(broker.root, broker.home / "copy")

@@ -80,6 +80,22 @@ impl Document {
     pub fn is_anothers(&self, published: &str, root: &Path) -> bool {
         !self.is_written_by(root) && root_of(published, &self.stream).is_some_and(|other| !is_same(&other, root))
     }
+
+    /// Whether the data root that has the table of `log` below `published` in its directories knows it as that of another stream.
+    ///
+    /// # Errors
+    /// When its disk does not tell.
+    pub(in crate::lake) fn is_named_by_another(&self, published: &str, log: &str) -> Result<bool, LakeError> {
+        let Some(root) = root_of(published, &self.stream) else { return Ok(false) };
+        let there = match Documents::read_home(&root, &self.stream) {
+            Ok(Some(Current { document, .. })) => document,
+            Err(error @ LakeError::Io { .. }) => return Err(error),
+            Ok(None) | Err(_) => return Ok(false),
+        };
+        let is_there =
+            |prefix: &str| local_path(prefix).zip(local_path(published)).is_some_and(|(a, b)| is_same(&a, &b));
+        Ok(there.stream_id != self.stream_id && there.tables().any(|(prefix, name)| name == log && is_there(prefix)))
+    }
 }
 
 /// As [`take_along`], but a data root that may be a copy changes nothing while the disk of its tables is away: the original may be away

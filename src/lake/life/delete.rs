@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::error::LifeError;
 use super::finish::mark;
-use crate::lake::documents::{Current, Documents, lies_in, lies_in_log, local_path, log_number};
+use crate::lake::documents::{Current, Document, Documents, lies_in, lies_in_log, local_path, log_number};
 use crate::lake::steps::step;
 use crate::lake::store::{Store, absent, local_uri};
 use crate::lake::table::{Table, delete_all, delete_unnamed};
@@ -75,6 +75,9 @@ pub async fn delete_published(store: &Store, gone: &Gone<'_>) -> Result<(), Life
         if moved || has_lost_directory || document.is_anothers(prefix, gone.root) {
             continue;
         }
+        if is_of_successor(store, document, prefix, log).await? {
+            continue;
+        }
         is_whole &= documents.is_owned_below(prefix, document).await?
             && delete_table(store, prefix, log, document.owner.as_ref()).await?;
         step("delete: a table is deleted");
@@ -86,6 +89,21 @@ pub async fn delete_published(store: &Store, gone: &Gone<'_>) -> Result<(), Life
         document.release_directory(|claimant| claimant == document.stream_id)?;
     }
     Ok(())
+}
+
+/// Whether an earlier attempt has deleted the table of `log` from the data root that the stream was restored from, and the next stream
+/// of the name there has its place. A table that was restored alone has two UUIDs as well, but it has an owner.
+pub(super) async fn is_of_successor(
+    store: &Store,
+    document: &Document,
+    prefix: &str,
+    log: &str,
+) -> Result<bool, LifeError> {
+    if !document.is_named_by_another(prefix, log)? {
+        return Ok(false);
+    }
+    let location = format!("{prefix}/{log}");
+    Ok(Table::remains(store, &location).await?.is_none_or(|table| table.check_owner(None).is_ok()))
 }
 
 /// Returns whether it is gone: that of another owner stays.

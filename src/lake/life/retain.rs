@@ -7,6 +7,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
 
+use super::delete::is_of_successor;
 use super::error::LifeError;
 use super::estate::Grounds;
 use super::finish::{cut_log, manifest_rows, mark, set_count, written};
@@ -271,9 +272,11 @@ async fn drop_log(
     at_us: i64,
 ) -> Result<(), LifeError> {
     let (stream, published) = (&document.stream, log.published.as_deref().unwrap_or_default());
-    // A log that was finished by a crashed process may lack the mark, without which no table is deleted.
-    mark(grounds.store, &log.table(), document.owner.as_ref(), through, at_us).await?;
-    delete_all(grounds.store, &log.table(), false).await?;
+    if !is_of_successor(grounds.store, document, published, &log.name).await? {
+        // A log that was finished by a crashed process may lack the mark, without which no table is deleted.
+        mark(grounds.store, &log.table(), document.owner.as_ref(), through, at_us).await?;
+        delete_all(grounds.store, &log.table(), false).await?;
+    }
     step("table deleted");
     let own = format!("{stream}/{}", log.name);
     let is_inside = |prefix: &str| lies_in(prefix, grounds.root, &own);
