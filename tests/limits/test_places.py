@@ -1,5 +1,6 @@
 """Tables in a directory of their own: one whose disk is not mounted, and one that another data root has taken over."""
 
+import asyncio
 import fnmatch
 import json
 import os
@@ -300,6 +301,30 @@ class TakenOver(Case):
             await broker.start()
             await eventually(lambda: "retention failed" in broker.log_path.read_text(), "the refusal")
             self.assertEqual(files(broker), before)
+
+    async def test_the_retention_of_the_former_root_spares_the_next_stream_of_the_name(self):
+        async with publishing() as former, Broker() as heir:
+            await former.publish("r", rows(1, 3))
+            await asyncio.gather(former.stop(), heir.stop())
+            former.tool("migrate", "r", "--schema", schema_file(former, WIDER))
+            former.tool("retain", "r", "--max-age", "1ms")
+            former.tool("maintain", "r")
+            heir.tool("restore", "r", "--published", f"file://{former.home}/tables")
+            declared, former.config["streams"] = former.config["streams"], []
+            former.config["maintenance"] = BRISK | {"snapshot_retention": 1}
+            await asyncio.gather(former.start(), heir.start())
+            self.assertEqual((await http(heir.port, "DELETE", "/v1/streams/r")).code, 202)
+            await eventually(lambda: not (former.home / "tables/r/.claim").exists(), "the deletion")
+            await heir.stop()
+            heir.config["streams"] = declared
+            await heir.start()
+            await heir.publish("r", row(7))
+            await heir.stop()
+            heir.tool("flush", "r")
+            before, told = files(former), former.log_path.read_text().count("retention failed")
+            an_hour_passes(former.root)
+            await eventually(lambda: former.log_path.read_text().count("retention failed") > told + 1, "the refusal")
+            self.assertEqual(files(former), before)
 
     async def test_a_log_that_is_dropped_is_deleted_by_whoever_restores(self):
         async with publishing() as broker:
