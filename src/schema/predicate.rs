@@ -51,6 +51,21 @@ pub(super) struct Term {
     pub(super) null: bool,
 }
 
+impl Term {
+    /// Has a term that was compiled without a schema match bytes as a log with the schema `then` has them: digits are small there.
+    fn spell_as_stored(&mut self, then: &Schema) {
+        let is_it = |column: &&Column| {
+            let mut name = Vec::new();
+            push_string(&mut name, &column.name);
+            *name == *self.name
+        };
+        if let Some(&Column { kind: ColumnKind::Binary { encoding, .. }, .. }) = then.columns().iter().find(is_it) {
+            self.texts = self.texts.iter().filter_map(|text| rewritten(text, encoding, encoding)).collect();
+            self.texts.sort_unstable();
+        }
+    }
+}
+
 impl Predicate {
     /// One that takes up to so much [memory](Predicate::memory_bytes) is never refused for that: a connection may have as much for other things.
     pub const SMALL_BYTES: usize = 48 << 10;
@@ -104,7 +119,10 @@ impl Predicate {
     pub fn for_earlier_log(&self, now: &Schema, then: &Schema) -> Predicate {
         let mut terms = self.terms.clone();
         for term in &mut terms {
-            let Some(column) = term.place.map(|place| &now.columns()[place]) else { continue };
+            let Some(column) = term.place.map(|place| &now.columns()[place]) else {
+                term.spell_as_stored(then);
+                continue;
+            };
             let is_it = |before: &Column| before.name.eq_ignore_ascii_case(&column.name);
             term.place = then.columns().iter().position(is_it).filter(|_| !then.is_any_object());
             if let Some(place) = term.place {

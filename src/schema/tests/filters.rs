@@ -244,6 +244,14 @@ fn a_column_of_an_earlier_log_is_found_whatever_the_case_of_its_name() {
 }
 
 #[test]
+fn bytes_of_an_earlier_log_are_found_as_they_were_sent_when_there_is_no_schema_any_more() {
+    let then = r#"{"properties":{"id":{"type":["string","null"],"contentEncoding":"base16"}}}"#;
+    let (then, now) = (Schema::compile_text(then, true).unwrap(), Schema::any_object());
+    let matches = |filter| compile(filter, None).unwrap().for_earlier_log(&now, &then).matches(br#"{"id":"abcd"}"#);
+    assert_eq!([r#"{"id":"ABCD"}"#, r#"{"id":["x","abcd"]}"#, r#"{"id":"ABCE"}"#].map(matches), [true, true, false]);
+}
+
+#[test]
 fn the_echo_keeps_order_and_forms() {
     let echo = |text: &str| Filter::parse(text).unwrap().text().to_owned();
     assert_eq!(
