@@ -4,6 +4,7 @@
 //! journal. What a crash leaves before that is as if nothing had happened, and what is left to do after it is done by
 //! [`reconcile`] when the data root is opened, or by asking for the same step again.
 
+mod again;
 mod buffer;
 mod delete;
 mod error;
@@ -30,6 +31,7 @@ mod root;
 mod successors;
 mod time;
 
+pub use again::again_if_changed;
 pub use delete::{Gone, check_own_directory, delete_published};
 pub use error::LifeError;
 pub use estate::{Estate, Grounds, Moving};

@@ -7,6 +7,7 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
 
+use super::again::again_if_changed;
 use super::delete::is_of_successor;
 use super::error::LifeError;
 use super::estate::Grounds;
@@ -22,9 +23,6 @@ use crate::lake::mover::MoverError;
 use crate::lake::steps::step;
 use crate::lake::table::{Commit, Table, delete_all};
 use crate::telemetry::now_us;
-
-/// How often a change of the window is tried when others commit in between.
-const ATTEMPTS: usize = 5;
 
 /// What a pass did.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -57,9 +55,7 @@ pub async fn retain(documents: &Documents, stream: &str, window_us: Option<i64>)
 
 /// Changes what a document says about its stream besides its logs.
 async fn note(documents: &Documents, stream: &str, change: impl Fn(&mut Document)) -> Result<(), LifeError> {
-    let mut attempt = 0;
-    loop {
-        attempt += 1;
+    again_if_changed(|| async {
         let missing = || LifeError::NoStream { stream: stream.to_owned() };
         let current = documents.current().await?.ok_or_else(missing)?;
         let mut document = current.document.clone();
@@ -69,11 +65,10 @@ async fn note(documents: &Documents, stream: &str, change: impl Fn(&mut Document
             return Ok(documents.complete_current().await?);
         }
         // The data root last: where the bucket cannot be written nothing has changed here, and the same may be asked for again.
-        match documents.commit(document, Change::Keep, Some(&current), Order::CopyFirst).await {
-            Err(LakeError::Changed { .. }) if attempt < ATTEMPTS => {}
-            done => return Ok(done.map(|_| ())?),
-        }
-    }
+        documents.commit(document, Change::Keep, Some(&current), Order::CopyFirst).await?;
+        Ok(())
+    })
+    .await
 }
 
 /// How long the rows of a stream are kept, in microseconds; for ever with `None`.
@@ -117,10 +112,13 @@ async fn pass_if(
     wanted: impl Fn(&Document) -> bool,
 ) -> Result<Passed, LifeError> {
     let documents = grounds.documents(stream);
-    match documents.current().await? {
-        Some(current) if wanted(&current.document) => pass(grounds, &documents, &current, now_us, false).await,
-        _ => Ok(Passed::Nothing),
-    }
+    again_if_changed(|| async {
+        match documents.current().await? {
+            Some(current) if wanted(&current.document) => pass(grounds, &documents, &current, now_us, false).await,
+            _ => Ok(Passed::Nothing),
+        }
+    })
+    .await
 }
 
 /// What a pass would do, under `window_us` or the window that is set.
