@@ -169,6 +169,7 @@ where
                 0 => {}
                 // They were stored and only the replies were lost.
                 rows => {
+                    self.backoff.succeeded();
                     let _ = (self.report)(FeedEvent::Stored { rows, dup: 0 });
                 }
             },
@@ -236,6 +237,7 @@ where
                 Ok(None)
             }
             Outcome::Refused(refused) => {
+                self.backoff.succeeded();
                 self.refuse(&[refused]);
                 Ok(None)
             }

@@ -143,6 +143,23 @@ class Publish(Commands):
             await self.end(process)
         self.assertEqual((cuts, await ids(self.broker)), ([], list(range(1000))))
 
+    async def test_the_time_for_attempts_begins_anew_whenever_rows_are_settled(self):
+        """It is shorter than one pause, so that no two failures in a row are got over."""
+        hasty = "--window", 1, "--retry", 0.001
+        async with proxy(self.broker, lambda data, is_answer: None if is_answer and b'{"ok"' in data else data) as uri:
+            await self.command("publish", uri, self.input, "--publisher", "p", "--batch", 250, *hasty)
+        self.assertEqual(await ids(self.broker), list(range(1000)))
+        cuts = [b'{"ok"', b'{"error"']
+
+        def meddle(data, is_answer):
+            if not (cuts and is_answer and cuts[-1] in data):
+                return data
+            cuts.pop()
+
+        async with proxy(self.broker, meddle) as uri:
+            await self.command("publish", uri, "--batch", 1, *hasty, given=b'{"id":"x"}\n' + lines(1), code=1)
+        self.assertEqual(cuts, [])
+
     async def test_an_interrupted_run_goes_on_as_it_advises(self):
         command = "publish", self.broker.uri("r"), "--publisher", "p"
         watcher, _ = await self.broker.attach("r")
