@@ -125,10 +125,7 @@ pub fn run(args: Args) -> Exit {
     let result = run_to_end(runtime, async {
         let mut signals = Signals::listen().with_hangup();
         let report = |event: FeedEvent<'_>| tell(event, &plan, &mut aside, &mut progress, &mut trouble);
-        tokio::select! {
-            result = feed(&plan, &mut batches, report) => Some(result),
-            () = signals.next() => None,
-        }
+        feed(&plan, &mut batches, signals.next(), report).await
     });
     progress.finish();
     if let Some(reminder) = aside.reminder() {

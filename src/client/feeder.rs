@@ -1,6 +1,7 @@
 //! Publishing an input to its end: batches into the window, replies out of it, and a new connection when one is lost.
 
 use std::ops::ControlFlow;
+use std::pin::pin;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -100,11 +101,17 @@ struct Feeder<'f, F> {
     report: F,
 }
 
-/// Publishes `batches` to their end and tells `report` what happens.
+/// Publishes `batches` to their end and tells `report` what happens. `None` if `interrupted` comes first; once everything is settled
+/// that only shortens the close.
 ///
 /// # Errors
 /// When no further attempt can help. What was reported as stored is stored.
-pub async fn feed<F>(feed: &Feed, batches: &mut Batches, report: F) -> Result<(), FeedError>
+pub async fn feed<F>(
+    feed: &Feed,
+    batches: &mut Batches,
+    interrupted: impl Future<Output = ()>,
+    report: F,
+) -> Option<Result<(), FeedError>>
 where
     F: FnMut(FeedEvent<'_>) -> ControlFlow<()>,
 {
@@ -122,28 +129,42 @@ where
         stopped: None,
         report,
     };
-    loop {
-        let error = match feeder.connect().await {
-            Ok(mut publisher) => match feeder.run(&mut publisher).await {
-                Ok(()) => {
-                    publisher.close().await;
-                    break;
-                }
-                Err(error) => error,
-            },
-            Err(error) => error,
-        };
-        if feeder.recover(error).await?.is_break() {
-            break;
-        }
+    let mut interrupted = pin!(interrupted);
+    let ended = tokio::select! {
+        ended = feeder.until_settled() => ended,
+        () = &mut interrupted => return None,
+    };
+    match ended {
+        Ok(Some(publisher)) => tokio::select! {
+            () = publisher.close() => {}
+            () = interrupted => {}
+        },
+        Ok(None) => {}
+        Err(error) => return Some(Err(error)),
     }
-    feeder.stopped.map_or(Ok(()), Err)
+    Some(feeder.stopped.map_or(Ok(()), Err))
 }
 
 impl<F> Feeder<'_, F>
 where
     F: FnMut(FeedEvent<'_>) -> ControlFlow<()>,
 {
+    /// Connects as often as it takes. Gives the last connection, if that still stands.
+    async fn until_settled(&mut self) -> Result<Option<Publisher>, FeedError> {
+        loop {
+            let error = match self.connect().await {
+                Ok(mut publisher) => match self.run(&mut publisher).await {
+                    Ok(()) => return Ok(Some(publisher)),
+                    Err(error) => error,
+                },
+                Err(error) => error,
+            };
+            if self.recover(error).await?.is_break() {
+                return Ok(None);
+            }
+        }
+    }
+
     async fn connect(&mut self) -> Result<Publisher, ClientError> {
         let Feed { address, options, publisher, .. } = self.feed;
         let publisher = Publisher::open(address, options, publisher.as_deref()).await?;

@@ -5,6 +5,7 @@ import json
 import os
 import re
 import resource
+import select
 import signal
 import socket
 import tempfile
@@ -171,6 +172,24 @@ class Publish(Commands):
         await self.end(process, 130)
         await self.command(*command, self.input)
         self.assertEqual(await ids(self.broker), list(range(1000)))
+
+    async def test_a_signal_after_the_last_reply_interrupts_nothing(self):
+        _, greeting = await self.broker.attach("r", "?publish")
+
+        async def never_close(peer):
+            await peer.send(json.dumps(greeting))
+            await peer.recv()
+            peer.transport.pause_reading()
+            await peer.send('{"ok":[1]}')
+            # What comes next is its Close.
+            await asyncio.to_thread(select.select, [peer.transport.get_extra_info("socket")], [], [], PATIENCE_S)
+            process.terminate()
+            await process.wait()
+            peer.transport.abort()
+
+        async with serve(never_close, "127.0.0.1", 0) as server:
+            process = await self.begin("publish", f"ws://127.0.0.1:{server.sockets[0].getsockname()[1]}/r")
+            await self.end(process, given=lines(1))
 
     async def test_a_broker_that_greets_and_closes_is_given_up_when_the_time_is_over(self):
         async with Broker(stream("r", A)) as broker:
