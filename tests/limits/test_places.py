@@ -5,6 +5,7 @@ import fnmatch
 import json
 import os
 import shutil
+import signal
 import subprocess
 import unittest
 from contextlib import contextmanager
@@ -325,6 +326,26 @@ class TakenOver(Case):
             an_hour_passes(former.root)
             await eventually(lambda: former.log_path.read_text().count("retention failed") > told + 1, "the refusal")
             self.assertEqual(files(former), before)
+
+    async def test_a_former_broker_that_still_runs_writes_nothing_into_the_next_stream_of_the_name(self):
+        async with publishing() as former, Broker() as heir:
+            former.config["maintenance"] = BRISK
+            await asyncio.gather(former.restart(), heir.stop())
+            # As if its machine were cut off.
+            former.signal(signal.SIGSTOP)
+            away = former.root.rename(former.home / "away")
+            heir.tool("restore", "r", "--published", f"file://{former.home}/tables")
+            await heir.start()
+            self.assertEqual((await http(heir.port, "DELETE", "/v1/streams/r")).code, 202)
+            await eventually(lambda: not (former.home / "tables/r/.claim").exists(), "the deletion")
+            heir.config["streams"] = former.config["streams"]
+            await heir.restart()
+            await heir.stop()
+            away.rename(former.root)
+            former.signal(signal.SIGCONT)
+            await former.publish("r", rows(1, 3))
+            await former.stop()
+            self.assertEqual([path for path in files(former) if path.suffix == ".parquet"], [])
 
     async def test_a_log_that_is_dropped_is_deleted_by_whoever_restores(self):
         async with publishing() as broker:

@@ -18,6 +18,7 @@ use super::tasks::SEALING;
 use crate::journal::BURST;
 use crate::lake::catalog::{NewFile, Tier};
 use crate::lake::columns::{FileName, Sealer};
+use crate::lake::documents::Documents;
 use crate::lake::steps::step;
 use crate::lake::table::Table;
 use crate::telemetry::Telemetry;
@@ -129,12 +130,21 @@ async fn seal_one(
 }
 
 /// Files of a table on disk are sealed right into its directory, and their rows leave the journal for that. So they stay in the
-/// journal while the directory is away, and if the table has become somebody else's, who would delete the files as leftovers.
+/// journal while the directory is away, and if the table or its place has become somebody else's, who would delete the files as leftovers.
 async fn check_place(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {
     if !stream.is_local() {
         return Ok(());
     }
     shared.store.check_there(&stream.location)?;
+    // The owner's mark goes with a stream that is deleted, and the next of the name has none.
+    let (root, name) = (shared.root.clone(), stream.name.clone());
+    let is_replaced = blocking(move || {
+        let current = Documents::read_home(&root, &name).ok().flatten();
+        Ok(current.is_some_and(|current| current.document.has_lost_directory(&root)))
+    });
+    if is_replaced.await? {
+        return Err(MoverError::Replaced { location: stream.location.clone() });
+    }
     // What else may be wrong with the table is for publishing to tell of.
     Ok(Table::check_owner_at(&shared.store, &stream.location, stream.owner.as_ref()).await?)
 }
