@@ -204,6 +204,29 @@ pub enum LakeError {
         /// Who writes it.
         owner: Box<Owner>,
     },
+    /// The stream was deleted, another was made under its name, and the data root knows of neither.
+    #[error(
+        "the place of the table {location} is that of another stream of the same name: this data root was put back from an older copy, \
+         from before its stream was deleted, or another one has restored and deleted it. With the broker stopped, `restore` the other \
+         streams of this one into a new data root, and the stream that is there now as well unless another data root serves it"
+    )]
+    Replaced {
+        /// The table.
+        location: String,
+    },
+    /// Another data root has restored the stream and deleted it.
+    #[error(
+        "stream {stream:?} was deleted by {by}, as {path} tells, so nothing of it is published from here. Delete it here as well: rows \
+         that it has not published are only in this data root"
+    )]
+    Deleted {
+        /// The stream.
+        stream: String,
+        /// Who has deleted it, in words.
+        by: String,
+        /// The file that tells so.
+        path: String,
+    },
     /// The copy of the documents knows of a migration, a retirement or a later stream of the name, and the data root does not.
     #[error(
         "beside its tables the log {log:?} of stream {stream:?} is over, and here it is not: this data root was put back from an older \

@@ -3,6 +3,7 @@
 import json
 import re
 import shutil
+import signal
 import sqlite3
 import subprocess
 import tempfile
@@ -130,8 +131,44 @@ class Ended(Case):
         done = command(broker, *words, **how)
         self.assertTrue(done.returncode != 0 and why in done.stderr, (words, done))
 
+    async def leaves_the_place_alone(self, former: Served, published: str, listed, heir: Served, is_made_again: bool) -> None:
+        """The stream of a broker that was cut off is restored by another, and deleted there. `listed()` are the files in its place."""
+        heir.stop()
+        shutil.rmtree(heir.root)
+        declared = heir.config.read_text().partition("[[stream]]")[0]
+        heir.config.write_text(declared)
+        former.process.send_signal(signal.SIGSTOP)
+        away = former.root.rename(former.home / "away")
+        self.done(heir, "restore", "t", "--published", published)
+        heir.start()
+        delete(heir, "t")
+        heir.stop()
+        self.assertEqual([Path(name).name[:9] for name in listed()], [".deleted-"])
+        if is_made_again:
+            heir.config.write_text(declared + "".join(former.config.read_text().partition("[[stream]]")[1:]))
+            heir.start()
+            await heir.publish(100, 1)
+            heir.stop()
+        left, why = listed(), "another stream of the same name" if is_made_again else "was deleted by the data root"
+        away.rename(former.root)
+        former.process.send_signal(signal.SIGCONT)
+        await former.publish(0, 3)
+        until(lambda: why in former.log(), "nothing is refused")
+        former.stop()
+        if not is_made_again:
+            former.start()
+            await former.publish(3, 3)
+            former.stop()
+            self.refused(former, "flush", "t", why=why)
+        self.assertEqual(listed(), left)
+
 
 class OnDisk(Ended):
+    async def test_a_former_data_root_leaves_the_place_of_a_deleted_stream_alone(self):
+        with tempfile.TemporaryDirectory() as tables, Served(stream=f'published = "file://{tables}"') as former, Served() as heir:
+            listed = lambda: sorted(path for path in Path(tables).rglob("*") if path.is_file())
+            await self.leaves_the_place_alone(former, f"file://{tables}", listed, heir, False)
+
     async def test_it_is_refused_if_its_log_has_ended_since_and_a_restore_finds_the_next(self):
         for way, later in ("migrate", 2), ("migrate", 0), ("retire", 0):
             with (self.subTest(way, later=later), tempfile.TemporaryDirectory() as tables,
@@ -428,6 +465,12 @@ class InBucket(Ended):
 
     def hint(self, prefix: str, name: str = "version-hint.text") -> bytes:
         return self.store.client().get_object(Bucket="tables", Key=f"{prefix}/t/t.metadata/{name}")["Body"].read()
+
+    async def test_a_former_data_root_leaves_the_place_of_a_deleted_stream_alone(self):
+        for place, is_made_again in ("vacant", False), ("retaken", True):
+            with self.subTest(place), self.served(place) as former, Served(head=s3_head(self.store.endpoint), env=s3_env()) as heir:
+                listed = lambda: self.store.keys("tables", f"{place}/")
+                await self.leaves_the_place_alone(former, f"s3://tables/{place}", listed, heir, is_made_again)
 
     async def test_it_is_refused_if_its_log_has_ended_since_and_changes_no_document(self):
         for way in "migrate", "retire":

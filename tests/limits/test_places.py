@@ -424,7 +424,7 @@ class Claimed(Case):
                     broker.tool("restore", "r", "--published", f"file://{place}", *options)
                     self.assertIn(str(broker.root), (broker.home / "tables/r/.claim").read_text())
                     await self.deleted(broker)
-                    self.assertEqual(files(broker), [])
+                    self.assertEqual([path.name[:9] for path in files(broker)], [".deleted-"], "its tombstone, and no more")
 
 
 class PassedOver(Case):

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
+use super::commit::Documents;
 use super::files;
 use super::model::Document;
 use super::place::lies_in;
@@ -69,21 +70,24 @@ pub fn may_have_claimed(stream: &StreamRecord, published: &str) -> bool {
         .map_or(true, |found| found.is_some_and(|found| found.stream_id == stream.stream_id))
 }
 
-impl Document {
-    /// Claims the directory of the stream's tables, if it is on disk. Of streams that do so at the same time, one succeeds.
+impl Documents {
+    /// Claims the directory of the tables of `document`, if it is on disk. Of streams that do so at the same time, one succeeds.
     ///
     /// # Errors
-    /// [`LakeError::Claimed`], or when the claim cannot be read or written.
-    pub(in crate::lake) fn claim_directory(&self, root: &Path) -> Result<(), LakeError> {
-        let Some(directory) = self.directory_to_claim(root) else { return Ok(()) };
+    /// [`LakeError::Claimed`], [`LakeError::Deleted`], or when the claim cannot be read or written.
+    pub(super) async fn claim_directory(&self, document: &Document) -> Result<(), LakeError> {
+        let Some(directory) = document.directory_to_claim(&self.root) else { return Ok(()) };
         let path = directory.join(FILE);
         if !path.exists() {
-            put_file_if_absent(&path, self.claim(root).as_bytes())?;
+            self.check_not_deleted(document).await?;
+            put_file_if_absent(&path, document.claim(&self.root).as_bytes())?;
         }
-        check_claim(&directory, &self.stream, Some(&self.stream_id))
+        check_claim(&directory, &self.stream, Some(&document.stream_id))
     }
+}
 
-    /// Claims it whoever has it, with no moment in which nobody has.
+impl Document {
+    /// Claims the directory of its tables whoever has it, with no moment in which nobody has.
     ///
     /// # Errors
     /// When the claim cannot be written.

@@ -188,6 +188,9 @@ impl Documents {
         let there = copy.current(&self.stream).await;
         // On disk the claim and the tables say whose it is.
         let there = if ours.bucket_prefix().is_some() { there? } else { unless_damaged(there)? };
+        if there.is_none() {
+            self.check_not_deleted(ours).await?;
+        }
         check_may_replace(there.as_ref(), ours)?;
         Ok(Some((copy, there)))
     }
@@ -312,12 +315,17 @@ impl Documents {
     }
 
     pub(super) fn shelf_below(&self, prefix: &str) -> Result<Shelf<'_>, LakeError> {
+        let (objects, directory) = self.objects_below(prefix)?;
+        Ok(Shelf { objects, places: Places::new(directory, &self.stream) })
+    }
+
+    /// The way to the files below a prefix, and what it calls that.
+    pub(super) fn objects_below<'a>(&self, prefix: &'a str) -> Result<(&dyn Objects, &'a str), LakeError> {
         let prefix = prefix.trim_end_matches('/');
         if is_in_bucket(prefix) {
-            return Ok(Shelf { objects: self.bucket()?, places: Places::new(prefix, &self.stream) });
+            return Ok((self.bucket()?, prefix));
         }
-        let path = prefix.strip_prefix("file://").unwrap_or(prefix);
-        Ok(Shelf { objects: &Disk, places: Places::new(path, &self.stream) })
+        Ok((&Disk, prefix.strip_prefix("file://").unwrap_or(prefix)))
     }
 
     fn bucket(&self) -> Result<&dyn Objects, LakeError> {

@@ -15,8 +15,6 @@ use crate::lake::owner::Owner;
 pub enum Standing {
     /// Nothing against it.
     Current,
-    /// It is the place of another stream of the name.
-    Replaced,
     /// The log that takes rows here is over.
     Ended,
     /// It knows of an erasure at this offset, which is still to be given out here.
@@ -52,24 +50,42 @@ impl Documents {
         self.shelf_in(&copy)?.current(&self.stream).await
     }
 
+    /// Refuses a stream whose tables' place is no longer its own: the owner that has kept this data root out went with the stream
+    /// when that was deleted, and the next of the name has none. On disk the claim tells, whatever has become of the copy.
+    ///
+    /// # Errors
+    /// [`LakeError::Replaced`], [`LakeError::Deleted`], and when a bucket does not tell.
+    pub async fn check_place(&self, ours: &Document) -> Result<(), LakeError> {
+        match self.own_copy(ours).await {
+            Ok(_) | Err(LakeError::Io { .. }) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// The copy of `ours`, unless there is none or it makes no sense.
+    async fn own_copy(&self, ours: &Document) -> Result<Option<Current>, LakeError> {
+        let replaced = || LakeError::Replaced { location: ours.live_log.table() };
+        if ours.has_lost_directory(&self.root) {
+            return Err(replaced());
+        }
+        match self.copy_of(ours).await {
+            Ok(Some(copy)) if copy.document.stream_id != ours.stream_id => Err(replaced()),
+            Ok(Some(copy)) => Ok(Some(copy)),
+            Err(error @ (LakeError::Store(_) | LakeError::Io { .. } | LakeError::Later { .. })) => Err(error),
+            _ if ours.has_copy(&self.root) => self.check_not_deleted(ours).await.map(|()| None),
+            _ => Ok(None),
+        }
+    }
+
     /// Compares the document of the data root, whose next row gets the offset `end`, with its copy. Of one that makes
     /// no sense, or is of a data root that has restored the stream, whoever writes there is told.
     ///
     /// # Errors
-    /// When the copy or the data root cannot be read.
+    /// Those of [`Documents::check_place`], and when the copy or the data root cannot be read.
     pub async fn standing(&self, ours: &Current, end: i64) -> Result<Standing, LakeError> {
-        if ours.document.has_lost_directory(&self.root) {
-            return Ok(Standing::Replaced);
-        }
-        let copy = match self.copy_of(&ours.document).await {
-            Ok(Some(copy)) => copy,
-            Err(error @ (LakeError::Store(_) | LakeError::Io { .. } | LakeError::Later { .. })) => return Err(error),
-            _ => return Ok(Standing::Current),
-        };
+        let Some(copy) = self.own_copy(&ours.document).await? else { return Ok(Standing::Current) };
         let (here, there) = (&ours.document, &copy.document);
-        Ok(if there.stream_id != here.stream_id {
-            Standing::Replaced
-        } else if !Owner::admits(there.owner.as_ref(), here.owner.as_ref()) {
+        Ok(if !Owner::admits(there.owner.as_ref(), here.owner.as_ref()) {
             Standing::Current
         } else if here.has_ended_in(there) {
             Standing::Ended

@@ -132,7 +132,7 @@ async fn ensure_there(root: &Path, stream: &StreamRecord, declared: &Declared<'_
         if let Some(directory) = document.chosen_directory() {
             directory.parent().map_or(Ok(()), |prefix| check_neighbours(root, prefix))?;
             make_for_tables(&directory)?;
-            document.claim_directory(root)?;
+            documents.claim_directory(&document).await?;
             document.has_directory = true;
         }
         return Ok(documents.commit(document, Change::Clear, None, Order::HomeFirst).await?.document);
@@ -142,7 +142,7 @@ async fn ensure_there(root: &Path, stream: &StreamRecord, declared: &Declared<'_
     fill(&mut document, root, stream, declared)?;
     check_published(&document, declared.published)?;
     // For streams that are older than claims. Of a disk that is away, or a table that was taken over, publishing tells.
-    if let Err(error) = document.claim_directory(root) {
+    if let Err(error) = documents.claim_directory(&document).await {
         if matches!(error, LakeError::Damaged { .. }) {
             tracing::warn!(stream = stream.name, %error, "the documents have no copy beside the tables until the claim is written anew");
         } else {

@@ -16,6 +16,7 @@ mod model;
 mod place;
 mod remote;
 mod remove;
+mod tombstone;
 mod uri;
 
 pub use claim::may_have_claimed;

@@ -82,6 +82,10 @@ pub async fn delete_published(store: &Store, gone: &Gone<'_>) -> Result<(), Life
             && delete_table(store, prefix, log, document.owner.as_ref()).await?;
         step("delete: a table is deleted");
     }
+    // Until here the copy of the documents has told whose the place is.
+    if is_whole && !has_lost_directory && document.has_copy(gone.root) {
+        documents.leave_tombstone(document).await?;
+    }
     for (prefix, _) in document.tables() {
         documents.remove_below(prefix, document).await?;
     }

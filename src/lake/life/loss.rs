@@ -6,11 +6,11 @@ use super::finish::{layout, table_spec};
 use super::holes::{holes, unknown_holes};
 use super::restore::{FENCE, last_stamp};
 use crate::journal::{Lost, Mended, StreamRecord};
-use crate::lake::DataFile;
 use crate::lake::catalog::SealedFile;
 use crate::lake::documents::{Current, Standing};
 use crate::lake::store::local_uri;
 use crate::lake::table::Table;
+use crate::lake::{DataFile, LakeError};
 use crate::stream::holes::Hole;
 
 /// What became of a stream that had lost commits.
@@ -47,10 +47,11 @@ pub(super) async fn mend(
     let documents = grounds.documents(&record.name);
     let mut known = documents.holes(current).await?.unwrap_or_default();
     // The offsets that are left out would hide it from every later start.
-    let standing = documents.standing(current, known.end().unwrap_or(0).max(record.end_offset)).await?;
-    if matches!(standing, Standing::Replaced | Standing::Ended | Standing::Erased(_)) {
+    let standing = documents.standing(current, known.end().unwrap_or(0).max(record.end_offset)).await;
+    if matches!(standing, Err(LakeError::Replaced { .. }) | Ok(Standing::Ended | Standing::Erased(_))) {
         return Err(LifeError::Backup { stream: record.name.clone() });
     }
+    standing?;
     known.holes.retain(|hole| hole.marker.unwrap_or(hole.first) >= record.end_offset);
     known.erasures.retain(|erasure| erasure.marker >= record.end_offset);
     let told_end = known.holes.last().map_or(sealed_end, |last| last.end.max(sealed_end));

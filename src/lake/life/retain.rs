@@ -17,9 +17,8 @@ use crate::disk::remove_for_good;
 use crate::lake::LakeError;
 use crate::lake::columns::Layout;
 use crate::lake::documents::{
-    Change, Current, Document, Documents, Dropped, Order, Pending, SealedLog, Standing, lies_in, local_path,
+    Change, Current, Document, Documents, Dropped, Order, Pending, SealedLog, lies_in, local_path,
 };
-use crate::lake::mover::MoverError;
 use crate::lake::steps::step;
 use crate::lake::table::{Commit, Table, delete_all};
 use crate::telemetry::now_us;
@@ -245,15 +244,8 @@ async fn delete(
     if dry_run {
         return Ok(Passed::Deleted { floor, dropped: names });
     }
-    // Since the cut another data root may have restored and deleted the stream. The tables of the next one have no owner that would tell.
-    match documents.standing(current, i64::MAX).await {
-        Ok(Standing::Replaced) => {
-            return Err(MoverError::Replaced { location: current.document.live_log.table() }.into());
-        }
-        // On disk the claim has told, and room is made whatever becomes of the copy.
-        Ok(_) | Err(LakeError::Io { .. }) => {}
-        Err(error) => return Err(error.into()),
-    }
+    // Since the cut another data root may have restored and deleted the stream.
+    documents.check_place(&current.document).await?;
     let mut document = current.document.clone();
     for log in &pending.dropped {
         drop_log(grounds, &document, log, floor, pending.at).await?;

@@ -1,6 +1,7 @@
 //! Why rows cannot be moved.
 
 use crate::journal::JournalError;
+use crate::lake::LakeError;
 use crate::lake::catalog::CatalogError;
 use crate::lake::columns::ColumnsError;
 use crate::lake::store::StoreError;
@@ -140,16 +141,9 @@ pub enum MoverError {
         /// When, in ISO 8601.
         at: String,
     },
-    /// The stream was deleted, another was made under its name, and the data root knows of neither.
-    #[error(
-        "the place of the table {location} is that of another stream of the same name: this data root was put back from an older copy, \
-         from before its stream was deleted, or another one has restored and deleted it. With the broker stopped, `restore` the other \
-         streams of this one into a new data root, and the stream that is there now as well unless another data root serves it"
-    )]
-    Replaced {
-        /// The table.
-        location: String,
-    },
+    /// What [`LakeError::Replaced`] says.
+    #[error("{0}")]
+    Replaced(String),
     /// Nobody knows whether the data root is older than the table.
     #[error(
         "this data root may be a copy, and only the table {location} can tell whether it is an old one; mount its disk, then start \
@@ -243,13 +237,21 @@ pub enum MoverError {
 impl MoverError {
     /// Whether it says that the data root is of an earlier time than the table.
     pub(super) fn is_of_older_copy(&self) -> bool {
-        matches!(self, Self::Behind { .. } | Self::Ended { .. } | Self::Replaced { .. } | Self::Restored { .. })
+        matches!(self, Self::Behind { .. } | Self::Ended { .. } | Self::Replaced(_) | Self::Restored { .. })
     }
 
     /// Whether the catalog has no room for a change.
     #[must_use]
     pub fn is_out_of_room(&self) -> bool {
         matches!(self, Self::Catalog(error) if error.is_out_of_room())
+    }
+
+    /// What the place of the stream's tables has against it.
+    pub(super) fn place(error: &LakeError) -> Self {
+        match error {
+            LakeError::Replaced { .. } => Self::Replaced(error.to_string()),
+            _ => Self::documents(error),
+        }
     }
 
     /// What went wrong with the stream's documents, or with what they say.

@@ -5,11 +5,12 @@ use std::sync::PoisonError;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
+use tokio::runtime::Handle;
 use tokio::time::timeout;
 
 use super::clean::{list, recorded_here};
 use super::error::MoverError;
-use super::shared::Shared;
+use super::shared::{Shared, blocking};
 use super::stream::Moved;
 use crate::journal::{self, StreamRecord};
 use crate::lake::LakeError;
@@ -146,11 +147,10 @@ async fn compare_documents(shared: &Shared, stream: &Moved) -> Result<(), MoverE
     let standing = match documents.standing(&current, end).await {
         // Rows are published without it, but a data root that may be old learns from nowhere else how long they are to be kept.
         Err(LakeError::Io { .. }) if !stream.may_be_copied => Standing::Current,
-        standing => standing.map_err(MoverError::documents)?,
+        standing => standing.map_err(|error| MoverError::place(&error))?,
     };
     match standing {
         Standing::Erased(issued) => return Err(MoverError::Behind { location, issued, end }),
-        Standing::Replaced => return Err(MoverError::Replaced { location }),
         Standing::Ended => return Err(MoverError::Ended { location }),
         // In the data root that wrote it, it is a change that failed, and is taken back.
         Standing::Retained(window_us) if stream.may_be_copied => {
@@ -167,6 +167,20 @@ async fn compare_documents(shared: &Shared, stream: &Moved) -> Result<(), MoverE
     }
     stream.is_copy_compared.store(true, Relaxed);
     Ok(())
+}
+
+/// The place of the tables is still the stream's: another data root may have restored and deleted it while this one was running.
+pub(super) async fn check_place(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {
+    if !stream.has_copy {
+        return Ok(());
+    }
+    let (documents, is_local) = (shared.grounds().documents(&stream.name), stream.is_local());
+    let check = async move {
+        let Ok(Some(ours)) = documents.current().await else { return Ok(()) };
+        documents.check_place(&ours.document).await.map_err(|error| MoverError::place(&error))
+    };
+    // A directory that hangs keeps the thread that asks it.
+    if is_local { blocking(move || Handle::current().block_on(check)).await } else { check.await }
 }
 
 async fn look_and_compare(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use super::error::MoverError;
+use super::in_step;
 use super::seal::view_numbers;
 use super::shared::{Shared, blocking};
 use super::stream::Moved;
@@ -23,7 +24,11 @@ pub(super) async fn find(
 ) -> Result<(), MoverError> {
     if slot.is_none() {
         let mut table = Table::open_own(&shared.store, &stream.location, stream.owner.as_ref()).await?;
-        super::in_step::compare(shared, stream, table.as_ref()).await?;
+        if !stream.is_compared() {
+            in_step::compare(shared, stream, table.as_ref()).await?;
+        } else if table.is_some() || !stream.view(&shared.catalog)?.files.is_empty() {
+            in_step::check_place(shared, stream).await?;
+        }
         recall(shared, stream, table.as_mut()).await?;
         *slot = table;
     }

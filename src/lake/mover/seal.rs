@@ -12,13 +12,13 @@ use streamcast_shards::manner::{Manner, in_manner};
 
 use super::clean::remove;
 use super::error::MoverError;
+use super::in_step;
 use super::shared::{Shared, blocking};
 use super::stream::Moved;
 use super::tasks::SEALING;
 use crate::journal::BURST;
 use crate::lake::catalog::{NewFile, Tier};
 use crate::lake::columns::{FileName, Sealer};
-use crate::lake::documents::Documents;
 use crate::lake::steps::step;
 use crate::lake::table::Table;
 use crate::telemetry::Telemetry;
@@ -117,7 +117,7 @@ async fn seal_one(
         // Thousands may have waited here, and would use up the time of a stop without a row being published.
         return Ok(None);
     }
-    check_place(shared, stream).await?;
+    check_directory(shared, stream).await?;
     let (shared, stream) = (Arc::clone(shared), Arc::clone(stream));
     blocking(move || {
         let overdue_bytes = overdue_bytes(&shared, &stream);
@@ -131,20 +131,12 @@ async fn seal_one(
 
 /// Files of a table on disk are sealed right into its directory, and their rows leave the journal for that. So they stay in the
 /// journal while the directory is away, and if the table or its place has become somebody else's, who would delete the files as leftovers.
-async fn check_place(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {
+async fn check_directory(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {
     if !stream.is_local() {
         return Ok(());
     }
     shared.store.check_there(&stream.location)?;
-    // The owner's mark goes with a stream that is deleted, and the next of the name has none.
-    let (root, name) = (shared.root.clone(), stream.name.clone());
-    let is_replaced = blocking(move || {
-        let current = Documents::read_home(&root, &name).ok().flatten();
-        Ok(current.is_some_and(|current| current.document.has_lost_directory(&root)))
-    });
-    if is_replaced.await? {
-        return Err(MoverError::Replaced { location: stream.location.clone() });
-    }
+    in_step::check_place(shared, stream).await?;
     // What else may be wrong with the table is for publishing to tell of.
     Ok(Table::check_owner_at(&shared.store, &stream.location, stream.owner.as_ref()).await?)
 }
