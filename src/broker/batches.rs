@@ -257,7 +257,7 @@ impl Directory for Streams {
             remains::forget_files(self.lake().catalog(), deleted).map_err(|error| failed(&error))?;
         }
         drop(claim);
-        let is_wiped = self.lake().catalog().wipe_log().map_err(|error| ApiError::unavailable(error.to_string()))?;
+        let is_wiped = self.lake().catalog().empty_log().map_err(|error| ApiError::unavailable(error.to_string()))?;
         if is_wiped { Ok(()) } else { Err(ApiError::unavailable("another process reads lake.db")) }
     }
 }

@@ -10,6 +10,7 @@ use rusqlite::config::DbConfig;
 use rusqlite::{Connection, Transaction, TransactionBehavior, ffi};
 
 use super::owner::{hand_over, no_link};
+use super::unless_gone;
 
 /// What a log has before its first page, and before each (sqlite.org/fileformat2.html#walformat).
 const HEADER_BYTES: u64 = 32;
@@ -69,7 +70,7 @@ pub fn checkpoint_within(connection: &Connection, how: &str, patience: Duration)
     Ok(!is_busy?)
 }
 
-/// What the last process has left in a write-ahead log cannot be made sure of.
+/// What is in a write-ahead log, or that nothing is, cannot be made sure of.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot sync the write-ahead log {}: {source}; look at the disk", .log.display())]
 pub struct Unsynced {
@@ -77,6 +78,16 @@ pub struct Unsynced {
     pub log: PathBuf,
     /// What the system said.
     pub source: io::Error,
+}
+
+/// Syncs the log of a `database`, if it has one. SQLite does so for a commit, and not when it has cut the log off.
+///
+/// # Errors
+/// When the disk refuses.
+pub fn sync_log(database: &Path) -> Result<(), Unsynced> {
+    let log = log_of(database);
+    unless_gone(no_link().read(true).open(&log).and_then(|log| log.sync_all()))
+        .map_err(|source| Unsynced { log, source })
 }
 
 /// Writes what is in the log of a `database` that was just opened over itself, and syncs it. Pages whose sync failed in the last

@@ -7,7 +7,7 @@ mod log;
 mod owner;
 
 pub use index::open_database;
-pub use log::{Unsynced, checkpoint_within, hand_over_database, index_of, log_of, write_log_again};
+pub use log::{Unsynced, checkpoint_within, hand_over_database, index_of, log_of, sync_log, write_log_again};
 pub use owner::{
     hand_over, make_directory, make_directory_below, no_link, remove_for_good, sync_directory, unless_gone,
 };

@@ -9,7 +9,7 @@ use rusqlite::{Connection, OptionalExtension as _, Row, Transaction, params};
 use super::definition::Definition;
 use super::error::RegistryError;
 use super::record::{Desired, Kind, Operation, Record, Status};
-use crate::disk::{checkpoint_within, hand_over_database, open_database, write_log_again};
+use crate::disk::{checkpoint_within, hand_over_database, open_database, sync_log, write_log_again};
 use crate::schema::json::{self, Json};
 
 /// The registry's file below the data root.
@@ -132,13 +132,15 @@ impl Store {
         Ok(())
     }
 
-    /// Moves the write-ahead log into the file and empties it. False if another process is in the way.
+    /// Moves the write-ahead log into the file and empties it for good. False if another process is in the way.
     ///
     /// # Errors
-    /// When SQLite refuses.
+    /// When SQLite or the disk refuses.
     pub fn empty_log(&self) -> Result<bool, RegistryError> {
         let fail = |source| RegistryError::Sql { action: "empty the write-ahead log", path: self.path.clone(), source };
-        checkpoint_within(&self.connection, "TRUNCATE", Duration::ZERO).map_err(fail)
+        let is_empty = checkpoint_within(&self.connection, "TRUNCATE", Duration::ZERO).map_err(fail)?;
+        sync_log(&self.path)?;
+        Ok(is_empty)
     }
 
     fn load(&self) -> Result<Loaded, RegistryError> {

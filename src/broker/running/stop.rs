@@ -1,7 +1,6 @@
 //! The orderly stop: listeners first, so that nobody new comes; then every peer gets its answers and a 1001; then the writer commits
 //! what is left; then the threads end.
 
-use std::fs::File;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
@@ -9,7 +8,6 @@ use std::time::{Duration, Instant};
 use streamcast_shards::{Command, Peer};
 
 use super::{Broker, BrokerError, end_shards};
-use crate::disk::{log_of, unless_gone};
 use crate::lake::catalog::CATALOG_FILE;
 use crate::lake::mover::{Lake, Unfinished};
 use crate::registry::{REGISTRY_FILE, Registry};
@@ -119,11 +117,8 @@ fn empty_logs(lake: Arc<Lake>, registry: Registry, patience: Duration) {
     // On a thread, which a disk that hangs may keep.
     let _ = std::thread::Builder::new().name("stop".to_owned()).spawn(move || {
         let (catalog, declared) = (lake.catalog().empty_log(), registry.empty_log());
-        // SQLite syncs a log for a commit, and not when it has cut it off.
-        let logs = [CATALOG_FILE, REGISTRY_FILE].map(|database| log_of(&lake.root().join(database)));
-        let synced = logs.map(|log| unless_gone(File::open(log).and_then(|log| log.sync_all())));
         drop((lake, registry));
-        done.send(matches!((catalog, declared, synced), (Ok(true), Ok(true), [Ok(()), Ok(())])))
+        done.send(matches!((catalog, declared), (Ok(true), Ok(true))))
     });
     if emptied.recv_timeout(patience) != Ok(true) {
         tracing::info!("{CATALOG_FILE} or {REGISTRY_FILE} still needs its write-ahead log");

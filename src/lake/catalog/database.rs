@@ -5,11 +5,13 @@
 //! The next transaction overwrites it. Until one has, the catalog answers nobody, and whoever deletes or publishes asks it first.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use rusqlite::{Connection, ErrorCode, Transaction};
 
 use super::error::CatalogError;
 use super::sql;
+use crate::disk::{checkpoint_within, sync_log};
 use crate::journal::keep_room_for_log;
 
 /// Room that is kept for the write-ahead log: twice what it has when SQLite moves it into the file.
@@ -60,6 +62,16 @@ impl Database {
                 Err(_) => CatalogError::Unsure { action, path: self.path.clone(), source },
             }
         })
+    }
+
+    /// False if another process is in the way.
+    pub(super) fn empty_log(&mut self) -> Result<bool, CatalogError> {
+        let emptied = self
+            .read("empty the write-ahead log", |connection| checkpoint_within(connection, "TRUNCATE", Duration::ZERO));
+        self.keep_room();
+        let is_empty = emptied?;
+        sync_log(&self.path)?;
+        Ok(is_empty)
     }
 
     /// Files leave a full disk only after the catalog has noted that they are published, and that they go.

@@ -1,14 +1,10 @@
 //! How far the erased rows of a log are purged from files (docs/storage.md, "Purging").
 
-use std::time::Duration;
-
 use rusqlite::{OptionalExtension as _, params};
 
 use super::error::CatalogError;
-use super::sql::void;
 use super::store::Catalog;
 use super::view::LogId;
-use crate::disk::checkpoint_within;
 
 pub(super) const TABLES: &str = "
     CREATE TABLE purges (
@@ -95,29 +91,13 @@ impl Catalog {
         })
     }
 
-    /// As [`Catalog::empty_log`], and nothing of what was deleted is in the log after a loss of power either.
+    /// Moves the write-ahead log into the file and empties it: nothing of what was deleted is in it after a loss of power either.
+    /// False if another process is in the way.
     ///
     /// # Errors
-    /// When SQLite refuses.
-    pub fn wipe_log(&self) -> Result<bool, CatalogError> {
-        let is_empty = self.empty_log()?;
-        if is_empty {
-            // SQLite syncs a log for a commit, and not when it has cut it off.
-            self.lock().read("sync the write-ahead log", void)?;
-        }
-        Ok(is_empty)
-    }
-
-    /// Moves the write-ahead log into the file and empties it. False if another process is in the way.
-    ///
-    /// # Errors
-    /// When SQLite refuses.
+    /// When SQLite or the disk refuses.
     pub fn empty_log(&self) -> Result<bool, CatalogError> {
-        let mut database = self.lock();
         // Seals and replays wait for the catalog meanwhile.
-        let emptied = database
-            .read("empty the write-ahead log", |connection| checkpoint_within(connection, "TRUNCATE", Duration::ZERO));
-        database.keep_room();
-        emptied
+        self.lock().empty_log()
     }
 }

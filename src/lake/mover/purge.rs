@@ -64,7 +64,7 @@ pub(super) async fn purge(shared: &Arc<Shared>, stream: &Arc<Moved>, look: bool)
     if through > stream.purged_through.load(Relaxed) {
         shared.cursors.close(id);
         let worker = Arc::clone(shared);
-        if !blocking(move || Ok(worker.catalog.wipe_log()?)).await? {
+        if !blocking(move || Ok(worker.catalog.empty_log()?)).await? {
             return Ok(true);
         }
     }
