@@ -54,16 +54,19 @@ pub(super) struct Term {
 impl Term {
     /// Has a term that was compiled without a schema match bytes as a log with the schema `then` has them: digits are small there.
     fn spell_as_stored(&mut self, then: &Schema) {
-        let is_it = |column: &&Column| {
-            let mut name = Vec::new();
-            push_string(&mut name, &column.name);
-            *name == *self.name
-        };
+        let is_it = |column: &&Column| quoted(&column.name) == self.name;
         if let Some(&Column { kind: ColumnKind::Binary { encoding, .. }, .. }) = then.columns().iter().find(is_it) {
             self.texts = self.texts.iter().filter_map(|text| rewritten(text, encoding, encoding)).collect();
             self.texts.sort_unstable();
         }
     }
+}
+
+/// A string as a canonical row has it.
+fn quoted(text: &str) -> Box<[u8]> {
+    let mut quoted = Vec::new();
+    push_string(&mut quoted, text);
+    quoted.into()
 }
 
 impl Predicate {
@@ -126,9 +129,7 @@ impl Predicate {
             let is_it = |before: &Column| before.name.eq_ignore_ascii_case(&column.name);
             term.place = then.columns().iter().position(is_it).filter(|_| !then.is_any_object());
             if let Some(place) = term.place {
-                let mut name = Vec::new();
-                push_string(&mut name, &then.columns()[place].name);
-                term.name = name.into();
+                term.name = quoted(&then.columns()[place].name);
             }
             let ColumnKind::Binary { encoding, .. } = column.kind else { continue };
             match term.place.map(|place| &then.columns()[place].kind) {
@@ -275,16 +276,12 @@ impl Term {
                     texts.insert(quoted_bytes(&bytes, *encoding));
                 }
                 (_, Json::String(text)) => {
-                    let mut quoted = Vec::new();
-                    push_string(&mut quoted, text);
-                    texts.insert(quoted.into_boxed_slice());
+                    texts.insert(quoted(text));
                 }
                 (_, value) => texts.extend(number_texts(value)),
             }
         }
-        let mut name = Vec::new();
-        push_string(&mut name, column);
-        Ok(Term { name: name.into(), place, texts: texts.into_iter().collect(), null })
+        Ok(Term { name: quoted(column), place, texts: texts.into_iter().collect(), null })
     }
 
     #[inline]
