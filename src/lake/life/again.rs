@@ -9,7 +9,7 @@ const ATTEMPTS: usize = 5;
 ///
 /// # Errors
 /// Those of its last attempt.
-pub async fn again_if_changed<T, F: Future<Output = Result<T, LifeError>>>(
+pub(super) async fn again_if_changed<T, F: Future<Output = Result<T, LifeError>>>(
     work: impl Fn() -> F,
 ) -> Result<T, LifeError> {
     for _ in 1..ATTEMPTS {

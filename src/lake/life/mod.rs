@@ -31,7 +31,6 @@ mod root;
 mod successors;
 mod time;
 
-pub use again::again_if_changed;
 pub use delete::{Gone, check_own_directory, delete_published};
 pub use error::LifeError;
 pub use estate::{Estate, Grounds, Moving};

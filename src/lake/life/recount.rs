@@ -1,5 +1,6 @@
 //! What the manifest says of a log that is over follows its files when erased rows leave them.
 
+use super::again::again_if_changed;
 use super::error::LifeError;
 use super::estate::Grounds;
 use super::finish::{layout, manifest_rows, written};
@@ -14,12 +15,15 @@ use crate::lake::table::Table;
 /// When documents cannot be read or written.
 pub async fn forget_count(grounds: Grounds<'_>, stream: &str, log: &str) -> Result<(), LifeError> {
     let documents = grounds.documents(stream);
-    let Some((current, mut rows, place)) = row_of(&documents, log).await? else { return Ok(()) };
-    if rows[place].record_count.take().is_some() {
-        commit(&documents, &current, written(&current.document, rows)?).await?;
-        step("recount: the count is open");
-    }
-    Ok(())
+    again_if_changed(|| async {
+        let Some((current, mut rows, place)) = row_of(&documents, log).await? else { return Ok(()) };
+        if rows[place].record_count.take().is_some() {
+            commit(&documents, &current, written(&current.document, rows)?).await?;
+            step("recount: the count is open");
+        }
+        Ok(())
+    })
+    .await
 }
 
 /// The manifest says of a log what the files of its table say now. They are always looked at: whoever has changed them may not have
@@ -28,6 +32,10 @@ pub async fn forget_count(grounds: Grounds<'_>, stream: &str, log: &str) -> Resu
 /// # Errors
 /// When documents or the table cannot be read or written.
 pub async fn count_anew(grounds: Grounds<'_>, stream: &str, log: &str) -> Result<(), LifeError> {
+    again_if_changed(|| count(grounds, stream, log)).await
+}
+
+async fn count(grounds: Grounds<'_>, stream: &str, log: &str) -> Result<(), LifeError> {
     let documents = grounds.documents(stream);
     let Some((current, mut rows, place)) = row_of(&documents, log).await? else { return Ok(()) };
     let document = &current.document;

@@ -131,14 +131,10 @@ pub(super) async fn finished(
 /// The table of a log that is over is going to have fewer rows than its manifest says, and readers would take it for
 /// short.
 pub(super) async fn before(shared: &Arc<Shared>, log: &Moved) -> Result<(), MoverError> {
-    life::again_if_changed(|| life::forget_count(shared.grounds(), &log.name, &log.log_name))
-        .await
-        .map_err(MoverError::documents)
+    life::forget_count(shared.grounds(), &log.name, &log.log_name).await.map_err(MoverError::documents)
 }
 
 /// The manifest says of a log that is over what its files say now.
 pub(super) async fn after(shared: &Arc<Shared>, log: &Moved) -> Result<(), MoverError> {
-    life::again_if_changed(|| life::count_anew(shared.grounds(), &log.name, &log.log_name))
-        .await
-        .map_err(MoverError::documents)
+    life::count_anew(shared.grounds(), &log.name, &log.log_name).await.map_err(MoverError::documents)
 }
