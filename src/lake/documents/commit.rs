@@ -92,6 +92,17 @@ impl Documents {
         Self::new(root, stream, None).current().now_or_never().expect("the disk does not wait")
     }
 
+    /// The same for whoever asks whose something is: a document that makes no sense is nobody's.
+    ///
+    /// # Errors
+    /// When the disk does not tell what there is.
+    pub(in crate::lake) fn sound_at_home(root: &Path, stream: &str) -> Result<Option<Document>, LakeError> {
+        match Self::read_home(root, stream) {
+            Err(error @ LakeError::Io { .. }) => Err(error),
+            found => Ok(found.ok().flatten().map(|current| current.document)),
+        }
+    }
+
     /// The current document below a prefix: `s3://…`, or `file://…` and a path.
     ///
     /// # Errors

@@ -87,11 +87,7 @@ impl Document {
     /// When its disk does not tell.
     pub(in crate::lake) fn is_named_by_another(&self, published: &str, log: &str) -> Result<bool, LakeError> {
         let Some(root) = root_of(published, &self.stream) else { return Ok(false) };
-        let there = match Documents::read_home(&root, &self.stream) {
-            Ok(Some(Current { document, .. })) => document,
-            Err(error @ LakeError::Io { .. }) => return Err(error),
-            Ok(None) | Err(_) => return Ok(false),
-        };
+        let Some(there) = Documents::sound_at_home(&root, &self.stream)? else { return Ok(false) };
         let is_there =
             |prefix: &str| local_path(prefix).zip(local_path(published)).is_some_and(|(a, b)| is_same(&a, &b));
         Ok(there.stream_id != self.stream_id && there.tables().any(|(prefix, name)| name == log && is_there(prefix)))

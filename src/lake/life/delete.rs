@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::error::LifeError;
 use super::finish::mark;
-use crate::lake::documents::{Current, Document, Documents, lies_in, lies_in_log, local_path, log_number};
+use crate::lake::documents::{Document, Documents, lies_in, lies_in_log, local_path, log_number};
 use crate::lake::steps::step;
 use crate::lake::store::{Store, absent, local_uri};
 use crate::lake::table::{Table, delete_all, delete_unnamed};
@@ -30,11 +30,7 @@ pub struct Gone<'a> {
 /// # Errors
 /// Those of [`Table::check_owner_at`], and when the disk does not tell what there is.
 pub async fn check_own_directory(store: &Store, root: &Path, stream: &str) -> Result<(), LifeError> {
-    let document = match Documents::read_home(root, stream) {
-        Ok(Some(Current { document, .. })) => document,
-        Err(error @ LakeError::Io { .. }) => return Err(error.into()),
-        Ok(None) | Err(_) => return Ok(()),
-    };
+    let Some(document) = Documents::sound_at_home(root, stream)? else { return Ok(()) };
     let inside = document.tables().filter(|(prefix, _)| lies_in(prefix, root, stream));
     // Not only those that the document names: the other one may have begun logs beside them.
     for path in inside.filter_map(|(prefix, _)| local_path(prefix)) {
