@@ -180,9 +180,8 @@ impl Lake {
     pub fn misses_files(&self, record: &StreamRecord) -> bool {
         let home = self.root().join(&record.name);
         let is_at_home = |path: &Path| path.starts_with(&home);
-        let mut logs = self.shared.catalog.logs_of(&record.name, &record.stream_id);
         !home.exists()
-            && logs.any(|log| {
+            && self.shared.catalog.logs_of(&record.name, &record.stream_id).any(|log| {
                 log.files
                     .iter()
                     .any(|file| (!file.published || file.is_shared()) && file.path.as_deref().is_some_and(is_at_home))
