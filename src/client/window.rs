@@ -115,8 +115,8 @@ impl Window {
     pub fn push(&mut self, batch: Vec<Line>) -> Vec<Refused> {
         let mut refused = Vec::new();
         let mut pieces = Vec::new();
-        let digits = self.digits(batch.len());
-        divide(batch, digits, self.most_bytes, &mut pieces, &mut refused);
+        let mut number = self.number_after(self.queue.iter().map(|batch| batch.len() as u64).sum());
+        divide(batch, &mut number, self.most_bytes, &mut pieces, &mut refused);
         self.queue.extend(pieces);
         refused
     }
@@ -133,7 +133,7 @@ impl Window {
             return None;
         }
         let batch = self.queue.get(self.sent)?;
-        let frame = frame(batch, self.numbered.then(|| self.settled + 1 + self.sent_rows));
+        let frame = frame(batch, self.number_after(self.sent_rows));
         self.sent += 1;
         self.sent_rows += batch.len() as u64;
         self.owed += 1;
@@ -244,26 +244,28 @@ impl Window {
     /// The broker closed because a frame is too large; `limit` is the most it takes, if it said. Divides what is
     /// queued and returns the rows that are too large alone. Call after [`Window::disconnected`].
     pub fn shrink(&mut self, limit: Option<u64>) -> Vec<Refused> {
-        let digits = self.digits(0);
-        let largest = self.queue.iter().map(|batch| size(batch, digits)).max().unwrap_or(0);
+        let (mut rows, mut largest) = (0, 0);
+        for batch in &self.queue {
+            largest = size(batch, self.number_after(rows)).max(largest);
+            rows += batch.len() as u64;
+        }
         let unknown = largest.saturating_sub(1);
         // A limit that everything keeps to already explains nothing; the largest frame has to be the one.
         let limit = limit.and_then(|limit| usize::try_from(limit).ok()).filter(|limit| *limit < largest);
         self.most_bytes = self.most_bytes.min(limit.unwrap_or(unknown));
         let mut refused = Vec::new();
         let mut pieces = Vec::new();
+        let mut number = self.number_after(0);
         for batch in std::mem::take(&mut self.queue) {
-            divide(batch, digits, self.most_bytes, &mut pieces, &mut refused);
+            divide(batch, &mut number, self.most_bytes, &mut pieces, &mut refused);
         }
         self.queue = pieces.into();
         refused
     }
 
-    /// Digits of the highest number that a row which is queued will have, with `more` behind it; 0 without numbers.
-    fn digits(&self, more: usize) -> usize {
-        let rows = self.queue.iter().map(Vec::len).sum::<usize>() + more;
-        let highest = self.settled + rows as u64 + 1;
-        if self.numbered { highest.ilog10() as usize + 1 } else { 0 }
+    /// The number of the row that is queued behind so many others, if rows are numbered.
+    fn number_after(&self, rows: u64) -> Option<u64> {
+        self.numbered.then(|| self.settled + 1 + rows)
     }
 
     fn drop_front(&mut self) -> Vec<Line> {
@@ -303,28 +305,29 @@ impl Window {
     }
 }
 
-/// Bytes a batch has as a frame, behind a number of so many digits if there is one.
-fn size(batch: &[Line], digits: usize) -> usize {
+/// Bytes a batch has as a frame, behind its first row's number if there is one.
+fn size(batch: &[Line], number: Option<u64>) -> usize {
     let commas = batch.len().saturating_sub(1);
     let brackets = if batch.len() == 1 { 0 } else { 2 };
-    let number = if digits == 0 { 0 } else { digits + 3 };
+    let number = number.map_or(0, |number| number.ilog10() as usize + 1 + "[,]".len());
     number + brackets + commas + batch.iter().map(|line| line.text.len()).sum::<usize>()
 }
 
-/// Halves a batch until every piece is within the limit.
+/// Halves a batch until every piece is within the limit. `number` is that of its first row, and afterwards that of the next batch's.
 fn divide(
     mut batch: Vec<Line>,
-    digits: usize,
+    number: &mut Option<u64>,
     most_bytes: usize,
     pieces: &mut Vec<Vec<Line>>,
     refused: &mut Vec<Refused>,
 ) {
-    if size(&batch, digits) <= most_bytes {
+    if size(&batch, *number) <= most_bytes {
+        *number = number.map(|first| first + batch.len() as u64);
         pieces.push(batch);
     } else if batch.len() > 1 {
         let rest = batch.split_off(batch.len() / 2);
-        divide(batch, digits, most_bytes, pieces, refused);
-        divide(rest, digits, most_bytes, pieces, refused);
+        divide(batch, number, most_bytes, pieces, refused);
+        divide(rest, number, most_bytes, pieces, refused);
     } else if let Some(line) = batch.pop() {
         let detail = format!(
             "a row of {} bytes is larger than a frame may be, by the broker's max_message_bytes or transport_max_bytes",
@@ -336,7 +339,7 @@ fn divide(
 
 /// A publish frame (wire.md section 4.1): the row or the array of rows, behind the first row's number if there is one.
 fn frame(batch: &[Line], number: Option<u64>) -> String {
-    let mut frame = String::with_capacity(size(batch, 20));
+    let mut frame = String::with_capacity(size(batch, number));
     if let Some(number) = number {
         // Writing to a string cannot fail.
         let _ = write!(frame, "[{number},");

@@ -18,6 +18,20 @@ fn gap() -> Reply {
 }
 
 #[test]
+fn a_numbered_row_that_just_fits_is_sent_whatever_is_queued_behind_it() {
+    let mut window = Window::new(true, 4);
+    window.begin(8);
+    assert!(window.push(lines(1..=2)).is_empty());
+    let refused = window.shrink(Some(r#"[9,{"n":1}]"#.len() as u64));
+    assert_eq!(
+        refused.iter().map(|refused| refused.line.number).collect::<Vec<_>>(),
+        [2],
+        "its number has a digit more"
+    );
+    assert_eq!(window.take().as_deref(), Some(r#"[9,{"n":1}]"#));
+}
+
+#[test]
 fn a_refused_batch_is_narrowed_to_the_row() {
     let mut window = Window::new(true, 4);
     window.begin(5);
