@@ -125,9 +125,11 @@ impl Control {
         Self { address, trust, kept: Arc::default() }
     }
 
-    /// Reads `path`: the status, and the body as it is.
+    /// Reads `path`: the status, and the body as it is. How long to try again is the caller's to say; only a connection that was kept,
+    /// which the broker may have closed unseen, is made anew.
     pub(super) async fn fetch(&self, path: &str) -> Result<(u16, Bytes), ClientError> {
-        let answer = self.repeated(|| self.request(Method::GET, path), &Bytes::new()).await?;
+        let attempts = 1 + usize::from(self.kept.lock().unwrap_or_else(PoisonError::into_inner).is_some());
+        let answer = self.repeated(attempts, || self.request(Method::GET, path), &Bytes::new()).await?;
         Ok((answer.status, answer.body))
     }
 
@@ -142,7 +144,7 @@ impl Control {
     /// # Errors
     /// When the broker cannot be reached or answers with something else than HTTP.
     pub async fn get(&self, path: &str) -> Result<ControlAnswer, ClientError> {
-        self.repeated(|| self.request(Method::GET, path), &Bytes::new()).await.map(ControlAnswer::from)
+        self.repeated(ATTEMPTS, || self.request(Method::GET, path), &Bytes::new()).await.map(ControlAnswer::from)
     }
 
     /// Sends a change. A call that gets no answer is repeated under its key, and so is done once.
@@ -166,7 +168,7 @@ impl Control {
                 Precondition::Revision(revision) => request.header(IF_MATCH, format!("\"{revision}\"")),
             }
         };
-        self.repeated(request, &body).await.map(ControlAnswer::from)
+        self.repeated(ATTEMPTS, request, &body).await.map(ControlAnswer::from)
     }
 
     fn request(&self, method: Method, path: &str) -> hyper::http::request::Builder {
@@ -179,6 +181,7 @@ impl Control {
 
     async fn repeated(
         &self,
+        attempts: usize,
         request: impl Fn() -> hyper::http::request::Builder,
         body: &Bytes,
     ) -> Result<Answer, ClientError> {
@@ -188,7 +191,7 @@ impl Control {
                 .body(Full::new(body.clone()))
                 .map_err(|error| ClientError::Protocol(format!("the request cannot be made: {error}")))?;
             match self.call(request).await {
-                Err(error) if error.is_retryable() && attempt < ATTEMPTS => {
+                Err(error) if error.is_retryable() && attempt < attempts => {
                     attempt += 1;
                     tokio::time::sleep(RETRY_AFTER).await;
                 }

@@ -15,6 +15,8 @@ enum Answer {
     Greeting(&'static str),
     Close(u16, &'static str),
     NoPage,
+    /// The connection is closed.
+    Nothing,
 }
 
 impl Answer {
@@ -22,6 +24,7 @@ impl Answer {
         let message = match self {
             Self::Greeting(id) => Message::text(format!(r#"{{"streamcast":4,"end_offset":9,"stream_id":"{id}"}}"#)),
             Self::Close(code, reason) => Message::Close(Some(CloseFrame { code: code.into(), reason: reason.into() })),
+            Self::Nothing => return,
             Self::NoPage => {
                 let mut lines = BufReader::new(socket).lines();
                 while lines.next_line().await.expect("a request").is_some_and(|line| !line.is_empty()) {}
@@ -37,11 +40,16 @@ impl Answer {
 
 /// How following ends that begins too far back and gets no page, if the stream is asked for after that.
 async fn without_pages(then: Answer) -> ClientError {
+    too_far_back([Answer::NoPage, then]).await
+}
+
+/// The same with these answers from the request for a page on.
+async fn too_far_back([page, then]: [Answer; 2]) -> ClientError {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = Address::parse(&format!("ws://{}/r", listener.local_addr().expect("bound"))).expect("an address");
     let too_old = Answer::Close(4416, r#"{"error":"not_replayable","why":"too_old"}"#);
     tokio::spawn(async move {
-        for answer in [too_old, Answer::Greeting("one"), Answer::NoPage, then] {
+        for answer in [too_old, Answer::Greeting("one"), page, then] {
             tokio::spawn(answer.give(listener.accept().await.expect("a connection").0));
         }
     });
@@ -58,4 +66,11 @@ async fn rows_are_called_too_old_only_while_their_stream_is_there() {
     assert!(matches!(error, ClientError::Closed(Closed { kind: CloseKind::NoSuchStream(_), .. })), "{error}");
     let error = without_pages(Answer::Greeting("another")).await;
     assert!(matches!(error, ClientError::AnotherStream { .. }), "{error}");
+}
+
+#[tokio::test]
+async fn a_page_is_asked_for_once_when_there_is_no_time_for_attempts() {
+    let error = too_far_back([Answer::Nothing, Answer::Greeting("one")]).await;
+    // A second request would be answered with nothing either, and a third find nobody listening.
+    assert!(matches!(error, ClientError::Lost(_)), "{error}");
 }
