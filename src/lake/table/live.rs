@@ -90,7 +90,7 @@ impl Table {
     /// Looks for a later version; whether there was one.
     ///
     /// # Errors
-    /// As [`Table::open`]; [`TableError::Missing`] when the table is gone, or the version that is known.
+    /// As [`Table::open`]; [`TableError::Missing`] when the table is gone, also with another in its place, or the version that is known.
     pub async fn refresh(&mut self) -> Result<bool, TableError> {
         let missing = || TableError::Missing { location: self.location.clone() };
         let hinted = version::hinted(&self.store, &self.location).await?.ok_or_else(missing)?;
@@ -100,12 +100,13 @@ impl Table {
         // The hint of another table, or of a version that this chain does not lead to. An older one is only behind.
         if later.is_none() && hinted != self.version.stem && (names::number(&hinted) > known || !self.hint_is_behind) {
             let found = version::find(&self.store, &self.location).await?.ok_or_else(missing)?;
-            let other = found.version.metadata.uuid() != table || names::number(&found.version.stem) > known;
-            if !other && names::number(&found.version.stem) < known {
-                // It was put back to an earlier state: what is known here names files that are no more.
+            let number = names::number(&found.version.stem);
+            // Another table may be another stream's. Of one that was put back to an earlier state, what is known here names files
+            // that are no more.
+            if found.version.metadata.uuid() != table || number < known {
                 return Err(missing());
             }
-            later = other.then_some(found.version);
+            later = (number > known).then_some(found.version);
         }
         self.hint_is_behind = hinted != later.as_ref().map_or(&self.version.stem, |later| &later.stem).as_str();
         let Some(current) = later else { return Ok(false) };

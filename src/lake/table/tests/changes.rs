@@ -442,3 +442,15 @@ async fn nothing_is_added_to_a_state_that_a_table_was_put_back_from() {
     let added = table.append(&[file(&table, 20, 30)], &Commit::default()).await;
     assert!(matches!(added, Err(TableError::Missing { .. })), "{added:?}");
 }
+
+#[tokio::test]
+async fn a_table_that_is_open_does_not_become_the_one_that_was_made_in_its_place() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut first = table(dir.path()).await;
+    std::fs::remove_dir_all(dir.path().join("log")).expect("deleted");
+    let mut next = table(dir.path()).await;
+    next.append(&[file(&next, 1, 4)], &Commit::default()).await.expect("added");
+    let added = first.append(&[file(&first, 4, 6)], &Commit::default()).await;
+    assert!(matches!(added, Err(TableError::Missing { .. })), "{added:?}");
+    assert_eq!(ranges(&reopened(&next).await.files().await.expect("read")), [(1, 4)]);
+}
