@@ -99,6 +99,7 @@ pub(super) async fn expire(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<
     let expire = Expire {
         retention: stream.settings.snapshot_retention,
         keep: view.files.iter().map(|file| file.uri.clone()).collect(),
+        owner: stream.owner.clone(),
         now_ms: None,
     };
     let began = Instant::now();
@@ -212,6 +213,8 @@ pub(super) async fn sweep(shared: &Arc<Shared>, stream: &Arc<Moved>, dry_run: bo
     table.check_owner(stream.owner.as_ref())?;
     let (keep, condemned) = (claimed(shared, stream)?, shared.catalog.condemned(stream.log)?.into_iter().collect());
     let mut swept = table.orphans(&Sweep { min_age: SAFETY_AGE, keep, condemned, ..Sweep::default() }).await?;
+    // It may have been taken over since it was last read, and the files that wait for it are the other's then.
+    table.check_owner(stream.owner.as_ref())?;
     let keep = claimed(shared, stream)?;
     swept.orphans.retain(|orphan| !keep.contains(&orphan.uri));
     if !dry_run {

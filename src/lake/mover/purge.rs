@@ -312,7 +312,11 @@ async fn lying_about(
         opened => opened.map(|()| None)?,
     };
     let mut found = match slot.as_mut().or(short.as_mut()) {
-        Some(table) => table.superseded().await?,
+        Some(table) => {
+            let superseded = table.superseded().await?;
+            table.check_owner(stream.owner.as_ref())?;
+            superseded
+        }
         None => without_table(shared, stream).await?,
     };
     if !stream.is_local() {

@@ -19,6 +19,7 @@ use super::error::TableError;
 use super::history::{Passed, ordered};
 use super::live::Table;
 use super::manifests;
+use crate::lake::owner::Owner;
 
 /// What [`Table::expire`] lets go of.
 #[derive(Debug, Clone)]
@@ -27,13 +28,15 @@ pub struct Expire {
     pub retention: Duration,
     /// Data files that stay although no reader of the table needs them, by URI.
     pub keep: HashSet<String>,
+    /// The owner of the stream as its data root knows it. The table of another is refused.
+    pub owner: Option<Owner>,
     /// The time in milliseconds since 1970; without it, now.
     pub now_ms: Option<i64>,
 }
 
 impl Default for Expire {
     fn default() -> Self {
-        Self { retention: Duration::from_secs(3600), keep: HashSet::new(), now_ms: None }
+        Self { retention: Duration::from_secs(3600), keep: HashSet::new(), owner: None, now_ms: None }
     }
 }
 
@@ -67,6 +70,7 @@ impl Table {
         let at_ms = expire.now_ms.unwrap_or_else(now_ms);
         for _ in 0..MAX_ATTEMPTS {
             self.catch_up().await?;
+            self.check_owner(expire.owner.as_ref())?;
             // From a version that changes nothing its age can be counted.
             if self.is_dated_ahead().await? && !self.install_properties(&BTreeMap::new(), Some(at_ms)).await? {
                 continue;

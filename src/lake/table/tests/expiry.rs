@@ -5,10 +5,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::fixture::{at, file, named, names, table};
+use crate::lake::Owner;
 use crate::lake::store::Store;
 use crate::lake::table::spec::RECENT;
 use crate::lake::table::version::{Version, decode};
-use crate::lake::table::{Expire, Sweep, Table};
+use crate::lake::table::{Commit, Expire, Sweep, Table, TableError};
 
 const HOUR_MS: i64 = 3_600_000;
 
@@ -308,4 +309,20 @@ async fn an_expiry_that_was_cut_off_is_completed() {
         assert_eq!(named_by_versions(dir.path()).await, lying(dir.path()), "cut {cut}");
         assert_eq!(table.row_count().await.expect("read") as i64, changes);
     }
+}
+
+#[tokio::test]
+async fn nothing_expires_of_a_table_that_was_taken_over_since_it_was_read() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut former = table(dir.path()).await;
+    for start in [1, 3] {
+        former.append(&[file(&former, start, start + 2)], &Commit::default()).await.expect("added");
+    }
+    let mut heir = Table::open(&former.store, former.location()).await.expect("read").expect("a table");
+    let owner = Some(Owner::new(dir.path(), String::new()));
+    heir.take_over(&Commit { owner: owner.clone(), ..Commit::default() }).await.expect("taken over");
+    let (before, late) = (names(dir.path()), expire(later() + HOUR_MS));
+    assert!(matches!(former.expire(&late).await, Err(TableError::Owned { .. })));
+    assert_eq!(names(dir.path()), before);
+    assert_eq!(heir.expire(&Expire { owner, ..late }).await.expect("expired").snapshots, 1);
 }
