@@ -207,7 +207,7 @@ pub enum LakeError {
     /// The stream was deleted, another was made under its name, and the data root knows of neither.
     #[error(
         "the place of the table {location} is that of another stream of the same name: this data root was put back from an older copy, \
-         from before its stream was deleted, or another one has restored and deleted it. With the broker stopped, `restore` the other \
+         from before its stream was deleted, or another one has restored and deleted it, or made its own at the same time. With the broker stopped, `restore` the other \
          streams of this one into a new data root, and the stream that is there now as well unless another data root serves it"
     )]
     Replaced {

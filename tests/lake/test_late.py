@@ -1,5 +1,6 @@
 """Documents whose writes reach the bucket after those that came next."""
 
+import asyncio
 import json
 import urllib.request
 
@@ -26,3 +27,22 @@ class Late(Case):
                 proxy.heal()
                 until(lambda: len(proxy.late) == len(names), "not delivered")
                 self.assertEqual([read(name) for name in names], before)
+
+    async def test_of_two_streams_that_are_made_at_once_the_slower_leaves_the_documents_alone(self):
+        import s3
+
+        with s3.Server("tables") as store, s3.FaultProxy(store.endpoint) as proxy:
+            served = lambda endpoint: Served(head=s3_head(endpoint), stream='published = "s3://tables/pre"', env=s3_env())
+            slower = served(proxy.endpoint)
+            self.addCleanup(slower.__exit__, None)
+            proxy.fail("hold", method="PUT", path="/t.metadata/0", times=1)
+            starting = asyncio.get_running_loop().run_in_executor(None, slower.start)
+            until(lambda: proxy.struck, "no document is on its way")
+            with served(store.endpoint) as first:
+                before = store.keys("tables")
+                proxy.heal()
+                with self.assertRaisesRegex(AssertionError, "another stream of the same name"):
+                    await starting
+                self.assertEqual(store.keys("tables"), before)
+                first.stop()
+                first.start()

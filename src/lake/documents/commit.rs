@@ -66,6 +66,8 @@ pub struct Documents {
 pub(super) struct Shelf<'a> {
     objects: &'a dyn Objects,
     pub(super) places: Places,
+    /// Whether it is in a bucket and was found empty: there the first hint is the stream's claim of the place.
+    is_vacant: bool,
 }
 
 impl Documents {
@@ -203,7 +205,8 @@ impl Documents {
             self.check_not_deleted(ours).await?;
         }
         check_may_replace(there.as_ref(), ours)?;
-        Ok(Some((copy, there)))
+        let is_vacant = there.is_none() && ours.bucket_prefix().is_some();
+        Ok(Some((Shelf { is_vacant, ..copy }, there)))
     }
 
     /// Has the data root keep rows as long as its copy says already.
@@ -322,12 +325,12 @@ impl Documents {
     pub(super) fn shelf_in(&self, directory: &Path) -> Result<Shelf<'static>, LakeError> {
         let text =
             directory.to_str().ok_or_else(|| LakeError::Root { root: directory.to_owned(), why: "is not UTF-8" })?;
-        Ok(Shelf { objects: &Disk, places: Places::new(text, &self.stream) })
+        Ok(Shelf { objects: &Disk, places: Places::new(text, &self.stream), is_vacant: false })
     }
 
     pub(super) fn shelf_below(&self, prefix: &str) -> Result<Shelf<'_>, LakeError> {
         let (objects, directory) = self.objects_below(prefix)?;
-        Ok(Shelf { objects, places: Places::new(directory, &self.stream) })
+        Ok(Shelf { objects, places: Places::new(directory, &self.stream), is_vacant: false })
     }
 
     /// The way to the files below a prefix, and what it calls that.
@@ -434,7 +437,12 @@ impl Shelf<'_> {
         }
         self.objects.put(&self.places.beside_hint(version), document.text().into_bytes()).await?;
         step("document: version written");
-        self.objects.put(&self.places.hint, version.as_bytes().to_vec()).await?;
+        if !self.is_vacant {
+            self.objects.put(&self.places.hint, version.into()).await?;
+        } else if !self.objects.put_new(&self.places.hint, version.into()).await? {
+            self.delete_beside(version).await?;
+            return Err(LakeError::Replaced { location: document.live_log.table() });
+        }
         step("document: hint written");
         self.complete(document, manifest).await?;
         step("document: plain copies written");

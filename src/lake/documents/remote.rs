@@ -8,7 +8,7 @@ use futures_util::future::{BoxFuture, FutureExt as _, ready};
 
 use super::files;
 use crate::lake::error::LakeError;
-use crate::lake::store::Store;
+use crate::lake::store::{Placed, Store};
 
 /// Whole files by name. A put replaces a file as a whole and lasts when it returns.
 pub trait Objects: Debug + Send + Sync {
@@ -16,6 +16,10 @@ pub trait Objects: Debug + Send + Sync {
     fn get<'a>(&'a self, uri: &'a str) -> BoxFuture<'a, Result<Option<Vec<u8>>, LakeError>>;
     /// Writes a file, new or in place of an old one.
     fn put<'a>(&'a self, uri: &'a str, bytes: Vec<u8>) -> BoxFuture<'a, Result<(), LakeError>>;
+    /// Writes a file unless another one is there; whether it is ours. Only what several data roots write to has to do so in one step.
+    fn put_new<'a>(&'a self, uri: &'a str, bytes: Vec<u8>) -> BoxFuture<'a, Result<bool, LakeError>> {
+        async move { Ok(self.get(uri).await?.is_none() && self.put(uri, bytes).await.map(|()| true)?) }.boxed()
+    }
     /// Deletes a file; one that is not there is deleted already.
     fn delete<'a>(&'a self, uri: &'a str) -> BoxFuture<'a, Result<(), LakeError>>;
     /// The names of the files right below a directory; none if there is no such directory.
@@ -51,6 +55,10 @@ impl Objects for Store {
 
     fn put<'a>(&'a self, uri: &'a str, bytes: Vec<u8>) -> BoxFuture<'a, Result<(), LakeError>> {
         async move { Ok(self.replace(uri, bytes.into()).await?) }.boxed()
+    }
+
+    fn put_new<'a>(&'a self, uri: &'a str, bytes: Vec<u8>) -> BoxFuture<'a, Result<bool, LakeError>> {
+        async move { Ok(self.put_if_absent(uri, bytes.into()).await? == Placed::Ours) }.boxed()
     }
 
     fn delete<'a>(&'a self, uri: &'a str) -> BoxFuture<'a, Result<(), LakeError>> {
