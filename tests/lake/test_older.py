@@ -463,14 +463,37 @@ class InBucket(Ended):
     def served(self, prefix: str, endpoint: str | None = None) -> Served:
         return Served(head=s3_head(endpoint or self.store.endpoint), stream=f'published = "s3://tables/{prefix}"', env=s3_env())
 
+    def body(self, key: str) -> bytes:
+        return self.store.client().get_object(Bucket="tables", Key=key)["Body"].read()
+
     def hint(self, prefix: str, name: str = "version-hint.text") -> bytes:
-        return self.store.client().get_object(Bucket="tables", Key=f"{prefix}/t/t.metadata/{name}")["Body"].read()
+        return self.body(f"{prefix}/t/t.metadata/{name}")
 
     async def test_a_former_data_root_leaves_the_place_of_a_deleted_stream_alone(self):
         for place, is_made_again in ("vacant", False), ("retaken", True):
             with self.subTest(place), self.served(place) as former, Served(head=s3_head(self.store.endpoint), env=s3_env()) as heir:
                 listed = lambda: self.store.keys("tables", f"{place}/")
                 await self.leaves_the_place_alone(former, f"s3://tables/{place}", listed, heir, is_made_again)
+
+    async def test_a_deletion_leaves_all_to_a_restore_that_was_cut_off(self):
+        with self.served("halfway") as broker:
+            await broker.publish(0, 3)
+            broker.stop()
+            self.done(broker, *ways_to_end(broker)["migrate"])
+            broker.config.write_text(broker.config.read_text().partition("[[stream]]")[0])
+            restore, heir, env = ("restore", "t", "--published", "s3://tables/halfway"), broker.home / "heir", broker.env
+            # The bucket cannot be set back after a first run, so the step is sought.
+            for number in range(1, 20):
+                broker.env = env | {"STREAMCAST_STEPS": str(number)}
+                self.assertEqual(command(broker, *restore, root=heir).returncode, -9)
+                if any(b"streamcast.owner" in self.body(key) for key in self.store.keys("tables", "halfway/t/t-v2/metadata/")):
+                    break
+            broker.env, before = env, self.store.keys("tables", "halfway/")
+            broker.start()
+            delete(broker, "t")
+            broker.stop()
+            self.assertEqual(self.store.keys("tables", "halfway/"), before)
+            self.done(broker, *restore, root=heir)
 
     async def test_it_is_refused_if_its_log_has_ended_since_and_changes_no_document(self):
         for way in "migrate", "retire":

@@ -7,7 +7,7 @@ use super::finish::mark;
 use crate::lake::documents::{Document, Documents, lies_in, lies_in_log, local_path, log_number};
 use crate::lake::steps::step;
 use crate::lake::store::{Store, absent, local_uri};
-use crate::lake::table::{Table, delete_all, delete_unnamed};
+use crate::lake::table::{Table, TableError, delete_all, delete_unnamed};
 use crate::lake::{LakeError, Owner};
 use crate::telemetry::now_us;
 
@@ -62,6 +62,14 @@ pub async fn delete_published(store: &Store, gone: &Gone<'_>) -> Result<(), Life
     }
     document.require_directory(store);
     let has_lost_directory = document.has_lost_directory(gone.root);
+    // A restore takes the last table first. If it was cut off there, it still needs the others and the documents.
+    if document.has_copy(gone.root) && !has_lost_directory {
+        match Table::remains(store, &document.live_log.table()).await {
+            Ok(Some(table)) if table.check_owner(document.owner.as_ref()).is_err() => return Ok(()),
+            Err(error @ TableError::Store(_)) => return Err(error.into()),
+            _ => {}
+        }
+    }
     let mut is_whole = true;
     for (prefix, log) in document.tables() {
         // What was among its logs has gone with them, and another stream may be there by now.
