@@ -198,12 +198,17 @@ impl Service {
 
     async fn try_clear(&self, deleted: &Deleted) -> Result<(), ApiError> {
         let stream = deleted.stream;
-        while self.writing_errand(move |office| office.purge_deleted(stream)).await? {
-            // Others have their turn.
-            tokio::task::yield_now().await;
-        }
+        let purged = loop {
+            match self.writing_errand(move |office| office.purge_deleted(stream)).await {
+                // Others have their turn.
+                Ok(true) => tokio::task::yield_now().await,
+                ended => break ended,
+            }
+        };
+        // Whatever the journal has said: on a full disk it needs the room of the files.
         let (directory, owned) = (self.directory(), deleted.clone());
         self.clearing(move || directory.clear(&owned)).await?;
+        purged?;
         self.scrub_away().await?;
         let stream_id = deleted.stream_id.clone();
         self.writing_errand(move |office| office.note_deleted(&stream_id, now_us())).await

@@ -20,6 +20,12 @@ async def fill_all(disk: Path, broker: Broker, leave: int = 0) -> None:
     fill(disk, leave)
 
 
+async def is_inserted(broker: Broker, count: int) -> bool:
+    """So many entries of 10 KB, into the stream `h`."""
+    body = {"idempotencyKey": os.urandom(8).hex(), "entries": [{"text": os.urandom(5000).hex()} for _ in range(count)]}
+    return (await http(broker.port, "POST", "/v1/streams/h/entries", body=json.dumps(body).encode())).code == 200
+
+
 class Full(Case):
     # Nobody is dropped here for reading slowly.
     STREAMS = (stream("r", A, max_replay=None, max_backlog=1_000_000), stream("x", A, max_replay=None, exactly_once=True))
@@ -100,19 +106,36 @@ class Full(Case):
                 await self.check(broker, "r", acked)
                 await self.check(broker, "x", marked)
 
-    async def test_the_deletion_of_a_stream_makes_room(self):
-        with small_disk(64) as disk:
+    @contextlib.asynccontextmanager
+    async def full_with_files(self):
+        """A disk that is full, and a broker on it whose stream `h` has published 200 entries."""
+        with small_disk(96) as disk:
             broker = Broker(root=disk / "root")
             broker.config["maintenance"] = {"flush_every": 0.1, "seal_every": 0.02, "publish_every": 0.05}
             async with broker:
                 await http(broker.port, "POST", "/v1/streams", body=b'{"name":"h"}')
-                entries = json.dumps({"entries": [{"text": os.urandom(5000).hex()} for _ in range(200)]}).encode()
-                await http(broker.port, "POST", "/v1/streams/h/entries", body=entries)
+                self.assertTrue(await is_inserted(broker, 200))
                 await comes_to(broker, "stream_published_end_offset", lambda end: end > 200)
                 self.assertTrue(list(broker.root.rglob("*.parquet")))
                 await fill_all(disk, broker)
-                self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/h")).code, 202)
-                await eventually(lambda: not any(name.endswith(".parquet") for *_, names in os.walk(disk) for name in names), "its files")
+                yield disk, broker
+
+    async def deletion_frees_files(self, disk: Path, broker: Broker) -> None:
+        self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/h")).code, 202)
+        await eventually(lambda: not any(name.endswith(".parquet") for *_, names in os.walk(disk) for name in names), "its files")
+
+    async def test_the_deletion_of_a_stream_makes_room(self):
+        async with self.full_with_files() as (disk, broker):
+            await self.deletion_frees_files(disk, broker)
+
+    async def test_a_deletion_frees_files_although_the_journal_takes_no_other_commit(self):
+        async with self.full_with_files() as (disk, broker):
+            for count in 200, 5, 1:
+                while await is_inserted(broker, count):
+                    pass
+            os.truncate(disk / "ballast", (disk / "ballast").stat().st_size - (128 << 10))
+            os.sync()
+            await self.deletion_frees_files(disk, broker)
 
     async def test_killed_with_a_full_disk(self):
         """kill -9 with no room left: the next start serves what was acked."""
