@@ -29,12 +29,14 @@ pub(super) struct Reserve {
     log: PathBuf,
     bytes: u64,
     is_due: bool,
+    /// Whether a full disk has ended the steps.
+    lacks_room: bool,
 }
 
 impl Reserve {
     /// For the log of `journal`, which is to have at least `bytes`.
     pub(super) fn new(journal: &Path, bytes: u64) -> Self {
-        Self { log: log_of(journal), bytes, is_due: false }
+        Self { log: log_of(journal), bytes, is_due: false, lacks_room: false }
     }
 
     /// Takes the first step for a log that was just opened or truncated.
@@ -59,8 +61,13 @@ impl Reserve {
         was_due
     }
 
+    /// Has the steps go on that a full disk has ended, once that has room for others as well.
+    pub(super) fn resume(&mut self) {
+        self.is_due |= self.lacks_room && require_room(&self.log, self.bytes.saturating_mul(2)).is_ok();
+    }
+
     fn extend(&mut self) -> io::Result<()> {
-        self.is_due = false;
+        (self.is_due, self.lacks_room) = (false, false);
         // Appended, so that no zero can land on a page, whoever has written it and when.
         let mut file = no_link().append(true).create(true).open(&self.log)?;
         let missing = self.bytes.saturating_sub(file.metadata()?.len());
@@ -68,6 +75,7 @@ impl Reserve {
         let goes_on = match require_room(&self.log, missing).and_then(|()| file.write_all(&zeros)) {
             Err(error) if error.kind() == ErrorKind::StorageFull => {
                 tracing::warn!(%error, "no room for the whole write-ahead log; commits fail when it is used up");
+                self.lacks_room = true;
                 false
             }
             appended => appended.map(|()| missing > STEP_BYTES)?,

@@ -223,6 +223,7 @@ impl Worker {
             if let Some(next) = self.next_now() {
                 return Some(next);
             }
+            self.reserve.resume();
             if self.reserve.step() {
                 continue;
             }

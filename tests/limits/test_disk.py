@@ -137,6 +137,15 @@ class Full(Case):
             os.sync()
             await self.deletion_frees_files(disk, broker)
 
+    async def test_the_log_gets_its_length_when_there_is_room_again(self):
+        with small_disk(64) as disk:
+            ballast = fill(disk, leave=8 << 20)
+            async with Broker(*self.STREAMS, root=disk / "root") as broker:
+                ballast.unlink()
+                os.sync()
+                await broker.publish("r", rows(0, 1))
+                await fill_all(disk, broker)
+
     async def test_killed_with_a_full_disk(self):
         """kill -9 with no room left: the next start serves what was acked."""
         with small_disk(64) as disk:
