@@ -2,13 +2,14 @@
 //!
 //! Whoever opens a database first clears its index. SQLite does so by cutting the file and letting it grow again, which on a full disk
 //! is a bet on getting the same blocks back: another process may take them, and ext4 has them free only some time later. The start
-//! fails then or, because the index is mapped, ends with SIGBUS. Here the file is overwritten with zeros instead.
+//! fails then or, because the index is mapped, ends with SIGBUS. Here the file is overwritten with zeros instead. For the same reason it stays
+//! when the database is closed.
 //!
 //! The index says how far the log is moved into the main file. A pass that ends at a reader raises that without a sync, and when a
 //! later sync fails, the system may have dropped these pages. SQLite would go on behind them, in this process or in any other that has
 //! the database open, and then give the log up. So a failed sync sets the number back to none.
 
-use std::ffi::{CStr, c_int};
+use std::ffi::{CStr, c_char, c_int};
 use std::fs::File;
 use std::io;
 use std::mem::ManuallyDrop;
@@ -34,6 +35,7 @@ const MOVED_AT: usize = 96;
 static MAIN: Kind<()> = Kind::new(|theirs| ffi::sqlite3_io_methods { xSync: Some(sync), ..theirs });
 
 type Truncate = unsafe extern "C" fn(c_int, libc::off_t) -> c_int;
+type Unlink = unsafe extern "C" fn(*const c_char) -> c_int;
 
 /// Holds for every database that the process opens afterwards.
 pub(super) fn keep_room() {
@@ -43,10 +45,12 @@ pub(super) fn keep_room() {
         let vfs = unsafe { ffi::sqlite3_vfs_find(std::ptr::null()) };
         // SAFETY: as above.
         let Some(replace) = unsafe { vfs.as_ref() }.and_then(|vfs| vfs.xSetSystemCall) else { return };
-        // SAFETY: SQLite keeps its calls under one type, and calls the one of this name as a `Truncate`.
+        // SAFETY: SQLite keeps its calls under one type, and calls those of these names as a `Truncate` and an `Unlink`.
         unsafe {
             let call = std::mem::transmute::<Truncate, unsafe extern "C" fn()>(truncate);
             replace(vfs, c"ftruncate".as_ptr(), Some(call));
+            let call = std::mem::transmute::<Unlink, unsafe extern "C" fn()>(unlink);
+            replace(vfs, c"unlink".as_ptr(), Some(call));
         }
     });
 }
@@ -60,6 +64,12 @@ unsafe extern "C" fn truncate(descriptor: c_int, length: libc::off_t) -> c_int {
     // SAFETY: the file is open during the call, and is not closed here.
     let index = ManuallyDrop::new(unsafe { File::from_raw_fd(descriptor) });
     clear(&index).map_or(-1, |()| 0)
+}
+
+/// As `unlink`, but an index stays.
+unsafe extern "C" fn unlink(path: *const c_char) -> c_int {
+    // SAFETY: SQLite gives a C string, which is passed on as it came.
+    unsafe { if CStr::from_ptr(path).to_bytes().ends_with(b"-shm") { 0 } else { libc::unlink(path) } }
 }
 
 /// A new index gets its first region, without the holes that SQLite would leave where blocks are smaller than pages of memory.

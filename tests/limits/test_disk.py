@@ -163,6 +163,17 @@ class Full(Case):
                 await self.check(broker, "r", acked)
                 self.assertIn("ok", (await broker.publish("r", rows(0, 10)))[0])
 
+    async def test_stopped_before_the_disk_was_full(self):
+        with small_disk(64) as disk:
+            async with Broker(*self.STREAMS, root=disk / "root") as broker:
+                await broker.publish("r", rows(0, 100))
+                await broker.stop()
+                with greedy(disk):
+                    for _ in range(2):
+                        await broker.start()
+                        await self.check(broker, "r", [*range(1, 101)])
+                        await broker.stop()
+
     async def test_a_disk_without_a_free_byte_is_started_on_and_no_failed_row_comes_back(self):
         with small_disk(64) as disk:
             async with Broker(*self.STREAMS, root=disk / "root") as broker:
