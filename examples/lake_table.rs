@@ -142,7 +142,7 @@ impl Session {
                 Ok(json!({"orphans": orphans, "seen": swept.seen, "more": swept.more}))
             }
             Request::Retire { through, at } => {
-                self.table()?.retire(&Retired { through, at }).await?;
+                self.table()?.retire(&Retired { through, at }, None).await?;
                 self.state().await
             }
             Request::Set { properties } => {

@@ -117,7 +117,7 @@ pub(super) async fn mark(
     let Some(mut table) = Table::open_own(store, location, owner).await? else { return Ok(()) };
     table.check_owner(owner)?;
     if table.retired().is_none() {
-        table.retire(&Retired { through: (through > 1).then(|| through - 1), at: time::iso(at_us) }).await?;
+        table.retire(&Retired { through: (through > 1).then(|| through - 1), at: time::iso(at_us) }, owner).await?;
         step("table marked");
     } else if table.is_hint_behind() {
         table.repair().await?;

@@ -109,14 +109,15 @@ impl Table {
         }
     }
 
-    /// Makes the owner and the epoch of `commit` those of the table, whoever had it: from now on all others are refused.
+    /// Makes the owner and the epoch of `commit` those of the table, whoever is known to have it: from now on all others are refused.
     ///
     /// # Errors
-    /// As [`Table::set_properties`].
+    /// As [`Table::set_properties`], and [`TableError::Owned`] if another has taken it over since it was read.
     pub async fn take_over(&mut self, commit: &Commit) -> Result<(), TableError> {
-        let _lock = self.lock().await?;
+        let (_lock, former) = (self.lock().await?, self.owner());
         for _ in 0..MAX_ATTEMPTS {
             self.catch_up().await?;
+            self.check_owner(former.as_ref())?;
             if self.install_properties(&self.wanted_properties(commit), commit.now_ms).await? {
                 return Ok(());
             }
@@ -178,13 +179,18 @@ impl Table {
     /// Marks the table as that of a finished log. A mark that is there is kept.
     ///
     /// # Errors
-    /// As [`Table::set_properties`].
-    pub async fn retire(&mut self, mark: &Retired) -> Result<(), TableError> {
-        self.refresh().await?;
-        if self.retired().is_some() {
-            return Ok(());
-        }
+    /// As [`Table::set_properties`], and [`TableError::Owned`] unless it is `owner`'s to the last.
+    pub async fn retire(&mut self, mark: &Retired, owner: Option<&Owner>) -> Result<(), TableError> {
         let text = serde_json::json!({"through": mark.through, "at": mark.at}).to_string();
-        self.set_properties(&BTreeMap::from([(RETIRED.to_owned(), Some(text))])).await
+        let changes = BTreeMap::from([(RETIRED.to_owned(), Some(text))]);
+        let _lock = self.lock().await?;
+        for _ in 0..MAX_ATTEMPTS {
+            self.catch_up().await?;
+            self.check_owner(owner)?;
+            if self.retired().is_some() || self.install_properties(&changes, None).await? {
+                return Ok(());
+            }
+        }
+        Err(self.contended())
     }
 }

@@ -373,8 +373,8 @@ async fn only_a_finished_log_is_deleted_and_a_broken_off_deletion_goes_on() {
     let location = table.location().to_owned();
     assert!(matches!(delete_all(&store, &location, false).await, Err(TableError::NotRetired { .. })));
     let mark = Retired { through: Some(19), at: "2026-11-29T19:17:55+00:00".to_owned() };
-    table.retire(&mark).await.expect("marked");
-    table.retire(&Retired { through: None, at: String::new() }).await.expect("kept");
+    table.retire(&mark, None).await.expect("marked");
+    table.retire(&Retired { through: None, at: String::new() }, None).await.expect("kept");
     assert_eq!(reopened(&table).await.retired(), Some(mark));
     store.put(&format!("{location}/_wal/buffer.db/0"), "rows".into()).await.expect("written");
     let all = names(dir.path());
@@ -394,7 +394,7 @@ async fn only_a_finished_log_is_deleted_and_a_broken_off_deletion_goes_on() {
 async fn a_table_below_a_table_outlasts_it() {
     let dir = tempfile::tempdir().expect("a directory");
     let (mut outer, inner) = (table(dir.path()).await, table(&dir.path().join("log")).await);
-    outer.retire(&Retired { through: None, at: String::new() }).await.expect("marked");
+    outer.retire(&Retired { through: None, at: String::new() }, None).await.expect("marked");
     for is_there in [true, false] {
         let deleted = delete_all(&Store::default(), outer.location(), false).await.expect("deleted");
         assert_eq!(deleted.files > 0, is_there);
