@@ -4,10 +4,10 @@ use std::path::Path;
 
 use super::error::LifeError;
 use super::finish::mark;
-use crate::lake::documents::{Document, Documents, lies_in, lies_in_log, local_path, log_number};
+use crate::lake::documents::{Document, Documents, below, lies_in, lies_in_log, local_path, log_number};
 use crate::lake::steps::step;
 use crate::lake::store::{Store, absent, local_uri};
-use crate::lake::table::{Table, TableError, delete_all, delete_unnamed};
+use crate::lake::table::{Table, delete_all, delete_unnamed};
 use crate::lake::{LakeError, Owner};
 use crate::telemetry::now_us;
 
@@ -62,15 +62,7 @@ pub async fn delete_published(store: &Store, gone: &Gone<'_>) -> Result<(), Life
     }
     document.require_directory(store);
     let has_lost_directory = document.has_lost_directory(gone.root);
-    // A restore takes the last table first. If it was cut off there, it still needs the others and the documents.
-    if document.has_copy(gone.root) && !has_lost_directory {
-        match Table::remains(store, &document.live_log.table()).await {
-            Ok(Some(table)) if table.check_owner(document.owner.as_ref()).is_err() => return Ok(()),
-            Err(error @ TableError::Store(_)) => return Err(error.into()),
-            _ => {}
-        }
-    }
-    let mut is_whole = true;
+    let (mut own, mut is_whole) = (Vec::new(), true);
     for (prefix, log) in document.tables() {
         // What was among its logs has gone with them, and another stream may be there by now.
         let is_missing = || local_path(prefix).is_some_and(|path| !path.exists());
@@ -82,8 +74,30 @@ pub async fn delete_published(store: &Store, gone: &Gone<'_>) -> Result<(), Life
         if is_of_successor(store, document, prefix, log).await? {
             continue;
         }
-        is_whole &= documents.is_owned_below(prefix, document).await?
-            && delete_table(store, prefix, log, document.owner.as_ref()).await?;
+        if documents.is_owned_below(prefix, document).await? {
+            own.push(below(prefix, log));
+        } else {
+            is_whole = false;
+        }
+    }
+    if document.has_copy(gone.root)
+        && own.contains(&document.live_log.table())
+        && !forestall_restores(store, document).await?
+    {
+        let published = document.live_log.published.as_deref();
+        tracing::warn!(
+            stream = gone.stream,
+            published,
+            "a restore has begun to take its tables, which stay; finish that, and delete it there"
+        );
+        return Ok(());
+    }
+    for location in own {
+        if mark_if_own(store, &location, document.owner.as_ref()).await? {
+            delete_all(store, &location, false).await?;
+        } else {
+            is_whole = false;
+        }
         step("delete: a table is deleted");
     }
     // Until here the copy of the documents has told whose the place is.
@@ -114,20 +128,31 @@ pub(super) async fn is_of_successor(
     Ok(Table::remains(store, &location).await?.is_none_or(|table| table.check_owner(None).is_ok()))
 }
 
-/// Returns whether it is gone: that of another owner stays.
-async fn delete_table(store: &Store, prefix: &str, log: &str, owner: Option<&Owner>) -> Result<bool, LifeError> {
-    let location = format!("{prefix}/{log}");
-    match Table::remains(store, &location).await? {
+/// Marks the last table of `document` before any is deleted: a restore takes that first, and refuses one that is marked. False if one
+/// has taken it, or the next where it revives the stream, and needs the others and the documents.
+async fn forestall_restores(store: &Store, document: &Document) -> Result<bool, LifeError> {
+    let (live, owner) = (&document.live_log, document.owner.as_ref());
+    if let Some(published) = live.published.as_deref().filter(|_| document.retirement.is_some())
+        && let Some(next) = Table::remains(store, &below(published, &document.next_log_name())).await?
+        && next.check_owner(owner).is_err()
+    {
+        return Ok(false);
+    }
+    mark_if_own(store, &live.table(), owner).await
+}
+
+/// Makes a table ready to be deleted, for which it needs the mark. False if it has another owner.
+async fn mark_if_own(store: &Store, location: &str, owner: Option<&Owner>) -> Result<bool, LifeError> {
+    match Table::remains(store, location).await? {
         Some(table) if table.check_owner(owner).is_err() => return Ok(false),
-        // Without the mark no table is deleted, and without a hint none is marked.
+        // Without a hint none is marked.
         Some(table) if table.retired().is_none() => {
             table.put_hint_back().await?;
-            mark(store, &location, owner, 0, now_us()).await?;
+            mark(store, location, owner, 0, now_us()).await?;
         }
         Some(_) => {}
         // Files that were uploaded before there was a table to name them.
-        None => delete_unnamed(store, &location).await?,
+        None => delete_unnamed(store, location).await?,
     }
-    delete_all(store, &location, false).await?;
     Ok(true)
 }
