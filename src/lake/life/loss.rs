@@ -51,7 +51,11 @@ pub(super) async fn mend(
     if matches!(standing, Err(LakeError::Replaced { .. }) | Ok(Standing::Ended | Standing::Erased(_))) {
         return Err(LifeError::Backup { stream: record.name.clone() });
     }
-    standing?;
+    // Its journal is mended all the same, or the data root would not start.
+    let is_deleted = matches!(standing, Err(LakeError::Deleted { .. }));
+    if !is_deleted {
+        standing?;
+    }
     known.holes.retain(|hole| hole.marker.unwrap_or(hole.first) >= record.end_offset);
     known.erasures.retain(|erasure| erasure.marker >= record.end_offset);
     let told_end = known.holes.last().map_or(sealed_end, |last| last.end.max(sealed_end));
@@ -67,6 +71,8 @@ pub(super) async fn mend(
     let next_offset = if is_unsure { end.checked_add(FENCE).ok_or_else(exhausted)? } else { end };
     if is_unsure {
         holes.push(Hole { first: end, end: next_offset, marker: None });
+    }
+    if is_unsure && !is_deleted {
         let mut table = match table {
             Some(table) => table,
             None => Table::create_or_open(grounds.store, &table_spec(&layout, live)?).await?,
