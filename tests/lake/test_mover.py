@@ -44,6 +44,7 @@ class Case(unittest.IsolatedAsyncioTestCase):
     async def asyncSetUp(self):
         # Debugging the loop would cost more than what is tested.
         asyncio.get_running_loop().set_debug(False)
+        await asyncio.sleep(0)
 
 
 class Unmaintained(Case):

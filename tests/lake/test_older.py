@@ -57,6 +57,10 @@ def put_back(broker: Served) -> None:
     (broker.home / "backup").rename(broker.root)
 
 
+def undeclare(broker: Served) -> None:
+    broker.config.write_text(broker.config.read_text().partition("[[stream]]")[0])
+
+
 def delete(broker: Served, stream: str) -> None:
     """Returns when nothing of it is left."""
     with closing(Api(broker.port)) as api:
@@ -68,7 +72,7 @@ async def made_again(broker: Served) -> None:
     """Puts back a copy whose stream was deleted since. Another of its name has as many rows."""
     await backed_up(broker)
     declared = broker.config.read_text()
-    broker.config.write_text(declared.partition("[[stream]]")[0])
+    undeclare(broker)
     broker.start()
     delete(broker, "t")
     broker.stop()
@@ -480,7 +484,7 @@ class InBucket(Ended):
             await broker.publish(0, 3)
             broker.stop()
             self.done(broker, *ways_to_end(broker)["migrate"])
-            broker.config.write_text(broker.config.read_text().partition("[[stream]]")[0])
+            undeclare(broker)
             restore, heir, env = ("restore", "t", "--published", "s3://tables/halfway"), broker.home / "heir", broker.env
             # The bucket cannot be set back after a first run, so the step is sought.
             for number in range(1, 20):

@@ -61,13 +61,23 @@ pub struct Documents {
     bucket: Option<Arc<dyn Objects>>,
 }
 
+/// The hint of a place as it was read.
+#[derive(Debug, Clone)]
+enum Hint {
+    /// Whatever it says: no other data root writes there.
+    Any,
+    /// There was none. The first is a stream's claim of a place in a bucket.
+    Missing,
+    Bytes(Vec<u8>),
+}
+
 /// One place with documents.
 #[derive(Debug, Clone)]
 pub(super) struct Shelf<'a> {
-    objects: &'a dyn Objects,
+    pub(super) objects: &'a dyn Objects,
     pub(super) places: Places,
-    /// Whether it is in a bucket and was found empty: there the first hint is the stream's claim of the place.
-    is_vacant: bool,
+    /// What its hint has to say still for a version to be written.
+    hint: Hint,
 }
 
 impl Documents {
@@ -197,7 +207,7 @@ impl Documents {
         &self,
         ours: &Document,
     ) -> Result<Option<(Shelf<'_>, Option<Current>)>, LakeError> {
-        let Some(copy) = self.shelf_of_copy(ours)? else { return Ok(None) };
+        let Some(copy) = self.pinned_copy(ours).await? else { return Ok(None) };
         let there = copy.current(&self.stream).await;
         // On disk the claim and the tables say whose it is.
         let there = if ours.bucket_prefix().is_some() { there? } else { unless_damaged(there)? };
@@ -205,8 +215,7 @@ impl Documents {
             self.check_not_deleted(ours).await?;
         }
         check_may_replace(there.as_ref(), ours)?;
-        let is_vacant = there.is_none() && ours.bucket_prefix().is_some();
-        Ok(Some((Shelf { is_vacant, ..copy }, there)))
+        Ok(Some((copy, there)))
     }
 
     /// Has the data root keep rows as long as its copy says already.
@@ -261,16 +270,22 @@ impl Documents {
         }
     }
 
-    /// Makes the current version of the data root that beside its tables, whoever wrote what is there.
+    /// Makes the current version of the data root that beside its tables, whoever wrote what is there, if `check` has nothing against
+    /// it. In a bucket nobody has written between the two.
     ///
     /// # Errors
-    /// When a place cannot be read or written.
-    pub async fn take_over(&self, current: &Current) -> Result<(), LakeError> {
-        let (Some(copy), Some(version)) = (self.shelf_of_copy(&current.document)?, &current.version) else {
-            return Ok(());
-        };
+    /// That of `check`; [`LakeError::Changed`] if somebody has, and when a place cannot be read or written.
+    pub async fn take_over<E: From<LakeError>>(
+        &self,
+        current: &Current,
+        check: impl Future<Output = Result<(), E>>,
+    ) -> Result<(), E> {
+        let copy = self.pinned_copy(&current.document).await?;
+        check.await?;
+        let (Some(copy), Some(version)) = (copy, &current.version) else { return Ok(()) };
         let manifest = self.manifest(current).await?;
-        copy.write(version, &current.document, manifest.as_deref()).await
+        copy.write(version, &current.document, manifest.as_deref()).await?;
+        Ok(self.remove_tombstone(&current.document).await?)
     }
 
     async fn complete_locked(&self, home: &Shelf<'_>, current: &Current) -> Result<(), LakeError> {
@@ -289,12 +304,15 @@ impl Documents {
         }
     }
 
-    /// Where the copy is to be written.
-    fn shelf_of_copy(&self, document: &Document) -> Result<Option<Shelf<'_>>, LakeError> {
-        match document.bucket_prefix() {
-            Some(prefix) => self.shelf_below(prefix).map(Some),
-            None => document.copy_on_disk(&self.root)?.map(|directory| self.shelf_in(&directory)).transpose(),
-        }
+    /// Where the copy is to be written. One in a bucket stays as it is now for whoever reads it through this, and takes no version
+    /// once it has changed.
+    async fn pinned_copy(&self, document: &Document) -> Result<Option<Shelf<'_>>, LakeError> {
+        let Some(prefix) = document.bucket_prefix() else {
+            return document.copy_on_disk(&self.root)?.map(|directory| self.shelf_in(&directory)).transpose();
+        };
+        let shelf = self.shelf_below(prefix)?;
+        let hint = shelf.objects.get(&shelf.places.hint).await?.map_or(Hint::Missing, Hint::Bytes);
+        Ok(Some(Shelf { hint, ..shelf }))
     }
 
     /// A file beside the versions of the place that `current` was read from: where it is, and its bytes if it is there.
@@ -325,12 +343,12 @@ impl Documents {
     pub(super) fn shelf_in(&self, directory: &Path) -> Result<Shelf<'static>, LakeError> {
         let text =
             directory.to_str().ok_or_else(|| LakeError::Root { root: directory.to_owned(), why: "is not UTF-8" })?;
-        Ok(Shelf { objects: &Disk, places: Places::new(text, &self.stream), is_vacant: false })
+        Ok(Shelf { objects: &Disk, places: Places::new(text, &self.stream), hint: Hint::Any })
     }
 
     pub(super) fn shelf_below(&self, prefix: &str) -> Result<Shelf<'_>, LakeError> {
         let (objects, directory) = self.objects_below(prefix)?;
-        Ok(Shelf { objects, places: Places::new(directory, &self.stream), is_vacant: false })
+        Ok(Shelf { objects, places: Places::new(directory, &self.stream), hint: Hint::Any })
     }
 
     /// The way to the files below a prefix, and what it calls that.
@@ -357,11 +375,17 @@ impl Current {
 /// These always come to the data root first.
 fn check_may_replace(there: Option<&Current>, ours: &Document) -> Result<(), LakeError> {
     let Some(Current { document: there, .. }) = there else { return Ok(()) };
-    if let Some(owner) = there.owner.as_ref().filter(|owner| !Owner::admits(Some(owner), ours.owner.as_ref())) {
-        return Err(LakeError::Owned { stream: ours.stream.clone(), owner: Box::new(owner.clone()) });
-    }
+    check_owner(there, ours)?;
     if there.stream_id != ours.stream_id || ours.has_ended_in(there) {
         return Err(LakeError::Outdated { stream: ours.stream.clone(), log: ours.live_log.name.clone() });
+    }
+    Ok(())
+}
+
+/// Whether what is `there` is not of a data root that has restored the stream from the one that has `ours`.
+pub(super) fn check_owner(there: &Document, ours: &Document) -> Result<(), LakeError> {
+    if let Some(owner) = there.owner.as_ref().filter(|owner| !Owner::admits(Some(owner), ours.owner.as_ref())) {
+        return Err(LakeError::Owned { stream: ours.stream.clone(), owner: Box::new(owner.clone()) });
     }
     Ok(())
 }
@@ -375,11 +399,6 @@ impl Shelf<'_> {
     /// A file beside the versions.
     pub(super) async fn beside(&self, name: &str) -> Result<Option<Vec<u8>>, LakeError> {
         self.objects.get(&self.places.beside_hint(name)).await
-    }
-
-    /// Writes a file beside the versions.
-    pub(super) async fn put_beside(&self, name: &str, bytes: Vec<u8>) -> Result<(), LakeError> {
-        self.objects.put(&self.places.beside_hint(name), bytes).await
     }
 
     /// The names of the files beside the versions.
@@ -410,7 +429,12 @@ impl Shelf<'_> {
             }
             Ok(document)
         };
-        if let Some(hint) = self.objects.get(&self.places.hint).await? {
+        let hint = match &self.hint {
+            Hint::Any => self.objects.get(&self.places.hint).await?,
+            Hint::Missing => None,
+            Hint::Bytes(bytes) => Some(bytes.clone()),
+        };
+        if let Some(hint) = hint {
             let damaged = |what| LakeError::Damaged { path: PathBuf::from(&self.places.hint), what };
             let version = String::from_utf8_lossy(&hint).trim().to_owned();
             if version.is_empty() || version.contains('/') {
@@ -437,16 +461,24 @@ impl Shelf<'_> {
         }
         self.objects.put(&self.places.beside_hint(version), document.text().into_bytes()).await?;
         step("document: version written");
-        if !self.is_vacant {
-            self.objects.put(&self.places.hint, version.into()).await?;
-        } else if !self.objects.put_new(&self.places.hint, version.into()).await? {
-            self.delete_beside(version).await?;
-            return Err(LakeError::Replaced { location: document.live_log.table() });
-        }
+        self.write_hint(version, document).await?;
         step("document: hint written");
         self.complete(document, manifest).await?;
         step("document: plain copies written");
         self.prune(version).await
+    }
+
+    async fn write_hint(&self, version: &str, document: &Document) -> Result<(), LakeError> {
+        let (was, refusal) = match &self.hint {
+            Hint::Any => return self.objects.put(&self.places.hint, version.into()).await,
+            Hint::Missing => (None, LakeError::Replaced { location: document.live_log.table() }),
+            Hint::Bytes(was) => (Some(&was[..]), LakeError::Changed { stream: document.stream.clone() }),
+        };
+        if self.objects.swap(&self.places.hint, was, version.into()).await? {
+            return Ok(());
+        }
+        self.delete_beside(version).await?;
+        Err(refusal)
     }
 
     /// Writes the plain copies if they are not those of `document`.

@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use super::claim::{claimants_copy, copy_in};
-use super::commit::{Current, Documents};
+use super::commit::{Current, Documents, check_owner};
 use super::files;
 use super::model::Document;
 use crate::lake::error::LakeError;
@@ -50,14 +50,15 @@ impl Documents {
         self.shelf_in(&copy)?.current(&self.stream).await
     }
 
-    /// Refuses a stream whose tables' place is no longer its own: the owner that has kept this data root out went with the stream
-    /// when that was deleted, and the next of the name has none. On disk the claim tells, whatever has become of the copy.
+    /// Refuses a stream whose tables' place is no longer its own, where no table need tell: its owner may have none of this log, or have
+    /// deleted the stream, and the next of the name has no owner. On disk the claim tells, whatever has become of the copy.
     ///
     /// # Errors
-    /// [`LakeError::Replaced`], [`LakeError::Deleted`], and when a bucket does not tell.
+    /// [`LakeError::Owned`], [`LakeError::Replaced`], [`LakeError::Deleted`], and when a bucket does not tell.
     pub async fn check_place(&self, ours: &Document) -> Result<(), LakeError> {
         match self.own_copy(ours).await {
-            Ok(_) | Err(LakeError::Io { .. }) => Ok(()),
+            Ok(Some(copy)) => check_owner(&copy.document, ours),
+            Ok(None) | Err(LakeError::Io { .. }) => Ok(()),
             Err(error) => Err(error),
         }
     }
@@ -81,7 +82,7 @@ impl Documents {
     /// no sense, or is of a data root that has restored the stream, whoever writes there is told.
     ///
     /// # Errors
-    /// Those of [`Documents::check_place`], and when the copy or the data root cannot be read.
+    /// [`LakeError::Replaced`], [`LakeError::Deleted`], and when the copy or the data root cannot be read.
     pub async fn standing(&self, ours: &Current, end: i64) -> Result<Standing, LakeError> {
         let Some(copy) = self.own_copy(&ours.document).await? else { return Ok(Standing::Current) };
         let (here, there) = (&ours.document, &copy.document);

@@ -93,9 +93,13 @@ impl Documents {
         let bytes = holes.text().into_bytes();
         let bucket = document.bucket_prefix().map(|prefix| self.shelf_below(prefix)).transpose()?;
         for shelf in [self.shelf_at_home()?].into_iter().chain(bucket) {
-            if shelf.needs_holes(&bytes).await? {
+            let was = shelf.beside(NAME).await?;
+            if shelf.needs_holes(was.as_deref(), &bytes)? {
                 shelf.check_owner(document).await?;
-                shelf.put_beside(NAME, bytes.clone()).await?;
+                // A data root that has restored the stream since may have written its own.
+                if !shelf.objects.swap(&shelf.places.beside_hint(NAME), was.as_deref(), bytes.clone()).await? {
+                    return Err(LakeError::Changed { stream: document.stream.clone() });
+                }
                 step("holes written");
             }
         }
@@ -123,18 +127,20 @@ impl Documents {
 }
 
 impl Shelf<'_> {
-    /// Whether the holes here are others than `bytes`; an error if these may not replace them.
-    async fn needs_holes(&self, bytes: &[u8]) -> Result<bool, LakeError> {
-        match self.beside(NAME).await? {
+    /// Whether the holes that are `here` are others than `bytes`; an error if these may not replace them.
+    fn needs_holes(&self, here: Option<&[u8]>, bytes: &[u8]) -> Result<bool, LakeError> {
+        match here {
             Some(here) if here == bytes => Ok(false),
-            here => here.and_then(|here| FORMATS.later(&self.places.beside_hint(NAME), &here)).map_or(Ok(true), Err),
+            here => here.and_then(|here| FORMATS.later(&self.places.beside_hint(NAME), here)).map_or(Ok(true), Err),
         }
     }
 
     /// Gives `copy` the holes that are here.
     pub(super) async fn copy_holes(&self, copy: &Shelf<'_>) -> Result<(), LakeError> {
         match self.beside(NAME).await? {
-            Some(bytes) if copy.needs_holes(&bytes).await? => copy.put_beside(NAME, bytes).await,
+            Some(bytes) if copy.needs_holes(copy.beside(NAME).await?.as_deref(), &bytes)? => {
+                copy.objects.put(&copy.places.beside_hint(NAME), bytes).await
+            }
             _ => Ok(()),
         }
     }

@@ -16,9 +16,14 @@ pub trait Objects: Debug + Send + Sync {
     fn get<'a>(&'a self, uri: &'a str) -> BoxFuture<'a, Result<Option<Vec<u8>>, LakeError>>;
     /// Writes a file, new or in place of an old one.
     fn put<'a>(&'a self, uri: &'a str, bytes: Vec<u8>) -> BoxFuture<'a, Result<(), LakeError>>;
-    /// Writes a file unless another one is there; whether it is ours. Only what several data roots write to has to do so in one step.
-    fn put_new<'a>(&'a self, uri: &'a str, bytes: Vec<u8>) -> BoxFuture<'a, Result<bool, LakeError>> {
-        async move { Ok(self.get(uri).await?.is_none() && self.put(uri, bytes).await.map(|()| true)?) }.boxed()
+    /// Writes a file if what `was` there still is, bytes or nothing; whether it has. Only a bucket does so in one step.
+    fn swap<'a>(
+        &'a self,
+        uri: &'a str,
+        was: Option<&'a [u8]>,
+        bytes: Vec<u8>,
+    ) -> BoxFuture<'a, Result<bool, LakeError>> {
+        async move { Ok(self.get(uri).await?.as_deref() == was && self.put(uri, bytes).await.map(|()| true)?) }.boxed()
     }
     /// Deletes a file; one that is not there is deleted already.
     fn delete<'a>(&'a self, uri: &'a str) -> BoxFuture<'a, Result<(), LakeError>>;
@@ -57,8 +62,20 @@ impl Objects for Store {
         async move { Ok(self.replace(uri, bytes.into()).await?) }.boxed()
     }
 
-    fn put_new<'a>(&'a self, uri: &'a str, bytes: Vec<u8>) -> BoxFuture<'a, Result<bool, LakeError>> {
-        async move { Ok(self.put_if_absent(uri, bytes.into()).await? == Placed::Ours) }.boxed()
+    fn swap<'a>(
+        &'a self,
+        uri: &'a str,
+        was: Option<&'a [u8]>,
+        bytes: Vec<u8>,
+    ) -> BoxFuture<'a, Result<bool, LakeError>> {
+        async move {
+            let placed = match was {
+                Some(was) => Store::swap(self, uri, was, bytes.into()).await?,
+                None => self.put_if_absent(uri, bytes.into()).await?,
+            };
+            Ok(placed == Placed::Ours)
+        }
+        .boxed()
     }
 
     fn delete<'a>(&'a self, uri: &'a str) -> BoxFuture<'a, Result<(), LakeError>> {

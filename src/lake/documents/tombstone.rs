@@ -12,18 +12,24 @@ use crate::schema::json;
 const FILE: &str = ".deleted-";
 
 impl Documents {
-    /// Leaves the owner of `document`, if it has one, beside the tables that the data root has deleted.
+    /// Leaves the owner of `document`, if it has one, beside the tables that the data root has deleted. A former owner that deletes
+    /// the stream as well changes nothing.
     ///
     /// # Errors
     /// When the file cannot be written.
     pub(in crate::lake) async fn leave_tombstone(&self, document: &Document) -> Result<(), LakeError> {
         let Some(owner) = &document.owner else { return Ok(()) };
         let (objects, path) = self.tombstone(document)?;
-        objects.put(&path, serde_json::json!(owner).to_string().into_bytes()).await
+        objects.swap(&path, None, serde_json::json!(owner).to_string().into_bytes()).await.map(drop)
     }
 
-    /// Refuses a stream that another data root has restored and deleted. To be asked only where it has no copy of its documents: one
-    /// whose deletion was cut off can be restored once more.
+    /// For a stream that was deleted and is restored all the same, from a backup or from what was left: it has an owner again.
+    pub(super) async fn remove_tombstone(&self, document: &Document) -> Result<(), LakeError> {
+        let (objects, path) = self.tombstone(document)?;
+        objects.delete(&path).await
+    }
+
+    /// Refuses a stream that another data root has restored and deleted. While it has a copy of its documents, that tells.
     ///
     /// # Errors
     /// [`LakeError::Deleted`], and when the file cannot be read.

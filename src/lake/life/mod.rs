@@ -29,6 +29,7 @@ mod retire;
 mod returned;
 mod root;
 mod successors;
+mod take_over;
 mod time;
 
 pub use delete::{Gone, check_own_directory, delete_published};

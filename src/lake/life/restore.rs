@@ -16,6 +16,7 @@ use super::origin::{Origin, check_place, find, may_be_old, places};
 use super::retire::revived;
 use super::returned::returned;
 use super::successors::{follow_purges, follow_tables, take_made_table};
+use super::take_over::{check_unchanged, take_documents, take_earlier};
 use super::time;
 use crate::journal::{Adopted, RootLock};
 use crate::lake::catalog::NewLog;
@@ -171,7 +172,9 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     // What cannot be opened is told before the other server has lost a table.
     let mut older = Vec::new();
     for (prefix, log) in document.tables().filter(|(_, log)| *log != live.name) {
-        older.extend(Table::open(estate.grounds.store, &below(prefix, log)).await?);
+        older.extend(
+            Table::open(estate.grounds.store, &below(prefix, log)).await?.map(|table| table.location().to_owned()),
+        );
     }
     let exhausted = || LifeError::Exhausted { stream: stream.to_owned() };
     // A log that begins now was never written by anybody else.
@@ -186,9 +189,10 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     let (issued_through, writer_epoch) = (Some(next_offset - 1), Some(estate.grounds.catalog.writer_epoch()));
     table.take_over(&Commit { issued_through, writer_epoch, owner: Some(owner.clone()), ..Commit::default() }).await?;
     step("table taken over");
-    // Those of older logs as well: rows are purged and cut off there, and those that are dropped are deleted.
-    for mut table in older {
-        table.take_over(&Commit { writer_epoch, owner: Some(owner.clone()), ..Commit::default() }).await?;
+    check_unchanged(estate.grounds, wanted, &found.document, &table).await?;
+    let commit = Commit { writer_epoch, owner: Some(owner), ..Commit::default() };
+    for location in older {
+        take_earlier(estate.grounds.store, &document, &location, &commit).await?;
     }
     step("older tables taken over");
     // With the table alone the stream goes on under another UUID.
@@ -225,7 +229,7 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     let manifest = manifest(&documents, (&found, &document), &counted, finished).await?;
     let written = documents.commit_at_home(document.clone(), manifest).await?;
     step("document written");
-    documents.take_over(&written).await?;
+    take_documents(estate.grounds, &written).await?;
     step("document taken over");
     if !document.has_copy(estate.grounds.root) {
         document.release_directory(|_| true)?;

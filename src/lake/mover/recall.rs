@@ -24,9 +24,11 @@ pub(super) async fn find(
 ) -> Result<(), MoverError> {
     if slot.is_none() {
         let mut table = Table::open_own(&shared.store, &stream.location, stream.owner.as_ref()).await?;
-        if !stream.is_compared() {
-            in_step::compare(shared, stream, table.as_ref()).await?;
-        } else if table.is_some() || !stream.view(&shared.catalog)?.files.is_empty() {
+        // A table that is compared now tells whose it is. Without one, a stream that has files is about to make it.
+        let is_in_doubt =
+            if table.is_some() { stream.is_compared() } else { !stream.view(&shared.catalog)?.files.is_empty() };
+        in_step::compare(shared, stream, table.as_ref()).await?;
+        if is_in_doubt {
             in_step::check_place(shared, stream).await?;
         }
         recall(shared, stream, table.as_mut()).await?;

@@ -33,7 +33,7 @@ pub struct Object {
     pub modified_ms: i64,
 }
 
-/// What became of a [`Store::put_if_absent`].
+/// What became of a [`Store::put_if_absent`] or a [`Store::swap`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Placed {
     /// The object is there with the bytes given. An earlier attempt of the same write counts as this one.
@@ -148,7 +148,20 @@ impl Store {
     pub async fn replace(&self, uri: &str, bytes: Bytes) -> Result<(), StoreError> {
         match self.place(uri)? {
             Place::Local(_) => self.put(uri, bytes).await,
-            Place::S3 { bucket, key } => self.bucket(&bucket)?.replace(&key, bytes).await,
+            Place::S3 { bucket, key } => self.bucket(&bucket)?.replace(&key, None, bytes).await.map(drop),
+        }
+    }
+
+    /// Writes an object in the place of one with the bytes `was`, and of no other. In a bucket it counts if an earlier request has
+    /// written the same; on disk it is two steps.
+    ///
+    /// # Errors
+    /// As [`Store::put`].
+    pub async fn swap(&self, uri: &str, was: &[u8], bytes: Bytes) -> Result<Placed, StoreError> {
+        match self.place(uri)? {
+            Place::Local(_) if self.get(uri).await?.as_deref() != Some(was) => Ok(Placed::Taken),
+            Place::Local(_) => self.put(uri, bytes).await.map(|()| Placed::Ours),
+            Place::S3 { bucket, key } => self.bucket(&bucket)?.replace(&key, Some(was), bytes).await,
         }
     }
 

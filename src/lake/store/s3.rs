@@ -338,8 +338,17 @@ impl Bucket {
         done.map(|_| ()).map_err(self.fail(Attempt::Write, key))
     }
 
-    pub(super) async fn replace(&self, key: &str, bytes: Bytes) -> Result<(), StoreError> {
+    /// With `was`, only in the place of these bytes.
+    pub(super) async fn replace(&self, key: &str, was: Option<&[u8]>, bytes: Bytes) -> Result<Placed, StoreError> {
         let location = self.key(key)?;
+        let outdone = async || {
+            let Some(was) = was else { return Ok(None) };
+            Ok::<_, StoreError>(match self.get(key).await? {
+                Some(there) if there == was => None,
+                Some(there) if there == bytes => Some(Placed::Ours),
+                _ => Some(Placed::Taken),
+            })
+        };
         let (mut refused, mut resends) = (None, 0);
         while self.shared.if_match.load(Relaxed) {
             let mode = match self.shared.client.head(&location).await {
@@ -349,9 +358,13 @@ impl Bucket {
                 Err(object_store::Error::NotFound { .. }) => PutMode::Create,
                 Err(error) => return Err(self.fail(Attempt::Read, key)(error)),
             };
+            // After the tag was asked for: a later change is the store's to notice.
+            if let Some(placed) = outdone().await? {
+                return Ok(placed);
+            }
             let sent = self.shared.client.put_opts(&location, bytes.clone().into(), mode.clone().into()).await;
             refused = match (sent, mode) {
-                (Ok(_), _) => return Ok(()),
+                (Ok(_), _) => return Ok(Placed::Ours),
                 (Err(object_store::Error::Precondition { .. }), PutMode::Update(meant)) => meant.e_tag,
                 (Err(object_store::Error::AlreadyExists { .. } | object_store::Error::Precondition { .. }), _) => None,
                 (Err(error), _) if is_not_implemented(&error) => break,
@@ -359,7 +372,7 @@ impl Bucket {
             };
             // An earlier attempt of this very write may have come first.
             if self.get(key).await?.is_some_and(|there| there == bytes) {
-                return Ok(());
+                return Ok(Placed::Ours);
             }
             if resends == MAX_RESENDS {
                 return Err(StoreError::Ambiguous { uri: self.uri(key), why: "others keep writing it".to_owned() });
@@ -372,7 +385,10 @@ impl Bucket {
                 "the store does not take If-Match: a write that reaches it late can set a table back"
             );
         }
-        self.put(key, bytes).await
+        match outdone().await? {
+            Some(placed) => Ok(placed),
+            None => self.put(key, bytes).await.map(|()| Placed::Ours),
+        }
     }
 
     pub(super) async fn put_if_absent(&self, key: &str, bytes: Bytes) -> Result<Placed, StoreError> {

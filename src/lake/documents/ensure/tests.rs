@@ -385,7 +385,7 @@ fn a_bucket_belongs_to_the_data_root_that_restored_the_stream_last() {
     let owner = Owner::new(dir.path(), "2026-11-29T19:17:55+00:00".to_owned());
     let document = Document { owner: Some(owner), ..first.clone() };
     let written = new.commit_at_home(document, Change::Clear).now_or_never().expect("no waiting").expect("written");
-    new.take_over(&written).now_or_never().expect("no waiting").expect("taken over");
+    new.take_over(&written, ready(Ok::<_, LakeError>(()))).now_or_never().expect("no waiting").expect("taken over");
     let holes = Holes { stream_id: first.stream_id.clone(), ..Holes::default() };
     for outcome in [
         lost.complete_current().now_or_never(),

@@ -1,0 +1,58 @@
+//! How a restore takes a stream from a data root that may still be at work, and from other restores.
+//!
+//! The table of the last log decides: whoever has that gets the rest. So each of the others is read, then it is made sure that the last
+//! table is still this restore's, and then it is written only if it is as it was read.
+
+use super::again::again_if_changed;
+use super::error::LifeError;
+use super::estate::Grounds;
+use super::origin::find;
+use super::restore::Wanted;
+use crate::lake::LakeError;
+use crate::lake::documents::{Current, Document};
+use crate::lake::store::Store;
+use crate::lake::table::{Commit, Table, TableError};
+
+/// Refuses a stream whose `last` table was taken over too late: since it was `found`, its data root has ended the log or deleted it.
+pub(super) async fn check_unchanged(
+    grounds: Grounds<'_>,
+    wanted: &Wanted<'_>,
+    found: &Document,
+    last: &Table,
+) -> Result<(), LifeError> {
+    let now = find(grounds, wanted).await?.current.document;
+    if now.stream_id != found.stream_id || found.has_ended_in(&now) || last.retired().is_some() {
+        return Err(LakeError::Changed { stream: found.stream.clone() }.into());
+    }
+    Ok(())
+}
+
+/// Takes over the table at `location`, of an earlier log of `document`: rows are purged and cut off there, and it is deleted in time.
+pub(super) async fn take_earlier(
+    store: &Store,
+    document: &Document,
+    location: &str,
+    commit: &Commit,
+) -> Result<(), LifeError> {
+    again_if_changed(|| async {
+        let Some(mut table) = Table::open(store, location).await? else { return Ok(()) };
+        check_has_last(store, document).await?;
+        match table.take_over(commit).await {
+            Err(TableError::Owned { .. }) => Err(LakeError::Changed { stream: document.stream.clone() }.into()),
+            taken => Ok(taken?),
+        }
+    })
+    .await
+}
+
+/// Makes the document that was `written` to the data root that beside the tables.
+pub(super) async fn take_documents(grounds: Grounds<'_>, written: &Current) -> Result<(), LifeError> {
+    let documents = grounds.documents(&written.document.stream);
+    again_if_changed(|| documents.take_over(written, check_has_last(grounds.store, &written.document))).await
+}
+
+async fn check_has_last(store: &Store, document: &Document) -> Result<(), LifeError> {
+    let location = document.live_log.table();
+    let table = Table::open(store, &location).await?.ok_or(TableError::Missing { location })?;
+    Ok(table.check_owner(document.owner.as_ref())?)
+}

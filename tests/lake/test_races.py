@@ -1,0 +1,145 @@
+"""Two data roots and one bucket: a request of the one is slow, and meanwhile the other restores the stream, or ends its log."""
+
+import json
+import signal
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+import s3
+from served import Served, until
+from test_mover import s3_env, s3_head
+from test_older import Ended, call, command, delete, undeclare, ways_to_end
+
+TABLE_VERSION, HINT = r"/metadata/\d+.*json$", "/t.metadata/version-hint.text$"
+
+
+class Races(Ended):
+    @classmethod
+    def setUpClass(cls):
+        cls.store = cls.enterClassContext(s3.Server("tables"))
+
+    async def asyncSetUp(self):
+        """`former` has published three rows. It and `rival` get to the bucket through `proxy`, and `heir` without."""
+        await super().asyncSetUp()
+        self.place = self._testMethodName[5:40]
+        self.restore = "restore", "t", "--published", f"s3://tables/{self.place}"
+        self.proxy = self.enterContext(s3.FaultProxy(self.store.endpoint))
+        self.former = self.enterContext(Served(head=s3_head(self.proxy.endpoint), stream=f'published = "{self.restore[-1]}"', env=s3_env()))
+        await self.former.publish(0, 3)
+        self.former.stop()
+        undeclare(self.former)
+        self.rival, self.heir = self.without_streams(self.proxy.endpoint), self.without_streams(self.store.endpoint)
+
+    def without_streams(self, endpoint: str) -> Served:
+        broker = Served(head=s3_head(endpoint), env=s3_env())
+        self.addCleanup(broker.__exit__, None)
+        undeclare(broker)
+        return broker
+
+    @contextmanager
+    def slow(self, path: str, work, method: str = "PUT"):
+        """Does `work`, whose first such request is held meanwhile. Gives its future."""
+        with ThreadPoolExecutor(1) as pool:
+            self.proxy.fail("hold", method, path, times=1)
+            future = pool.submit(work)
+            try:
+                until(lambda: self.proxy.struck, "no request is held")
+                yield future
+            finally:
+                self.proxy.heal()
+
+    def restored(self) -> subprocess.CompletedProcess:
+        """By `heir`, as on another machine, where nobody sees that the former data root is at work."""
+        self.former.process.send_signal(signal.SIGSTOP)
+        away = self.former.root.rename(self.former.home / "away")
+        done = command(self.heir, *self.restore)
+        away.rename(self.former.root)
+        self.former.process.send_signal(signal.SIGCONT)
+        return done
+
+    def objects(self, below: str = "") -> dict[str, bytes]:
+        read = lambda key: self.store.client().get_object(Bucket="tables", Key=key)["Body"].read()
+        return {key: read(key) for key in self.store.keys("tables", f"{self.place}/t/{below}")}
+
+    async def goes_on(self, broker: Served) -> None:
+        """It has the table and the documents."""
+        broker.start()
+        await broker.publish(9, 1)
+        broker.stop()
+        self.done(broker, "flush", "t", "--evict")
+        self.done(broker, "retain", "t", "--max-age", "90d")
+        self.assertEqual(json.loads(self.objects("t.metadata.json").popitem()[1])["data_root"], str(broker.root))
+
+    async def test_a_deletion_leaves_the_table_that_was_restored_meanwhile(self):
+        self.former.start()
+        with self.slow(TABLE_VERSION, lambda: delete(self.former, "t")) as deleted:
+            self.assertEqual(self.restored().returncode, 0)
+            files = self.objects("t/data/")
+        deleted.result()
+        self.assertEqual(self.objects("t/data/"), files)
+        await self.goes_on(self.heir)
+
+    async def test_a_retirement_leaves_the_documents_that_were_restored_meanwhile(self):
+        with self.slow(HINT, lambda: command(self.former, "retire", "t")) as retired:
+            self.assertEqual(self.restored().returncode, 0)
+        self.assertNotEqual(retired.result().returncode, 0)
+        await self.goes_on(self.heir)
+
+    async def test_an_erasure_leaves_the_holes_that_were_written_meanwhile(self):
+        self.former.start()
+        with self.slow("/holes.json$", lambda: call(self.former, "POST", "/v1/streams/t/erasures", {"where": {"id": 0}})):
+            self.assertEqual(self.restored().returncode, 0)
+            self.heir.start()
+            self.assertEqual(call(self.heir, "POST", "/v1/streams/t/erasures", {"where": {"id": 1}}), 200)
+            self.heir.stop()
+            holes = self.objects("t.metadata/holes.json")
+        until(lambda: self.proxy.late, "the request is not delivered")
+        self.former.stop()
+        self.assertEqual(self.objects("t.metadata/holes.json"), holes)
+
+    async def test_a_restore_is_refused_when_the_log_has_ended_meanwhile(self):
+        with self.slow(TABLE_VERSION, lambda: command(self.rival, *self.restore)) as restored:
+            self.done(self.former, *ways_to_end(self.former)["migrate"])
+        self.assertIn("try again", restored.result().stderr)
+        self.done(self.heir, *self.restore)
+        await self.goes_on(self.heir)
+
+    async def test_the_slower_of_two_restores_does_not_get_the_offsets_of_the_other(self):
+        with self.slow(TABLE_VERSION, lambda: command(self.rival, *self.restore)) as restored:
+            self.done(self.heir, *self.restore)
+        self.assertIn("belongs to", restored.result().stderr)
+        await self.goes_on(self.heir)
+
+    async def test_whoever_has_the_last_table_gets_the_earlier_and_the_documents(self):
+        self.done(self.former, *ways_to_end(self.former)["migrate"])
+        for path in "/t/t" + TABLE_VERSION, HINT:
+            self.proxy.struck.clear()
+            rival, heir = self.without_streams(self.proxy.endpoint), self.without_streams(self.store.endpoint)
+            with self.subTest(path):
+                with self.slow(path, lambda: command(rival, *self.restore)) as restored:
+                    self.done(heir, *self.restore)
+                self.assertIn("belongs to", restored.result().stderr)
+                await self.goes_on(heir)
+                self.done(heir, "maintain", "t")
+
+    async def test_no_restore_succeeds_once_an_earlier_table_is_being_deleted(self):
+        self.done(self.former, *ways_to_end(self.former)["migrate"])
+        self.former.start()
+        await self.former.publish(3, 1)
+        await self.former.comes_to("published", 5)
+        with self.slow("", lambda: delete(self.former, "t"), "POST") as deleted:
+            self.assertIn("marked as finished", self.restored().stderr)
+        deleted.result()
+        self.assertEqual(self.objects(), {})
+
+    async def test_a_deletion_leaves_all_to_a_restore_that_revives_the_stream(self):
+        self.done(self.former, "retire", "t")
+        with self.slow("/t/t" + TABLE_VERSION, lambda: command(self.rival, *self.restore, "--revive")) as restored:
+            before = self.objects()
+            self.former.start()
+            delete(self.former, "t")
+            self.former.stop()
+            self.assertLessEqual(before.keys(), self.objects().keys())
+        self.assertEqual(restored.result().returncode, 0, restored.result().stderr)
+        await self.goes_on(self.rival)
