@@ -143,3 +143,10 @@ class Races(Ended):
             self.assertLessEqual(before.keys(), self.objects().keys())
         self.assertEqual(restored.result().returncode, 0, restored.result().stderr)
         await self.goes_on(self.rival)
+
+    async def test_the_restored_document_is_not_taken_for_the_oldest(self):
+        for days in range(1, 12):
+            self.done(self.former, "retain", "t", "--max-age", f"{days}d")
+        with self.slow("/t.metadata.json$", lambda: command(self.former, "retain", "t", "--max-age", "30d")):
+            self.assertEqual(self.restored().returncode, 0)
+        await self.goes_on(self.heir)

@@ -158,13 +158,7 @@ impl Documents {
         let may_lag = order == Order::CopyFirst && document.bucket_prefix().is_none();
         let copy = self.copy_to_replace(current.as_ref().map_or(&document, |current| &current.document)).await;
         let (copy, there) = self.unless_lagging(may_lag, copy)?.unzip();
-        let highest = [current.as_ref(), there.flatten().as_ref()]
-            .into_iter()
-            .flatten()
-            .filter_map(Current::number)
-            .max()
-            .unwrap_or(0);
-        let (version, manifest_name) = files::version_names(highest + 1);
+        let (version, manifest_name) = next_names([current.as_ref(), there.flatten().as_ref()]);
         let mut bytes = None;
         match manifest {
             Change::Clear => document.manifest = None,
@@ -231,15 +225,20 @@ impl Documents {
         home.write(&version, &Document { retention, ..current.document }, manifest.as_deref()).await
     }
 
-    /// Writes `document` as the next version of the data root alone: nothing beside its tables is asked.
+    /// Writes `document` as the next version of the data root alone: nothing beside its tables is asked. Its number is above that
+    /// of `after`, too: versions are pruned by their numbers, also by a former data root that comes late.
     ///
     /// # Errors
     /// When the data root cannot be written.
-    pub async fn commit_at_home(&self, mut document: Document, manifest: Change) -> Result<Current, LakeError> {
+    pub async fn commit_at_home(
+        &self,
+        mut document: Document,
+        manifest: Change,
+        after: Option<&Current>,
+    ) -> Result<Current, LakeError> {
         let home = self.shelf_at_home()?;
         let _lock = files::lock(Path::new(&home.places.versions)).await?;
-        let number = home.current(&self.stream).await?.as_ref().and_then(Current::number).unwrap_or(0) + 1;
-        let (version, manifest_name) = files::version_names(number);
+        let (version, manifest_name) = next_names([home.current(&self.stream).await?.as_ref(), after]);
         let bytes = match manifest {
             Change::Replace(bytes) => Some(bytes),
             Change::Keep | Change::Clear => None,
@@ -369,6 +368,12 @@ impl Current {
     pub(super) fn number(&self) -> Option<u64> {
         files::version_number(self.version.as_deref()?)
     }
+}
+
+/// The names of the version that follows these, and of its manifest.
+fn next_names(before: [Option<&Current>; 2]) -> (String, String) {
+    let highest = before.into_iter().flatten().filter_map(Current::number).max().unwrap_or(0);
+    files::version_names(highest.saturating_add(1))
 }
 
 /// Whether a data root that has `ours` may replace what is `there`: that is no other's, and knows of no later log, retirement or stream.

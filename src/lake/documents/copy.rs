@@ -121,7 +121,7 @@ pub fn is_later(copy: &Current, own: &Current) -> Result<bool, LakeError> {
     if here.has_ended_in(there) || there.has_ended_in(here) {
         return Ok(here.has_ended_in(there));
     }
-    // Versions are counted anew after a restore.
+    // Two restores may have gone on from the same number, and earlier programs began anew.
     if there.owner != here.owner {
         return Ok(there.owner.as_ref().map(|owner| &owner.at) >= here.owner.as_ref().map(|owner| &owner.at));
     }

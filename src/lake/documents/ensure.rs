@@ -152,7 +152,7 @@ async fn ensure_there(root: &Path, stream: &StreamRecord, declared: &Declared<'_
     let is_at_its_place = document.live_log.published == found.document.live_log.published;
     let outcome = if document != found.document || found.version.is_none() {
         let manifest = documents.manifest(&found).await?.map_or(Change::Clear, Change::Replace);
-        documents.commit_at_home(document, manifest).await.map(|now| now.document)
+        documents.commit_at_home(document, manifest, None).await.map(|now| now.document)
     } else {
         documents.complete_at_home(&found).await.map(|()| document)
     };

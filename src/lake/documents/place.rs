@@ -24,7 +24,7 @@ impl Documents {
             return Ok(current);
         }
         let manifest = self.manifest(&current).await?.map_or(Change::Clear, Change::Replace);
-        self.commit_at_home(document, manifest).await
+        self.commit_at_home(document, manifest, None).await
     }
 }
 

@@ -227,7 +227,7 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     estate.grounds.catalog.append(log.id, &new)?;
     step("files in the catalog");
     let manifest = manifest(&documents, (&found, &document), &counted, finished).await?;
-    let written = documents.commit_at_home(document.clone(), manifest).await?;
+    let written = documents.commit_at_home(document.clone(), manifest, Some(&found)).await?;
     step("document written");
     take_documents(estate.grounds, &written).await?;
     step("document taken over");

@@ -384,7 +384,8 @@ fn a_bucket_belongs_to_the_data_root_that_restored_the_stream_last() {
     let [lost, new] = [lost, new].map(|root| Documents::new(&root, "trades", Some(Arc::clone(&bucket))));
     let owner = Owner::new(dir.path(), "2026-11-29T19:17:55+00:00".to_owned());
     let document = Document { owner: Some(owner), ..first.clone() };
-    let written = new.commit_at_home(document, Change::Clear).now_or_never().expect("no waiting").expect("written");
+    let written =
+        new.commit_at_home(document, Change::Clear, None).now_or_never().expect("no waiting").expect("written");
     new.take_over(&written, ready(Ok::<_, LakeError>(()))).now_or_never().expect("no waiting").expect("taken over");
     let holes = Holes { stream_id: first.stream_id.clone(), ..Holes::default() };
     for outcome in [
@@ -410,6 +411,6 @@ async fn what_a_crash_left_half_written_goes_with_the_next_version() {
     let left = [version, manifest, "notes".to_owned()].map(|name| versions(dir.path()).join(name + ".tmp"));
     left.iter().for_each(|path| fs::write(path, "").expect("written"));
     let documents = Documents::new(dir.path(), "trades", None);
-    documents.commit_at_home(document, Change::Keep).await.expect("written");
+    documents.commit_at_home(document, Change::Keep, None).await.expect("written");
     assert_eq!(left.map(|path| path.exists()), [false, false, true]);
 }
