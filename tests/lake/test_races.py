@@ -102,7 +102,14 @@ class Races(Ended):
         with self.slow(TABLE_VERSION, lambda: command(self.rival, *self.restore)) as restored:
             self.done(self.former, *ways_to_end(self.former)["migrate"])
         self.assertIn("try again", restored.result().stderr)
-        self.done(self.heir, *self.restore)
+        self.done(self.former, "maintain", "t")
+        await self.goes_on(self.former)
+
+    async def test_of_two_restores_that_find_no_table_the_slower_is_refused(self):
+        self.done(self.former, *ways_to_end(self.former)["migrate"])
+        with self.slow(TABLE_VERSION, lambda: command(self.rival, *self.restore)) as restored:
+            self.done(self.heir, *self.restore)
+        self.assertIn("try again", restored.result().stderr)
         await self.goes_on(self.heir)
 
     async def test_the_slower_of_two_restores_does_not_get_the_offsets_of_the_other(self):

@@ -16,7 +16,7 @@ use super::origin::{Origin, check_place, find, may_be_old, places};
 use super::retire::revived;
 use super::returned::returned;
 use super::successors::{follow_purges, follow_tables, take_made_table};
-use super::take_over::{check_unchanged, take_documents, take_earlier};
+use super::take_over::{take_documents, take_earlier, take_last};
 use super::time;
 use crate::journal::{Adopted, RootLock};
 use crate::lake::catalog::NewLog;
@@ -182,15 +182,12 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
         resumes && finished.is_empty() && table.is_none() && !may_be_old(estate.grounds.root, wanted, &found.document);
     let next_offset = if begins { issued + 1 } else { (issued + 1).checked_add(FENCE).ok_or_else(exhausted)? };
     let layout = layout(stream, live)?;
-    let mut table = match table {
-        Some(table) => table,
-        None => Table::create_or_open(estate.grounds.store, &table_spec(&layout, live)?).await?,
-    };
     let (issued_through, writer_epoch) = (Some(next_offset - 1), Some(estate.grounds.catalog.writer_epoch()));
-    table.take_over(&Commit { issued_through, writer_epoch, owner: Some(owner.clone()), ..Commit::default() }).await?;
+    let commit = Commit { issued_through, writer_epoch, owner: Some(owner), ..Commit::default() };
+    let mut table =
+        take_last(estate.grounds, (wanted, &found.document), (table, &table_spec(&layout, live)?), &commit).await?;
     step("table taken over");
-    check_unchanged(estate.grounds, wanted, &found.document, &table).await?;
-    let commit = Commit { writer_epoch, owner: Some(owner), ..Commit::default() };
+    let commit = Commit { issued_through: None, ..commit };
     for location in older {
         take_earlier(estate.grounds.store, &document, &location, &commit).await?;
     }

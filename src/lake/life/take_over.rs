@@ -11,20 +11,32 @@ use super::restore::Wanted;
 use crate::lake::LakeError;
 use crate::lake::documents::{Current, Document};
 use crate::lake::store::Store;
-use crate::lake::table::{Commit, Table, TableError};
+use crate::lake::table::{Commit, Table, TableError, TableSpec};
 
-/// Refuses a stream whose `last` table was taken over too late: since it was `found`, its data root has ended the log or deleted it.
-pub(super) async fn check_unchanged(
+/// Takes over the table of the last log, which is made as `spec` says if none was `read`.
+///
+/// # Errors
+/// [`LakeError::Changed`] if the stream is no longer as it was `found`: another has made the table, or its data root has ended the log
+/// or deleted the stream.
+pub(super) async fn take_last(
     grounds: Grounds<'_>,
-    wanted: &Wanted<'_>,
-    found: &Document,
-    last: &Table,
-) -> Result<(), LifeError> {
-    let now = find(grounds, wanted).await?.current.document;
-    if now.stream_id != found.stream_id || found.has_ended_in(&now) || last.retired().is_some() {
-        return Err(LakeError::Changed { stream: found.stream.clone() }.into());
+    (wanted, found): (&Wanted<'_>, &Document),
+    (read, spec): (Option<Table>, &TableSpec),
+    commit: &Commit,
+) -> Result<Table, LifeError> {
+    let mut table = match read {
+        Some(table) => table,
+        None => match Table::create(grounds.store, spec).await {
+            Err(TableError::Exists { .. }) => return Err(changed(found)),
+            made => made?,
+        },
+    };
+    if !table.take_over(commit).await? {
+        return Err(changed(found));
     }
-    Ok(())
+    // A log ends in the document first.
+    let now = find(grounds, wanted).await?.current.document;
+    if now.stream_id != found.stream_id || found.has_ended_in(&now) { Err(changed(found)) } else { Ok(table) }
 }
 
 /// Takes over the table at `location`, of an earlier log of `document`: rows are purged and cut off there, and it is deleted in time.
@@ -38,8 +50,9 @@ pub(super) async fn take_earlier(
         let Some(mut table) = Table::open(store, location).await? else { return Ok(()) };
         check_has_last(store, document).await?;
         match table.take_over(commit).await {
-            Err(TableError::Owned { .. }) => Err(LakeError::Changed { stream: document.stream.clone() }.into()),
-            taken => Ok(taken?),
+            Ok(true) => Ok(()),
+            Ok(false) | Err(TableError::Owned { .. }) => Err(changed(document)),
+            Err(error) => Err(error.into()),
         }
     })
     .await
@@ -55,4 +68,8 @@ async fn check_has_last(store: &Store, document: &Document) -> Result<(), LifeEr
     let location = document.live_log.table();
     let table = Table::open(store, &location).await?.ok_or(TableError::Missing { location })?;
     Ok(table.check_owner(document.owner.as_ref())?)
+}
+
+fn changed(document: &Document) -> LifeError {
+    LakeError::Changed { stream: document.stream.clone() }.into()
 }

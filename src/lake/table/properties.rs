@@ -110,16 +110,20 @@ impl Table {
     }
 
     /// Makes the owner and the epoch of `commit` those of the table, whoever is known to have it: from now on all others are refused.
+    /// False if it has been marked as finished since it was read, and is left as it is.
     ///
     /// # Errors
     /// As [`Table::set_properties`], and [`TableError::Owned`] if another has taken it over since it was read.
-    pub async fn take_over(&mut self, commit: &Commit) -> Result<(), TableError> {
-        let (_lock, former) = (self.lock().await?, self.owner());
+    pub async fn take_over(&mut self, commit: &Commit) -> Result<bool, TableError> {
+        let (_lock, former, was_marked) = (self.lock().await?, self.owner(), self.retired().is_some());
         for _ in 0..MAX_ATTEMPTS {
             self.catch_up().await?;
             self.check_owner(former.as_ref())?;
+            if !was_marked && self.retired().is_some() {
+                return Ok(false);
+            }
             if self.install_properties(&self.wanted_properties(commit), commit.now_ms).await? {
-                return Ok(());
+                return Ok(true);
             }
         }
         Err(self.contended())
