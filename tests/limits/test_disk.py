@@ -26,6 +26,14 @@ async def is_inserted(broker: Broker, count: int) -> bool:
     return (await http(broker.port, "POST", "/v1/streams/h/entries", body=json.dumps(body).encode())).code == 200
 
 
+async def is_deleted(broker: Broker) -> bool:
+    return (await http(broker.port, "DELETE", "/v1/streams/h")).code == 202
+
+
+def has_files(disk: Path) -> bool:
+    return any(name.endswith(".parquet") for *_, names in os.walk(disk) for name in names)
+
+
 class Full(Case):
     # Nobody is dropped here for reading slowly.
     STREAMS = (stream("r", A, max_replay=None, max_backlog=1_000_000), stream("x", A, max_replay=None, exactly_once=True))
@@ -116,35 +124,36 @@ class Full(Case):
                 await http(broker.port, "POST", "/v1/streams", body=b'{"name":"h"}')
                 self.assertTrue(await is_inserted(broker, 200))
                 await comes_to(broker, "stream_published_end_offset", lambda end: end > 200)
-                self.assertTrue(list(broker.root.rglob("*.parquet")))
+                self.assertTrue(has_files(disk))
                 await fill_all(disk, broker)
                 yield disk, broker
 
-    async def deletion_frees_files(self, disk: Path, broker: Broker) -> None:
-        self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/h")).code, 202)
-        await eventually(lambda: not any(name.endswith(".parquet") for *_, names in os.walk(disk) for name in names), "its files")
-
     async def test_the_deletion_of_a_stream_makes_room(self):
         async with self.full_with_files() as (disk, broker):
-            await self.deletion_frees_files(disk, broker)
+            self.assertTrue(await is_deleted(broker))
+            await eventually(lambda: not has_files(disk), "its files")
 
     async def test_a_deletion_frees_files_although_the_journal_takes_no_other_commit(self):
         async with self.full_with_files() as (disk, broker):
             for count in 200, 5, 1:
                 while await is_inserted(broker, count):
                     pass
-            os.truncate(disk / "ballast", (disk / "ballast").stat().st_size - (128 << 10))
-            os.sync()
-            await self.deletion_frees_files(disk, broker)
+            # The broker may take the room for something else first.
+            while not await is_deleted(broker):
+                os.truncate(disk / "ballast", (disk / "ballast").stat().st_size - (128 << 10))
+                os.sync()
+            await eventually(lambda: not has_files(disk), "its files")
 
     async def test_the_log_gets_its_length_when_there_is_room_again(self):
         with small_disk(64) as disk:
             ballast = fill(disk, leave=8 << 20)
             async with Broker(*self.STREAMS, root=disk / "root") as broker:
+                is_whole = lambda: (broker.root / "journal.db-wal").stat().st_size >= 20 << 20  # noqa: E731
+                self.assertFalse(is_whole())
                 ballast.unlink()
                 os.sync()
                 await broker.publish("r", rows(0, 1))
-                await fill_all(disk, broker)
+                await eventually(is_whole, "the whole log")
 
     async def test_killed_with_a_full_disk(self):
         """kill -9 with no room left: the next start serves what was acked."""
