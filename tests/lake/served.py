@@ -11,6 +11,7 @@ import sys
 import tempfile
 import time
 import urllib.request
+from contextlib import contextmanager
 from pathlib import Path
 
 import websockets
@@ -80,6 +81,17 @@ max_replay = "unbounded"
         self.process.send_signal(signal.SIGTERM)
         status = self.process.wait(PATIENCE)
         assert status == 0, f"ended with {status}: {self.log()[-2000:]}"
+
+    @contextmanager
+    def cut_off(self):
+        """Meanwhile it stands still and its data root is not to be seen, as on another machine."""
+        if self.process.poll() is None:
+            self.process.send_signal(signal.SIGSTOP)
+            os.waitid(os.P_PID, self.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+        away = self.root.rename(self.home / "away")
+        yield
+        away.rename(self.root)
+        self.process.send_signal(signal.SIGCONT)
 
     def log(self) -> str:
         return (self.home / "log").read_text()

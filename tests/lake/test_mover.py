@@ -42,7 +42,7 @@ def s3_env() -> dict:
 
 class Case(unittest.IsolatedAsyncioTestCase):
     async def asyncSetUp(self):
-        # Debugging the loop would cost more than what is tested.
+        # Debugging the loop would cost more than what is tested. It ends with the present step.
         asyncio.get_running_loop().set_debug(False)
         await asyncio.sleep(0)
 

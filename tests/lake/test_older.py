@@ -3,7 +3,6 @@
 import json
 import re
 import shutil
-import signal
 import sqlite3
 import subprocess
 import tempfile
@@ -141,21 +140,19 @@ class Ended(Case):
         shutil.rmtree(heir.root)
         declared = heir.config.read_text().partition("[[stream]]")[0]
         heir.config.write_text(declared)
-        former.process.send_signal(signal.SIGSTOP)
-        away = former.root.rename(former.home / "away")
-        self.done(heir, "restore", "t", "--published", published)
-        heir.start()
-        delete(heir, "t")
-        heir.stop()
-        self.assertEqual([Path(name).name[:9] for name in listed()], [".deleted-"])
-        if is_made_again:
-            heir.config.write_text(declared + "".join(former.config.read_text().partition("[[stream]]")[1:]))
+        with former.cut_off():
+            self.done(heir, "restore", "t", "--published", published)
             heir.start()
-            await heir.publish(100, 1)
+            delete(heir, "t")
             heir.stop()
-        left, why = listed(), "another stream of the same name" if is_made_again else "was deleted by the data root"
-        away.rename(former.root)
-        former.process.send_signal(signal.SIGCONT)
+            self.assertEqual([Path(name).name[:9] for name in listed()], [".deleted-"])
+            if is_made_again:
+                heir.config.write_text(declared + "".join(former.config.read_text().partition("[[stream]]")[1:]))
+                heir.start()
+                await heir.publish(100, 1)
+                heir.stop()
+            left = listed()
+        why = "another stream of the same name" if is_made_again else "was deleted by the data root"
         await former.publish(0, 3)
         until(lambda: why in former.log(), "nothing is refused")
         former.stop()

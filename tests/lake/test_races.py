@@ -1,7 +1,6 @@
 """Two data roots and one bucket: a request of the one is slow, and meanwhile the other restores the stream, or ends its log."""
 
 import json
-import signal
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -50,13 +49,9 @@ class Races(Ended):
                 self.proxy.heal()
 
     def restored(self) -> subprocess.CompletedProcess:
-        """By `heir`, as on another machine, where nobody sees that the former data root is at work."""
-        self.former.process.send_signal(signal.SIGSTOP)
-        away = self.former.root.rename(self.former.home / "away")
-        done = command(self.heir, *self.restore)
-        away.rename(self.former.root)
-        self.former.process.send_signal(signal.SIGCONT)
-        return done
+        """By `heir`, which does not see that the former data root is at work."""
+        with self.former.cut_off():
+            return command(self.heir, *self.restore)
 
     def objects(self, below: str = "") -> dict[str, bytes]:
         read = lambda key: self.store.client().get_object(Bucket="tables", Key=key)["Body"].read()
@@ -94,6 +89,7 @@ class Races(Ended):
             self.assertEqual(call(self.heir, "POST", "/v1/streams/t/erasures", {"where": {"id": 1}}), 200)
             self.heir.stop()
             holes = self.objects("t.metadata/holes.json")
+        self.assertTrue(holes)
         until(lambda: self.proxy.late, "the request is not delivered")
         self.former.stop()
         self.assertEqual(self.objects("t.metadata/holes.json"), holes)
