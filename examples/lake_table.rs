@@ -146,7 +146,7 @@ impl Session {
                 self.state().await
             }
             Request::Set { properties } => {
-                self.table()?.set_properties(&properties).await?;
+                self.table()?.set_properties(&properties, None).await?;
                 self.state().await
             }
             Request::Upload { from, to } => Ok(json!(self.store.upload(from.as_ref(), &to).await?)),

@@ -9,7 +9,7 @@ use crate::journal::{Lost, Mended, StreamRecord};
 use crate::lake::catalog::SealedFile;
 use crate::lake::documents::{Current, Standing};
 use crate::lake::store::local_uri;
-use crate::lake::table::Table;
+use crate::lake::table::{Table, TableError};
 use crate::lake::{DataFile, LakeError};
 use crate::stream::holes::Hole;
 
@@ -77,9 +77,10 @@ pub(super) async fn mend(
             Some(table) => table,
             None => Table::create_or_open(grounds.store, &table_spec(&layout, live)?).await?,
         };
-        // Somebody else's takes no rows from here.
-        if table.check_owner(current.document.owner.as_ref()).is_ok() {
-            table.issue_through(next_offset - 1).await?;
+        match table.issue_through(next_offset - 1, current.document.owner.as_ref()).await {
+            // Somebody else's takes no rows from here.
+            Ok(()) | Err(TableError::Owned { .. }) => {}
+            Err(error) => return Err(error.into()),
         }
     }
     // A seal leaves erased rows out at once, and may have done so before the document of holes was written.

@@ -89,7 +89,7 @@ async fn clear_log(
         sweep_here(shared, &log, min_age, false).await?;
         while sweep(shared, &log, false).await?.more {}
         step("remains: nothing of a finished log is left");
-        table.set_cleared().await?;
+        table.set_cleared(stream.owner.as_ref()).await?;
     }
     Ok(is_last)
 }

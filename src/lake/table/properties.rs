@@ -19,6 +19,9 @@ pub(super) const WRITER_EPOCH: &str = "streamcast.writer-epoch";
 pub(super) const OWNER: &str = "streamcast.owner";
 const CLEARED: &str = "streamcast.cleared";
 
+/// Properties by name: the value to be set, or `None` for one to be removed.
+type Changes = BTreeMap<String, Option<String>>;
+
 /// That a log is finished, as its table says it (`litelink.retired`).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Retired {
@@ -113,86 +116,92 @@ impl Table {
     /// False if it has been marked as finished since it was read, and is left as it is.
     ///
     /// # Errors
-    /// As [`Table::set_properties`], and [`TableError::Owned`] if another has taken it over since it was read.
+    /// As [`Table::set_properties`], with [`TableError::Owned`] if another has taken it over since it was read.
     pub async fn take_over(&mut self, commit: &Commit) -> Result<bool, TableError> {
-        let (_lock, former, was_marked) = (self.lock().await?, self.owner(), self.retired().is_some());
-        for _ in 0..MAX_ATTEMPTS {
-            self.catch_up().await?;
-            self.check_owner(former.as_ref())?;
-            if !was_marked && self.retired().is_some() {
-                return Ok(false);
-            }
-            if self.install_properties(&self.wanted_properties(commit), commit.now_ms).await? {
-                return Ok(true);
-            }
-        }
-        Err(self.contended())
+        let (former, was_marked) = (self.owner(), self.retired().is_some());
+        self.change_properties(commit.now_ms, |table| {
+            table.check_owner(former.as_ref())?;
+            Ok((was_marked || table.retired().is_none()).then(|| table.wanted_properties(commit)))
+        })
+        .await
     }
 
     /// Writes a version that changes nothing. It takes the place of any change that is still on its way to the store, so what the
     /// table lacks afterwards it will not get. One that refuses `commit` was written since by its new writer, and is left alone.
     ///
     /// # Errors
-    /// As [`Table::set_properties`].
+    /// When another writer is in the way, or the store fails.
     pub async fn fence(&mut self, commit: &Commit) -> Result<(), TableError> {
-        let _lock = self.lock().await?;
-        for _ in 0..MAX_ATTEMPTS {
-            self.catch_up().await?;
-            if self.check_writer(commit).is_err() || self.install_properties(&BTreeMap::new(), commit.now_ms).await? {
-                return Ok(());
-            }
-        }
-        Err(self.contended())
+        let nothing = |table: &Self| Ok(table.check_writer(commit).is_ok().then(Changes::new));
+        self.change_properties(commit.now_ms, nothing).await.map(drop)
     }
 
     /// Sets properties, and removes those given as `None`. Nothing is written when nothing changes.
     ///
     /// # Errors
-    /// When another writer is in the way, or the store fails.
-    pub async fn set_properties(&mut self, changes: &BTreeMap<String, Option<String>>) -> Result<(), TableError> {
-        let _lock = self.lock().await?;
-        for _ in 0..MAX_ATTEMPTS {
-            self.catch_up().await?;
-            let differs = |(key, value): &(&String, &Option<String>)| self.properties().get(*key) != value.as_ref();
-            let changes: BTreeMap<_, _> =
-                changes.iter().filter(differs).map(|(key, value)| (key.clone(), value.clone())).collect();
-            if changes.is_empty() || self.install_properties(&changes, None).await? {
-                return Ok(());
-            }
-        }
-        Err(self.contended())
+    /// When another writer is in the way, or the store fails; [`TableError::Owned`] unless it is `owner`'s to the last.
+    pub async fn set_properties(
+        &mut self,
+        changes: &BTreeMap<String, Option<String>>,
+        owner: Option<&Owner>,
+    ) -> Result<(), TableError> {
+        self.change_own(owner, |_| changes.clone()).await
     }
 
     /// Notes that offsets up to `through` are given out, unless the table knows of later ones.
     ///
     /// # Errors
     /// As [`Table::set_properties`].
-    pub async fn issue_through(&mut self, through: i64) -> Result<(), TableError> {
-        let wanted = self.wanted_properties(&Commit { issued_through: Some(through), ..Commit::default() });
-        self.set_properties(&wanted).await
+    pub async fn issue_through(&mut self, through: i64, owner: Option<&Owner>) -> Result<(), TableError> {
+        let commit = Commit { issued_through: Some(through), ..Commit::default() };
+        self.change_own(owner, |table| table.wanted_properties(&commit)).await
     }
 
     /// Notes that nothing is left that the snapshot which is known here does not need.
     ///
     /// # Errors
     /// As [`Table::set_properties`].
-    pub async fn set_cleared(&mut self) -> Result<(), TableError> {
-        self.set_properties(&BTreeMap::from([(CLEARED.to_owned(), Some(self.state()))])).await
+    pub async fn set_cleared(&mut self, owner: Option<&Owner>) -> Result<(), TableError> {
+        self.set_properties(&Changes::from([(CLEARED.to_owned(), Some(self.state()))]), owner).await
     }
 
     /// Marks the table as that of a finished log. A mark that is there is kept.
     ///
     /// # Errors
-    /// As [`Table::set_properties`], and [`TableError::Owned`] unless it is `owner`'s to the last.
+    /// As [`Table::set_properties`].
     pub async fn retire(&mut self, mark: &Retired, owner: Option<&Owner>) -> Result<(), TableError> {
         let text = serde_json::json!({"through": mark.through, "at": mark.at}).to_string();
-        let changes = BTreeMap::from([(RETIRED.to_owned(), Some(text))]);
+        self.change_own(owner, |table| match table.retired() {
+            Some(_) => Changes::new(),
+            None => Changes::from([(RETIRED.to_owned(), Some(text.clone()))]),
+        })
+        .await
+    }
+
+    /// Makes those of the `wanted` changes that change something, in a table of `owner`.
+    async fn change_own(&mut self, owner: Option<&Owner>, wanted: impl Fn(&Self) -> Changes) -> Result<(), TableError> {
+        let decide = |table: &Self| {
+            table.check_owner(owner)?;
+            let mut changes = wanted(table);
+            changes.retain(|key, value| table.properties().get(key) != value.as_ref());
+            Ok(Some(changes).filter(|changes| !changes.is_empty()))
+        };
+        self.change_properties(None, decide).await.map(drop)
+    }
+
+    /// Writes a version with the changes that `decide` makes of the current one, and asks again if another writer was first. False if
+    /// it wants no version.
+    async fn change_properties(
+        &mut self,
+        at_ms: Option<i64>,
+        decide: impl Fn(&Self) -> Result<Option<Changes>, TableError>,
+    ) -> Result<bool, TableError> {
         let _lock = self.lock().await?;
         for _ in 0..MAX_ATTEMPTS {
             self.catch_up().await?;
-            self.check_owner(owner)?;
-            if self.retired().is_some() || self.install_properties(&changes, None).await? {
-                return Ok(());
+            let Some(changes) = decide(self)? else { return Ok(false) };
+            if self.install_properties(&changes, at_ms).await? {
+                return Ok(true);
             }
         }
         Err(self.contended())

@@ -351,17 +351,32 @@ async fn properties_are_set_and_removed() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut table = table(dir.path()).await;
     let set = |value: Option<&str>| BTreeMap::from([("a.b".to_owned(), value.map(str::to_owned))]);
-    table.set_properties(&set(Some("c"))).await.expect("set");
-    table.set_properties(&set(Some("c"))).await.expect("nothing to do");
+    table.set_properties(&set(Some("c")), None).await.expect("set");
+    table.set_properties(&set(Some("c")), None).await.expect("nothing to do");
     assert_eq!(table.version_number(), 1);
     assert_eq!(reopened(&table).await.properties()["a.b"], "c");
-    table.set_properties(&set(None)).await.expect("removed");
+    table.set_properties(&set(None), None).await.expect("removed");
     assert!(!reopened(&table).await.properties().contains_key("a.b"));
     // What the log has given out never falls.
     let through = |through| Commit { issued_through: Some(through), ..Commit::default() };
     table.append(&[], &through(7)).await.expect("set");
     table.append(&[], &through(5)).await.expect("nothing to do");
     assert_eq!((table.issued_through(), table.version_number()), (Some(7), 3));
+}
+
+#[tokio::test]
+async fn properties_are_changed_by_what_the_table_is_now() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut table = table(dir.path()).await;
+    let mut stale = reopened(&table).await;
+    table.issue_through(9, None).await.expect("set");
+    stale.issue_through(5, None).await.expect("nothing to do");
+    assert_eq!(reopened(&table).await.issued_through(), Some(9));
+    let owner = crate::lake::Owner::new(dir.path(), "2026-11-29T19:17:55+00:00".to_owned());
+    assert!(table.take_over(&Commit { owner: Some(owner), ..Commit::default() }).await.expect("taken"));
+    assert!(matches!(stale.issue_through(20, None).await, Err(TableError::Owned { .. })));
+    assert!(matches!(stale.set_cleared(None).await, Err(TableError::Owned { .. })));
+    assert_eq!(reopened(&table).await.version_number(), table.version_number());
 }
 
 #[tokio::test]
