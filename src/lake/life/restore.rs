@@ -16,7 +16,7 @@ use super::origin::{Origin, check_place, find, may_be_old, places};
 use super::retire::revived;
 use super::returned::returned;
 use super::successors::{follow_purges, follow_tables, take_made_table};
-use super::take_over::{take_documents, take_earlier, take_last};
+use super::take_over::{make_last, take_documents, take_earlier, take_last};
 use super::time;
 use crate::journal::{Adopted, RootLock};
 use crate::lake::catalog::NewLog;
@@ -184,8 +184,11 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     let layout = layout(stream, live)?;
     let (issued_through, writer_epoch) = (Some(next_offset - 1), Some(estate.grounds.catalog.writer_epoch()));
     let commit = Commit { issued_through, writer_epoch, owner: Some(owner), ..Commit::default() };
-    let mut table =
-        take_last(estate.grounds, (wanted, &found.document), (table, &table_spec(&layout, live)?), &commit).await?;
+    let mut table = match table {
+        Some(table) => table,
+        None => make_last(estate.grounds.store, &found.document, &table_spec(&layout, live)?).await?,
+    };
+    take_last(estate.grounds, wanted, &found.document, &mut table, &commit).await?;
     step("table taken over");
     let commit = Commit { issued_through: None, ..commit };
     for location in older {

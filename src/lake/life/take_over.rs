@@ -13,30 +13,34 @@ use crate::lake::documents::{Current, Document};
 use crate::lake::store::Store;
 use crate::lake::table::{Commit, Table, TableError, TableSpec};
 
-/// Takes over the table of the last log, which is made as `spec` says if none was `read`.
+/// Makes the table of the last log, which had none when the stream was `found`.
 ///
 /// # Errors
-/// [`LakeError::Changed`] if the stream is no longer as it was `found`: another has made the table, or its data root has ended the log
-/// or deleted the stream.
+/// [`LakeError::Changed`] if another has made it since.
+pub(super) async fn make_last(store: &Store, found: &Document, spec: &TableSpec) -> Result<Table, LifeError> {
+    match Table::create(store, spec).await {
+        Err(TableError::Exists { .. }) => Err(changed(found)),
+        made => Ok(made?),
+    }
+}
+
+/// Takes over the `table` of the last log.
+///
+/// # Errors
+/// [`LakeError::Changed`] if the stream is no longer as it was `found`: its data root has ended the log or deleted the stream.
 pub(super) async fn take_last(
     grounds: Grounds<'_>,
-    (wanted, found): (&Wanted<'_>, &Document),
-    (read, spec): (Option<Table>, &TableSpec),
+    wanted: &Wanted<'_>,
+    found: &Document,
+    table: &mut Table,
     commit: &Commit,
-) -> Result<Table, LifeError> {
-    let mut table = match read {
-        Some(table) => table,
-        None => match Table::create(grounds.store, spec).await {
-            Err(TableError::Exists { .. }) => return Err(changed(found)),
-            made => made?,
-        },
-    };
+) -> Result<(), LifeError> {
     if !table.take_over(commit).await? {
         return Err(changed(found));
     }
     // A log ends in the document first.
     let now = find(grounds, wanted).await?.current.document;
-    if now.stream_id != found.stream_id || found.has_ended_in(&now) { Err(changed(found)) } else { Ok(table) }
+    if now.stream_id != found.stream_id || found.has_ended_in(&now) { Err(changed(found)) } else { Ok(()) }
 }
 
 /// Takes over the table at `location`, of an earlier log of `document`: rows are purged and cut off there, and it is deleted in time.
