@@ -138,8 +138,7 @@ class Ended(Case):
         """The stream of a broker that was cut off is restored by another, and deleted there. `listed()` are the files in its place."""
         heir.stop()
         shutil.rmtree(heir.root)
-        declared = heir.config.read_text().partition("[[stream]]")[0]
-        heir.config.write_text(declared)
+        undeclare(heir)
         with former.cut_off():
             self.done(heir, "restore", "t", "--published", published)
             heir.start()
@@ -147,7 +146,7 @@ class Ended(Case):
             heir.stop()
             self.assertEqual([Path(name).name[:9] for name in listed()], [".deleted-"])
             if is_made_again:
-                heir.config.write_text(declared + "".join(former.config.read_text().partition("[[stream]]")[1:]))
+                heir.config.write_text(heir.config.read_text() + "".join(former.config.read_text().partition("[[stream]]")[1:]))
                 heir.start()
                 await heir.publish(100, 1)
                 heir.stop()

@@ -8,7 +8,6 @@ use super::commit::{Current, Documents, check_owner};
 use super::files;
 use super::model::Document;
 use crate::lake::error::LakeError;
-use crate::lake::owner::Owner;
 
 /// What the place of a stream's tables says about the document of a data root.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -86,7 +85,7 @@ impl Documents {
     pub async fn standing(&self, ours: &Current, end: i64) -> Result<Standing, LakeError> {
         let Some(copy) = self.own_copy(&ours.document).await? else { return Ok(Standing::Current) };
         let (here, there) = (&ours.document, &copy.document);
-        Ok(if !Owner::admits(there.owner.as_ref(), here.owner.as_ref()) {
+        Ok(if check_owner(there, here).is_err() {
             Standing::Current
         } else if here.has_ended_in(there) {
             Standing::Ended
