@@ -156,7 +156,11 @@ class Ended(Case):
         until(lambda: why in former.log(), "nothing is refused")
         former.stop()
         if not is_made_again:
+            # As in a copy of the data root, whose start asks the place.
+            ends = former.root / "journal.ends"
+            shutil.move(shutil.copy(ends, former.home), ends)
             former.start()
+            self.assertNotIn("cannot be asked", former.log())
             await former.publish(3, 3)
             former.stop()
             self.refused(former, "flush", "t", why=why)

@@ -141,9 +141,9 @@ pub enum MoverError {
         /// When, in ISO 8601.
         at: String,
     },
-    /// What [`LakeError::Replaced`] says.
-    #[error("{0}")]
-    Replaced(String),
+    /// The place of the tables is no longer the stream's: [`LakeError::Replaced`] or [`LakeError::Deleted`].
+    #[error(transparent)]
+    Displaced(Box<LakeError>),
     /// Nobody knows whether the data root is older than the table.
     #[error(
         "this data root may be a copy, and only the table {location} can tell whether it is an old one; mount its disk, then start \
@@ -237,7 +237,15 @@ pub enum MoverError {
 impl MoverError {
     /// Whether it says that the data root is of an earlier time than the table.
     pub(super) fn is_of_older_copy(&self) -> bool {
-        matches!(self, Self::Behind { .. } | Self::Ended { .. } | Self::Replaced(_) | Self::Restored { .. })
+        match self {
+            Self::Displaced(why) => matches!(**why, LakeError::Replaced { .. }),
+            _ => matches!(self, Self::Behind { .. } | Self::Ended { .. } | Self::Restored { .. }),
+        }
+    }
+
+    /// Whether it is what the place of the table has told about the data root, as against a failure to ask.
+    pub(super) fn is_answer(&self) -> bool {
+        self.is_of_older_copy() || matches!(self, Self::Displaced(_))
     }
 
     /// Whether the catalog has no room for a change.
@@ -247,9 +255,9 @@ impl MoverError {
     }
 
     /// What the place of the stream's tables has against it.
-    pub(super) fn place(error: &LakeError) -> Self {
+    pub(super) fn place(error: LakeError) -> Self {
         match error {
-            LakeError::Replaced { .. } => Self::Replaced(error.to_string()),
+            LakeError::Replaced { .. } | LakeError::Deleted { .. } => Self::Displaced(Box::new(error)),
             _ => Self::documents(error),
         }
     }

@@ -147,7 +147,7 @@ async fn compare_documents(shared: &Shared, stream: &Moved) -> Result<(), MoverE
     let standing = match documents.standing(&current, end).await {
         // Rows are published without it, but a data root that may be old learns from nowhere else how long they are to be kept.
         Err(LakeError::Io { .. }) if !stream.may_be_copied => Standing::Current,
-        standing => standing.map_err(|error| MoverError::place(&error))?,
+        standing => standing.map_err(MoverError::place)?,
     };
     match standing {
         Standing::Erased(issued) => return Err(MoverError::Behind { location, issued, end }),
@@ -177,7 +177,7 @@ pub(super) async fn check_place(shared: &Shared, stream: &Moved) -> Result<(), M
     let (documents, is_local) = (shared.grounds().documents(&stream.name), stream.is_local());
     let check = async move {
         let Ok(Some(ours)) = documents.current().await else { return Ok(()) };
-        documents.check_place(&ours.document).await.map_err(|error| MoverError::place(&error))
+        documents.check_place(&ours.document).await.map_err(MoverError::place)
     };
     // A directory that hangs keeps the thread that asks it.
     if is_local { blocking(move || Handle::current().block_on(check)).await } else { check.await }
@@ -234,7 +234,7 @@ pub(super) async fn check_table_first(
         let waited = || shared.asked_buckets.lock().unwrap_or_else(PoisonError::into_inner);
         let left = waited().left(began, is_start);
         let outcome = timeout(left, look_and_compare(shared, stream)).await.ok();
-        let is_answered = outcome.as_ref().is_some_and(|it| it.as_ref().err().is_none_or(MoverError::is_of_older_copy));
+        let is_answered = outcome.as_ref().is_some_and(|it| it.as_ref().err().is_none_or(MoverError::is_answer));
         // Streams that come into service later use up the time only where they get no answer.
         if is_start || !is_answered {
             waited().time += began.elapsed();
