@@ -236,7 +236,8 @@ async fn write_rest(
     compact::name(shared, stream, unnamed, (file.start, file.end), "purge").await.map(Some)
 }
 
-/// Notes which files may hold rows that erasures up to `newest` took: all that are not the log's any more.
+/// Notes which files may hold rows that erasures up to `newest` took: all that are not the log's any more. Nothing is noted while
+/// retention is half through with deleting files below `cut_below`.
 async fn condemn(
     shared: &Arc<Shared>,
     stream: &Arc<Moved>,
@@ -248,7 +249,13 @@ async fn condemn(
     let mut slot = stream.table.lock().await;
     let mut found = lying_about(shared, stream, &mut slot).await?;
     if let Some(table) = slot.as_mut() {
-        check_unknown(shared, stream, table.files().await?, cut_below).await?;
+        let (mut unknown, known) = (table.files().await?, claimed(shared, stream)?);
+        unknown.retain(|file| !known.contains(&file.uri));
+        // Those that retention has taken out of the catalog were not written anew, and are not superseded yet.
+        if cut_below.is_some_and(|floor| unknown.iter().any(|file| file.end <= floor)) {
+            return Ok(());
+        }
+        check_unknown(shared, stream, unknown).await?;
     }
     // Asked afterwards: a file is noted before it has its name.
     let view = stream.view(&shared.catalog)?;
@@ -269,16 +276,9 @@ async fn condemn(
 
 /// Makes sure that those `files` of the table which the catalog does not know, and which so were not written anew, have no erased
 /// rows. A data root that was set back seals rows again that the table has, and the table keeps its own file of them.
-async fn check_unknown(
-    shared: &Arc<Shared>,
-    stream: &Arc<Moved>,
-    mut files: Vec<DataFile>,
-    cut_below: Option<i64>,
-) -> Result<(), MoverError> {
+async fn check_unknown(shared: &Arc<Shared>, stream: &Arc<Moved>, files: Vec<DataFile>) -> Result<(), MoverError> {
     let (shared, stream) = (Arc::clone(shared), Arc::clone(stream));
     blocking(move || {
-        let known = claimed(&shared, &stream)?;
-        files.retain(|file| !known.contains(&file.uri) && cut_below.is_none_or(|floor| file.end > floor));
         shared.read(|reader| {
             for file in files {
                 if has_erased(reader, &stream, file.start..file.end, file.rows)? {

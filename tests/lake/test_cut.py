@@ -1,0 +1,62 @@
+"""One request to the bucket fails beside an erasure; and a table that nothing happens to."""
+
+import io
+import json
+import re
+import time
+
+import pyarrow.parquet as pq
+import s3
+from served import Served, until
+from test_mover import s3_env, s3_head
+from test_older import Ended, call, is_purged, ways_to_end
+
+UNMERGED = "flush_every_s = 0.1, seal_every_s = 0.05, publish_every_s = 0.1, clean_every_s = 0.2, compact_min_files = 50, " \
+           "snapshot_retention_s = 2"
+
+
+class Faults(Ended):
+    @classmethod
+    def setUpClass(cls):
+        cls.store = cls.enterClassContext(s3.Server("tables"))
+
+    async def asyncSetUp(self):
+        """`broker` has published the ids 0 to 2, and gets to the bucket through `proxy`."""
+        await super().asyncSetUp()
+        self.place = self._testMethodName[5:40]
+        self.proxy = self.enterContext(s3.FaultProxy(self.store.endpoint))
+        published = f'published = "s3://tables/{self.place}"'
+        self.broker = self.enterContext(Served(UNMERGED, s3_head(self.proxy.endpoint), published, s3_env()))
+        await self.broker.publish(0, 3)
+        await self.broker.comes_to("published", 4)
+
+    def erase(self, number: int) -> int:
+        return call(self.broker, "POST", "/v1/streams/t/erasures", {"where": {"id": number}})
+
+    def ids(self) -> list[int]:
+        """Of all data files, named or not."""
+        read = lambda key: io.BytesIO(self.store.client().get_object(Bucket="tables", Key=key)["Body"].read())
+        keys = self.store.keys("tables", f"{self.place}/t/t/data/")
+        return sorted(each for key in keys for each in pq.ParquetFile(read(key)).read()["id"].to_pylist())
+
+    def versions(self) -> list[str]:
+        return [key for key in self.store.keys("tables", f"{self.place}/t/t/metadata/") if key.endswith(".json")]
+
+    async def test_an_erasure_waits_for_the_files_that_retention_has_half_deleted(self):
+        self.broker.stop()
+        time.sleep(1)
+        self.done(self.broker, "retain", "t", "--max-age", "1s")
+        self.done(self.broker, "maintain", "t")
+        versions = self.broker.root / "t/t.metadata"
+        current = versions / (versions / "version-hint.text").read_text()
+        document = json.loads(current.read_text())
+        document["pending"]["at"] -= 3_700_000_000
+        current.write_text(json.dumps(document))
+        self.proxy.fail("deny", "PUT", r"-m0\.avro$")
+        self.broker.start()
+        until(lambda: self.proxy.struck, "the table is not cut")
+        self.assertEqual(self.erase(1), 200)
+        time.sleep(2)
+        self.proxy.heal()
+        until(lambda: is_purged(self.broker), "it is not purged")
+        self.assertNotIn(1, self.ids())
