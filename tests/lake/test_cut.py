@@ -60,3 +60,16 @@ class Faults(Ended):
         self.proxy.heal()
         until(lambda: is_purged(self.broker), "it is not purged")
         self.assertNotIn(1, self.ids())
+
+    async def test_a_finished_log_is_purged_of_what_a_killed_commit_has_left(self):
+        self.broker.stop()
+        self.done(self.broker, *ways_to_end(self.broker)["migrate"])
+        self.broker.config.write_text(re.sub("(?m)^schema = .*", "durable = true", self.broker.config.read_text()))
+        self.broker.start()
+        self.proxy.fail("refuse", "PUT", "/t/t/metadata/snap-")
+        self.assertEqual(self.erase(1), 200)
+        until(lambda: self.proxy.struck, "no commit is under way")
+        self.broker.kill()
+        self.proxy.heal()
+        self.broker.start()
+        until(lambda: is_purged(self.broker), "it is not purged", 40)

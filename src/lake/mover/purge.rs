@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use tokio::runtime::Handle;
 
-use super::clean::{claimed, empty_trash, expire, list, sweep_here};
+use super::clean::{claimed, empty_trash, expire, list, sweep_all, sweep_here};
 use super::compact;
 use super::error::MoverError;
 use super::finished::{self, Finished};
@@ -100,6 +100,11 @@ async fn purge_log(
         empty_trash(shared).await?;
         expire(shared, stream).await?;
         acquit(shared, stream).await?;
+        // What a commit that was cut off has left goes with no state, and no task sweeps a log that is over in time.
+        let is_expired = stream.table.lock().await.as_ref().is_some_and(|table| table.snapshots().len() <= 1);
+        if is_over && is_expired && shared.catalog.first_condemned(log)?.is_some() {
+            sweep_all(shared, stream, false).await?;
+        }
     }
     Ok(shared.catalog.first_condemned(log)?.map_or(newest, |marker| marker - 1))
 }
