@@ -62,7 +62,10 @@ class Failing(Case):
             self.proxy.fail("deny", method="DELETE", path="/t/t/metadata/")
             self.proxy.fail("deny", method="POST", path=r"\?delete")
             began = time.monotonic()
+            # Two commits: a single earlier version stays.
             await broker.publish(0, 1)
+            await broker.comes_to("published", 2)
+            await broker.publish(1, 1)
             refused = lambda: sum(kind == "deny" for kind, *_ in self.proxy.struck)  # noqa: E731
             await asyncio.to_thread(until, refused, "nothing expires")
             await asyncio.sleep(5)

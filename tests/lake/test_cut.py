@@ -73,3 +73,11 @@ class Faults(Ended):
         self.proxy.heal()
         self.broker.start()
         until(lambda: is_purged(self.broker), "it is not purged", 40)
+
+    async def test_an_idle_table_gets_no_more_versions(self):
+        await self.broker.publish(3, 1)
+        await self.broker.comes_to("published", 5)
+        time.sleep(6)
+        before = self.versions()
+        time.sleep(5)
+        self.assertEqual(self.versions(), before)

@@ -86,6 +86,12 @@ impl Table {
                 return Ok(Expired::default());
             }
             let (old, states) = if branches { (HashSet::new(), Vec::new()) } else { self.states(&passed, cutoff_ms) };
+            // Forgetting the only version before this one would put this one in its place, again and again.
+            let has_one_before =
+                [self.metadata().metadata_log().len(), forgotten.len(), passed.versions.len()] == [1; 3];
+            if has_one_before && named.is_empty() && old.is_empty() {
+                return Ok(Expired::default());
+            }
             let garbage = self.garbage(&states, &old).await?;
             if !named.is_empty() || !forgotten.is_empty() {
                 document.remove_snapshots(&named);
