@@ -135,6 +135,8 @@ impl Directory for Streams {
             );
             ApiError::new(409, "stream_is_taken_over", message)
         })?;
+        // Nobody must take it for gone before that is recorded, or, if it cannot be, until it is served again.
+        self.hold(std::slice::from_ref(name));
         // Who waits for rows is told by the caller, once it is recorded what became of the stream.
         self.send_home(stream);
         all_left(stream, STOP_PATIENCE);
@@ -149,6 +151,7 @@ impl Directory for Streams {
         drop(change);
         let outcome = outcome.and_then(|outcome| outcome.map_err(BrokerError::from));
         if outcome.is_ok() {
+            self.release(name);
             recorded(&deleted);
         }
         self.let_go(stream);
@@ -167,7 +170,10 @@ impl Directory for Streams {
             return Ok(());
         }
         let _claim = self.claim_for_request(name)?;
-        let Some(record) = self.record(name).map_err(|error| failed(&error))? else { return Ok(()) };
+        let Some(record) = self.record(name).map_err(|error| failed(&error))? else {
+            self.release(name);
+            return Ok(());
+        };
         match build::as_recorded(record).and_then(|declared| self.start_claimed(&declared, None)) {
             Ok(_) | Err(BrokerError::Served { .. }) => Ok(()),
             Err(error) => Err(failed(&error)),

@@ -122,7 +122,7 @@ class Deleted(Readers):
             # It cannot be recorded that the stream is deleted as long as somebody else writes.
             other.execute("BEGIN IMMEDIATE")
             deletion = asyncio.create_task(apart(Api(self.broker.port).call, "DELETE", "/v1/streams/s"))
-            await apart(until, lambda: self.api.get("/v1/streams/s").status == 404)
+            await apart(until, lambda: self.api.get("/v1/streams/s").status == 503)
             # On a slow machine it is given up by now, and the stream is back.
             self.assertIn(self.api.get(made).code, [(503, "unavailable"), (200, None)])
             other.execute("ROLLBACK")
