@@ -7,7 +7,7 @@ pub enum Fault {
     AuthenticationRequired,
     /// The principal may not.
     Forbidden,
-    /// Starting or ending.
+    /// Starting or ending, or the disk refuses.
     BrokerUnavailable,
     /// A mutation without a key.
     IdempotencyKeyRequired,

@@ -459,6 +459,15 @@ fn digest(call: &Call<'_>) -> [u8; 32] {
 }
 
 fn internal(error: &RegistryError) -> Fault {
+    use rusqlite::ErrorCode::{DiskFull, ReadOnly, SystemIoFailure};
     tracing::error!(%error, "a control call failed");
-    Fault::InternalError
+    match error {
+        // The same call under the same key may succeed later.
+        RegistryError::Sql { source, .. }
+            if matches!(source.sqlite_error_code(), Some(DiskFull | ReadOnly | SystemIoFailure)) =>
+        {
+            Fault::BrokerUnavailable
+        }
+        _ => Fault::InternalError,
+    }
 }
