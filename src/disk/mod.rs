@@ -5,9 +5,11 @@ pub(crate) mod index;
 pub(crate) mod layer;
 mod log;
 mod owner;
+mod room;
 
 pub use index::open_database;
 pub use log::{Unsynced, checkpoint_within, hand_over_database, index_of, log_of, sync_log, write_log_again};
 pub use owner::{
     hand_over, make_directory, make_directory_below, no_link, remove_for_good, sync_directory, unless_gone,
 };
+pub(crate) use room::what_it_lacks;

@@ -7,9 +7,16 @@ use crate::stream::name::NameError;
 
 /// SQLite calls it an I/O error when the index of its log cannot be made, or grow.
 fn way_out(error: &rusqlite::Error) -> &'static str {
-    use rusqlite::ffi::{SQLITE_FULL, SQLITE_IOERR_SHMOPEN, SQLITE_IOERR_SHMSIZE};
+    use rusqlite::ffi::{
+        SQLITE_CANTOPEN, SQLITE_FULL, SQLITE_IOERR_SHMOPEN, SQLITE_IOERR_SHMSIZE, SQLITE_READONLY_DIRECTORY,
+    };
     match error.sqlite_error().map(|error| error.extended_code) {
         Some(SQLITE_IOERR_SHMOPEN | SQLITE_IOERR_SHMSIZE | SQLITE_FULL) => "; make room on its disk",
+        // Not the refusal of a missing database, which has its own way out.
+        Some(SQLITE_CANTOPEN) if error.to_string().starts_with("unable to open") => {
+            "; see that it and its directory can be written, that its disk has inodes (`df -i`), and the limit of open files"
+        }
+        Some(SQLITE_READONLY_DIRECTORY) => "; let the broker's user write to its directory",
         _ => "",
     }
 }
@@ -52,7 +59,7 @@ pub enum JournalError {
         holder: String,
     },
     /// The file system refused.
-    #[error("cannot {action} {}: {source}", .path.display())]
+    #[error("cannot {action} {}: {source}{}", .path.display(), crate::disk::what_it_lacks(.source))]
     Io {
         /// What was being done.
         action: &'static str,

@@ -9,7 +9,7 @@ use super::store::StoreError;
 #[derive(Debug, thiserror::Error)]
 pub enum LakeError {
     /// The file system refused.
-    #[error("cannot {action} {}: {source}", .path.display())]
+    #[error("cannot {action} {}: {source}{}", .path.display(), crate::disk::what_it_lacks(.source))]
     Io {
         /// What was being done.
         action: &'static str,

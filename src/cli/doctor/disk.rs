@@ -24,7 +24,7 @@ pub fn check(root: &Path) -> Vec<Finding> {
         }
     };
     let mut findings = match space(&place) {
-        Ok(space) => vec![kind(&space), free(&space)],
+        Ok(space) => [kind(&space), free(&space)].into_iter().chain(space.free_inodes.and_then(inodes)).collect(),
         Err(error) => vec![Finding::warn("disk", format!("unknown: {error}"), "look at it with df")],
     };
     findings.extend(match uninterrupted(|| measure(&place)) {
@@ -34,7 +34,9 @@ pub fn check(root: &Path) -> Vec<Finding> {
         Err(error) => {
             let found = format!("{} cannot be written: {error}", place.display());
             let fix = match error.kind() {
-                io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => "make room on that disk".to_owned(),
+                io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+                    "make room on that disk, in bytes and in inodes (`df`, `df -i`)".to_owned()
+                }
                 io::ErrorKind::ReadOnlyFilesystem => "mount it for writing, or name another with --root".to_owned(),
                 _ => format!("give the broker's user the directory: chown or mkdir -p {}", root.display()),
             };
@@ -48,6 +50,8 @@ struct Space {
     magic: i64,
     free_bytes: u64,
     total_bytes: u64,
+    /// `None` of file systems that make them as they go.
+    free_inodes: Option<u64>,
 }
 
 fn space(place: &Path) -> io::Result<Space> {
@@ -57,6 +61,7 @@ fn space(place: &Path) -> io::Result<Space> {
         magic: found.f_type,
         free_bytes: found.f_bavail.saturating_mul(block),
         total_bytes: found.f_blocks.saturating_mul(block),
+        free_inodes: (found.f_files > 0).then_some(found.f_ffree),
     })
 }
 
@@ -92,6 +97,16 @@ fn free(space: &Space) -> Finding {
         bytes if bytes < 256 << 20 => Finding::fail("free space", found, FIX),
         bytes if bytes < 4 << 30 || bytes < space.total_bytes / 50 => Finding::warn("free space", found, FIX),
         _ => Finding::ok("free space", found),
+    }
+}
+
+/// Told only where they are scarce.
+fn inodes(free: u64) -> Option<Finding> {
+    const FIX: &str = "delete files on that disk, however small (`df -i`); without inodes no row gets into a table";
+    match free {
+        0..100 => Some(Finding::fail("free inodes", free.to_string(), FIX)),
+        100..10_000 => Some(Finding::warn("free inodes", free.to_string(), FIX)),
+        _ => None,
     }
 }
 
@@ -172,7 +187,7 @@ mod tests {
 
     #[test]
     fn disks_are_judged() {
-        let space = |magic, free_bytes, total_bytes| Space { magic, free_bytes, total_bytes };
+        let space = |magic, free_bytes, total_bytes| Space { magic, free_bytes, total_bytes, free_inodes: None };
         assert_eq!(kind(&space(0xef53, 0, 0)).level, Level::Ok);
         assert_eq!(kind(&space(0x0102_1994, 0, 0)).level, Level::Fail);
         for (free_bytes, total, level) in [
@@ -183,6 +198,10 @@ mod tests {
         ] {
             assert_eq!(free(&space(0xef53, free_bytes, total)).level, level, "{free_bytes}");
         }
+        assert_eq!(
+            [0, 100, 10_000].map(|free| inodes(free).map(|it| it.level)),
+            [Some(Level::Fail), Some(Level::Warn), None]
+        );
         let of = |micros: u64| vec![Duration::from_micros(micros); 100];
         for (times, level) in
             [(of(300), Level::Ok), (of(9_000), Level::Warn), (of(1), Level::Warn), (vec![], Level::Warn)]

@@ -14,7 +14,7 @@ pub enum ColumnsError {
     #[error("the recorded columns cannot be used: {0}")]
     Recorded(String),
     /// The file system refused.
-    #[error("cannot {action} {}: {source}", .path.display())]
+    #[error("cannot {action} {}: {source}{}", .path.display(), crate::disk::what_it_lacks(.source))]
     Io {
         /// What was being done.
         action: &'static str,

@@ -217,7 +217,7 @@ pub enum MoverError {
     #[error("stream {0:?} has no log in this lake; declare it first")]
     Unknown(String),
     /// The file system refused.
-    #[error("cannot {action} {}: {source}", .path.display())]
+    #[error("cannot {action} {}: {source}{}", .path.display(), crate::disk::what_it_lacks(.source))]
     Io {
         /// What was being done.
         action: &'static str,

@@ -99,7 +99,7 @@ pub enum StoreError {
         why: String,
     },
     /// The file system refused.
-    #[error("cannot {action} {uri}: {source}")]
+    #[error("cannot {action} {uri}: {source}{}", crate::disk::what_it_lacks(.source))]
     Io {
         /// What was being done.
         action: &'static str,
