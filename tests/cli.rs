@@ -102,6 +102,7 @@ fn the_check_refuses_what_a_start_would() {
     const CERT: &str = include_str!("../src/tls/testdata/cert.pem");
     const KEY: &str = include_str!("../src/tls/testdata/key.pem");
     const OTHER_KEY: &str = include_str!("../src/auth/testdata/ec.pem");
+    const KERNEL: &str = "[tls]\nkernel = \"auto\"";
     let secured = ["--tls-cert", "cert.pem", "--tls-key", "key.pem"];
     let deep = (0..37).fold(r#"{"type":"integer"}"#.to_owned(), |inner, _| {
         format!(r#"{{"type":"object","properties":{{"a":{inner}}},"required":["a"]}}"#)
@@ -112,6 +113,18 @@ fn the_check_refuses_what_a_start_would() {
         (vec![], &secured[..], "cert.pem: No such file"),
         (vec![("cert.pem", KEY), ("key.pem", KEY)], &secured, "cert.pem: there is no certificate in it"),
         (vec![("cert.pem", CERT), ("key.pem", OTHER_KEY)], &secured, "belongs to another certificate"),
+        // The file adds to the options, and is nothing without them.
+        (
+            vec![("streamcast.toml", KERNEL), ("cert.pem", CERT), ("key.pem", OTHER_KEY)],
+            &secured,
+            "belongs to another certificate",
+        ),
+        (vec![("streamcast.toml", KERNEL)], &[], "give both --tls-cert and --tls-key"),
+        (
+            vec![("streamcast.toml", "[tls]\nclient_ca = \"ca.pem\""), ("ca.pem", CERT)],
+            &[],
+            "give both --tls-cert and --tls-key",
+        ),
         (vec![], &["--policy", "none.toml"], "none.toml"),
         (vec![("streamcast.toml", &*plain)], &["--root", "a%20b"], "contains a percent sign"),
         (vec![("streamcast.toml", &*nested)], &[], "nested more than 36 levels deep"),

@@ -64,7 +64,9 @@ pub(super) fn read(top: &mut Table<'_>, directory: &Path) -> Result<(Auth, Tls),
         tls.cert = path(&mut table, "cert", directory)?;
         tls.key = path(&mut table, "key", directory)?;
         tls.client_ca = path(&mut table, "client_ca", directory)?;
-        if let Some(entry) = table.take("kernel") {
+        let kernel = table.take("kernel");
+        let is_empty = kernel.is_none() && tls == Tls::default();
+        if let Some(entry) = kernel {
             tls.kernel = match entry.get_ref() {
                 DeValue::String(text) if text == "auto" => KernelUse::Auto,
                 DeValue::String(text) if text == "off" => KernelUse::Off,
@@ -72,7 +74,8 @@ pub(super) fn read(top: &mut Table<'_>, directory: &Path) -> Result<(Auth, Tls),
             };
         }
         table.finish()?;
-        if tls.cert.is_none() || tls.key.is_none() {
+        // The others have no option, so they may stand alone: `Config::check` sees to it that options name the certificate.
+        if tls.cert.is_some() != tls.key.is_some() || is_empty {
             return Err(table.error("[tls] needs both `cert` and `key`"));
         }
     }

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
+use super::access::Tls;
 use super::error::ConfigError;
 use super::model::Config;
 use super::setting::{Refusal, Setting};
@@ -63,9 +64,7 @@ impl Config {
             );
             return Err(Refusal { setting, message });
         }
-        if self.tls.cert.is_some() != self.tls.key.is_some()
-            || (self.tls.client_ca.is_some() && self.tls.cert.is_none())
-        {
+        if self.tls != Tls::default() && (self.tls.cert.is_none() || self.tls.key.is_none()) {
             let message = "TLS needs a certificate and its key: give both --tls-cert and --tls-key".to_owned();
             return Err(Refusal { setting: Setting::Cert, message });
         }

@@ -27,6 +27,7 @@ fn refusal(text: &str) -> String {
 fn an_empty_file_is_the_default() {
     assert_eq!(parsed(""), Config::default());
     assert_eq!(parsed("# nothing\n"), Config::default());
+    assert_eq!(parsed("[tls]\nkernel = \"off\""), Config::default());
 }
 
 #[test]
@@ -419,7 +420,7 @@ fn only_loopback_is_served_without_a_word() {
         assert!(Config { listen, auth, ..Config::default() }.check().is_ok(), "{listen}");
     }
     for (cert, key, client_ca, fine) in
-        [(1, 1, 0, true), (1, 1, 1, true), (1, 0, 0, false), (0, 1, 0, false), (0, 0, 1, false)]
+        [(1, 1, 0, true), (1, 1, 1, true), (1, 0, 0, false), (0, 1, 0, false), (0, 0, 1, false), (0, 0, 0, false)]
     {
         let path = |given| (given == 1).then(|| "x.pem".into());
         let tls = Tls { cert: path(cert), key: path(key), client_ca: path(client_ca), kernel: KernelUse::Auto };
