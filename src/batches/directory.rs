@@ -44,7 +44,7 @@ pub trait Directory: Send + Sync {
     /// still works on its files, and frees its name.
     ///
     /// # Errors
-    /// 404 if it is out of service already, 409 if others than the batch API decide about it.
+    /// 404 if it is deleted already, 503 if it is out of service, 409 if others than the batch API decide about it.
     fn delete(&self, stream: &ServedStream, recorded: Box<dyn FnOnce(&Deleted) + Send>) -> Result<Deleted, ApiError>;
 
     /// Checks that the configuration does not guard a stream's whole history.

@@ -209,7 +209,8 @@ impl Directory for Streams {
     fn retention(&self, stream: &ServedStream) -> Result<Retention, ApiError> {
         let documents = self.lake().grounds().documents(&stream.name);
         let current = self.lake().block_on(documents.current()).map_err(|error| unkept(&error))?;
-        let document = current.ok_or_else(|| ApiError::no_stream(&stream.name))?.document;
+        let missing = || ApiError::unavailable(format!("the documents of the stream {:?} are missing", stream.name));
+        let document = current.ok_or_else(missing)?.document;
         let first = document.sealed_logs.first().map_or(document.live_log.start_offset, |log| log.start_offset);
         Ok(Retention {
             max_age_us: document.retention,
@@ -278,7 +279,13 @@ impl Streams {
     fn claim_of(&self, stream: &ServedStream) -> Result<Claim<'_>, ApiError> {
         let claim = self.claim_for_request(&stream.name)?;
         let is_it = self.find(&stream.name).is_some_and(|served| std::ptr::eq(Arc::as_ptr(&served), stream));
-        if is_it { Ok(claim) } else { Err(ApiError::no_stream(&stream.name)) }
+        if is_it {
+            return Ok(claim);
+        }
+        // It may only have been stopped, or its deletion have failed.
+        let record = self.record(&stream.name).map_err(|error| failed(&error))?;
+        let is_recorded = record.is_some_and(|record| stream.stream_id.as_ref() == Some(&record.stream_id));
+        Err(if is_recorded { ApiError::out_of_service() } else { ApiError::no_stream(&stream.name) })
     }
 }
 
