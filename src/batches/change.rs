@@ -54,7 +54,17 @@ impl Service {
                 };
                 FirstValidator { source, recorded: Box::new(recorded) }
             });
-            let served = service.changing(move || directory.create(&owned, schema.as_ref(), validator)).await?;
+            let (name, was_held) = (owned.clone(), directory.catalog().holds(&owned));
+            let served = service.changing(move || directory.create(&owned, schema.as_ref(), validator)).await;
+            if served.is_err() && !was_held && service.directory.catalog().holds(&name) {
+                // It stays recorded. Until then it is left to whoever repeats the call.
+                let service = Arc::clone(&service);
+                tokio::spawn(async move {
+                    tokio::time::sleep(TRY_AGAIN).await;
+                    service.serve_again(name).await;
+                });
+            }
+            let served = served?;
             // Not by its name: it may have been deleted at once.
             let stream = service.stream(&served)?;
             if service.gone(&stream.id).is_some() {
@@ -155,7 +165,7 @@ impl Service {
         self.answers.wake(stream.journal_id);
     }
 
-    /// Takes a recorded stream into service that a failed deletion, or a start without room, has left out of it.
+    /// Takes a recorded stream into service that a failed creation or deletion, or a start without room, has left out of it.
     async fn serve_again(self: Arc<Self>, name: String) {
         loop {
             let (directory, owned) = (self.directory(), name.clone());

@@ -227,7 +227,8 @@ impl Service {
                 return Err(gone);
             }
             // One that has just left may not be recorded as deleted yet, or come back.
-            if catalog.places().iter().any(|stream| is_it(&stream)) {
+            let is_held = || self.name_of(name).is_some_and(|name| catalog.holds(&name));
+            if catalog.places().iter().any(|stream| is_it(&stream)) || is_held() {
                 return Err(ApiError::out_of_service());
             }
         }
@@ -249,7 +250,8 @@ impl Service {
         }
         let recorded = self.recorded.lock().unwrap_or_else(PoisonError::into_inner);
         let deleted = recorded.deleted.iter().find(|deleted| deleted.stream_id == uuid);
-        deleted.map(|deleted| deleted.name.clone()).or_else(|| catalog.find(id).map(|served| served.name.clone()))
+        let name = deleted.map(|deleted| &deleted.name).or_else(|| recorded.names.get(&uuid));
+        name.cloned().or_else(|| catalog.find(id).map(|served| served.name.clone()))
     }
 
     /// Whether a stream that was found is in service still.

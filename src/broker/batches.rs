@@ -56,7 +56,8 @@ impl Directory for Streams {
         let _claim = self.claim_for_request(name)?;
         // Of a name that the registry has, only the registry brings a stream back after a start.
         let is_declared = self.is_managed(name) || tables::unheeded(self.config(), name).is_some();
-        if is_declared || Streams::catalog(self).find(name).is_some() || Streams::catalog(self).holds(name) {
+        let is_held = Streams::catalog(self).holds(name) && !self.unfinished().contains_key(name);
+        if is_declared || Streams::catalog(self).find(name).is_some() || is_held {
             return Err(taken());
         }
         let declared = StreamConfig { durable: true, ..StreamConfig::new(name, schema.cloned()) };
@@ -73,6 +74,7 @@ impl Directory for Streams {
         let started = self.start_claimed(&asked.declared, validator);
         if started.is_err() && !matches!(self.record(name), Ok(None)) {
             self.unfinished().insert(name.to_owned(), asked);
+            self.hold(&[name.to_owned()]);
         } else {
             self.unfinished().remove(name);
         }
@@ -175,7 +177,10 @@ impl Directory for Streams {
             return Ok(());
         };
         match build::as_recorded(record).and_then(|declared| self.start_claimed(&declared, None)) {
-            Ok(_) | Err(BrokerError::Served { .. }) => Ok(()),
+            Ok(_) | Err(BrokerError::Served { .. }) => {
+                self.unfinished().remove(name);
+                Ok(())
+            }
             Err(error) => Err(failed(&error)),
         }
     }

@@ -98,7 +98,7 @@ pub(super) fn build(
     }
     let console = streams.len() as u32;
     streams.push(Arc::new(console_stream(console, config)));
-    Ok(Built { catalog: Catalog::new(bounds).with(streams), console, unserved })
+    Ok(Built { catalog: Catalog::new(bounds).with(streams).holding(&unserved), console, unserved })
 }
 
 /// Whether a stream has neither rows nor documents, so that settling it takes a place for its tables.

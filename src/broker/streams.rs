@@ -102,7 +102,7 @@ impl Streams {
     }
 
     /// Streams that were to be created over HTTP and stay recorded though that has failed, by name. The next request to create one
-    /// completes it, as the next start would.
+    /// completes it, unless `serve_again` or the next start does.
     pub(super) fn unfinished(&self) -> MutexGuard<'_, HashMap<String, Asked>> {
         self.unfinished.lock().unwrap_or_else(PoisonError::into_inner)
     }

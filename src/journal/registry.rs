@@ -61,6 +61,8 @@ pub struct Recorded {
     pub deleted: Vec<Deleted>,
     /// The names of streams that a start has had no room to serve.
     pub unserved: Vec<String>,
+    /// The names of the streams that there were at the start, by their UUIDs.
+    pub names: HashMap<String, String>,
 }
 
 /// Takes the data root `root` (made if it is missing) for this process and opens its journal: recovers what
@@ -325,6 +327,7 @@ impl Journal {
         let fail = |source| JournalError::Sql { action: "read what is recorded", path: self.path.clone(), source };
         Ok(Recorded {
             unserved: Vec::new(),
+            names: self.streams.iter().map(|record| (record.stream_id.clone(), record.name.clone())).collect(),
             validators: self.validators()?,
             left_out: holes::totals(&self.connection).map_err(fail)?.into_iter().collect(),
             unpurged: purge::unpurged(&self.connection).map_err(fail)?,

@@ -3,9 +3,13 @@
 import asyncio
 import contextlib
 import json
+import os
 import sqlite3
 
 from broker import Broker, Case, Closed, PATIENCE_S, http
+from disks import greedy, small_disk
+from test_disk import fill_all
+from test_unwritable import without_inodes
 
 STREAMS = "/v1/streams"
 
@@ -61,3 +65,38 @@ class Passing(Case):
             with refusing(broker):
                 answers = await asyncio.gather(*(http(broker.port, "DELETE", f"{STREAMS}/{made}") for _ in range(8)))
             self.assertEqual({answer.code for answer in answers}, {503})
+
+    async def test_a_stream_that_stays_half_made_is_not_unknown(self):
+        with small_disk(64) as disk:
+            async with Broker(root=disk / "root") as broker:
+                with without_inodes(disk):
+                    pass
+                crumbs, kept = list((disk / "crumbs").iterdir()), []
+                # One more inode each time, until it is made.
+                for number in range(20):
+                    while os.statvfs(disk).f_ffree < number:
+                        crumbs.pop().unlink()
+                    if await create(broker, f"n{number}") == 201:
+                        break
+                    with contextlib.closing(sqlite3.connect(broker.root / "journal.db", PATIENCE_S)) as journal:
+                        if kept := journal.execute("SELECT name FROM streams").fetchall():
+                            break
+                self.assertTrue(kept, "no creation has failed at its last file")
+                self.assertEqual(await doors(broker, kept[0][0]), {503, 1001})
+                for crumb in crumbs:
+                    crumb.unlink()
+                await self.served(broker, kept[0][0])
+
+    async def test_a_stream_that_a_start_has_no_room_for_is_not_unknown(self):
+        with small_disk(64) as disk:
+            async with Broker(root=disk / "root") as broker:
+                self.assertEqual(await create(broker, "h"), 201)
+                made = json.loads((await http(broker.port, "GET", f"{STREAMS}/h")).text)["id"]
+                await fill_all(disk, broker)
+                broker.kill()
+                # As if the kill had come between its record and its documents.
+                (broker.root / "h").rename(disk / "h")
+                with greedy(disk):
+                    await broker.start()
+                    self.assertEqual((await create(broker, "h"), await doors(broker, "h")), (409, {503, 1001}))
+                    self.assertEqual((await http(broker.port, "GET", f"{STREAMS}/{made}")).code, 503)
