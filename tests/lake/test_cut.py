@@ -81,3 +81,22 @@ class Faults(Ended):
         before = self.versions()
         time.sleep(5)
         self.assertEqual(self.versions(), before)
+
+    async def test_an_erasure_reaches_files_that_are_published_again(self):
+        await self.broker.publish(3, 3)
+        await self.broker.comes_to("published", 7)
+        self.broker.stop()
+        # The purge is the first to look at the table, and finds nothing published again by another task.
+        config = self.broker.config
+        config.write_text(re.sub(r"(publish|clean)_every_s = [\d.]+", r"\1_every_s = 3", config.read_text()))
+        self.proxy.fail("deny", "", "/t/t/")
+        self.broker.start()
+        self.assertEqual(call(self.broker, "POST", "/v1/streams/t/erasures", {"where": {"id": [0, 1, 2, 4]}}), 200)
+        self.broker.kill()
+        self.proxy.heal()
+        for key in self.store.keys("tables", f"{self.place}/t/t/"):
+            self.store.client().delete_object(Bucket="tables", Key=key)
+        self.broker.start()
+        until(lambda: is_purged(self.broker), "it is not purged")
+        await self.broker.comes_to("published", 7)
+        self.assertEqual(self.ids(), [3, 5])

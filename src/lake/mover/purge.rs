@@ -114,13 +114,20 @@ async fn rewrite_all(shared: &Arc<Shared>, stream: &Arc<Moved>, is_over: bool) -
     let (lake, log) = (Arc::clone(shared), Arc::clone(stream));
     // A seal that read rows before they were erased records its file before this goes on, or has failed.
     blocking(move || delete_failed(&lake, &log, &log.sealing.lock().unwrap_or_else(PoisonError::into_inner))).await?;
+    let sealed_end = stream.view(&shared.catalog)?.sealed_end;
     // A file that the table may or may not have cannot be exchanged.
     publish(shared, stream).await?;
     let (mut from, mut changed) = (i64::MIN, false);
     loop {
-        let _rewriting = stream.rewriting.lock().await;
+        let rewriting = stream.rewriting.lock().await;
         repair(shared, stream, Asks::Table).await?;
-        let Some(file) = next_with_holes(shared, stream, from).await? else { return Ok(()) };
+        let Some(file) = next_with_holes(shared, stream, from, sealed_end).await? else { return Ok(()) };
+        if !file.published {
+            // The table was found to lack it since.
+            drop(rewriting);
+            publish(shared, stream).await?;
+            continue;
+        }
         if left(shared, stream)?.len() >= MAX_UNSETTLED {
             return Err(MoverError::Unsettled { location: stream.location.clone(), attempts: MAX_UNSETTLED });
         }
@@ -138,17 +145,19 @@ fn has_erased(reader: &RowReader, stream: &Moved, offsets: Range<i64>, rows: u64
     Ok(rows.saturating_add(holes) > offsets.end.abs_diff(offsets.start))
 }
 
-/// The next published file that reaches beyond `from` and has erased rows.
+/// The next file that reaches beyond `from` and has erased rows, of those that are published or begin before `sealed_end`.
 async fn next_with_holes(
     shared: &Arc<Shared>,
     stream: &Arc<Moved>,
     from: i64,
+    sealed_end: i64,
 ) -> Result<Option<Arc<SealedFile>>, MoverError> {
     let (shared, stream) = (Arc::clone(shared), Arc::clone(stream));
     blocking(move || {
         let view = stream.view(&shared.catalog)?;
         shared.read(|reader| {
-            for file in view.files.iter().filter(|file| file.end > from && file.published) {
+            for file in view.files.iter().filter(|file| file.end > from && (file.published || file.start < sealed_end))
+            {
                 if has_erased(reader, &stream, file.start..file.end, file.rows)? {
                     return Ok(Some(Arc::clone(file)));
                 }
