@@ -100,3 +100,27 @@ class Faults(Ended):
         until(lambda: is_purged(self.broker), "it is not purged")
         await self.broker.comes_to("published", 7)
         self.assertEqual(self.ids(), [3, 5])
+
+    async def test_retention_takes_the_rest_of_a_purge_that_was_killed(self):
+        await self.broker.publish(3, 1)
+        await self.broker.comes_to("published", 5)
+        self.broker.stop()
+        self.done(self.broker, *ways_to_end(self.broker)["migrate"])
+        self.broker.config.write_text(re.sub("(?m)^schema = .*", "durable = true", self.broker.config.read_text()))
+        self.broker.start()
+        time.sleep(5)  # Until nothing expires any more.
+        self.proxy.fail("hold", "PUT", "/t/t/metadata/version-hint.text")
+        self.assertEqual(self.erase(2), 200)
+        until(lambda: self.proxy.struck, "no commit is under way")
+        self.broker.kill()
+        self.proxy.heal()
+        # Retention had cut off the ids 0 and 1, which share a file with the erased one.
+        versions = self.broker.root / "t/t.metadata"
+        current = versions / (versions / "version-hint.text").read_text()
+        document = json.loads(current.read_text())
+        document["pending"] = {"floor": 3, "at": 1, "dropped": []}
+        document["sealed_logs"][0]["start_offset"] = 3
+        current.write_text(json.dumps(document))
+        self.broker.start()
+        until(lambda: is_purged(self.broker), "it is not purged", 40)
+        self.assertEqual(self.ids(), [3])

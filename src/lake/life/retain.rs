@@ -319,8 +319,13 @@ async fn cut_table(
     table.check_owner(document.owner.as_ref())?;
     // The catalog first: what it knows and the table lacks would be taken for lost, and published again.
     if let Ok(known) = grounds.catalog.find(&document.stream, log) {
-        let starts: Vec<i64> =
-            known.files.iter().filter(|file| file.published && file.end <= floor).map(|file| file.start).collect();
+        // After a purge that was cut off the table has the rest of a file, which may end sooner than the catalog knows.
+        let (named, mut purged) = (table.files().await?, grounds.catalog.intents()?);
+        let goes = |uri: &str| named.iter().any(|file| file.uri == uri && file.end <= floor);
+        purged.retain(|intent| intent.log == known.id && intent.file.as_ref().is_some_and(|rest| goes(&rest.uri)));
+        let is_below = |start: i64, end: i64| end <= floor || purged.iter().any(|intent| intent.range == (start, end));
+        let below = known.files.iter().filter(|file| file.published && is_below(file.start, file.end));
+        let starts: Vec<i64> = below.map(|file| file.start).collect();
         let now_us = now_us();
         grounds.catalog.leave_local(known.id, &starts, now_us)?;
         grounds.catalog.remove_files(known.id, &starts)?;
