@@ -4,6 +4,7 @@ import io
 import json
 import re
 import time
+from contextlib import contextmanager
 
 import pyarrow.parquet as pq
 import s3
@@ -33,6 +34,21 @@ class Faults(Ended):
     def erase(self, number: int) -> int:
         return call(self.broker, "POST", "/v1/streams/t/erasures", {"where": {"id": number}})
 
+    def migrate(self) -> None:
+        self.broker.stop()
+        self.done(self.broker, *ways_to_end(self.broker)["migrate"])
+        self.broker.config.write_text(re.sub("(?m)^schema = .*", "durable = true", self.broker.config.read_text()))
+        self.broker.start()
+
+    @contextmanager
+    def document(self):
+        """That of the stopped broker, to be changed."""
+        versions = self.broker.root / "t/t.metadata"
+        current = versions / (versions / "version-hint.text").read_text()
+        document = json.loads(current.read_text())
+        yield document
+        current.write_text(json.dumps(document))
+
     def ids(self) -> list[int]:
         """Of all data files, named or not."""
         read = lambda key: io.BytesIO(self.store.client().get_object(Bucket="tables", Key=key)["Body"].read())
@@ -47,11 +63,8 @@ class Faults(Ended):
         time.sleep(1)
         self.done(self.broker, "retain", "t", "--max-age", "1s")
         self.done(self.broker, "maintain", "t")
-        versions = self.broker.root / "t/t.metadata"
-        current = versions / (versions / "version-hint.text").read_text()
-        document = json.loads(current.read_text())
-        document["pending"]["at"] -= 3_700_000_000
-        current.write_text(json.dumps(document))
+        with self.document() as document:
+            document["pending"]["at"] -= 3_700_000_000
         self.proxy.fail("deny", "PUT", r"-m0\.avro$")
         self.broker.start()
         until(lambda: self.proxy.struck, "the table is not cut")
@@ -62,25 +75,35 @@ class Faults(Ended):
         self.assertNotIn(1, self.ids())
 
     async def test_a_finished_log_is_purged_of_what_a_killed_commit_has_left(self):
-        self.broker.stop()
-        self.done(self.broker, *ways_to_end(self.broker)["migrate"])
-        self.broker.config.write_text(re.sub("(?m)^schema = .*", "durable = true", self.broker.config.read_text()))
-        self.broker.start()
+        self.migrate()
         self.proxy.fail("refuse", "PUT", "/t/t/metadata/snap-")
         self.assertEqual(self.erase(1), 200)
         until(lambda: self.proxy.struck, "no commit is under way")
         self.broker.kill()
         self.proxy.heal()
         self.broker.start()
-        until(lambda: is_purged(self.broker), "it is not purged", 40)
+        until(lambda: is_purged(self.broker), "it is not purged")
 
     async def test_an_idle_table_gets_no_more_versions(self):
         await self.broker.publish(3, 1)
         await self.broker.comes_to("published", 5)
+        until(lambda: len(self.versions()) == 2, "old versions stay")
         time.sleep(6)
         before = self.versions()
         time.sleep(5)
         self.assertEqual(self.versions(), before)
+
+    async def test_it_gets_one_where_a_purge_waits_for_that(self):
+        self.migrate()
+        await self.broker.publish(3, 3)
+        await self.broker.comes_to("published", 7)
+        time.sleep(5)  # Until nothing expires any more.
+        # As of a commit that was cut off, and not made again.
+        left = f"{self.place}/t/t-v2/metadata/00000000-0000-4000-8000-000000000000-m0.avro"
+        self.store.client().put_object(Bucket="tables", Key=left, Body=b"")
+        self.assertEqual(self.erase(1), 200)
+        until(lambda: is_purged(self.broker), "it is not purged")
+        self.assertEqual(self.store.keys("tables", left), [])
 
     async def test_an_erasure_reaches_files_that_are_published_again(self):
         await self.broker.publish(3, 3)
@@ -104,10 +127,7 @@ class Faults(Ended):
     async def test_retention_takes_the_rest_of_a_purge_that_was_killed(self):
         await self.broker.publish(3, 1)
         await self.broker.comes_to("published", 5)
-        self.broker.stop()
-        self.done(self.broker, *ways_to_end(self.broker)["migrate"])
-        self.broker.config.write_text(re.sub("(?m)^schema = .*", "durable = true", self.broker.config.read_text()))
-        self.broker.start()
+        self.migrate()
         time.sleep(5)  # Until nothing expires any more.
         self.proxy.fail("hold", "PUT", "/t/t/metadata/version-hint.text")
         self.assertEqual(self.erase(2), 200)
@@ -115,12 +135,9 @@ class Faults(Ended):
         self.broker.kill()
         self.proxy.heal()
         # Retention had cut off the ids 0 and 1, which share a file with the erased one.
-        versions = self.broker.root / "t/t.metadata"
-        current = versions / (versions / "version-hint.text").read_text()
-        document = json.loads(current.read_text())
-        document["pending"] = {"floor": 3, "at": 1, "dropped": []}
-        document["sealed_logs"][0]["start_offset"] = 3
-        current.write_text(json.dumps(document))
+        with self.document() as document:
+            document["pending"] = {"floor": 3, "at": 1, "dropped": []}
+            document["sealed_logs"][0]["start_offset"] = 3
         self.broker.start()
-        until(lambda: is_purged(self.broker), "it is not purged", 40)
+        until(lambda: is_purged(self.broker), "it is not purged")
         self.assertEqual(self.ids(), [3])

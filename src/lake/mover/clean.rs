@@ -13,6 +13,7 @@ use tokio::time::timeout;
 use super::error::MoverError;
 use super::evict::due_us;
 use super::in_step::check_copy;
+use super::publish::commit;
 use super::recall;
 use super::shared::{Shared, blocking};
 use super::stream::Moved;
@@ -219,6 +220,10 @@ pub(super) async fn sweep(shared: &Arc<Shared>, stream: &Arc<Moved>, dry_run: bo
     swept.orphans.retain(|orphan| !keep.contains(&orphan.uri));
     if !dry_run {
         swept.delete(&shared.store).await?;
+        if swept.wants_version {
+            // An idle table gets none by itself.
+            table.fence(&commit(shared, stream)).await?;
+        }
     }
     Ok(swept)
 }

@@ -43,6 +43,8 @@ pub struct Swept {
     pub orphans: Vec<Object>,
     /// Whether there are more than `max_files`.
     pub more: bool,
+    /// Whether a condemned file stays only because no version was written after it.
+    pub wants_version: bool,
     /// Files that were looked at.
     pub seen: usize,
 }
@@ -109,7 +111,11 @@ impl Table {
                     let old = object.modified_ms.saturating_add(min_age_ms) < now_ms
                         || (is_settled && sweep.condemned.contains(&object.uri));
                     let marker = object.uri.ends_with("/.lock") || object.uri.ends_with('/');
-                    if !old || marker || sweep.keep.contains(&object.uri) || reachable.has(&object.uri) {
+                    if marker || sweep.keep.contains(&object.uri) || reachable.has(&object.uri) {
+                        continue;
+                    }
+                    if !old {
+                        swept.wants_version |= sweep.condemned.contains(&object.uri);
                         continue;
                     }
                     if swept.orphans.len() == sweep.max_files {
