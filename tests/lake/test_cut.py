@@ -34,11 +34,14 @@ class Faults(Ended):
     def erase(self, number: int) -> int:
         return call(self.broker, "POST", "/v1/streams/t/erasures", {"where": {"id": number}})
 
+    def reconfigure(self, pattern: str, text: str) -> None:
+        self.broker.config.write_text(re.sub(pattern, text, self.broker.config.read_text()))
+
     def migrate(self) -> None:
+        """Leaves the broker stopped."""
         self.broker.stop()
         self.done(self.broker, *ways_to_end(self.broker)["migrate"])
-        self.broker.config.write_text(re.sub("(?m)^schema = .*", "durable = true", self.broker.config.read_text()))
-        self.broker.start()
+        self.reconfigure("(?m)^schema = .*", "durable = true")
 
     @contextmanager
     def document(self):
@@ -76,6 +79,7 @@ class Faults(Ended):
 
     async def test_a_finished_log_is_purged_of_what_a_killed_commit_has_left(self):
         self.migrate()
+        self.broker.start()
         self.proxy.fail("refuse", "PUT", "/t/t/metadata/snap-")
         self.assertEqual(self.erase(1), 200)
         until(lambda: self.proxy.struck, "no commit is under way")
@@ -85,16 +89,21 @@ class Faults(Ended):
         until(lambda: is_purged(self.broker), "it is not purged")
 
     async def test_an_idle_table_gets_no_more_versions(self):
-        await self.broker.publish(3, 1)
-        await self.broker.comes_to("published", 5)
+        self.broker.stop()
+        self.reconfigure("snapshot_retention_s = 2", "snapshot_retention_s = 5")
+        self.broker.start()
+        for number in range(3, 6):
+            await self.broker.publish(number, 1)
+            await self.broker.comes_to("published", number + 2)
+            time.sleep(1.4)  # Each in an expiry of its own.
         until(lambda: len(self.versions()) == 2, "old versions stay")
-        time.sleep(6)
         before = self.versions()
-        time.sleep(5)
+        time.sleep(8)
         self.assertEqual(self.versions(), before)
 
     async def test_it_gets_one_where_a_purge_waits_for_that(self):
         self.migrate()
+        self.broker.start()
         await self.broker.publish(3, 3)
         await self.broker.comes_to("published", 7)
         time.sleep(5)  # Until nothing expires any more.
@@ -110,8 +119,7 @@ class Faults(Ended):
         await self.broker.comes_to("published", 7)
         self.broker.stop()
         # The purge is the first to look at the table, and finds nothing published again by another task.
-        config = self.broker.config
-        config.write_text(re.sub(r"(publish|clean)_every_s = [\d.]+", r"\1_every_s = 3", config.read_text()))
+        self.reconfigure(r"(publish|clean)_every_s = [\d.]+", r"\1_every_s = 3")
         self.proxy.fail("deny", "", "/t/t/")
         self.broker.start()
         self.assertEqual(call(self.broker, "POST", "/v1/streams/t/erasures", {"where": {"id": [0, 1, 2, 4]}}), 200)
@@ -128,6 +136,7 @@ class Faults(Ended):
         await self.broker.publish(3, 1)
         await self.broker.comes_to("published", 5)
         self.migrate()
+        self.broker.start()
         time.sleep(5)  # Until nothing expires any more.
         self.proxy.fail("hold", "PUT", "/t/t/metadata/version-hint.text")
         self.assertEqual(self.erase(2), 200)

@@ -86,10 +86,8 @@ impl Table {
                 return Ok(Expired::default());
             }
             let (old, states) = if branches { (HashSet::new(), Vec::new()) } else { self.states(&passed, cutoff_ms) };
-            // Forgetting the only version before this one would put this one in its place, again and again.
-            let has_one_before =
-                [self.metadata().metadata_log().len(), forgotten.len(), passed.versions.len()] == [1; 3];
-            if has_one_before && named.is_empty() && old.is_empty() {
+            // Forgetting a single version would put this one in its place, again and again: it waits for a second.
+            if forgotten.len() == 1 && passed.versions.len() == 1 && named.is_empty() && old.is_empty() {
                 return Ok(Expired::default());
             }
             let garbage = self.garbage(&states, &old).await?;
