@@ -150,3 +150,27 @@ class Faults(Ended):
         self.broker.start()
         until(lambda: is_purged(self.broker), "it is not purged")
         self.assertEqual(self.ids(), [3])
+
+    async def test_a_cut_that_fails_after_a_purge_in_doubt_is_made_again(self):
+        await self.broker.publish(3, 1)
+        await self.broker.comes_to("published", 5)
+        self.broker.stop()
+        self.reconfigure("clean_every_s = 0.2", "clean_every_s = 0.2, compact_every_s = 600")
+        # Retention has cut off the ids 0 and 1, and deletes them in ten seconds.
+        due = time.time() + 10
+        with self.document() as document:
+            document["pending"] = {"floor": 3, "at": int((due - 3600) * 1e6), "dropped": []}
+            document["live_log"]["start_offset"] = 3
+        self.broker.start()
+        time.sleep(max(0, due - 3 - time.time()))  # Until nothing expires any more.
+        self.proxy.fail("hold", "PUT", r"/t/t/metadata/.*\.metadata\.json", times=1)
+        self.assertEqual(self.erase(2), 200)
+        until(lambda: self.proxy.struck, "no commit is under way")
+        time.sleep(max(0, due + 0.5 - time.time()))
+        # The version of the purge is the last thing that the table's store takes. On a slow machine retention is through by now.
+        self.proxy.fail("deny", "PUT", "/t/t/metadata/")
+        self.proxy.faults[0]["healed"].set()
+        until(lambda: re.search("retention failed|cut off are deleted", self.broker.log()), "the table is not cut")
+        self.proxy.heal()
+        until(lambda: is_purged(self.broker), "it is not purged", 120)  # A copy may stay for a minute.
+        self.assertEqual(self.ids(), [3])

@@ -90,6 +90,15 @@ async fn settle(shared: &Arc<Shared>, stream: &Arc<Moved>, intent: &Intent) -> R
             }
             known = has(table.as_mut(), file).await?;
         }
+        let (start, end) = intent.range;
+        if known && stream.view(&shared.catalog)?.files.iter().all(|file| file.end <= start || file.start >= end) {
+            // Retention has taken what it replaces out of the catalog, and is about to take it out of the table.
+            if !stream.is_local() {
+                remove(&intent.path)?;
+            }
+            shared.catalog.forget_intent(&intent.path)?;
+            return Ok(true);
+        }
         if known {
             conclude(shared, stream, intent.range, (file.clone(), intent.tier, &intent.path), LOCAL_GRACE)?;
             tracing::info!(stream = stream.name, file = file.uri, "a merge that was interrupted is completed");
