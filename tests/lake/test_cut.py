@@ -3,6 +3,7 @@
 import io
 import json
 import re
+import shutil
 import time
 from contextlib import contextmanager
 
@@ -51,6 +52,17 @@ class Faults(Ended):
         document = json.loads(current.read_text())
         yield document
         current.write_text(json.dumps(document))
+
+    def table(self) -> dict[str, bytes]:
+        """The objects of the first log."""
+        keys = self.store.keys("tables", f"{self.place}/t/t/")
+        return {key: self.store.client().get_object(Bucket="tables", Key=key)["Body"].read() for key in keys}
+
+    def set_table(self, objects: dict[str, bytes]) -> None:
+        for key in self.store.keys("tables", f"{self.place}/t/t/"):
+            self.store.client().delete_object(Bucket="tables", Key=key)
+        for key, body in objects.items():
+            self.store.client().put_object(Bucket="tables", Key=key, Body=body)
 
     def ids(self) -> list[int]:
         """Of all data files, named or not."""
@@ -125,8 +137,7 @@ class Faults(Ended):
         self.assertEqual(call(self.broker, "POST", "/v1/streams/t/erasures", {"where": {"id": [0, 1, 2, 4]}}), 200)
         self.broker.kill()
         self.proxy.heal()
-        for key in self.store.keys("tables", f"{self.place}/t/t/"):
-            self.store.client().delete_object(Bucket="tables", Key=key)
+        self.set_table({})
         self.broker.start()
         until(lambda: is_purged(self.broker), "it is not purged")
         await self.broker.comes_to("published", 7)
@@ -174,3 +185,42 @@ class Faults(Ended):
         self.proxy.heal()
         until(lambda: is_purged(self.broker), "it is not purged", 120)  # A copy may stay for a minute.
         self.assertEqual(self.ids(), [3])
+
+    async def test_a_table_that_is_set_back_acquits_no_file(self):
+        self.broker.stop()
+        backup = self.table()
+        self.reconfigure("snapshot_retention_s = 2", "snapshot_retention_s = 3600")
+        self.broker.start()
+        self.assertEqual(self.erase(1), 200)
+        self.broker.stop()
+        self.set_table(backup)
+        self.broker.start()
+        time.sleep(8)
+        self.assertFalse(is_purged(self.broker))
+
+    async def test_no_filter_passes_over_a_table_without_metadata(self):
+        self.migrate()
+        shutil.rmtree(self.broker.root)
+        self.done(self.broker, "restore", "t", "--published", f"s3://tables/{self.place}")
+        table = self.table()
+        self.set_table({key: body for key, body in table.items() if "/data/" in key})
+        self.broker.start()
+        self.assertEqual(self.erase(1), 503)
+        self.set_table(table)
+        self.assertEqual(self.erase(1), 200)
+        until(lambda: is_purged(self.broker), "it is not purged")
+        self.assertEqual(self.ids(), [0, 2])
+
+    async def test_a_moved_data_root_acquits_no_copy(self):
+        self.broker.stop()
+        self.done(self.broker, "flush", "t", "--evict")  # The copy stays for a minute.
+        self.migrate()
+        self.broker.start()
+        self.assertEqual(self.erase(1), 200)
+        self.broker.stop()
+        self.broker.root = self.broker.root.rename(self.broker.home / "moved")
+        self.reconfigure('root = "root"', 'root = "moved"')
+        self.broker.start()
+        until(lambda: is_purged(self.broker), "it is not purged")
+        copies = self.broker.root.glob("t/*/data/*/*.parquet")
+        self.assertNotIn(1, [each for path in copies for each in pq.ParquetFile(path).read()["id"].to_pylist()])

@@ -89,7 +89,7 @@ pub enum MoverError {
     /// The table has erased rows in a file that the catalog does not know.
     #[error(
         "{uri} has rows that were erased, and lake.db does not know it: this data root was put back from an older copy, or somebody \
-         else has written the table. With the broker stopped, leave the data root where it is, and `restore` each of its streams into a new one (docs/operations.md)"
+         else has written the table or set it back. With the broker stopped, leave the data root where it is, and `restore` each of its streams into a new one (docs/operations.md)"
     )]
     Unpurgeable {
         /// The file.

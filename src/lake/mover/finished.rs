@@ -85,7 +85,12 @@ pub(super) async fn finished(
     let table = Table::open_own(&shared.store, &log.table(), stream.owner.as_ref()).await?;
     let files = match table {
         Some(mut table) => table.files().await?,
-        None => Vec::new(),
+        None if shared.catalog.find(&stream.name, &log.name).is_ok_and(|known| !known.files.is_empty()) => Vec::new(),
+        // After a restore only the table tells of them, and a filter would pass them over.
+        None => match super::purge::data_files(shared, &log.table()).await?.pop() {
+            Some(uri) => return Err(MoverError::Outlasted { location: log.table(), uri }),
+            None => Vec::new(),
+        },
     };
     // Retention may have cut off the first rows of a file that the others keep in the table.
     let start_offset = files.first().map_or(log.start_offset, |file| file.start.min(log.start_offset));

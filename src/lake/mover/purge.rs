@@ -96,10 +96,14 @@ async fn purge_log(
         // What a failed attempt has written is condemned, and kept for a while. Where no rows move nobody else comes back for it.
         let rewriting = stream.rewriting.lock().await;
         repair(shared, stream, Asks::Table).await?;
+        if is_over {
+            // Copies are condemned, and wait in the trash, by paths that a data root which was moved does not have.
+            sweep_here(shared, stream, Duration::ZERO, false).await?;
+        }
         drop(rewriting);
         empty_trash(shared).await?;
         expire(shared, stream).await?;
-        acquit(shared, stream).await?;
+        acquit(shared, stream, cut_below).await?;
         // What a commit that was cut off has left goes with no state, and no task sweeps a log that is over in time.
         let is_expired = stream.table.lock().await.as_ref().is_some_and(|table| table.snapshots().len() <= 1);
         if is_over && is_expired && shared.catalog.first_condemned(log)?.is_some() {
@@ -250,8 +254,7 @@ async fn write_rest(
     compact::name(shared, stream, unnamed, (file.start, file.end), "purge").await.map(Some)
 }
 
-/// Notes which files may hold rows that erasures up to `newest` took: all that are not the log's any more. Nothing is noted while
-/// retention is half through with deleting files below `cut_below`.
+/// Notes which files may hold rows that erasures up to `newest` took: all that are not the log's any more.
 async fn condemn(
     shared: &Arc<Shared>,
     stream: &Arc<Moved>,
@@ -261,16 +264,7 @@ async fn condemn(
     let _rewriting = stream.rewriting.lock().await;
     // Nothing is gathered meanwhile.
     let mut slot = stream.table.lock().await;
-    let mut found = lying_about(shared, stream, &mut slot).await?;
-    if let Some(table) = slot.as_mut() {
-        let (mut unknown, known) = (table.files().await?, claimed(shared, stream)?);
-        unknown.retain(|file| !known.contains(&file.uri));
-        // Those that retention has taken out of the catalog were not written anew, and are not superseded yet.
-        if cut_below.is_some_and(|floor| unknown.iter().any(|file| file.end <= floor)) {
-            return Ok(());
-        }
-        check_unknown(shared, stream, unknown).await?;
-    }
+    let Some(mut found) = lying_about(shared, stream, &mut slot, cut_below).await? else { return Ok(()) };
     // Asked afterwards: a file is noted before it has its name.
     let view = stream.view(&shared.catalog)?;
     let mut needed: HashSet<String> =
@@ -306,20 +300,24 @@ async fn check_unknown(shared: &Arc<Shared>, stream: &Arc<Moved>, files: Vec<Dat
 }
 
 /// Forgets condemned files that are deleted.
-async fn acquit(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), MoverError> {
-    let there: HashSet<String> =
-        lying_about(shared, stream, &mut *stream.table.lock().await).await?.into_iter().collect();
+async fn acquit(shared: &Arc<Shared>, stream: &Arc<Moved>, cut_below: Option<i64>) -> Result<(), MoverError> {
+    let Some(there) = lying_about(shared, stream, &mut *stream.table.lock().await, cut_below).await? else {
+        return Ok(());
+    };
+    let there: HashSet<String> = there.into_iter().collect();
     let gone: Vec<String> =
         shared.catalog.condemned(stream.log)?.into_iter().filter(|uri| !there.contains(uri)).collect();
     Ok(shared.catalog.forget_condemned(stream.log, &gone)?)
 }
 
-/// The files of a log that its table does not need, in the table's store and here; those here that are in use included.
+/// The files of a log that its table does not need, in the table's store and here; those here that are in use included. `None` while
+/// retention is half through with those below `cut_below`: they were not written anew, and are not superseded yet.
 async fn lying_about(
     shared: &Arc<Shared>,
     stream: &Arc<Moved>,
     slot: &mut Option<Table>,
-) -> Result<Vec<String>, MoverError> {
+    cut_below: Option<i64>,
+) -> Result<Option<Vec<String>>, MoverError> {
     // One that has lost rows is looked through all the same, and not kept for others to add to.
     let mut short = match super::recall::find(shared, stream, slot).await {
         Err(MoverError::Lost { .. }) => Table::open(&shared.store, &stream.location).await?,
@@ -329,6 +327,13 @@ async fn lying_about(
         Some(table) => {
             let superseded = table.superseded().await?;
             table.check_owner(stream.owner.as_ref())?;
+            let (mut unknown, known) = (table.files().await?, claimed(shared, stream)?);
+            unknown.retain(|file| !known.contains(&file.uri));
+            if cut_below.is_some_and(|floor| unknown.iter().any(|file| file.end <= floor)) {
+                return Ok(None);
+            }
+            // A table that was set back names files again that are condemned, or were deleted before.
+            check_unknown(shared, stream, unknown).await?;
             superseded
         }
         None => without_table(shared, stream).await?,
@@ -344,21 +349,27 @@ async fn lying_about(
         });
         found.extend(here.await?.into_iter().filter(|uri| uri.ends_with(".parquet")));
     }
-    Ok(found)
+    Ok(Some(found))
 }
 
 /// The data files at a place that has no table, all of which the catalog has to know: others have outlasted their table, and
 /// nobody would look into them or delete them.
 async fn without_table(shared: &Shared, stream: &Moved) -> Result<Vec<String>, MoverError> {
-    let (mut listing, mut found) = (shared.store.list(&format!("{}/data", stream.location))?, Vec::new());
-    while let page = listing.next_page().await?
-        && !page.is_empty()
-    {
-        found.extend(page.into_iter().map(|object| object.uri).filter(|uri| uri.ends_with(".parquet")));
-    }
+    let found = data_files(shared, &stream.location).await?;
     let known = claimed(shared, stream)?;
     match found.iter().find(|uri| !known.contains(*uri)) {
         Some(uri) => Err(MoverError::Outlasted { location: stream.location.clone(), uri: uri.clone() }),
         None => Ok(found),
     }
+}
+
+/// The data files at the place of a table, whether or not there is one.
+pub(super) async fn data_files(shared: &Shared, location: &str) -> Result<Vec<String>, MoverError> {
+    let (mut listing, mut found) = (shared.store.list(&format!("{location}/data"))?, Vec::new());
+    while let page = listing.next_page().await?
+        && !page.is_empty()
+    {
+        found.extend(page.into_iter().map(|object| object.uri).filter(|uri| uri.ends_with(".parquet")));
+    }
+    Ok(found)
 }
