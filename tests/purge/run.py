@@ -4,7 +4,7 @@ import sys
 from pathlib import Path
 
 TESTS = Path(__file__).resolve().parents[1]
-sys.path[:0] = [str(TESTS / "support"), str(TESTS / "storage"), str(TESTS / "lake")]
+sys.path[:0] = [str(TESTS / "support"), str(TESTS / "storage"), str(TESTS / "lake"), str(TESTS / "batches")]
 
 import suite  # noqa: E402
 

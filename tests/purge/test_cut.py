@@ -1,4 +1,4 @@
-"""One request to the bucket fails beside an erasure; and a table that nothing happens to."""
+"""Purges beside work that was cut off and files that come back; and a table that nothing happens to."""
 
 import io
 import json
