@@ -5,10 +5,11 @@ import json
 import re
 import shutil
 import time
-from contextlib import contextmanager
+from contextlib import closing, contextmanager, suppress
 
 import pyarrow.parquet as pq
 import s3
+from api import Api
 from served import Served, until
 from test_mover import s3_env, s3_head
 from test_older import Ended, call, is_purged, ways_to_end
@@ -53,10 +54,13 @@ class Faults(Ended):
         yield document
         current.write_text(json.dumps(document))
 
-    def table(self) -> dict[str, bytes]:
-        """The objects of the first log."""
-        keys = self.store.keys("tables", f"{self.place}/t/t/")
-        return {key: self.store.client().get_object(Bucket="tables", Key=key)["Body"].read() for key in keys}
+    def table(self, log: str = "t") -> dict[str, bytes]:
+        """The objects of a log, but for those that are deleted meanwhile."""
+        client, objects = self.store.client(), {}
+        for key in self.store.keys("tables", f"{self.place}/t/{log}/"):
+            with suppress(client.exceptions.NoSuchKey):
+                objects[key] = client.get_object(Bucket="tables", Key=key)["Body"].read()
+        return objects
 
     def set_table(self, objects: dict[str, bytes]) -> None:
         for key in self.store.keys("tables", f"{self.place}/t/t/"):
@@ -64,11 +68,10 @@ class Faults(Ended):
         for key, body in objects.items():
             self.store.client().put_object(Bucket="tables", Key=key, Body=body)
 
-    def ids(self) -> list[int]:
+    def ids(self, log: str = "t") -> list[int]:
         """Of all data files, named or not."""
-        read = lambda key: io.BytesIO(self.store.client().get_object(Bucket="tables", Key=key)["Body"].read())
-        keys = self.store.keys("tables", f"{self.place}/t/t/data/")
-        return sorted(each for key in keys for each in pq.ParquetFile(read(key)).read()["id"].to_pylist())
+        files = [body for key, body in self.table(log).items() if "/data/" in key]
+        return sorted(each for body in files for each in pq.ParquetFile(io.BytesIO(body)).read()["id"].to_pylist())
 
     def versions(self) -> list[str]:
         return [key for key in self.store.keys("tables", f"{self.place}/t/t/metadata/") if key.endswith(".json")]
@@ -206,6 +209,13 @@ class Faults(Ended):
         self.set_table({key: body for key, body in table.items() if "/data/" in key})
         self.broker.start()
         self.assertEqual(self.erase(1), 503)
+        # Other logs are purged all the same.
+        with closing(Api(self.broker.port)) as api:
+            made = api.insert("t", [{"id": 10}, {"id": 11}]).json["entries"]
+        until(lambda: self.ids("t-v2") == [10, 11], "they are not published")
+        self.assertEqual(call(self.broker, "POST", "/v1/streams/t/erasures", {"entryIds": [made[1]["id"]]}), 200)
+        until(lambda: self.ids("t-v2") == [10], "the row stays")
+        self.assertFalse(is_purged(self.broker))
         self.set_table(table)
         self.assertEqual(self.erase(1), 200)
         until(lambda: is_purged(self.broker), "it is not purged")

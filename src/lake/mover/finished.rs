@@ -26,7 +26,7 @@ pub(super) struct Finished {
     pub has_dropped: bool,
     /// The offset below which retention is deleting files, if it is.
     pub cut_below: Option<i64>,
-    /// Why not all logs are known, if the document stands in for one that is away.
+    /// Why not all logs are known, if the document stands in for one that is away, or files have outlasted their table.
     pub untold: Option<MoverError>,
 }
 
@@ -43,13 +43,17 @@ pub(super) async fn find(shared: &Arc<Shared>, stream: &Arc<Moved>, newest: i64)
         }
         return Err(MoverError::documents("they are gone, and nothing else tells of its earlier logs; put them back"));
     };
-    let mut logs = Vec::new();
+    let (mut logs, mut outlasted) = (Vec::new(), None);
     for log in &document.sealed_logs {
         if !is_purged(shared, &stream.name, &log.name, newest)? {
-            logs.push(finished(shared, stream, log).await?);
+            match finished(shared, stream, log).await {
+                // It keeps no erased rows in other logs.
+                Err(error @ MoverError::Outlasted { .. }) => outlasted = Some(error),
+                found => logs.push(found?),
+            }
         }
     }
-    let untold = untold(shared, stream, &document);
+    let untold = untold(shared, stream, &document).or(outlasted);
     // Files that are being deleted leave the catalog before they leave the table.
     let cut_below = document.pending.as_ref().filter(|pending| pending.is_due(now_us())).map(|pending| pending.floor);
     let has_dropped = document.pending.is_some_and(|pending| !pending.dropped.is_empty()) || cut_below.is_some();
