@@ -396,7 +396,7 @@ impl Lake {
         let stream = self.shared.named(stream)?;
         self.block_on(async {
             holes::publish_holes(&self.shared, &stream).await?;
-            purge::purge(&self.shared, &stream, true).await
+            purge::purge(&self.shared, &stream, purge::Waiting::Look).await
         })
     }
 

@@ -37,9 +37,19 @@ use crate::stream::place::is_in_bucket;
 /// Files of failed attempts that may wait to be given up. Each is as large as the one that is purged.
 const MAX_UNSETTLED: usize = 3;
 
-/// Purges every log of a stream as far as it can be done now. With `look`, what waits to be deleted is looked for.
-/// Returns whether anything is left to do.
-pub(super) async fn purge(shared: &Arc<Shared>, stream: &Arc<Moved>, look: bool) -> Result<bool, MoverError> {
+/// What a pass does about a log that was written anew before, and whose condemned files are still there.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Waiting {
+    /// Nothing.
+    Leave,
+    /// It has old states of the table expire, and looks which files are gone.
+    Look,
+    /// It deletes those that nothing refers to as well.
+    Sweep,
+}
+
+/// Purges every log of a stream as far as it can be done now. Returns whether anything is left to do.
+pub(super) async fn purge(shared: &Arc<Shared>, stream: &Arc<Moved>, waiting: Waiting) -> Result<bool, MoverError> {
     let id = stream.id;
     let Some(newest) = shared.read(|reader| Ok(reader.last_unpurged(id)?))? else { return Ok(false) };
     let Finished { logs, is_retired, has_dropped, cut_below, untold } = finished::find(shared, stream, newest).await?;
@@ -48,7 +58,7 @@ pub(super) async fn purge(shared: &Arc<Shared>, stream: &Arc<Moved>, look: bool)
     for (log, is_over) in [(Arc::clone(stream), is_retired)].into_iter().chain(over) {
         // Its table may get another state, which leaves something behind.
         stream.cleared().remove(&log.log_name);
-        match purge_log(shared, &log, (newest, cut_below), (look, is_over)).await {
+        match purge_log(shared, &log, (newest, cut_below), (waiting, is_over)).await {
             Ok(purged) => through = through.min(purged),
             // The others are in the same store.
             Err(error) if error.is_transient() => return Err(failed.unwrap_or(error)),
@@ -77,7 +87,7 @@ async fn purge_log(
     shared: &Arc<Shared>,
     stream: &Arc<Moved>,
     (newest, cut_below): (i64, Option<i64>),
-    (look, is_over): (bool, bool),
+    (waiting, is_over): (Waiting, bool),
 ) -> Result<i64, MoverError> {
     let log = stream.log;
     let begun = shared.catalog.rewritten_through(log)?.is_some_and(|through| through >= newest);
@@ -92,11 +102,11 @@ async fn purge_log(
         }
         condemn(shared, stream, newest, cut_below).await?;
     }
-    if (look || !begun) && shared.catalog.first_condemned(log)?.is_some() {
+    if (waiting != Waiting::Leave || !begun) && shared.catalog.first_condemned(log)?.is_some() {
         // What a failed attempt has written is condemned, and kept for a while. Where no rows move nobody else comes back for it.
         let rewriting = stream.rewriting.lock().await;
         repair(shared, stream, Asks::Table).await?;
-        if is_over {
+        if is_over && begun {
             // Copies are condemned, and wait in the trash, by paths that a data root which was moved does not have.
             sweep_here(shared, stream, Duration::ZERO, false).await?;
         }
@@ -104,9 +114,10 @@ async fn purge_log(
         empty_trash(shared).await?;
         expire(shared, stream).await?;
         acquit(shared, stream, cut_below).await?;
-        // What a commit that was cut off has left goes with no state, and no task sweeps a log that is over in time.
-        let is_expired = stream.table.lock().await.as_ref().is_some_and(|table| table.snapshots().len() <= 1);
-        if is_over && is_expired && shared.catalog.first_condemned(log)?.is_some() {
+        // What a commit that was cut off has left goes with no state. A log that is over gets no more states to wait for.
+        let is_last = |slot: &Option<Table>| slot.as_ref().is_some_and(|table| table.snapshots().len() <= 1);
+        let is_due = waiting == Waiting::Sweep || (is_over && is_last(&*stream.table.lock().await));
+        if is_due && shared.catalog.first_condemned(log)?.is_some() {
             sweep_all(shared, stream, false).await?;
         }
     }

@@ -191,7 +191,7 @@ async fn purge_by(shared: &Arc<Shared>, stream: &Arc<Moved>, deadline: Instant) 
     }
     let work = async {
         holes::publish_holes(shared, stream).await?;
-        purge::purge(shared, stream, false).await.map(drop)
+        purge::purge(shared, stream, purge::Waiting::Leave).await.map(drop)
     };
     timeout(left, work).await.unwrap_or_else(|_| Err(time_was_up()))
 }

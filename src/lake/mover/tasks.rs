@@ -12,6 +12,7 @@ use tokio::sync::watch;
 use tokio::task::{JoinHandle, JoinSet};
 
 use super::error::MoverError;
+use super::purge::Waiting;
 use super::shared::Shared;
 use super::stream::Moved;
 use super::{clean, compact, evict, gather, holes, publish, purge, remains, seal};
@@ -150,10 +151,12 @@ pub(super) fn start_purging(shared: &Arc<Shared>, stream: &Arc<Moved>, stop: &wa
                 clean::delete_cut_off(&shared, &stream).await;
                 remains::clear(&shared, &stream).await;
             }
-            if purge::purge(&shared, &stream, look).await? && sweep {
-                // What a crash has left may hold erased rows, too.
-                clean::sweep_all(&shared, &stream, false).await?;
-            }
+            let waiting = match (sweep, look) {
+                (true, _) => Waiting::Sweep,
+                (false, true) => Waiting::Look,
+                (false, false) => Waiting::Leave,
+            };
+            purge::purge(&shared, &stream, waiting).await?;
             completed
         }
     })
