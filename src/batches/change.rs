@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::Value;
 use tokio::sync::oneshot;
 
-use super::directory::FirstValidator;
+use super::directory::{Created, FirstValidator};
 use super::error::ApiError;
 use super::name;
 use super::service::{Check, Service, Stream};
@@ -54,17 +54,18 @@ impl Service {
                 };
                 FirstValidator { source, recorded: Box::new(recorded) }
             });
-            let (name, was_held) = (owned.clone(), directory.catalog().holds(&owned));
-            let served = service.changing(move || directory.create(&owned, schema.as_ref(), validator)).await;
-            if served.is_err() && !was_held && service.directory.catalog().holds(&name) {
-                // It stays recorded. Until then it is left to whoever repeats the call.
-                let service = Arc::clone(&service);
-                tokio::spawn(async move {
-                    tokio::time::sleep(TRY_AGAIN).await;
-                    service.serve_again(name).await;
-                });
-            }
-            let served = served?;
+            let name = owned.clone();
+            let served = match service.changing(move || directory.create(&owned, schema.as_ref(), validator)).await? {
+                Created::Served(served) => served,
+                Created::Half(error) => {
+                    tokio::spawn(async move {
+                        // Until then it is left to whoever repeats the call.
+                        tokio::time::sleep(TRY_AGAIN).await;
+                        service.serve_again(name).await;
+                    });
+                    return Err(error);
+                }
+            };
             // Not by its name: it may have been deleted at once.
             let stream = service.stream(&served)?;
             if service.gone(&stream.id).is_some() {

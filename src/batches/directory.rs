@@ -20,6 +20,14 @@ pub struct FirstValidator {
     pub recorded: Box<dyn FnOnce(u32) + Send>,
 }
 
+/// What came of a creation that has changed something.
+pub enum Created {
+    /// The stream is in service.
+    Served(Arc<ServedStream>),
+    /// It is recorded and could not be served, for this reason. The same request or [`Directory::serve_again`] completes it.
+    Half(ApiError),
+}
+
 /// The streams of a broker, as the batch API needs them.
 pub trait Directory: Send + Sync {
     /// Whether only this host can reach the broker and no policy says who may do what.
@@ -38,7 +46,7 @@ pub trait Directory: Send + Sync {
         name: &str,
         schema: Option<&Value>,
         validator: Option<FirstValidator>,
-    ) -> Result<Arc<ServedStream>, ApiError>;
+    ) -> Result<Created, ApiError>;
 
     /// Takes a stream out of service for ever, and calls `recorded` as soon as nothing can bring it back. Then waits for what
     /// still works on its files, and frees its name.
@@ -53,7 +61,7 @@ pub trait Directory: Send + Sync {
     /// 409 `history_is_guarded`.
     fn check_unguarded(&self, name: &str) -> Result<(), ApiError>;
 
-    /// Takes a recorded stream into service that a deletion or a start has left out of it.
+    /// Takes a recorded stream into service that a creation, a deletion or a start has left out of it.
     ///
     /// # Errors
     /// When the disk refuses.

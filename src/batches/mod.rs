@@ -37,7 +37,7 @@ mod utc;
 pub mod validator;
 
 pub use answers::{Answers, HTTP_SHARD};
-pub use directory::{Directory, FirstValidator};
+pub use directory::{Created, Directory, FirstValidator};
 pub use erase::view as view_erasure;
 pub use error::ApiError;
 pub use service::{Check, Service, Stream};

@@ -214,8 +214,7 @@ impl Service {
     /// The stream of a name or an id.
     ///
     /// # Errors
-    /// 404 if there is none, 409 if it has no log, 410 by the id of one that was deleted, and 503 by that of one that is out of
-    /// service.
+    /// 404 if there is none, 409 if it has no log, 410 by the id of one that was deleted, 503 if it is out of service.
     pub fn find(&self, name: &str) -> Result<Arc<Stream>, ApiError> {
         let catalog = self.directory.catalog();
         if let Some(uuid) = name::uuid_of(name) {
@@ -227,7 +226,10 @@ impl Service {
                 return Err(gone);
             }
             // One that has just left may not be recorded as deleted yet, or come back.
-            let is_held = || self.name_of(name).is_some_and(|name| catalog.holds(&name));
+            let is_held = || {
+                let recorded = self.recorded.lock().unwrap_or_else(PoisonError::into_inner);
+                recorded.names.get(&uuid).is_some_and(|name| catalog.holds(name))
+            };
             if catalog.places().iter().any(|stream| is_it(&stream)) || is_held() {
                 return Err(ApiError::out_of_service());
             }

@@ -11,7 +11,7 @@ use super::error::BrokerError;
 use super::streams::{Streams, all_left};
 use super::{build, remains, tables};
 use crate::batches::retention::Retention;
-use crate::batches::{ApiError, Directory, FirstValidator};
+use crate::batches::{ApiError, Created, Directory, FirstValidator};
 use crate::config::StreamConfig;
 use crate::journal::{Deleted, JournalError};
 use crate::lake::LakeError;
@@ -50,7 +50,7 @@ impl Directory for Streams {
         name: &str,
         schema: Option<&Value>,
         validator: Option<FirstValidator>,
-    ) -> Result<Arc<ServedStream>, ApiError> {
+    ) -> Result<Created, ApiError> {
         let taken = || ApiError::new(409, "stream_exists", format!("there is a stream {name:?} already"));
         // Whoever deletes a stream of this name frees it first.
         let _claim = self.claim_for_request(name)?;
@@ -67,18 +67,11 @@ impl Directory for Streams {
             let first = self.unfinished().get(name).cloned().ok_or_else(taken)?;
             let served = self.start_claimed(&first.declared, None).map_err(|error| failed(&error))?;
             self.unfinished().remove(name);
-            return if first == asked { Ok(served) } else { Err(taken()) };
+            return if first == asked { Ok(Created::Served(served)) } else { Err(taken()) };
         }
         // It would stand in for the one with the history.
         self.check_unguarded(name)?;
-        let started = self.start_claimed(&asked.declared, validator);
-        if started.is_err() && !matches!(self.record(name), Ok(None)) {
-            self.unfinished().insert(name.to_owned(), asked);
-            self.hold(&[name.to_owned()]);
-        } else {
-            self.unfinished().remove(name);
-        }
-        started.map_err(|error| match error {
+        let started = self.start_claimed(&asked.declared, validator).map_err(|error| match error {
             BrokerError::Served { .. } => taken(),
             BrokerError::Lake(LakeError::Occupied { .. }) => {
                 tracing::warn!(%error, "a stream is not made");
@@ -92,7 +85,18 @@ impl Directory for Streams {
                 ApiError::new(422, "invalid_schema", error.to_string())
             }
             other => failed(&other),
-        })
+        });
+        match started {
+            Err(error) if !matches!(self.record(name), Ok(None)) => {
+                self.unfinished().insert(name.to_owned(), asked);
+                self.hold(&[name.to_owned()]);
+                Ok(Created::Half(error))
+            }
+            started => {
+                self.unfinished().remove(name);
+                started.map(Created::Served)
+            }
+        }
     }
 
     fn delete(&self, stream: &ServedStream, recorded: Box<dyn FnOnce(&Deleted) + Send>) -> Result<Deleted, ApiError> {

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::Broker;
 use super::error::BrokerError;
-use crate::batches::{ApiError, Directory};
+use crate::batches::{ApiError, Created, Directory};
 use crate::client::{Address, ClientError, Options, Publisher, Reply, Subscription};
 use crate::config::{self, Config, StreamConfig};
 use crate::journal::fault::{self, Call};
@@ -129,7 +129,7 @@ fn a_broker_whose_writer_has_died_is_noticed_and_ends_with_an_error() {
 fn a_deletion_waits_for_a_writer_that_stands_still_for_long() {
     let running = Running::start();
     let streams = running.streams();
-    let served = Directory::create(streams, "h", None, None).expect("created");
+    let Ok(Created::Served(served)) = Directory::create(streams, "h", None, None) else { panic!("not created") };
     let stall = Errand::new(|_| std::thread::sleep(Duration::from_secs(31)));
     assert!(streams.jobs().send(Job::Errand(stall)).is_ok());
     delete(streams, &served).expect("it is carried out, so its caller has to hear of it");
@@ -232,7 +232,10 @@ fn a_new_stream_that_cannot_be_settled_leaves_its_name_free() {
 fn a_creation_that_failed_half_way_is_completed_by_the_next() {
     let running = Running::start();
     let schema = declared("a").schema;
-    let create = |name, schema| running.streams().create(name, schema, None).map(drop).map_err(|error| error.status);
+    let create = |name, schema| match running.streams().create(name, schema, None) {
+        Ok(Created::Served(_)) => Ok(()),
+        Ok(Created::Half(error)) | Err(error) => Err(error.status),
+    };
     for (name, asked_again, answer) in [("a", schema.as_ref(), Ok(())), ("b", None, Err(409))] {
         let fault = fault::arm(Call::Sync, &running.root.path().join("lake.db-wal"), libc::EIO, usize::MAX);
         assert_eq!([create(name, schema.as_ref()), create(name, schema.as_ref())], [Err(503); 2]);

@@ -9,13 +9,9 @@ import sqlite3
 from broker import Broker, Case, Closed, PATIENCE_S, http
 from disks import greedy, small_disk
 from test_disk import fill_all
-from test_unwritable import without_inodes
+from test_unwritable import create, use_up_inodes
 
 STREAMS = "/v1/streams"
-
-
-async def create(broker: Broker, name: str) -> int:
-    return (await http(broker.port, "POST", STREAMS, body=b'{"name":"%s"}' % name.encode())).code
 
 
 async def doors(broker: Broker, name: str) -> set[int]:
@@ -69,8 +65,7 @@ class Passing(Case):
     async def test_a_stream_that_stays_half_made_is_not_unknown(self):
         with small_disk(64) as disk:
             async with Broker(root=disk / "root") as broker:
-                with without_inodes(disk):
-                    pass
+                use_up_inodes(disk)
                 crumbs, kept = list((disk / "crumbs").iterdir()), []
                 # One more inode each time, until it is made.
                 for number in range(20):

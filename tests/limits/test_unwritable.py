@@ -14,26 +14,38 @@ from disks import small_disk
 from test_declared import declare
 from test_disk import fill_all
 
+NUMBERS = itertools.count()
+
+
+async def create(broker: Broker, name: str) -> int:
+    return (await http(broker.port, "POST", "/v1/streams", body=b'{"name":"%s"}' % name.encode())).code
+
+
+def take_inodes(disk: Path) -> None:
+    """Fills the directory `crumbs` of a disk with empty files."""
+    with contextlib.suppress(OSError):
+        while True:
+            (disk / "crumbs" / str(next(NUMBERS))).touch()
+
+
+def use_up_inodes(disk: Path) -> None:
+    (disk / "crumbs").mkdir()
+    if subprocess.run(["stat", "-f", "-c", "%T", disk], capture_output=True, text=True).stdout.strip() == "tmpfs":
+        subprocess.run(["mount", "-o", "remount,nr_inodes=4096", disk], check=True)
+    take_inodes(disk)
+    assert os.statvfs(disk).f_bavail * os.statvfs(disk).f_frsize > 8 << 20, "it lacks bytes as well"
+
 
 @contextlib.contextmanager
 def without_inodes(disk: Path):
     """Takes the inodes that are free on a disk, and those that become free meanwhile."""
-    crumbs, numbers, over = disk / "crumbs", itertools.count(), threading.Event()
-    crumbs.mkdir()
-    if subprocess.run(["stat", "-f", "-c", "%T", disk], capture_output=True, text=True).stdout.strip() == "tmpfs":
-        subprocess.run(["mount", "-o", "remount,nr_inodes=4096", disk], check=True)
-
-    def take() -> None:
-        with contextlib.suppress(OSError):
-            while True:
-                (crumbs / str(next(numbers))).touch()
+    over = threading.Event()
 
     def go_on() -> None:
         while not over.wait(0.001):
-            take()
+            take_inodes(disk)
 
-    take()
-    assert os.statvfs(disk).f_bavail * os.statvfs(disk).f_frsize > 8 << 20, "it lacks bytes as well"
+    use_up_inodes(disk)
     thread = threading.Thread(target=go_on)
     thread.start()
     try:
@@ -53,7 +65,7 @@ class Unwritable(Case):
     async def test_a_stream_that_could_not_be_deleted_is_not_said_to_be_gone(self):
         with small_disk(64) as disk:
             async with Broker(root=disk / "root") as broker:
-                self.assertEqual((await http(broker.port, "POST", "/v1/streams", body=b'{"name":"h"}')).code, 201)
+                self.assertEqual(await create(broker, "h"), 201)
                 make_read_only(disk)
                 codes = [(await http(broker.port, method, "/v1/streams/h")).code for method in ("DELETE", "DELETE", "GET")]
                 self.assertEqual(codes[:2], [503, 503])
