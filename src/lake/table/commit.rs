@@ -15,7 +15,7 @@ use super::document::Document;
 use super::error::TableError;
 use super::index::{Index, Live};
 use super::live::Table;
-use super::properties::{ISSUED_THROUGH, OWNER, WRITER_EPOCH};
+use super::properties::{Changes, ISSUED_THROUGH, OWNER, WRITER_EPOCH};
 use super::spec::{KEEP_VERSIONS, RECENT};
 use super::{manifests, names, version};
 
@@ -135,7 +135,7 @@ impl Table {
     }
 
     /// The properties that `commit` asks for and the table does not have.
-    pub(super) fn wanted_properties(&self, commit: &Commit) -> BTreeMap<String, Option<String>> {
+    pub(super) fn wanted_properties(&self, commit: &Commit) -> Changes {
         let mut wanted = commit.properties.clone();
         if let Some(through) = commit.issued_through {
             let through = self.issued_through().map_or(through, |recorded| recorded.max(through));
@@ -154,7 +154,7 @@ impl Table {
     /// Writes a version with other properties; `false` if another writer was first.
     pub(super) async fn install_properties(
         &mut self,
-        changes: &BTreeMap<String, Option<String>>,
+        changes: &Changes,
         at_ms: Option<i64>,
     ) -> Result<bool, TableError> {
         let mut document = Document::of(self.metadata_uri(), self.metadata())?;

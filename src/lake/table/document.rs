@@ -2,13 +2,12 @@
 //! the time from the clock, and then refuses its own result when the clock was set back, and it knows a greatest number
 //! of old versions but no age. Reading the result as metadata again checks it.
 
-use std::collections::BTreeMap;
-
 use iceberg::spec::TableMetadata;
 use serde_json::{Map, Value, json};
 
 use super::commit::time_after;
 use super::error::TableError;
+use super::properties::Changes;
 use super::spec::{KEEP_VERSIONS, RECENT};
 
 pub(super) struct Document {
@@ -38,7 +37,7 @@ impl Document {
         self.set_properties(&keep.collect());
     }
 
-    pub(super) fn set_properties(&mut self, changes: &BTreeMap<String, Option<String>>) {
+    pub(super) fn set_properties(&mut self, changes: &Changes) {
         let properties = self.fields.entry("properties").or_insert_with(|| json!({}));
         let Some(properties) = properties.as_object_mut() else { return };
         for (key, value) in changes {

@@ -25,7 +25,7 @@ pub use delete::{Deletion, delete_all, delete_unnamed};
 pub use error::TableError;
 pub use expire::{Expire, Expired};
 pub use live::Table;
-pub use properties::Retired;
+pub use properties::{Changes, Retired};
 pub use snapshots::SnapshotInfo;
 pub use spec::TableSpec;
 pub use sweep::{Sweep, Swept};

@@ -20,7 +20,7 @@ pub(super) const OWNER: &str = "streamcast.owner";
 const CLEARED: &str = "streamcast.cleared";
 
 /// Properties by name: the value to be set, or `None` for one to be removed.
-type Changes = BTreeMap<String, Option<String>>;
+pub type Changes = BTreeMap<String, Option<String>>;
 
 /// That a log is finished, as its table says it (`litelink.retired`).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -140,11 +140,7 @@ impl Table {
     ///
     /// # Errors
     /// When another writer is in the way, or the store fails; [`TableError::Owned`] unless it is `owner`'s to the last.
-    pub async fn set_properties(
-        &mut self,
-        changes: &BTreeMap<String, Option<String>>,
-        owner: Option<&Owner>,
-    ) -> Result<(), TableError> {
+    pub async fn set_properties(&mut self, changes: &Changes, owner: Option<&Owner>) -> Result<(), TableError> {
         self.change_own(owner, |_| changes.clone()).await
     }
 
