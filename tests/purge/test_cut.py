@@ -4,6 +4,7 @@ import io
 import json
 import re
 import shutil
+import sqlite3
 import time
 from contextlib import closing, contextmanager, suppress
 
@@ -73,6 +74,10 @@ class Faults(Ended):
         files = [body for key, body in self.table(log).items() if "/data/" in key]
         return sorted(each for body in files for each in pq.ParquetFile(io.BytesIO(body)).read()["id"].to_pylist())
 
+    def catalog(self, query: str) -> list:
+        with closing(sqlite3.connect(f"file:{self.broker.root}/lake.db?mode=ro", uri=True)) as catalog:
+            return catalog.execute(query).fetchall()
+
     def versions(self) -> list[str]:
         return [key for key in self.store.keys("tables", f"{self.place}/t/t/metadata/") if key.endswith(".json")]
 
@@ -102,6 +107,28 @@ class Faults(Ended):
         self.proxy.heal()
         self.broker.start()
         until(lambda: is_purged(self.broker), "it is not purged")
+
+    async def test_a_merge_that_is_completed_after_an_eviction_takes_no_row_from_replays(self):
+        await self.broker.publish(3, 3)
+        await self.broker.comes_to("published", 7)
+        self.broker.stop()
+        both = sum(path.stat().st_size for path in self.broker.root.glob("t/t/data/*/*.parquet"))
+        self.reconfigure("publish_every_s = 0.1", f"publish_every_s = 600, compact_every_s = 0.1, local_max_bytes = {both + 500}")
+        self.reconfigure("compact_min_files = 50, snapshot_retention_s = 2", "compact_min_files = 2")
+        # The commit of the merge fails, and is carried out later.
+        self.proxy.fail("postpone", "PUT", r"/t/t/metadata/.*\.metadata\.json", times=1)
+        self.proxy.fail("deny", "PUT", r"/t/t/metadata/.*\.metadata\.json")
+        self.broker.start()
+        until(lambda: "merging failed" in self.broker.log(), "no merge fails")
+        await self.broker.publish(6, 1)  # For which the first file has to make room.
+        until(lambda: self.catalog("SELECT local FROM files ORDER BY start_offset") == [(0,), (1,), (1,)], "nothing is evicted")
+        rest = [(4, 3), (5, 4), (6, 5), (7, 6)]
+        self.assertEqual(await self.broker.replay(4), rest)
+        self.proxy.heal()
+        until(lambda: "a merge that was interrupted is completed" in self.broker.log(), "it is not completed")
+        with closing(Api(self.broker.port)) as api:
+            self.assertEqual(api.read("t", offset=4).status, 200)
+        self.assertEqual(await self.broker.replay(4), rest)
 
     async def test_an_idle_table_gets_no_more_versions(self):
         self.broker.stop()

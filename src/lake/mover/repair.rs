@@ -54,7 +54,8 @@ pub(super) fn left(shared: &Shared, stream: &Moved) -> Result<Vec<Intent>, Mover
     Ok(intents)
 }
 
-/// Records a file that the table has in the place of those of `range`. It is kept here if all of these are.
+/// Records a file that the table has in the place of those of `range`. It is kept here if any of these is: the first may have
+/// been evicted while a merge was in doubt, and replays need the others.
 pub(super) fn conclude(
     shared: &Shared,
     stream: &Moved,
@@ -64,7 +65,7 @@ pub(super) fn conclude(
 ) -> Result<Arc<LogView>, MoverError> {
     let view = stream.view(&shared.catalog)?;
     let mut replaced = view.files.iter().filter(|file| file.start < range.1 && file.end > range.0);
-    let local = replaced.all(|file| file.local);
+    let local = replaced.any(|file| file.local);
     let kept = local || stream.is_local();
     let new = NewFile { file, path: kept.then(|| path.to_owned()), tier, local, published: true };
     let view = shared.catalog.replace(stream.log, range, &[new], due_us(grace))?;
