@@ -13,7 +13,7 @@ import s3
 from api import Api
 from served import Served, until
 from test_mover import s3_env, s3_head
-from test_older import Ended, call, is_purged, ways_to_end
+from test_older import Ended, call, is_purged, killed_at, ways_to_end
 
 UNMERGED = "flush_every_s = 0.1, seal_every_s = 0.05, publish_every_s = 0.1, clean_every_s = 0.2, compact_min_files = 50, " \
            "snapshot_retention_s = 2"
@@ -261,3 +261,25 @@ class Faults(Ended):
         until(lambda: is_purged(self.broker), "it is not purged")
         copies = self.broker.root.glob("t/*/data/*/*.parquet")
         self.assertNotIn(1, [each for path in copies for each in pq.ParquetFile(path).read()["id"].to_pylist()])
+
+
+class Marks(Ended):
+    async def test_a_migration_that_was_killed_has_its_table_marked_by_the_next_end_of_a_log(self):
+        for way in "retire", "migrate":
+            broker = Served()
+            tables = broker.home / "tables"
+            tables.mkdir()
+            broker.config.write_text(f'{broker.config.read_text()}published = "file://{tables}"\n')
+            with self.subTest(way), broker:
+                await broker.publish(0, 3)
+                broker.stop()
+                ways = ways_to_end(broker)
+                killed_at(broker, "journal follows", *ways["migrate"])
+                wider = json.loads(ways["migrate"][-1].read_text())
+                wider["properties"]["most"] = {"type": ["string", "null"]}
+                ways["migrate"][-1].write_text(json.dumps(wider))
+                self.done(broker, *ways[way])
+                self.done(broker, "maintain", "t")
+                versions = tables / "t/t/metadata"
+                current = versions / f"{(versions / 'version-hint.text').read_text()}.metadata.json"
+                self.assertIn("litelink.retired", json.loads(current.read_text())["properties"])

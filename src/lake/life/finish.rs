@@ -12,6 +12,7 @@ use crate::lake::store::Store;
 use crate::lake::table::{Retired, Table, TableSpec};
 use crate::lake::{DataFile, Owner, UNKNOWN_STAMPS};
 use crate::stream::record::StreamRecord;
+use crate::telemetry::now_us;
 
 /// A log whose rows are all in its table.
 #[derive(Debug, Clone, PartialEq)]
@@ -31,6 +32,10 @@ pub(super) async fn finish(
     document: &Document,
 ) -> Result<Finished, LifeError> {
     let live = &document.live_log;
+    // A crash may have left the log before this one without its mark, and nobody looks at that once it is not the last.
+    if let Err(error) = mark_finished(estate.grounds.store, document, now_us()).await {
+        tracing::warn!(stream = record.name, %error, "the table of an earlier log may lack its mark");
+    }
     estate.moving.flush(&record.name).await?;
     step("rows published");
     let layout = layout(&record.name, live)?;
