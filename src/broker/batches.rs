@@ -7,13 +7,14 @@ use futures_util::future::{BoxFuture, FutureExt as _, TryFutureExt as _};
 use serde_json::Value;
 
 use super::claims::Claim;
+use super::declared::completed;
 use super::error::BrokerError;
 use super::streams::{Streams, all_left};
-use super::{build, remains, tables};
+use super::{build, remains, succession, tables};
 use crate::batches::retention::Retention;
 use crate::batches::{ApiError, Created, Directory, FirstValidator};
 use crate::config::StreamConfig;
-use crate::journal::{Deleted, JournalError};
+use crate::journal::{Deleted, JournalError, StreamRecord};
 use crate::lake::LakeError;
 use crate::lake::life::{self, Gone, LifeError, delete_published};
 use crate::lake::table::TableError;
@@ -180,13 +181,12 @@ impl Directory for Streams {
             self.release(name);
             return Ok(());
         };
-        match build::as_recorded(record).and_then(|declared| self.start_claimed(&declared, None)) {
-            Ok(_) | Err(BrokerError::Served { .. }) => {
-                self.unfinished().remove(name);
-                Ok(())
-            }
-            Err(error) => Err(failed(&error)),
+        // A deletion that was refused has left it in service. What fails is told by the caller.
+        if self.find(name).is_none() {
+            self.start_recorded(record).map_err(|error| ApiError::unavailable(error.to_string()))?;
         }
+        self.unfinished().remove(name);
+        Ok(())
     }
 
     fn find_unreplayed(&self, stream: u32, filter: Arc<Predicate>, most: usize) -> Result<Vec<i64>, ApiError> {
@@ -279,6 +279,17 @@ impl Directory for Streams {
 }
 
 impl Streams {
+    /// Takes a recorded stream into service as a start would have, for whoever has the claim.
+    fn start_recorded(&self, record: StreamRecord) -> Result<Arc<ServedStream>, BrokerError> {
+        let record = succession::caught_up(self, record)?;
+        let Some(configured) = self.config().streams.iter().find(|declared| declared.name == record.name) else {
+            return self.start_claimed(&build::as_recorded(record)?, None);
+        };
+        let declared = completed(configured, Some(&record))?;
+        self.choose_exactly_once(&record, declared.exactly_once == Some(true))?;
+        self.start_claimed(&declared, None)
+    }
+
     fn claim_for_request(&self, name: &str) -> Result<Claim<'_>, ApiError> {
         let busy = || ApiError::unavailable(format!("another change of the stream {name:?} is under way; try again"));
         self.claim_within(name, CLAIM_PATIENCE).ok_or_else(busy)

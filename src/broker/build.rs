@@ -26,15 +26,16 @@ const CONSOLE_BACKLOG_BYTES: u64 = 4 << 20;
 pub(super) struct Built {
     pub(super) catalog: Catalog,
     pub(super) console: u32,
-    /// The names of streams whose making cannot be completed for want of room.
+    /// The names of streams whose making or migration cannot be completed for want of room.
     pub(super) unserved: Vec<String>,
 }
 
 /// Declares every stream of the configuration, and the console's own. The streams `managed`, if there is a registry, come
-/// and go as it says.
+/// and go as it says. Those `behind` their documents are served later.
 pub(super) fn build(
     config: &Config,
     managed: Option<&[String]>,
+    behind: &[String],
     journal: &mut Journal,
     lake: &Lake,
     telemetry: &Arc<Telemetry>,
@@ -49,10 +50,13 @@ pub(super) fn build(
         console::is_internal,
     );
     bounds.tells_names = managed.is_none();
-    let (mut streams, mut unserved) = (Vec::new(), Vec::new());
-    let mut admitted = admit_all(config, journal, lake.store(), Migrations::Done)?;
-    for recorded in undeclared(config, managed.unwrap_or_default(), journal)? {
-        admitted.push(admit(Cow::Owned(recorded), journal, lake.store(), false)?);
+    let (mut streams, managed) = (Vec::new(), managed.unwrap_or_default());
+    let mut unserved: Vec<String> = behind.iter().filter(|name| !managed.contains(name)).cloned().collect();
+    let mut admitted = admit_all(config, behind, journal, lake.store(), Migrations::Done)?;
+    for recorded in undeclared(config, managed, journal)? {
+        if !behind.contains(&recorded.name) {
+            admitted.push(admit(Cow::Owned(recorded), journal, lake.store(), false)?);
+        }
     }
     // Only settling tells whether the data root is an older copy, and a start that is refused must not have taken a place for tables.
     let mut in_turn: Vec<_> = admitted.into_iter().enumerate().collect();
@@ -76,7 +80,7 @@ pub(super) fn build(
                 let place = Place { config, declared, root: journal.root() };
                 match place.settle(lake, record, schema, &counters) {
                     Err(error) if error.is_out_of_room() && may_be_half_made(config, record) => {
-                        tracing::warn!(%error, stream = declared.name, "a stream without rows is served when there is room");
+                        tracing::warn!(%error, stream = declared.name, "a stream whose log has no rows is served when there is room");
                         unserved.push(declared.name.clone());
                         continue;
                     }
@@ -109,8 +113,10 @@ fn is_unplaced(journal: &Journal, name: &str) -> bool {
 }
 
 /// Whether a stream has never had a row, and is not the configuration's: the request to make it may have got no further than its record.
+/// Or whether a later log of it has had none: the catalog learns of that when it is first served.
 fn may_be_half_made(config: &Config, record: &StreamRecord) -> bool {
-    record.end_offset == record.first_offset && config.streams.iter().all(|declared| declared.name != record.name)
+    let is_configured = || config.streams.iter().any(|declared| declared.name == record.name);
+    record.floor == Some(record.end_offset) || (record.end_offset == record.first_offset && !is_configured())
 }
 
 /// Creates a stream or opens it. Whether its rows may be numbered is chosen at every start.

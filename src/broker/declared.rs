@@ -9,7 +9,7 @@ use super::build::{as_recorded, check_name, compile, spec};
 use super::error::BrokerError;
 use super::remains::unfinished;
 use crate::config::{Config, StreamConfig};
-use crate::journal::{Journal, StreamSpec};
+use crate::journal::{Journal, StreamRecord, StreamSpec};
 use crate::lake::LakeError;
 use crate::lake::documents::{Declared, Documents, check_published, prepare_new};
 use crate::lake::life::may_migrate;
@@ -31,9 +31,10 @@ pub(super) enum Migrations {
     Done,
 }
 
-/// Looks at every stream of the configuration.
+/// Looks at every stream of the configuration, but for those whose records are `behind` their documents.
 pub(super) fn admit_all<'c>(
     config: &'c Config,
+    behind: &[String],
     journal: &Journal,
     store: &Store,
     migrations: Migrations,
@@ -44,9 +45,9 @@ pub(super) fn admit_all<'c>(
             return Err(BrokerError::Twice { name: declared.name.clone() });
         }
         let migrates = migrations == Migrations::Due && declared.may_migrate();
-        admit(completed(declared, journal)?, journal, store, migrates)
+        admit(completed(declared, journal.record(&declared.name))?, journal, store, migrates)
     };
-    config.streams.iter().map(each).collect()
+    config.streams.iter().filter(|declared| !behind.contains(&declared.name)).map(each).collect()
 }
 
 /// Looks at one stream. Nothing is changed, but that the directory for the tables of a new one is made.
@@ -90,8 +91,11 @@ pub(super) fn admit<'c>(
 }
 
 /// A declaration with the columns that are recorded, if it names none itself. A stream that has a log is served with it.
-fn completed<'c>(declared: &'c StreamConfig, journal: &Journal) -> Result<Cow<'c, StreamConfig>, BrokerError> {
-    let Some(record) = journal.record(&declared.name) else { return Ok(Cow::Borrowed(declared)) };
+pub(super) fn completed<'c>(
+    declared: &'c StreamConfig,
+    record: Option<&StreamRecord>,
+) -> Result<Cow<'c, StreamConfig>, BrokerError> {
+    let Some(record) = record else { return Ok(Cow::Borrowed(declared)) };
     if !declared.durable && !declared.open {
         return Err(BrokerError::HasLog { name: declared.name.clone() });
     }

@@ -92,6 +92,14 @@ impl Managed {
         }
     }
 
+    /// The columns that a recorded stream is going to be served with, in their canonical form: the journal may have yet to follow.
+    fn columns(&self, record: StreamRecord) -> Option<String> {
+        match self.document(&record.name).filter(|document| succession::is_behind(&record, document)) {
+            Some(later) => Some(Schema::compile(&later.live_log.schema, true).ok()?.canonical().to_owned()),
+            None => Some(record.schema_canonical),
+        }
+    }
+
     /// The document of a stream in the data root. One that cannot be read is told when it is served.
     fn document(&self, name: &str) -> Option<Document> {
         Documents::read_home(self.streams.root(), name).ok()?.map(|current| current.document)
@@ -153,7 +161,7 @@ impl StreamRuntime for Managed {
                     tracing::warn!(stream = name, %error, "a declaration cannot be compared with the journal");
                     Fault::BrokerUnavailable
                 };
-                self.streams.record(name).map_err(unknown)?.map(|record| Some(record.schema_canonical))
+                self.streams.record(name).map_err(unknown)?.map(|record| self.columns(record))
             }
         };
         let is_other = has.as_ref().and_then(Option::as_deref) != Some(wanted.canonical());
@@ -203,7 +211,8 @@ impl StreamRuntime for Managed {
     fn start(&self, stream: &Serve) -> Result<Started, RuntimeError> {
         // What is found below stays so until the stream is served.
         let _claim = self.streams.claim(&stream.name);
-        let record = self.record(stream)?;
+        let record = self.record(stream)?.map(|record| succession::caught_up(&self.streams, record));
+        let record = record.transpose().map_err(RuntimeError::new)?;
         if record.is_none() && !stream.create {
             return Err(RuntimeError(format!(
                 "there is no stream {:?} to open, and its declaration does not say create_if_absent; stop the broker, \
@@ -215,12 +224,8 @@ impl StreamRuntime for Managed {
             let record = record.as_ref().ok_or_else(|| RuntimeError("a guarded stream is never created".to_owned()))?;
             self.check_history(stream, record, guard)?;
         }
-        let exactly_once = stream.definition.exactly_once;
-        if let Some(id) = record.filter(|record| record.exactly_once != exactly_once).map(|record| record.id) {
-            self.streams
-                .errand(move |office| office.choose_exactly_once(id, exactly_once))
-                .map_err(RuntimeError::new)?
-                .map_err(RuntimeError::new)?;
+        if let Some(record) = &record {
+            self.streams.choose_exactly_once(record, stream.definition.exactly_once).map_err(RuntimeError::new)?;
         }
         let served = self.streams.start_claimed(&declared(stream), None).map_err(RuntimeError::new)?;
         let stream_id = served.stream_id.clone().ok_or_else(|| RuntimeError("the stream has no log".to_owned()))?;

@@ -119,7 +119,7 @@ impl Broker {
         tables::migrate_declared(config)?;
         let mut journal = journal::open(&config.root, settings)?;
         let root = journal.root().to_owned();
-        life::reconcile(&root, &mut journal)?;
+        let behind = life::reconcile_to_serve(&root, &mut journal)?;
         let registry = managed::open(config, &root)?;
         let names = registry.is_managed().then(|| registry.names());
         let path = journal.path().to_owned();
@@ -128,7 +128,7 @@ impl Broker {
         remains::clear_all_ways(config, &lake, &journal, &recorded.deleted)?;
         remains::tell_unrecorded(&journal, &recorded.deleted);
         life::follow_files(&root, lake.catalog(), &mut journal)?;
-        let built = build::build(config, names.as_deref(), &mut journal, &lake, &telemetry, shards)?;
+        let built = build::build(config, names.as_deref(), &behind, &mut journal, &lake, &telemetry, shards)?;
         let readers = Readers::start(
             &path,
             &lake.archive(),

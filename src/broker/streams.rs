@@ -326,6 +326,15 @@ impl Streams {
         catalog.find(&declared.name).cloned().ok_or_else(|| BrokerError::NotServed { name: declared.name.clone() })
     }
 
+    /// Records whether the rows of a stream that is about to be served may be numbered.
+    pub(super) fn choose_exactly_once(&self, record: &StreamRecord, numbered: bool) -> Result<(), BrokerError> {
+        let id = record.id;
+        if record.exactly_once != numbered {
+            self.errand(move |office| office.choose_exactly_once(id, numbered))??;
+        }
+        Ok(())
+    }
+
     /// Takes what deleted streams called `name` may have left out of the way of the next one. Returns whether the name is free.
     pub(super) fn clear_the_way(&self, name: &str) -> Result<bool, BrokerError> {
         let (deletions, is_recorded) = self.holders_of(name)?;

@@ -88,7 +88,14 @@ pub(super) fn migrate_declared(config: &Config) -> Result<(), BrokerError> {
     if wanted.is_empty() || !config.root.join(JOURNAL_FILE).exists() {
         return Ok(());
     }
-    let mut root = open_root(&config.root, config)?;
+    let mut root = match open_root(&config.root, config) {
+        // Streams that have their columns can be served. One that has not refuses the start, as without `migrate`.
+        Err(LifeError::Journal(error)) if error.is_out_of_room() => {
+            tracing::warn!(%error, "this start migrates no stream");
+            return Ok(());
+        }
+        opened => opened?,
+    };
     let (known, mut due, mut begins_log) = (root.names(), Vec::new(), false);
     for declared in wanted.into_iter().filter(|declared| known.contains(&declared.name)) {
         let Some(schema) = build::compile(declared, false)? else { continue };
@@ -122,7 +129,7 @@ pub(super) fn migrate_declared(config: &Config) -> Result<(), BrokerError> {
             managed::open(config, journal.root())?;
         }
         remains::clear_all_ways(config, lake, journal, &journal.recorded()?.deleted)?;
-        admit_all(config, journal, lake.store(), Migrations::Due)?;
+        admit_all(config, &[], journal, lake.store(), Migrations::Due)?;
     }
     for (declared, schema, outstanding) in due {
         match root.migrate(&declared.name, &schema, declared.order()) {

@@ -183,3 +183,13 @@ pub enum JournalError {
     #[error("the writer thread panicked; restart the process")]
     WriterPanicked,
 }
+
+impl JournalError {
+    /// Whether SQLite had no room for a commit, or for the index of its log.
+    #[must_use]
+    pub fn is_out_of_room(&self) -> bool {
+        use rusqlite::ffi::{SQLITE_FULL, SQLITE_IOERR_SHMSIZE};
+        let Self::Sql { source, .. } = self else { return false };
+        matches!(source.sqlite_error().map(|error| error.extended_code), Some(SQLITE_FULL | SQLITE_IOERR_SHMSIZE))
+    }
+}

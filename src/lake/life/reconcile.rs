@@ -21,11 +21,46 @@ use crate::telemetry::now_us;
 /// # Errors
 /// When documents cannot be read, the data root is a copy of one that is still there, or the journal cannot be written.
 pub fn reconcile(root: &Path, journal: &mut Journal) -> Result<(), LifeError> {
+    reconcile_each(root, journal, |_, _, error| Err(error))
+}
+
+/// As [`reconcile`], as far as the journal has room. Returns the names of the streams that it has in another log than their documents:
+/// they must not be served before [`catch_up`] has succeeded. A retired one may be: its document says so, and what the journal still
+/// has of it is in nobody's way until it is revived, which only a command does.
+///
+/// # Errors
+/// As there, but for a journal without room.
+pub fn reconcile_to_serve(root: &Path, journal: &mut Journal) -> Result<Vec<String>, LifeError> {
+    let mut behind = Vec::new();
+    reconcile_each(root, journal, |name, is_behind, error| {
+        if !matches!(&error, LifeError::Journal(error) if error.is_out_of_room()) {
+            return Err(error);
+        }
+        if is_behind {
+            tracing::warn!(%error, stream = name, "a stream is not served until the journal has room to begin its log");
+            behind.push(name.to_owned());
+        } else {
+            tracing::warn!(%error, stream = name, "a retired stream leaves the journal at a later start");
+        }
+        Ok(())
+    })?;
+    Ok(behind)
+}
+
+/// `failed` is told of a stream that cannot catch up, and whether the journal has it in another log; it may end the whole.
+fn reconcile_each(
+    root: &Path,
+    journal: &mut Journal,
+    mut failed: impl FnMut(&str, bool, LifeError) -> Result<(), LifeError>,
+) -> Result<(), LifeError> {
     // One that is called like a file of the broker is not served, and that file is none of its documents.
     for record in journal.streams().into_iter().filter(|record| check_durable_name(&record.name).is_ok()) {
         let Some(current) = Documents::read_home(root, &record.name)? else { continue };
         if current.document.stream_id == record.stream_id {
-            catch_up(root, journal, &record, current)?;
+            let is_behind = record.log != current.document.live_log.name;
+            if let Err(error) = catch_up(root, journal, &record, current) {
+                failed(&record.name, is_behind, error)?;
+            }
         }
     }
     Ok(())
