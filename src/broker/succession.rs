@@ -78,7 +78,9 @@ pub(super) fn caught_up(streams: &Streams, record: StreamRecord) -> Result<Strea
         Documents::read_home(streams.root(), &record.name)?.filter(|current| is_behind(&record, &current.document));
     let Some(current) = current else { return Ok(record) };
     life::catch_up(streams.root(), &mut WritersLedger(streams), &record, current)?;
-    Ok(streams.record(&record.name)?.ok_or_else(|| LifeError::NoStream { stream: record.name.clone() })?)
+    let record = streams.record(&record.name)?.ok_or_else(|| LifeError::NoStream { stream: record.name.clone() })?;
+    life::leave_finished(streams.root(), streams.lake().catalog(), &record)?;
+    Ok(record)
 }
 
 /// Ends a stream that is not served for good.
@@ -132,5 +134,6 @@ fn with(
     lake.remove(record.id);
     outcome?;
     evicted.transpose()?;
-    Ok(())
+    // A migration that is repeated has found its old log finished already.
+    Ok(life::leave_finished(streams.root(), lake.catalog(), &record)?)
 }

@@ -54,6 +54,22 @@ class Declared(Commands):
             await broker.start()
             self.assertEqual(await ids(broker), [0])
 
+    async def test_a_migration_that_is_repeated_takes_the_old_log_out_of_the_local_tier(self):
+        broker = Broker(**{"registry.profiles.local.revision": "1"})
+        broker.adapter.settings["registry.profiles.local.published"] = f"file://{broker.home}/tables"
+        async with broker:
+            await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
+            await broker.publish("r", row(0))
+            await self.remote(broker, "stop", "r")
+            [plain] = (broker.home / "tables/r").glob(".documents-*/r.metadata.json")
+            plain.unlink()
+            plain.mkdir()
+            await self.remote(broker, "migrate", "r", "--schema", schema_file(broker, WIDER), code=3)
+            plain.rmdir()
+            await self.remote(broker, "migrate", "r", "--schema", schema_file(broker, WIDER))
+            with closing(sqlite3.connect(broker.root / "lake.db")) as catalog:
+                self.assertEqual(catalog.execute("SELECT local FROM files").fetchall(), [(0,)])
+
     async def test_a_start_that_the_registry_refuses_migrates_nothing(self):
         async with Broker(registry={}) as broker:
             await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))

@@ -97,18 +97,7 @@ pub fn catch_up(
 /// When documents cannot be read or the journal cannot be written.
 pub fn follow_files(root: &Path, catalog: &Catalog, journal: &mut Journal) -> Result<(), LifeError> {
     for record in journal.streams() {
-        for log in catalog.logs(&record.name) {
-            let starts: Vec<i64> = log.files.iter().filter(|file| file.local).map(|file| file.start).collect();
-            // A finished log is read from its table, and so is the last one of a retired stream.
-            if !starts.is_empty() && (log.name != record.log || is_retired(root, &record)?) {
-                match catalog.leave_local(log.id, &starts, now_us()) {
-                    Err(error) if error.is_out_of_room() => {
-                        tracing::warn!(%error, stream = record.name, "files of a finished log stay for now");
-                    }
-                    outcome => drop(outcome?),
-                }
-            }
-        }
+        leave_finished(root, catalog, &record)?;
         let Ok(log) = catalog.find(&record.name, &record.log) else { continue };
         if !log.is_of(&record.stream_id) {
             // It was another stream's, which had the name before.
@@ -124,6 +113,26 @@ pub fn follow_files(root: &Path, catalog: &Catalog, journal: &mut Journal) -> Re
             tracing::info!(stream = record.name, end = last.end, "the journal goes on behind files that were loaded");
             let last_ts_us = if last.ts_us == UNKNOWN_STAMPS { 0 } else { last.ts_us.1 };
             journal.advance(record.id, last.end, last_ts_us)?;
+        }
+    }
+    Ok(())
+}
+
+/// Takes the files of finished logs out of the local tier, for a stream that is not served.
+///
+/// # Errors
+/// When documents cannot be read, or the catalog refuses for another reason than want of room.
+pub fn leave_finished(root: &Path, catalog: &Catalog, record: &StreamRecord) -> Result<(), LifeError> {
+    for log in catalog.logs(&record.name) {
+        let starts: Vec<i64> = log.files.iter().filter(|file| file.local).map(|file| file.start).collect();
+        // A finished log is read from its table, and so is the last one of a retired stream.
+        if !starts.is_empty() && (log.name != record.log || is_retired(root, record)?) {
+            match catalog.leave_local(log.id, &starts, now_us()) {
+                Err(error) if error.is_out_of_room() => {
+                    tracing::warn!(%error, stream = record.name, "files of a finished log stay for now");
+                }
+                outcome => drop(outcome?),
+            }
         }
     }
     Ok(())
