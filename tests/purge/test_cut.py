@@ -262,6 +262,17 @@ class Faults(Ended):
         copies = self.broker.root.glob("t/*/data/*/*.parquet")
         self.assertNotIn(1, [each for path in copies for each in pq.ParquetFile(path).read()["id"].to_pylist()])
 
+    async def test_a_filter_does_not_wait_for_a_merge_that_the_bucket_holds_up(self):
+        await self.broker.publish(3, 3)
+        await self.broker.comes_to("published", 7)
+        self.broker.stop()
+        self.reconfigure("compact_min_files = 50", "compact_min_files = 2, compact_every_s = 0.1")
+        self.proxy.fail("hold", "PUT", "/data/compacted/")
+        self.addCleanup(self.proxy.heal)
+        self.broker.start()
+        until(lambda: self.proxy.struck, "no merge is under way")
+        self.assertEqual(self.erase(1), 200)
+
 
 class Marks(Ended):
     async def test_a_migration_that_was_killed_has_its_table_marked_by_the_next_end_of_a_log(self):

@@ -32,10 +32,16 @@ pub(super) struct Finished {
 
 /// What is over of a stream, but for logs that are purged of what erasures up to `newest` took.
 pub(super) async fn find(shared: &Arc<Shared>, stream: &Arc<Moved>, newest: i64) -> Result<Finished, MoverError> {
-    // One at a time: whoever finds files that the catalog does not have adds them.
-    let _rewriting = stream.rewriting.lock().await;
     let documents = Documents::new(&shared.root, &stream.name, None);
-    let current = documents.current().await.map_err(MoverError::documents)?;
+    let mut current = documents.current().await.map_err(MoverError::documents)?;
+    let mut _rewriting = None;
+    // Whoever holds it may be waiting for a bucket, which an erasure needs for nothing else where no log is over.
+    if current.as_ref().is_some_and(|current| !current.document.sealed_logs.is_empty()) {
+        // One at a time: whoever finds files that the catalog does not have adds them.
+        _rewriting = Some(stream.rewriting.lock().await);
+        // Retention may have dropped logs meanwhile.
+        current = documents.current().await.map_err(MoverError::documents)?;
+    }
     let Some(document) = current.map(|current| current.document) else {
         // The first log has the name of its stream.
         if stream.log_name == stream.name {
