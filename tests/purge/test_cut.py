@@ -13,7 +13,7 @@ import s3
 from api import Api
 from served import Served, until
 from test_mover import s3_env, s3_head
-from test_older import Ended, call, is_purged, killed_at, ways_to_end
+from test_older import Ended, call, is_purged, killed_at, undeclare, ways_to_end
 
 UNMERGED = "flush_every_s = 0.1, seal_every_s = 0.05, publish_every_s = 0.1, clean_every_s = 0.2, compact_min_files = 50, " \
            "snapshot_retention_s = 2"
@@ -272,6 +272,22 @@ class Faults(Ended):
         self.broker.start()
         until(lambda: self.proxy.struck, "no merge is under way")
         self.assertEqual(self.erase(1), 200)
+
+    async def test_a_deletion_ends_where_the_hint_of_the_documents_names_nothing(self):
+        self.broker.stop()
+        undeclare(self.broker)
+        # The start would write the documents anew.
+        self.proxy.fail("deny")
+        self.broker.start()
+        # As one that has come late leaves it, after an attempt that has deleted its version and then failed.
+        hint = f"{self.place}/t/t.metadata/version-hint.text"
+        self.store.client().put_object(Bucket="tables", Key=hint, Body=f"00002-{32 * '0'}.metadata.json".encode())
+        with closing(Api(self.broker.port)) as api:
+            gone = f"/v1/streams/{api.call('DELETE', '/v1/streams/t').json['id']}"
+            until(lambda: "cannot be cleared yet" in self.broker.log(), "the deletion does not fail")
+            self.proxy.heal()
+            until(lambda: api.get(gone).json["error"]["details"]["state"] == "deleted", "it is not deleted")
+        self.assertEqual(self.store.keys("tables", f"{self.place}/"), [])
 
 
 class Marks(Ended):

@@ -21,7 +21,11 @@ impl Documents {
             return Ok(());
         }
         let shelf = self.shelf_below(prefix)?;
-        let current = self.current_below(prefix).await?.and_then(|current| current.version);
+        let current = match self.current_below(prefix).await {
+            // A hint that came late names a version that an earlier call has deleted.
+            Err(LakeError::Damaged { .. }) => None,
+            current => current?.and_then(|current| current.version),
+        };
         let names = shelf.names().await?;
         let is_document = |name: &&String| {
             files::version_number(name).is_some() || files::manifest_number(name).is_some() || *name == holes::NAME
