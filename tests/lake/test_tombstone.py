@@ -1,11 +1,37 @@
 """What stays of a restored stream that is deleted, for those who have followed the advice of its errors or come back to it."""
 
+import json
+import os
 import shutil
+import stat
+import subprocess
 import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
-from served import Served
+from served import BINARY, PATIENCE, Served, until
 from test_older import Ended, delete, undeclare
+
+
+def waits_for(process: subprocess.Popen, lock: Path) -> bool:
+    """Whether it has the file open for writing."""
+    with suppress(OSError):
+        return any(fd.readlink() == lock and fd.lstat().st_mode & stat.S_IWUSR for fd in Path(f"/proc/{process.pid}/fd").iterdir())
+    return False
+
+
+def writing_to(pipe: Path):
+    """A FIFO, as soon as somebody reads it."""
+    opened = []
+
+    def is_read() -> bool:
+        with suppress(OSError):
+            opened.append(os.open(pipe, os.O_WRONLY | os.O_NONBLOCK))
+        return bool(opened)
+
+    until(is_read, f"nobody reads {pipe}")
+    return os.fdopen(opened[0], "w")
 
 
 class Tombstone(Ended):
@@ -54,3 +80,24 @@ class Tombstone(Ended):
         self.assertEqual([str(third.root) in text for text in self.tombstones()], [True])
         self.restored(self.former.root)
         self.assertEqual(self.tombstones(), [])
+
+    async def test_a_slow_deletion_takes_nothing_from_a_restore_that_has_succeeded(self):
+        owner, claim = self.restored(self.tables), self.tables.resolve() / "t/.claim"
+        heir = Served()
+        self.addCleanup(heir.__exit__, None)
+        undeclare(heir)
+        owner.start()
+        # The deletion stands still where it looks for the tombstone.
+        pipe = claim.with_name(".deleted-" + json.loads(claim.read_text())["stream_id"])
+        os.mkfifo(pipe)
+        with ThreadPoolExecutor(1) as pool:
+            deleted = pool.submit(delete, owner, "t")
+            with writing_to(pipe):
+                pipe.unlink()
+                words = BINARY, "restore", "t", "--published", f"file://{self.tables}", "--config", heir.config
+                restore = self.enterContext(subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL))
+                until(lambda: restore.poll() is not None or waits_for(restore, claim), "the restore neither ends nor waits")
+            deleted.result()
+        is_restored = restore.wait(PATIENCE) == 0
+        there = [any(claim.parent.glob(name)) for name in (".claim", ".documents-*", "t/metadata")]
+        self.assertEqual(there, [is_restored] * 3)

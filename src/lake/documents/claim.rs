@@ -14,7 +14,7 @@ use super::uri::local_path;
 use crate::disk::remove_for_good;
 use crate::lake::error::LakeError;
 use crate::lake::owner::host_name;
-use crate::lake::store::{check_mounted, put_file_if_absent};
+use crate::lake::store::{Lock, check_mounted, put_file_if_absent};
 use crate::schema::json;
 use crate::stream::record::StreamRecord;
 
@@ -87,6 +87,17 @@ impl Documents {
 }
 
 impl Document {
+    /// Keeps a deletion and a restore of the stream apart; `None` unless it has a directory to claim. On disk a restore goes on
+    /// with what a deletion has left, so that must not be at work. The lock goes with the claim: a deletion deletes that last, and a
+    /// restore replaces it when it has all tables.
+    ///
+    /// # Errors
+    /// When the claim cannot be opened, or the other takes too long.
+    pub(in crate::lake) async fn lock_claim(&self, root: &Path) -> Result<Option<Lock>, LakeError> {
+        let Some(directory) = self.directory_to_claim(root) else { return Ok(None) };
+        Ok(Some(Lock::of_file(directory.join(FILE)).await?))
+    }
+
     /// Claims the directory of its tables whoever has it, with no moment in which nobody has.
     ///
     /// # Errors

@@ -61,6 +61,7 @@ pub async fn delete_published(store: &Store, gone: &Gone<'_>) -> Result<(), Life
         return Ok(());
     }
     document.require_directory(store);
+    let _claim = document.lock_claim(gone.root).await?;
     let has_lost_directory = document.has_lost_directory(gone.root);
     let (mut own, mut is_whole) = (Vec::new(), true);
     for (prefix, log) in document.tables() {

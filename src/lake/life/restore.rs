@@ -16,7 +16,7 @@ use super::origin::{Origin, check_place, find, may_be_old, places};
 use super::retire::revived;
 use super::returned::returned;
 use super::successors::{follow_purges, follow_tables, take_made_table};
-use super::take_over::{make_last, take_documents, take_earlier, take_last};
+use super::take_over::{keep_deletions_out, make_last, take_documents, take_earlier, take_last};
 use super::time;
 use crate::journal::{Adopted, RootLock};
 use crate::lake::catalog::NewLog;
@@ -184,6 +184,7 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     let layout = layout(stream, live)?;
     let (issued_through, writer_epoch) = (Some(next_offset - 1), Some(estate.grounds.catalog.writer_epoch()));
     let commit = Commit { issued_through, writer_epoch, owner: Some(owner), ..Commit::default() };
+    let _claim = keep_deletions_out(estate.grounds, wanted, &found.document).await?;
     let mut table = match table {
         Some(table) => table,
         None => make_last(estate.grounds.store, &found.document, &table_spec(&layout, live)?).await?,

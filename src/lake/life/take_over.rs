@@ -10,8 +10,24 @@ use super::origin::find;
 use super::restore::Wanted;
 use crate::lake::LakeError;
 use crate::lake::documents::{Current, Document};
-use crate::lake::store::Store;
+use crate::lake::store::{Lock, Store};
 use crate::lake::table::{Commit, Table, TableError, TableSpec};
+
+/// Waits for a deletion on disk that is under way, and keeps others out while the value lasts.
+///
+/// # Errors
+/// When the stream is no longer as it was `found`, or the deletion takes too long.
+pub(super) async fn keep_deletions_out(
+    grounds: Grounds<'_>,
+    wanted: &Wanted<'_>,
+    found: &Document,
+) -> Result<Option<Lock>, LifeError> {
+    let lock = found.lock_claim(grounds.root).await?;
+    if lock.is_some() {
+        check_as_found(grounds, wanted, found).await?;
+    }
+    Ok(lock)
+}
 
 /// Makes the table of the last log, which had none when the stream was `found`.
 ///
@@ -39,6 +55,10 @@ pub(super) async fn take_last(
         return Err(changed(found));
     }
     // A log ends in the document first.
+    check_as_found(grounds, wanted, found).await
+}
+
+async fn check_as_found(grounds: Grounds<'_>, wanted: &Wanted<'_>, found: &Document) -> Result<(), LifeError> {
     let now = find(grounds, wanted).await?.current.document;
     if now.stream_id != found.stream_id || found.has_ended_in(&now) { Err(changed(found)) } else { Ok(()) }
 }

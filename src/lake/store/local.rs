@@ -17,7 +17,7 @@ use super::objects::{MAX_WHOLE_BYTES, Object};
 use super::uri;
 use crate::disk::{self, hand_over, no_link};
 
-/// How long a lock is waited for. Its holders make a few requests.
+/// How long a lock is waited for. Most holders make a few requests; a deletion or a restore may outlast it, and the other is repeated.
 const MAX_LOCK_WAIT: Duration = Duration::from_secs(30);
 const LOCK_POLL: Duration = Duration::from_millis(5);
 
@@ -173,6 +173,19 @@ pub(super) fn lock(path: &Path) -> Result<File, StoreError> {
     let open = no_link().create(true).truncate(false).write(true).open(path);
     let file = open.map_err(fail("open", path))?;
     hand_over(path);
+    wait_for_lock(file, path)
+}
+
+/// The same of a file that is not made for it; `None` if it is not there.
+pub(super) fn lock_if_there(path: &Path) -> Result<Option<File>, StoreError> {
+    // NFS locks only what is open for writing. Others lock the file of another user, too.
+    match no_link().write(true).open(path).or_else(|_| no_link().read(true).open(path)) {
+        Err(error) if absent(&error) => Ok(None),
+        open => wait_for_lock(open.map_err(fail("open", path))?, path).map(Some),
+    }
+}
+
+fn wait_for_lock(file: File, path: &Path) -> Result<File, StoreError> {
     let began = Instant::now();
     loop {
         match file.try_lock() {

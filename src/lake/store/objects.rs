@@ -48,6 +48,13 @@ pub struct Lock {
     _held: Option<File>,
 }
 
+impl Lock {
+    /// As [`Store::lock`], of a file that has another purpose. Where it is not there nobody waits.
+    pub(in crate::lake) async fn of_file(path: PathBuf) -> Result<Self, StoreError> {
+        Ok(Self { _held: blocking(move || local::lock_if_there(&path)).await? })
+    }
+}
+
 /// Objects by absolute URI: `file:///path` (or `/path`) and `s3://bucket/key`. Clones share their connections.
 #[derive(Clone)]
 pub struct Store {
