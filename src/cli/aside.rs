@@ -57,6 +57,10 @@ impl Aside {
                     stream_id = entry.get("stream_id").and_then(Value::as_str).map(str::to_owned).or(stream_id);
                 }
             }
+            // A run that was killed may not have synced the last of them, and rows get their numbers by it.
+            if !before.is_empty() {
+                file.sync_data().map_err(told)?;
+            }
         }
         let (path, stream, publisher) = (path.to_owned(), stream.to_owned(), publisher.map(str::to_owned));
         Ok(Self { file: Some(file), is_file, path, stream, publisher, continued, before, stream_id, added: 0 })

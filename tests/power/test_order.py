@@ -109,6 +109,18 @@ class Commands(Traced):
             for words in ("publish", uri, "--refused", "other"), ("subscribe", uri, "--limit", "1", "--cursor", "cursor"):
                 subprocess.run([*refusing, *words], input=b'{"id":2}\n', cwd=self.top, capture_output=True, timeout=PATIENCE, check=True)
 
+    def test_no_row_is_numbered_behind_a_line_that_a_killed_run_has_set_aside_and_not_synced(self):
+        with Served(stream="exactly_once = true") as broker:
+            rows = self.file("rows", '{}\n{"id":1}\n')
+            publish = BINARY, "publish", f"ws://127.0.0.1:{broker.port}/t", rows, "--publisher", "p", "--refused", self.top / "refused"
+            # The second run is ended by the same sync as the first, if it makes it.
+            for _ in range(2):
+                # With a filter of seccomp strace sends no signal.
+                killing = "strace", "-D", "-f", "-o", os.devnull, "-e", "inject=fdatasync:signal=KILL"
+                done = subprocess.run([*killing, *publish], capture_output=True, text=True, timeout=PATIENCE)
+                self.assertEqual(len((self.top / "refused").read_text().splitlines()), 1)
+                self.assertEqual(done.returncode, -9, done.stderr)
+
     def test_rows_stay_in_a_file_whose_cursor_has_moved_and_could_not_be_synced(self):
         with Served() as broker:
             asyncio.run(broker.publish(1, 3))
