@@ -14,7 +14,7 @@ use super::error::RegistryError;
 use super::fault::Fault;
 use super::judge::{Accepted, Change, Known, judge};
 use super::profile::Profile;
-use super::record::{self, Kind, Record, State, Status, number};
+use super::record::{self, Kind, Operation, Record, State, Status, number};
 use super::runtime::StreamRuntime;
 use super::settings::RegistrySettings;
 use super::store::{Receipt, ReceiptKey, Store};
@@ -68,6 +68,8 @@ pub(super) struct Queue {
     pub(super) closing: bool,
     /// Whether a change that was refused may be there after a restart: the worker sees to that.
     pub(super) unsure: bool,
+    /// Operations that have ended during the start, which could not keep that: the worker does.
+    pub(super) unkept: Vec<Operation>,
     /// Whether a stream came into service during the start, and with it the background work on tables.
     pub(super) maintained: bool,
     /// Whether the worker has ended, or never began.

@@ -102,16 +102,32 @@ fn next(inner: &Inner) -> Option<String> {
             queue = inner.queue();
             queue.unsure |= !is_sure;
         }
+        if !queue.unkept.is_empty() {
+            let mut unkept = std::mem::take(&mut queue.unkept);
+            drop(queue);
+            // The disk is asked no further than to its first refusal.
+            while unkept.pop_if(|operation| keep_late(inner, operation)).is_some() {}
+            queue = inner.queue();
+            queue.unkept = unkept;
+        }
         if queue.closing {
             return None;
         }
+        let again = (queue.unsure || !queue.unkept.is_empty()).then_some(WRITE_AGAIN);
         let left = queue.waiting.front().map(|(_, begin)| begin.saturating_duration_since(Instant::now()));
-        queue = match left.into_iter().chain(queue.unsure.then_some(WRITE_AGAIN)).min() {
+        queue = match left.into_iter().chain(again).min() {
             Some(Duration::ZERO) => return queue.waiting.pop_front().map(|(id, _)| id),
             Some(left) => inner.queued.wait_timeout(queue, left).unwrap_or_else(|poisoned| poisoned.into_inner()).0,
             None => inner.queued.wait(queue).unwrap_or_else(|poisoned| poisoned.into_inner()),
         };
     }
+}
+
+/// Keeps the end of an operation that the start could not, with its stream as that is by now. False if the disk refuses.
+fn keep_late(inner: &Inner, operation: &Operation) -> bool {
+    let Some(mut store) = inner.store() else { return true };
+    let record = inner.book().records.get(&operation.name).cloned();
+    record.is_none_or(|record| store.update(&record, Some(operation)).is_ok())
 }
 
 /// One thing at a time.
@@ -133,10 +149,15 @@ impl Step<'_> {
     /// A pending operation, if it may have to wait for a bucket.
     fn needing_bucket(&self, id: &str) -> Option<Operation> {
         let (operation, record) = self.pending(id)?;
-        let published = self.inner.profile(&record).ok()?.published.as_deref();
-        let is_far = published.map_or_else(|| self.runtime.has_bucket(&record.name), is_in_bucket);
+        let is_far = self.is_far(&record)?;
         let is_done_here = record.desired == Desired::Retired && self.runtime.is_retired(&record.name);
         (is_far && !is_done_here).then_some(operation)
+    }
+
+    /// Whether the tables of a stream are in a bucket; `None` without its profile.
+    fn is_far(&self, record: &Record) -> Option<bool> {
+        let published = self.inner.profile(record).ok()?.published.as_deref();
+        Some(published.map_or_else(|| self.runtime.has_bucket(&record.name), is_in_bucket))
     }
 
     fn operation(&self, id: &str) {
@@ -148,9 +169,12 @@ impl Step<'_> {
         self.inner.book().update(record.clone(), Some(operation.clone()));
         drop(judging);
         self.runtime.hold(std::slice::from_ref(&record.name));
+        // A declaration may have taken the place of a stop that has failed.
+        let was_stopped = self.inner.book().state(&record.name) == State::Stopped;
         let outcome = match operation.kind {
             Kind::Migration => self.migrate(&mut record, &operation),
             Kind::Desired if record.desired == Desired::Stopped => self.stop(&mut record),
+            Kind::Definition if record.desired == Desired::Stopped && !was_stopped => self.stop(&mut record),
             Kind::Definition | Kind::Desired => self.reconcile(&mut record),
         };
         match outcome {
@@ -221,6 +245,11 @@ impl Step<'_> {
                 // Nobody waits for a bucket when the broker starts. What it lacks is completed later.
                 if !(self.booting && self.runtime.is_retired(&record.name)) {
                     self.runtime.retire(&self.serve(record)?)?;
+                } else if record.pending.is_some() && self.is_far(record) == Some(false) {
+                    // Nothing else marks a table in the data root. Without room for that it is served all the same.
+                    if let Err(error) = self.runtime.retire(&self.serve(record)?) {
+                        tracing::warn!(stream = record.name, %error, "what a retirement may have left is not done");
+                    }
                 }
             }
         }
@@ -283,10 +312,11 @@ impl Step<'_> {
                     self.inner.book().update(record.clone(), operation.cloned());
                     return true;
                 }
-                // It is done again at the next start. Whoever is served must not wait for a disk.
+                // Whoever is served must not wait for a disk. The worker keeps it, or the next start repeats it.
                 Err(error) if self.booting => {
-                    tracing::error!(%error, "a step of an operation cannot be kept; the next start repeats it");
+                    tracing::error!(%error, "a step of an operation cannot be kept yet");
                     drop(store);
+                    self.inner.queue().unkept.extend(operation.cloned());
                     self.inner.book().update(record.clone(), operation.cloned());
                     return true;
                 }

@@ -39,6 +39,9 @@ class Commands(Case):
     async def command(self, *args, code: int = 0, given: bytes = b"", **how) -> str:
         return await self.end(await self.begin(*args, **how), code, given)
 
+    def remote(self, broker: Broker, *words, **how):
+        return self.command("remote", "--broker", f"http://127.0.0.1:{broker.port}", *words, **how)
+
 
 async def told(process, text: str) -> None:
     await asyncio.wait_for(process.stderr.readuntil(text.encode()), PATIENCE_S)

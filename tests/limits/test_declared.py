@@ -25,9 +25,6 @@ class Declared(Commands):
     def offline(self, broker: Broker, *words, **how):
         return self.command(*words, "--config", broker.home / "streamcast.toml", "--root", broker.root, **how)
 
-    def remote(self, broker: Broker, *words, **how):
-        return self.command("remote", "--broker", f"http://127.0.0.1:{broker.port}", *words, **how)
-
     async def test_looking_at_a_new_stream_or_being_refused_does_not_settle_where_its_table_is(self):
         broker = publishing()
         self.addAsyncCleanup(broker.__aexit__)

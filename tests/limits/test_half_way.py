@@ -10,8 +10,9 @@ import sys
 import unittest
 from pathlib import Path
 
-from broker import A, ADAPTER, PATIENCE_S, Broker, Case, http, row, stream
+from broker import A, ADAPTER, PATIENCE_S, Broker, http, row, stream
 from disks import greedy, small_disk
+from test_commands import Commands
 from test_declared import declare
 from test_places import WIDER, ids, schema_file
 
@@ -28,13 +29,7 @@ async def status(broker: Broker, name: str) -> int:
     return (await http(broker.port, "GET", f"/v1/streams/{name}")).code
 
 
-async def served(broker: Broker, name: str) -> None:
-    async with asyncio.timeout(2 * PATIENCE_S):
-        while await status(broker, name) != 200:
-            await asyncio.sleep(0.5)
-
-
-class HalfWay(Case):
+class HalfWay(Commands):
     STREAMS = (stream("r", A), stream("x", A, exactly_once=True))
 
     async def cut_off(self, broker: Broker, *words) -> None:
@@ -72,7 +67,9 @@ class HalfWay(Case):
             self.assertEqual(await status(broker, "x"), 503)
         (disk / "greedy").unlink()
         os.sync()
-        await served(broker, "x")
+        async with asyncio.timeout(2 * PATIENCE_S):
+            while await status(broker, "x") != 200:
+                await asyncio.sleep(0.5)
         wider = json.dumps(json.loads(row(1)) | {"venue": "v"})
         self.assertEqual(await broker.publish("x", wider), [{"ok": [2]}])
 
@@ -96,6 +93,8 @@ class HalfWay(Case):
                 (disk / "greedy").unlink()
                 os.sync()
                 self.assertEqual([(await declare(broker, "x", schema)).code for schema in (A, WIDER)], [409, 202])
+                await self.remote(broker, "serve", "x")
+                self.assertEqual(await status(broker, "x"), 200)
 
     async def test_one_whose_log_the_catalog_has_no_room_for(self):
         with small_disk(64) as disk:

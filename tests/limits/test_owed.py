@@ -1,0 +1,86 @@
+"""What an operation that was cut off or has failed leaves to do is not forgotten when something else comes first."""
+
+import json
+import re
+import sqlite3
+import unittest
+from contextlib import closing
+
+from broker import A, Broker, eventually, http, row
+from test_commands import Commands
+from test_places import schema_file, unmounted
+
+
+def query(database, sql: str) -> list:
+    with closing(sqlite3.connect(f"file:{database}?mode=ro", uri=True)) as connection:
+        return connection.execute(sql).fetchall()
+
+
+class Owed(Commands):
+    async def put(self, broker: Broker, path: str, revision: int, body: dict) -> None:
+        headers = {"If-Match": f'"{revision}"', "Idempotency-Key": f"k{revision}", "Content-Type": "application/json"}
+        answer = await http(broker.port, "PUT", f"/control/v1/streams/{path}", headers=headers, body=json.dumps(body).encode())
+        self.assertEqual(answer.code, 202, answer.text)
+
+    async def test_a_stop_that_a_declaration_takes_the_place_of_publishes_the_last_rows(self):
+        broker = Broker(**{"registry.profiles.local.revision": "1"})
+        broker.adapter.settings["registry.profiles.local.published"] = f"file://{broker.home}/tables"
+        broker.config["maintenance"] = {"flush_every": 3600}
+        async with broker:
+            await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
+            await broker.publish("r", row(0))
+            await broker.restart()
+            with unmounted(broker):
+                await broker.publish("r", row(1))
+                await self.remote(broker, "stop", "r", code=3)
+                view = json.loads((await http(broker.port, "GET", "/control/v1/streams/r")).text)
+                await broker.stop()
+            broker.adapter.settings["registry.profiles.local.revision"] = "2"
+            await broker.start()
+            await self.put(broker, "r", view["revision"], view["definition"])
+            await self.remote(broker, "stop", "r")
+            self.assertEqual(query(broker.root / "lake.db", "SELECT published_end FROM logs"), [(3,)])
+
+    async def test_a_retirement_that_a_start_completes_marks_its_table(self):
+        async def stopped(broker: Broker, steps: str) -> None:
+            await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
+            await broker.publish("r", row(0))
+            await self.remote(broker, "stop", "r")
+            broker.prefix = ["env", f"STREAMCAST_STEPS={steps}"]
+            await broker.restart()
+
+        async with Broker(registry={}) as twin, Broker(registry={}) as broker:
+            await stopped(twin, "print")
+            await self.remote(twin, "retire", "r")
+            await stopped(broker, *re.findall(r"step (\d+): journal follows", twin.log_path.read_text()))
+            revision = json.loads((await http(broker.port, "GET", "/control/v1/streams/r")).text)["revision"]
+            await self.put(broker, "r/desired", revision, {"state": "retired"})
+            await eventually(lambda: broker.process.poll() is not None, "the kill")
+            broker.prefix = []
+            await broker.start()
+            await self.remote(broker, "retire", "r")
+            for each in twin, broker:
+                await each.stop()
+                [versions] = (hint.parent for hint in each.root.glob("r/**/metadata/version-hint.text") if "published" in hint.parts)
+                current = versions / f"{(versions / 'version-hint.text').read_text()}.metadata.json"
+                self.assertIn("litelink.retired", list(json.loads(current.read_text())["properties"]), each is twin)
+
+    async def test_an_operation_that_a_start_could_not_keep_is_kept_later(self):
+        async with Broker(registry={}) as broker:
+            (broker.root / "r").write_text("in the way")
+            await self.remote(broker, "create", "r", "--schema", schema_file(broker, A), code=3)
+            await broker.stop()
+            (broker.root / "r").unlink()
+            [(operation,)] = query(broker.root / "registry.db", "SELECT pending FROM streams")
+            with closing(sqlite3.connect(broker.root / "registry.db")) as other:
+                other.execute("BEGIN IMMEDIATE")
+                await broker.start()
+            self.assertIn("cannot be kept", broker.log_path.read_text())
+            await self.remote(broker, "stop", "r")
+            await broker.restart()
+            answer = await http(broker.port, "GET", f"/control/v1/operations/{operation}")
+            self.assertIn('"succeeded"', answer.text)
+
+
+if __name__ == "__main__":
+    unittest.main()
