@@ -130,6 +130,23 @@ class Faults(Ended):
             self.assertEqual(api.read("t", offset=4).status, 200)
         self.assertEqual(await self.broker.replay(4), rest)
 
+    async def test_a_damaged_earlier_version_of_a_table_holds_up_no_purge(self):
+        self.broker.stop()
+        self.reconfigure("snapshot_retention_s = 2", "snapshot_retention_s = 3600")
+        self.broker.start()
+        for number in range(3, 6):
+            await self.broker.publish(number, 1)
+            await self.broker.comes_to("published", number + 2)
+        self.broker.stop()
+        before = sorted(self.versions())[:-1]
+        self.store.client().put_object(Bucket="tables", Key=before[-2], Body=b"damaged")
+        self.reconfigure("snapshot_retention_s = 3600", "snapshot_retention_s = 2")
+        self.broker.start()
+        self.assertEqual(self.erase(1), 200)
+        until(lambda: is_purged(self.broker), "it is not purged")
+        self.assertEqual(self.ids(), [0, 2, 3, 4, 5])
+        until(lambda: not set(before) & set(self.versions()), "old versions stay")
+
     async def test_an_idle_table_gets_no_more_versions(self):
         self.broker.stop()
         self.reconfigure("snapshot_retention_s = 2", "snapshot_retention_s = 5")

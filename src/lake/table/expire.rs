@@ -87,7 +87,8 @@ impl Table {
             }
             let (old, states) = if branches { (HashSet::new(), Vec::new()) } else { self.states(&passed, cutoff_ms) };
             // Forgetting a single version would put this one in its place, again and again: it waits for another.
-            if forgotten.len() == 1 && passed.versions.len() == 1 && named.is_empty() && old.is_empty() {
+            let is_single = forgotten.len() == 1 && passed.versions.len() == 1 && !passed.has_damaged;
+            if is_single && named.is_empty() && old.is_empty() {
                 return Ok(Expired::default());
             }
             let garbage = self.garbage(&states, &old).await?;

@@ -23,23 +23,35 @@ pub(super) struct Passed {
     pub versions: Vec<String>,
     /// Snapshots from the current one of the oldest of these on, as far as they tell.
     pub snapshots: Vec<SnapshotRef>,
+    /// Whether one of the versions is damaged.
+    pub has_damaged: bool,
 }
 
 impl Table {
     /// The versions that were superseded before `cutoff_ms`, and their snapshots.
     pub(super) async fn passed(&self, cutoff_ms: i64) -> Result<Passed, TableError> {
         let mut passed = Passed::default();
-        let Some((mut next, after)) = self.newest_before(cutoff_ms).await? else { return Ok(passed) };
+        let Some((mut older, after)) = self.newest_before(cutoff_ms).await? else { return Ok(passed) };
         let mut by_id: BTreeMap<_, _> = after.into_iter().map(|snapshot| (snapshot.snapshot_id(), snapshot)).collect();
         let mut oldest = i64::MAX;
-        while let Some(metadata) = self.earlier(&next).await? {
+        while let Some(next) = older.pop() {
+            let metadata = match self.earlier(&next).await {
+                Ok(Some(metadata)) => metadata,
+                Ok(None) => break,
+                // It would keep itself and all states for ever. A later one names those before it as well.
+                Err(TableError::Damaged { uri, what }) => {
+                    tracing::warn!(uri, what, "an expired version of a table is damaged, and is passed over");
+                    passed.versions.push(next);
+                    passed.has_damaged = true;
+                    continue;
+                }
+                Err(error) => return Err(error),
+            };
             oldest = metadata.current_snapshot().map_or(i64::MIN, |snapshot| snapshot.sequence_number());
             by_id.extend(metadata.snapshots().map(|snapshot| (snapshot.snapshot_id(), snapshot.clone())));
-            let before = metadata.metadata_log().last().map(|entry| entry.metadata_file.clone());
-            let before = before.filter(|before| is_before(before, &next));
+            older = metadata.metadata_log().iter().map(|entry| entry.metadata_file.clone()).collect();
+            older.retain(|before| is_before(before, &next));
             passed.versions.push(next);
-            let Some(before) = before else { break };
-            next = before;
         }
         passed.versions.reverse();
         // The oldest also names some whose own versions are gone, and they with them.
@@ -74,9 +86,9 @@ impl Table {
         Ok(self.store.head(&self.metadata_uri()).await?.is_some_and(|version| version.modified_ms > soon_ms))
     }
 
-    /// The URI of the newest version that was superseded before `cutoff_ms`, and the snapshots that the one after it
-    /// names.
-    async fn newest_before(&self, cutoff_ms: i64) -> Result<Option<(String, Vec<SnapshotRef>)>, TableError> {
+    /// The URIs of the newest versions that were superseded before `cutoff_ms`, oldest first, and the snapshots that
+    /// the one after them names.
+    async fn newest_before(&self, cutoff_ms: i64) -> Result<Option<(Vec<String>, Vec<SnapshotRef>)>, TableError> {
         let mut page = self.metadata().clone();
         loop {
             let log = page.metadata_log();
@@ -88,7 +100,8 @@ impl Table {
                     None => Some(page.clone()),
                 };
                 let after = after.map(|after| after.snapshots().cloned().collect()).unwrap_or_default();
-                return Ok(log.get(at).map(|entry| (entry.metadata_file.clone(), after)));
+                let older: Vec<String> = log.iter().take(at + 1).map(|entry| entry.metadata_file.clone()).collect();
+                return Ok((!older.is_empty()).then_some((older, after)));
             }
             let Some(earlier) = self.page_before(&page).await? else { return Ok(None) };
             page = earlier;
