@@ -265,6 +265,17 @@ class Faults(Ended):
         until(lambda: is_purged(self.broker), "it is not purged")
         self.assertEqual(self.ids(), [0, 2])
 
+    async def test_statistics_that_a_restore_has_found_damaged_hold_up_no_purge(self):
+        self.migrate()
+        with self.document() as document:
+            self.store.client().put_object(Bucket="tables", Key=f"{self.place}/t/t.metadata/{document['manifest']}", Body=b"damaged")
+        shutil.rmtree(self.broker.root)
+        self.done(self.broker, "restore", "t", "--published", f"s3://tables/{self.place}")
+        self.broker.start()
+        self.assertEqual(self.erase(1), 200)
+        until(lambda: is_purged(self.broker), "it is not purged")
+        self.assertEqual(self.ids(), [0, 2])
+
     async def test_a_moved_data_root_acquits_no_copy(self):
         self.broker.stop()
         self.done(self.broker, "flush", "t", "--evict")  # The copy stays for a minute.

@@ -270,8 +270,12 @@ async fn manifest(
     finished: Vec<LogStatistics>,
 ) -> Result<Change, LifeError> {
     let before = match finish::manifest_rows(documents, found).await {
-        // A damaged one holds up no restore that has nothing to add to it.
-        Err(_) if finished.is_empty() => Vec::new(),
+        // A damaged one would hold up every purge, cut and migration from here on. The tables tell the same.
+        Err(LifeError::Columns(error)) => {
+            tracing::warn!(stream = document.stream, %error, "the statistics of finished logs are made anew");
+            let earlier = counted.iter().filter(|row| finished.iter().all(|other| other.log != row.log));
+            return finish::written(document, earlier.chain(&finished).cloned().collect());
+        }
         before => before?,
     };
     let now = |row: &LogStatistics| {
