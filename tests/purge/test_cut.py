@@ -233,6 +233,17 @@ class Faults(Ended):
         until(lambda: is_purged(self.broker), "it is not purged", 120)  # A copy may stay for a minute.
         self.assertEqual(self.ids(), [3])
 
+    async def test_a_purge_ends_when_the_table_of_a_finished_log_is_deleted_meanwhile(self):
+        self.migrate()
+        self.reconfigure("snapshot_retention_s = 2", "snapshot_retention_s = 3600")
+        self.broker.start()
+        self.assertEqual(self.erase(1), 200)
+        until(lambda: self.catalog("SELECT * FROM condemned"), "nothing is condemned")
+        self.broker.stop()
+        self.set_table({})
+        self.broker.start()
+        until(lambda: is_purged(self.broker), "it is not purged")
+
     async def test_a_table_that_is_set_back_acquits_no_file(self):
         self.broker.stop()
         backup = self.table()

@@ -112,8 +112,15 @@ async fn purge_log(
         }
         drop(rewriting);
         empty_trash(shared).await?;
-        expire(shared, stream).await?;
+        // Nothing expires in a table that has lost rows, but what is gone from a bucket is gone. On disk it may have been moved.
+        let lost = match expire(shared, stream).await {
+            Err(lost @ MoverError::Lost { .. }) if !stream.is_local() => Some(lost),
+            expired => expired.map(|_| None)?,
+        };
         acquit(shared, stream, cut_below).await?;
+        if let Some(lost) = lost {
+            return shared.catalog.first_condemned(log)?.map_or(Ok(newest), |_| Err(lost));
+        }
         // What a commit that was cut off has left goes with no state. A log that is over gets no more states to wait for.
         let is_last = |slot: &Option<Table>| slot.as_ref().is_some_and(|table| table.snapshots().len() <= 1);
         let is_due = waiting == Waiting::Sweep || (is_over && is_last(&*stream.table.lock().await));
