@@ -412,9 +412,9 @@ impl Service {
         work: impl FnOnce(&mut Office<'_>) -> Result<T, JournalError> + Send + 'static,
     ) -> Result<T, ApiError> {
         let (answer, answered) = oneshot::channel();
-        let errand = Errand::new(move |office| {
+        let errand = Errand::answered(work, move |done| {
             // Whoever has gone does not want to know.
-            let _ = answer.send(work(office));
+            let _ = answer.send(done);
         });
         self.jobs.send(Job::Errand(errand)).map_err(|_| ApiError::unavailable("the broker stops"))?;
         match answered.await {

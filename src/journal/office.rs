@@ -23,17 +23,34 @@ use crate::stream::name::check_durable_name;
 use crate::stream::record::{StreamRecord, StreamSpec};
 use crate::telemetry::StreamCounters;
 
+/// What is left of an errand until the shards have been told of all that it did.
+type Answer = Option<Box<dyn FnOnce()>>;
+
 /// A function for the writer's thread.
-pub struct Errand(Box<dyn FnOnce(&mut Office<'_>) + Send>);
+pub struct Errand(Box<dyn FnOnce(&mut Office<'_>) -> Answer + Send>);
 
 impl Errand {
     /// Wraps `work`. It must not block, and answers through whatever it has captured.
     pub fn new(work: impl FnOnce(&mut Office<'_>) + Send + 'static) -> Self {
-        Self(Box::new(work))
+        Self(Box::new(move |office: &mut Office<'_>| -> Answer {
+            work(office);
+            None
+        }))
     }
 
-    pub(super) fn run(self, office: &mut Office<'_>) {
-        (self.0)(office);
+    /// The same for `work` whose result is given to `answer` only when the shards have been told of what it has erased.
+    pub fn answered<T: 'static>(
+        work: impl FnOnce(&mut Office<'_>) -> T + Send + 'static,
+        answer: impl FnOnce(T) + Send + 'static,
+    ) -> Self {
+        Self(Box::new(move |office: &mut Office<'_>| -> Answer {
+            let result = work(office);
+            Some(Box::new(move || answer(result)))
+        }))
+    }
+
+    pub(super) fn run(self, office: &mut Office<'_>) -> Answer {
+        (self.0)(office)
     }
 }
 

@@ -315,10 +315,10 @@ impl Worker {
     }
 
     fn run_errand(&mut self, errand: Errand) {
-        let mut moved = Vec::new();
+        let (mut moved, mut answer) = (Vec::new(), None);
         self.store.lend(|connection, path, commit_failed, receipts| {
             let (streams, index, checkpointer) = (&mut self.streams, &mut self.index, &mut self.checkpointer);
-            errand.run(&mut Office {
+            answer = errand.run(&mut Office {
                 connection,
                 path,
                 streams,
@@ -336,6 +336,9 @@ impl Worker {
             let blocks = moved.into_iter().map(|(stream, block, ts_us)| (stream, Arc::new(block), 0, ts_us));
             let blocks = blocks.collect();
             self.sink.deliver(GroupCommit { blocks, outcomes: Vec::new() });
+        }
+        if let Some(answer) = answer {
+            answer();
         }
         self.tend_log();
     }

@@ -304,6 +304,25 @@ class LateWriter(Late):
                         self.assertEqual(json.loads(await former.first()), {"ok": [1]})
                 self.assertEqual(json.loads(await successor.first())["publisher"]["last_seq"], 1)
 
+    async def test_an_erasure_is_not_answered_before_the_shards_know_of_it(self):
+        async with Broker(stream("r", A), stream("other", A), args=TWO_CORES, prefix=CALM_ALLOCATOR) as broker:
+            call = self.caller(broker)
+            subscriber, _ = await broker.attach("r")
+            subscriber.transport.pause_reading()
+            for id in range(1, 17):
+                self.assertEqual(call("POST", "/v1/streams/r/entries", entries=[{"id": id, "price": 1, "name": "x" * 65_536}] * 16), 200)
+            await broker.publish("r", row(17))
+            other, _ = await broker.attach("other", "?publish")
+            with held(broker, "sc-writer") as step:
+                erasure = asyncio.create_task(http(broker.port, "POST", "/v1/streams/r/erasures", body=b'{"where":{"id":16}}'))
+                while not (await asyncio.wait([erasure], timeout=0.05))[0]:
+                    # No step ends while it has nothing to do.
+                    other.send(row(1).encode())
+                    step()
+                self.assertEqual(erasure.result().code, 200)
+                subscriber.transport.resume_reading()
+                self.assertEqual(await drain(subscriber, 257), ([*range(1, 241), 257], None))
+
     async def queued(self, broker: Broker, figure: str, names: str, text: str, count: int, least: int = 1) -> float:
         """A figure of the queue when a publisher of each of these streams has sent more than gets in. Afterwards all is stored."""
         publishers = [(await broker.attach(name, "?publish"))[0] for name in names]
