@@ -1,6 +1,7 @@
 //! What is asked of the writer and what it answers.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use streamcast_shards::Block;
 
@@ -33,6 +34,8 @@ pub enum Job {
         /// Whether its peer has left already. That is an attempt which waited somewhere until it was given up, and whoever
         /// holds the id is the attempt after it: that one stays, and this one is [superseded](CommitSink::superseded).
         has_left: bool,
+        /// When it was read, before that look. A holder that was read later stays as well: this one's shard was late.
+        read_at: Instant,
     },
     /// A connection gives its id back, if it still holds it. Not answered.
     Release {

@@ -6,6 +6,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::time::Instant;
 
 use super::ends::Tag;
 use super::holes::Tails;
@@ -37,7 +38,8 @@ pub(super) struct StreamState {
     pub told_ahead: bool,
     pub marks: Marks,
     pub tails: Tails,
-    pub claims: HashMap<ClaimRef, u64>,
+    /// Who holds a publisher id, and when its claim was read.
+    pub claims: HashMap<ClaimRef, (u64, Instant)>,
     pub counters: Option<Arc<StreamCounters>>,
     pub insert_sql: String,
     /// Which validator inserts have to have passed (docs/batches.md); 0 before there was one.
@@ -81,7 +83,12 @@ impl StreamState {
 
     /// Whether `append` comes from the connection that holds its publisher id now, or from a plain one.
     pub(super) fn admits(&self, append: &Append) -> bool {
-        append.claim.as_ref().is_none_or(|publisher| self.claims.get(publisher) == Some(&append.token))
+        append.claim.as_ref().is_none_or(|publisher| self.holder(publisher) == Some(append.token))
+    }
+
+    /// The connection that holds a publisher id.
+    pub(super) fn holder(&self, publisher: &ClaimRef) -> Option<u64> {
+        self.claims.get(publisher).map(|(token, _)| *token)
     }
 
     /// Whether it has not been stopped since somebody found it in `service`. A stop waits for nobody for ever, and afterwards the

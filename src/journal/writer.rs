@@ -274,24 +274,24 @@ impl Worker {
                         alone.push((append, weight, admitted));
                     }
                 }
-                Job::Claim { stream, service, publisher, token, has_left } => {
+                Job::Claim { stream, service, publisher, token, has_left, read_at } => {
                     let index = self.index.get(&stream).copied();
                     let Some(index) = index.filter(|index| self.streams[*index].is_in(service)) else {
                         self.sink.claim_failed(stream, token, OUT_OF_SERVICE.to_owned());
                         continue;
                     };
-                    if has_left && self.streams[index].claims.contains_key(&publisher) {
+                    let held = &mut self.streams[index].claims;
+                    if held.get(&publisher).is_some_and(|(_, since)| has_left || *since > read_at) {
                         self.sink.superseded(stream, token);
                         continue;
                     }
-                    let older = self.streams[index].claims.insert(Arc::clone(&publisher), token);
+                    let older = held.insert(Arc::clone(&publisher), (token, read_at)).map(|(older, _)| older);
                     claims.push((index, publisher, token, older.filter(|older| *older != token)));
                 }
                 Job::Release { stream, publisher, token } => {
                     let Some(index) = self.index.get(&stream).copied() else { continue };
-                    let held = &mut self.streams[index].claims;
-                    if held.get(&publisher) == Some(&token) {
-                        held.remove(&publisher);
+                    if self.streams[index].holder(&publisher) == Some(token) {
+                        self.streams[index].claims.remove(&publisher);
                     }
                 }
                 Job::Evict { stream, below } => {

@@ -180,8 +180,9 @@ impl SessionApp {
             (Some(publisher), Some(journal_id)) => {
                 // Nothing is read before the claim is settled and the greeting with its mark is queued.
                 engine.pause_reading(id);
+                let read_at = Instant::now();
                 let (service, token, has_left) = (stream.counters.service, self.token(id), engine.has_peer_left(id));
-                self.job(engine, Job::Claim { stream: journal_id, service, publisher, token, has_left });
+                self.job(engine, Job::Claim { stream: journal_id, service, publisher, token, has_left, read_at });
             }
             _ => self.greet_publisher(engine, id, &stream, None),
         }

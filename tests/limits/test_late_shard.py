@@ -25,6 +25,8 @@ ANY_CHILD = 0x40000000  # __WALL
 #: For a broker of which a thread goes step by step. glibc grows and shrinks the arena of a thread under a lock, for which anybody
 #: waits who frees something of it. So each arena has its whole size at once.
 CALM_ALLOCATOR = ["env", f"MALLOC_TOP_PAD_={64 << 20}", f"MALLOC_MMAP_THRESHOLD_={32 << 20}"]
+#: The system call by which a shard asks whether a peer has left.
+POLL = {"x86_64": "7", "aarch64": "73"}
 QUEUED_ROWS = 'streamcast_stream_queued_rows{stream="r"}'
 
 
@@ -221,6 +223,39 @@ class LateShard(Late):
             with self.assertRaisesRegex(Closed, "1001"):
                 await publisher.first()
             self.assertEqual(await broker.publish("new", row(2)), [{"ok": [1]}])
+
+    @unittest.skipIf(len(os.sched_getaffinity(0)) < 2, "two shards need two cores")
+    async def test_a_claim_that_was_read_and_then_given_up_supersedes_nobody(self):
+        """Its peer was there when the shard looked, and has got through at another before the shard passes the claim on."""
+        args = [*TWO_CORES, "--writer-core", TWO_CORES[1].split(",")[1]]
+        async with Broker(stream("r", A, exactly_once=True), args=args, prefix=CALM_ALLOCATOR) as broker:
+            callers = [self.enterContext(socket.create_connection(("127.0.0.1", broker.port), PATIENCE_S)) for _ in range(16)]
+            asked = upgrade("/r?publish&publisher=p", broker.port)
+
+            def is_unread(caller: socket.socket) -> bool:
+                return unread_bytes(broker.port, caller.getsockname()[1]) > 0
+
+            for caller in callers:
+                caller.sendall(asked[:1])
+            await eventually(lambda: not any(map(is_unread, callers)), "they are not read")
+            with held(broker, "shard-0") as step:
+                for caller in callers:
+                    caller.sendall(asked[1:2])
+                await asyncio.sleep(1)
+                given_up = next(caller for caller in callers if is_unread(caller))
+                again = next(caller for caller in callers if not is_unread(caller))
+                given_up.sendall(asked[2:])
+                doing = Path(f"/proc/{thread_of(broker, 'shard-0')}/syscall")
+                while doing.read_text().split()[0] != POLL[os.uname().machine]:
+                    step()
+                step()
+                given_up.close()
+                _, publisher = await asyncio.get_running_loop().create_connection(Peer, sock=again.dup())
+                publisher.transport.write(asked[2:])
+                await publisher.first()
+            await asyncio.sleep(1)
+            publisher.send(f"[1,{row(1)}]".encode())
+            self.assertEqual(json.loads(await publisher.first()), {"ok": [1]})
 
     async def test_a_name_whose_publisher_has_gone_is_free_even_for_one_that_has_ended_before_it_is_read(self):
         """Such a one takes the name from nobody (wire.md section 5.4)."""

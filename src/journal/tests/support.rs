@@ -207,6 +207,7 @@ impl Rig {
             publisher: publisher.into(),
             token,
             has_left: false,
+            read_at: std::time::Instant::now(),
         });
     }
 
