@@ -19,6 +19,13 @@ pub struct Erased {
     end: AtomicI64,
 }
 
+impl Erased {
+    /// What it says now.
+    pub(super) fn copied(&self) -> Self {
+        Self { highest: AtomicI64::new(self.highest.load(Relaxed)), end: AtomicI64::new(self.end.load(Relaxed)) }
+    }
+}
+
 impl CatalogCell {
     /// Lets all shards know at once, if `block` of `stream` is an erasure.
     pub fn announce_erasure(&self, stream: &ServedStream, block: &Block) {

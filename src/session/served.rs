@@ -263,7 +263,8 @@ impl Catalog {
             waiting_shards: Default::default(),
             arrears_bytes: AtomicUsize::new(0),
             sleepers: AtomicUsize::new(0),
-            erased: Erased::default(),
+            // Its blocks may still wait for a late shard.
+            erased: over.erased.copied(),
             is_over: AtomicBool::new(true),
             ..*over
         });

@@ -152,6 +152,23 @@ class LateShard(Late):
             await broker.publish("r", row(4))
             self.assertEqual(await drain(subscriber, 5), ([1, 3, 5], None))
 
+    async def test_nor_when_its_stream_is_deleted_meanwhile(self):
+        async with Broker(stream("between", A), args=TWO_CORES) as broker:
+            call = self.caller(broker)
+            self.assertEqual(call("POST", "/v1/streams", name="r", schema=A), 201)
+            subscriber, _ = await broker.attach("r")
+            await broker.attach("between", "?where=" + quote('{"id":0}'))
+            with held(broker, "shard-0"):
+                self.assertEqual(call("POST", "/v1/streams/r/entries", entries=[{"id": id, "price": 1} for id in (1, 2, 3)]), 200)
+                for _ in range(64):
+                    self.assertEqual(call("POST", "/v1/streams/between/entries", entries=[{"id": 1, "price": 1}] * 5000), 200)
+                self.assertEqual(call("POST", "/v1/streams/r/erasures", where={"id": 2}), 200)
+                self.assertEqual(call("DELETE", "/v1/streams/r"), 202)
+                await eventually(lambda: "a stream was deleted" in broker.log_path.read_text(), "it is not let go of")
+            offsets, end = await drain(subscriber)
+            self.assertNotIn(2, offsets)
+            self.assertIn("1001", str(end))
+
     async def test_nor_is_one_that_a_feed_has_when_the_erasure_waits(self):
         async with Broker(stream("r", A), stream("between", A), args=TWO_CORES) as broker:
             call = self.caller(broker)
