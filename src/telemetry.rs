@@ -253,7 +253,6 @@ impl StreamCounters {
 
     /// Notes that the last row ends before `rows_end`, and that only what was erased follows, up to `end`.
     pub fn note_erased_tail(&self, rows_end: i64, end: i64) {
-        self.erased_tail.1.store(-1, Release);
         self.erased_tail.0.store(rows_end, Release);
         self.erased_tail.1.store(end, Release);
     }
@@ -261,8 +260,8 @@ impl StreamCounters {
     /// Where the rows of a stream end that ends at `end`: whoever reads up to there waits for no row that never comes.
     #[must_use]
     pub fn rows_end(&self, end: i64) -> i64 {
-        // Between the two looks a later erasure may have been noted.
-        if self.erased_tail.1.load(Acquire) == end { self.erased_tail.0.load(Acquire).min(end) } else { end }
+        // A later erasure may have been noted: before a late shard asks, or between the two looks.
+        if self.erased_tail.1.load(Acquire) >= end { self.erased_tail.0.load(Acquire).min(end) } else { end }
     }
 }
 

@@ -186,6 +186,23 @@ class LateShard(Late):
             subscriber.transport.resume_reading()
             self.assertEqual(await drain(subscriber, 257), ([*range(1, 241), 257], None))
 
+    async def test_a_greeting_promises_no_last_row_whose_erasure_was_answered_before(self):
+        async with Broker(stream("r", A), args=TWO_CORES, reader_threads=1, prefix=CALM_ALLOCATOR) as broker:
+            call = self.caller(broker)
+            self.assertEqual(call("POST", "/v1/streams/r/entries", entries=[{"id": id, "price": 1} for id in (1, 2, 3)]), 200)
+            await broker.attach("r")
+            with contextlib.ExitStack() as reader:
+                reader.enter_context(held(broker, "sc-reader-0"))
+                subscriber = await Peer.open(broker.port, "/r?offset=0")
+                # The shard has asked the reader by the time it answers anybody else.
+                await broker.attach("r")
+                with held(broker, "shard-0"):
+                    reader.close()
+                    # That has told the shard where the replay starts by the time it looks for this row.
+                    self.assertEqual(call("POST", "/v1/streams/r/erasures", where={"id": 3}), 200)
+            hello = json.loads(await subscriber.first())
+            self.assertEqual((hello["replay"], await drain(subscriber, 2)), ([1, 3], ([1, 2], None)))
+
     def make_late(self, call, commits: int) -> None:
         """Commits of 2,000 rows to `dear`, of which the last has the id 7."""
         entries = [{"id": number % 2, "price": 1 - number % 2} for number in range(1999)] + [{"id": 7, "price": 7}]
