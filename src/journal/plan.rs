@@ -38,8 +38,8 @@ pub(super) struct StreamState {
     pub told_ahead: bool,
     pub marks: Marks,
     pub tails: Tails,
-    /// Who holds a publisher id, and when its claim was read.
-    pub claims: HashMap<ClaimRef, (u64, Instant)>,
+    /// Who holds a publisher id, and when its claim was read, unless its peer had left by then.
+    pub claims: HashMap<ClaimRef, (u64, Option<Instant>)>,
     pub counters: Option<Arc<StreamCounters>>,
     pub insert_sql: String,
     /// Which validator inserts have to have passed (docs/batches.md); 0 before there was one.

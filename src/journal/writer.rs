@@ -281,11 +281,13 @@ impl Worker {
                         continue;
                     };
                     let held = &mut self.streams[index].claims;
-                    if held.get(&publisher).is_some_and(|(_, since)| has_left || *since > read_at) {
+                    if held.get(&publisher).is_some_and(|(_, since)| has_left || *since > Some(read_at)) {
                         self.sink.superseded(stream, token);
                         continue;
                     }
-                    let older = held.insert(Arc::clone(&publisher), (token, read_at)).map(|(older, _)| older);
+                    // One that has left keeps the name from nobody, however late it was read.
+                    let since = (!has_left).then_some(read_at);
+                    let older = held.insert(Arc::clone(&publisher), (token, since)).map(|(older, _)| older);
                     claims.push((index, publisher, token, older.filter(|older| *older != token)));
                 }
                 Job::Release { stream, publisher, token } => {
