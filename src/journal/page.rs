@@ -9,7 +9,7 @@ use super::reader::{Allowance, Page, RowFilter};
 use super::scan::{ScanError, scan};
 use super::sql;
 use crate::stream::offsets::DurableOffset;
-use crate::stream::replay::{self, LogFacts, Resolution, ResolveRequest};
+use crate::stream::replay::{self, LogFacts, NotReplayable, Resolution, ResolveRequest};
 use crate::wire::row::RowFramer;
 
 /// Rows that one page looks at, at most, so that a filter that lets nothing through still takes turns.
@@ -23,6 +23,9 @@ const SPARE_BYTES: usize = 4 << 10;
 
 /// Rows between two offers of the core to those that need it for rows on their way.
 const PIECE_ROWS: u64 = 64;
+
+/// How often it is asked where a replay starts, at most, while files keep losing their first rows.
+const MAX_RESOLVES: usize = 8;
 
 /// Why a request cannot be answered.
 #[derive(Debug, thiserror::Error)]
@@ -71,11 +74,26 @@ pub(super) fn resolve(
     stream: u32,
     request: &ResolveRequest,
 ) -> Result<Resolution, PageError> {
-    // One transaction, so that every answer is about the same state of the journal. The archive may have more by the
-    // time it is asked, never less than what the journal has lost until then.
-    let transaction = connection.unchecked_transaction()?;
-    let resolution = replay::resolve(request, &mut Facts { connection, archive, stream })?;
-    transaction.finish()?;
+    // One transaction, so that every answer is about the same state of the journal. The archive is not part of it.
+    let ask = || -> Result<Resolution, PageError> {
+        let transaction = connection.unchecked_transaction()?;
+        let resolution = replay::resolve(request, &mut Facts { connection, archive, stream })?;
+        transaction.finish()?;
+        Ok(resolution)
+    };
+    // A purge may take rows from the archive of whose erasure the transaction knows nothing, and the earliest row may leave between two
+    // questions. So rows count as evicted when a transaction that began after they were missed finds the same.
+    let mut resolution = ask()?;
+    for _ in 1..MAX_RESOLVES {
+        if !matches!(resolution, Resolution::Refuse(NotReplayable::Evicted { .. })) {
+            break;
+        }
+        let again = ask()?;
+        if again == resolution {
+            break;
+        }
+        resolution = again;
+    }
     Ok(resolution)
 }
 

@@ -1,0 +1,94 @@
+"""A reader that is overtaken while it finds out where a read starts: what is erased and purged meanwhile has not been evicted."""
+
+import asyncio
+import contextlib
+import itertools
+import json
+import unittest
+from http.client import HTTPConnection
+from pathlib import Path
+
+from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, Peer, stream
+from test_backlog import drain
+from test_late_shard import CALM_ALLOCATOR, held, thread_of
+from test_taken_back import calls, erased, inserted, until_pages_are_read
+
+ROWS, ERASED = 30, 10
+LEFT = list(range(ERASED + 1, ROWS + 1))
+
+
+async def figure(broker: Broker, name: str, is_wanted=lambda _: True) -> float:
+    """A figure of `r`, once it is the wanted one."""
+    async with asyncio.timeout(PATIENCE_S):
+        while not is_wanted(value := (await broker.metrics()).get(f'streamcast_stream_{name}{{stream="r"}}', 0)):
+            await asyncio.sleep(0.02)
+    return value
+
+
+def stops_after(broker: Broker, step, reads: int) -> bool:
+    """Lets the reader read so often from a file; at other calls it may have a lock. False if it has answered before."""
+    io = Path(f"/proc/{broker.process.pid}/task/{thread_of(broker, 'sc-reader-0')}/io")
+    read, written = calls(io)
+    for _ in until_pages_are_read(broker, 1):
+        step()
+        read_now, written_now = calls(io)
+        if written_now != written:
+            break
+        reads, read = reads - (read_now != read), read_now
+        if reads == 0:
+            return True
+    return False
+
+
+class LateReader(Case):
+    async def purged_after_each_read(self, ask) -> None:
+        """`ask` sends a request, and gives a function that awaits the offsets of its answer."""
+        for reads in itertools.count(1):
+            broker = Broker(stream("r", A), args=TWO_CORES, reader_threads=1, prefix=CALM_ALLOCATOR)
+            broker.config["maintenance"] = dict.fromkeys(("flush_every", "seal_every", "publish_every", "clean_every"), 0.05)
+            async with broker:
+                ids = await inserted(broker, [{"id": id, "price": 1} for id in range(ROWS)])
+                await figure(broker, "evicted_end_offset", lambda end: end > ROWS)
+                whole_bytes = await figure(broker, "sealed_bytes")
+                with held(broker, "sc-reader-0") as step:
+                    answer = await ask(broker)
+                    if not stops_after(broker, step, reads):
+                        return self.assertGreater(reads, 1, "it has read nothing")
+                    self.assertEqual(await erased(broker, entryIds=ids[:ERASED]), ERASED)
+                    await figure(broker, "sealed_bytes", lambda size: size != whole_bytes)
+                self.assertEqual(await answer(), LEFT, f"held after {reads} reads")
+
+    async def replay_from(self, offset: int) -> None:
+        async def ask(broker: Broker):
+            peer = await Peer.open(broker.port, f"/r?offset={offset}")
+
+            async def answer():
+                await peer.first()
+                return (await drain(peer, ROWS, soon_s=0))[0]
+
+            return answer
+
+        await self.purged_after_each_read(ask)
+
+    async def test_a_replay_goes_on_behind_rows_that_are_purged_meanwhile(self):
+        await self.replay_from(1)
+
+    async def test_so_does_one_from_the_earliest(self):
+        await self.replay_from(0)
+
+    async def test_a_cursor_does_not_expire_by_it(self):
+        async def ask(broker: Broker):
+            api = self.enterContext(contextlib.closing(HTTPConnection("127.0.0.1", broker.port, timeout=PATIENCE_S)))
+            api.request("GET", "/v1/streams/r/entries?offset=1")
+
+            async def answer():
+                page = json.load(api.getresponse())
+                return page.get("error") or [entry["offset"] for entry in page["entries"]]
+
+            return answer
+
+        await self.purged_after_each_read(ask)
+
+
+if __name__ == "__main__":
+    unittest.main()
