@@ -318,7 +318,13 @@ impl Streams {
         let settings = build::settings(&self.config, declared);
         let catalog = self.catalog.change(|catalog| {
             let place = catalog.next_place();
-            catalog.with([Arc::new(build::served(declared, settings, place, self.inboxes.len(), parts))])
+            let mut served = build::served(declared, settings, place, self.inboxes.len(), parts);
+            let before = served.journal_id.and_then(|id| catalog.of_journal(id));
+            if let Some(before) = before.filter(|before| before.stream_id == served.stream_id) {
+                // Blocks of its earlier places may still wait for a late shard.
+                served.erased = Arc::clone(&before.erased);
+            }
+            catalog.with([Arc::new(served)])
         });
         self.telemetry.add_stream(counters);
         self.started.fetch_add(1, Relaxed);

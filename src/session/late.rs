@@ -10,20 +10,13 @@ use streamcast_shards::{Block, Engine};
 use super::app::{Session, SessionApp};
 use super::served::{CatalogCell, ServedStream};
 
-/// The erasures of a stream since it came into service; both are 0 before the first.
+/// The erasures of a stream since it first came into service; both are 0 before the first.
 #[derive(Debug, Default)]
 pub struct Erased {
     /// The highest offset that one of them has taken.
     highest: AtomicI64,
     /// The offset after the last of them.
     end: AtomicI64,
-}
-
-impl Erased {
-    /// What it says now.
-    pub(super) fn copied(&self) -> Self {
-        Self { highest: AtomicI64::new(self.highest.load(Relaxed)), end: AtomicI64::new(self.end.load(Relaxed)) }
-    }
 }
 
 impl CatalogCell {
@@ -46,7 +39,7 @@ impl SessionApp {
         }
         for stream in 0..self.hubs.len() {
             let hub = &self.hubs[stream];
-            let Erased { highest, end } = &hub.stream.erased;
+            let Erased { highest, end } = &*hub.stream.erased;
             if !hub.subscribers.is_empty() && hub.frontier.is_some_and(|frontier| frontier < end.load(Relaxed)) {
                 let highest = highest.load(Relaxed);
                 self.take_back(engine, stream as u32, &[highest]);

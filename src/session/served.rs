@@ -76,8 +76,8 @@ pub struct ServedStream {
     pub arrears_bytes: AtomicUsize,
     /// Requests that sleep until it has another row: nobody is to be told of one as long as there are none.
     pub sleepers: AtomicUsize,
-    /// What shards know of its erasures before they come to them.
-    pub erased: Erased,
+    /// What shards know of its erasures before they come to them; the same at all places that it has had.
+    pub erased: Arc<Erased>,
     /// Whether it has gone out of service, and sleepers are to wake for that. One that is deleted says so only once that
     /// is recorded, so that they learn it.
     pub is_over: AtomicBool,
@@ -264,7 +264,7 @@ impl Catalog {
             arrears_bytes: AtomicUsize::new(0),
             sleepers: AtomicUsize::new(0),
             // Its blocks may still wait for a late shard.
-            erased: over.erased.copied(),
+            erased: Arc::clone(&over.erased),
             is_over: AtomicBool::new(true),
             ..*over
         });

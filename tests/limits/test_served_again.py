@@ -1,0 +1,57 @@
+"""What was promised of a stream in one time of service holds in the next."""
+
+import contextlib
+import json
+import time
+import unittest
+from http.client import HTTPConnection
+from urllib.parse import quote
+
+from broker import A, PATIENCE_S, TWO_CORES, Broker, stream
+from test_backlog import drain
+from test_commands import Commands
+from test_late_shard import held
+from test_places import schema_file
+
+
+class ServedAgain(Commands):
+    async def test_a_late_shard_sends_no_row_that_is_erased_when_its_stream_is_served_again(self):
+        async with Broker(stream("between", A), args=TWO_CORES, registry={}) as broker:
+            await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
+            # One connection for all calls: a new one would have to be accepted by the shard.
+            api = self.enterContext(contextlib.closing(HTTPConnection("127.0.0.1", broker.port, timeout=PATIENCE_S)))
+
+            def call(method: str, path: str, headers: dict | None = None, **body) -> dict:
+                api.request(method, path, json.dumps(body) if body else None, headers or {})
+                with api.getresponse() as answer:
+                    said = json.loads(answer.read())
+                    self.assertIn(answer.status, (200, 202), said)
+                    return said
+
+            def becomes(state: str) -> None:
+                revision = call("GET", "/control/v1/streams/r")["revision"]
+                headers = {"If-Match": f'"{revision}"', "Idempotency-Key": state, "Content-Type": "application/json"}
+                call("PUT", "/control/v1/streams/r/desired", headers, state=state)
+                deadline = time.monotonic() + PATIENCE_S
+                while call("GET", "/control/v1/streams/r")["pending"]:
+                    self.assertLess(time.monotonic(), deadline, f"it is not {state}")
+                    time.sleep(0.1)
+
+            call("GET", "/v1/streams/r")
+            subscriber, _ = await broker.attach("r")
+            await broker.attach("between", "?where=" + quote('{"id":0}'))
+            with held(broker, "shard-0"):
+                call("POST", "/v1/streams/r/entries", entries=[{"id": id, "price": 1} for id in (1, 2, 3)])
+                # More than it takes in one turn.
+                for _ in range(64):
+                    call("POST", "/v1/streams/between/entries", entries=[{"id": 1, "price": 1}] * 5000)
+                becomes("stopped")
+                becomes("serving")
+                self.assertEqual(call("POST", "/v1/streams/r/erasures", where={"id": 2})["erased"], 1)
+            offsets, end = await drain(subscriber)
+            self.assertIn("1001", str(end))
+            self.assertNotIn(2, offsets)
+
+
+if __name__ == "__main__":
+    unittest.main()
