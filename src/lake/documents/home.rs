@@ -14,6 +14,13 @@ use crate::disk::{hand_over, make_directory, sync_directory, unless_gone};
 const PARTIAL: &str = ".partial";
 const COMPLETE: &str = ".complete";
 
+const BEHIND: &str = ".behind";
+
+/// The file that says where a log ended when the data root was put back.
+pub(in crate::lake) fn note_of(root: &Path, stream: &str, log: &str) -> PathBuf {
+    root.join(stream).join(format!("{log}{BEHIND}"))
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Log,
@@ -27,6 +34,7 @@ impl Kind {
         match name.strip_prefix(stream).map(|rest| rest.trim_end_matches(TEMPORARY)) {
             Some(VERSIONS | VERSION | MANIFEST) => Self::Documents,
             _ if log_number(stream, name).is_some() => Self::Log,
+            _ if name.strip_suffix(BEHIND).is_some_and(|log| log_number(stream, log).is_some()) => Self::Documents,
             _ => Self::Foreign,
         }
     }

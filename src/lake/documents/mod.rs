@@ -28,8 +28,8 @@ pub use ensure::{Declared, check_new, check_published, check_unused, ensure, pre
 pub(crate) use ensure::{below, default_prefix};
 pub(in crate::lake) use files::at_home;
 pub use holes::Holes;
-pub(in crate::lake) use home::in_the_way;
 pub use home::vacate;
+pub(in crate::lake) use home::{in_the_way, note_of};
 pub(in crate::lake) use model::log_number;
 pub use model::{Document, Dropped, LiveLog, Pending, Retirement, SealedLog, system_schema};
 pub(in crate::lake) use place::{has_stream, has_table, lies_in, lies_in_log};

@@ -18,11 +18,13 @@ use super::returned::returned;
 use super::successors::{follow_purges, follow_tables, take_made_table};
 use super::take_over::{keep_deletions_out, make_last, take_documents, take_earlier, take_last};
 use super::time;
+use crate::disk::remove_for_good;
 use crate::journal::{Adopted, RootLock};
 use crate::lake::catalog::NewLog;
 use crate::lake::columns::{Layout, LogStatistics};
 use crate::lake::documents::{
     Change, Current, Document, Documents, LiveLog, below, check_published, has_stream, in_the_way, lies_in, local_path,
+    note_of,
 };
 use crate::lake::steps::step;
 use crate::lake::store::{Store, is_same};
@@ -235,6 +237,13 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     if !document.has_copy(estate.grounds.root) {
         document.release_directory(|_| true)?;
     }
+    // It goes on behind all that the table knows of, whatever was found of this data root before.
+    let path = note_of(estate.grounds.root, stream, &live.name);
+    remove_for_good(&path, std::fs::remove_file).map_err(|source| LakeError::Io {
+        action: "delete",
+        path: path.clone(),
+        source,
+    })?;
     let first = document.sealed_logs.first().map_or(start_offset, |log| log.start_offset);
     estate.ledger.adopt(&Adopted {
         name: stream.to_owned(),

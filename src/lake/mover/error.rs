@@ -110,7 +110,8 @@ pub enum MoverError {
     #[error(
         "the table {location} knows of offsets up to {issued}, and the next row here gets {end}: this data root was put back from \
          an older copy, so new rows get the offsets of others, and none is published. With the broker stopped, leave the data root \
-         where it is, `restore` each of its streams into a new one, and publish again what came since (docs/operations.md)"
+         where it is, `restore` each of its streams into a new one, and publish again what came since. If a later backup was \
+         copied over it, delete `<stream>/<log>.behind` (docs/operations.md)"
     )]
     Behind {
         /// The table.

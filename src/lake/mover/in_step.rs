@@ -1,6 +1,7 @@
 //! Whether the journal, the catalog and the table of a stream are of the same time. Whoever has put one of them back from a copy,
 //! or deleted it, is told before an offset is given out again or a file is taken for nobody's.
 
+use std::path::Path;
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
@@ -8,15 +9,15 @@ use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 
-use super::clean::{list, recorded_here};
+use super::clean::{list, recorded_here, remove};
 use super::error::MoverError;
 use super::shared::{Shared, blocking};
 use super::stream::Moved;
 use crate::journal::{self, StreamRecord};
 use crate::lake::LakeError;
 use crate::lake::catalog::LogView;
-use crate::lake::documents::{Current, Documents, Standing, lies_in};
-use crate::lake::store::StoreError;
+use crate::lake::documents::{Current, Documents, Standing, lies_in, note_of};
+use crate::lake::store::{StoreError, put_file_if_absent};
 use crate::lake::table::{Table, TableError};
 
 /// How long the start of a data root that may be a copy waits for buckets, over all streams.
@@ -91,12 +92,30 @@ pub(super) fn tell_missing(shared: &Shared, stream: &Moved, view: &LogView) {
     }
 }
 
+/// Where a log ended when the data root was put back, if a broker has found its table ahead of that.
+pub(super) fn noted_end(root: &Path, stream: &str, log: &str) -> Option<i64> {
+    std::fs::read_to_string(note_of(root, stream, log)).ok()?.strip_suffix('\n')?.parse().ok()
+}
+
+/// The data root is an older copy. Where it takes rows that is noted: they would count when the stream next comes into the lake.
+fn behind(shared: &Shared, stream: &Moved, issued: i64, end: i64) -> MoverError {
+    let (root, name, log) = (&shared.root, &stream.name, &stream.log_name);
+    if shared.jobs.get().is_some()
+        && !stream.is_compared()
+        && noted_end(root, name, log).is_none()
+        && let Err(error) = put_file_if_absent(&note_of(root, name, log), format!("{end}\n").as_bytes())
+    {
+        tracing::warn!(%error, stream = stream.name, "the next start may not know that the data root is an older copy");
+    }
+    MoverError::Behind { location: stream.location.clone(), issued, end }
+}
+
 /// The table knows of no offset that is still to be given out, and of no end that the data root does not
 /// know of: a later log has the offsets behind that.
 pub(super) fn check_table(shared: &Shared, stream: &Moved, table: &Table) -> Result<(), MoverError> {
     let (issued, end) = (table.issued_through().unwrap_or(i64::MIN), stream.undisputed_end());
     if issued >= end {
-        return Err(MoverError::Behind { location: stream.location.clone(), issued, end });
+        return Err(behind(shared, stream, issued, end));
     }
     // One in the data root is put back together with it: there it is the documents that were lost, and `retire` mends them.
     if table.retired().is_none() || lies_in(&stream.location, &shared.root, &stream.name) {
@@ -127,6 +146,10 @@ pub(super) async fn compare(shared: &Shared, stream: &Moved, table: Option<&Tabl
     }
     table.map_or(Ok(()), |table| check_table(shared, stream, table))?;
     compare_documents(shared, stream).await?;
+    if table.is_some() && noted_end(&shared.root, &stream.name, &stream.log_name).is_some() {
+        // The table was set back as well. Where there is none, this may be the wrong bucket.
+        remove(&note_of(&shared.root, &stream.name, &stream.log_name))?;
+    }
     stream.note_compared();
     Ok(())
 }
@@ -150,7 +173,7 @@ async fn compare_documents(shared: &Shared, stream: &Moved) -> Result<(), MoverE
         standing => standing.map_err(MoverError::place)?,
     };
     match standing {
-        Standing::Erased(issued) => return Err(MoverError::Behind { location, issued, end }),
+        Standing::Erased(issued) => return Err(behind(shared, stream, issued, end)),
         Standing::Ended => return Err(MoverError::Ended { location }),
         // In the data root that wrote it, it is a change that failed, and is taken back.
         Standing::Retained(window_us) if stream.may_be_copied => {

@@ -14,6 +14,7 @@ use tokio::task::JoinHandle;
 use super::compact::Unreadable;
 use super::due::Due;
 use super::error::MoverError;
+use super::in_step::noted_end;
 use super::settings::MoverSettings;
 use super::shared::Shared;
 use crate::lake::Owner;
@@ -138,6 +139,7 @@ impl Moved {
         }
         let has_copy =
             is_in_bucket(stream.published) || document.as_ref().is_some_and(|current| current.document.has_copy(root));
+        let opened_end = noted_end(root, &record.name, log_name).unwrap_or(i64::MAX).min(record.end_offset);
         let layout = Layout::new(stream.schema)?;
         layout.sort_places(&record.sort_by)?;
         Ok(Self {
@@ -164,7 +166,7 @@ impl Moved {
             rewriting: tokio::sync::Mutex::new(()),
             table: tokio::sync::Mutex::new(None),
             told_end: AtomicI64::new(view.sealed_end),
-            opened_end: AtomicI64::new(record.end_offset),
+            opened_end: AtomicI64::new(opened_end),
             reachable: AtomicBool::new(true),
             retain_due: AtomicBool::new(false),
             sweep_due: AtomicBool::new(false),
