@@ -94,7 +94,7 @@ impl Managed {
 
     /// The columns that a recorded stream is going to be served with, in their canonical form: the journal may have yet to follow.
     fn columns(&self, record: StreamRecord) -> Option<String> {
-        match self.document(&record.name).filter(|document| succession::is_behind(&record, document)) {
+        match self.document(&record.name).filter(|document| life::is_behind(&record, document)) {
             Some(later) => Some(Schema::compile(&later.live_log.schema, true).ok()?.canonical().to_owned()),
             None => Some(record.schema_canonical),
         }

@@ -6,7 +6,7 @@ use super::error::BrokerError;
 use super::streams::Streams;
 use super::tables::mover_settings;
 use crate::journal::{Adopted, JournalError, Office, StreamRecord};
-use crate::lake::documents::{Document, Documents, LiveLog};
+use crate::lake::documents::{Documents, LiveLog};
 use crate::lake::life::{self, Estate, LakeMoving, Ledger, LifeError};
 use crate::schema::Schema;
 
@@ -67,15 +67,10 @@ impl Ledger for WritersLedger<'_> {
     }
 }
 
-/// Whether the journal has a stream in another log than its `document`.
-pub(super) fn is_behind(record: &StreamRecord, document: &Document) -> bool {
-    document.stream_id == record.stream_id && document.live_log.name != record.log
-}
-
 /// The record of a stream that is to be served, in the log that its document names: the journal may have had no room to begin that.
 pub(super) fn caught_up(streams: &Streams, record: StreamRecord) -> Result<StreamRecord, BrokerError> {
-    let current =
-        Documents::read_home(streams.root(), &record.name)?.filter(|current| is_behind(&record, &current.document));
+    let current = Documents::read_home(streams.root(), &record.name)?
+        .filter(|current| life::is_behind(&record, &current.document));
     let Some(current) = current else { return Ok(record) };
     life::catch_up(streams.root(), &mut WritersLedger(streams), &record, current)?;
     let record = streams.record(&record.name)?.ok_or_else(|| LifeError::NoStream { stream: record.name.clone() })?;

@@ -41,7 +41,7 @@ pub use ledger::Ledger;
 pub use loss::GivenUp;
 pub use migrate::{Migrated, may_migrate, migrate};
 pub use moving::{LakeMoving, add};
-pub use reconcile::{catch_up, follow_files, leave_finished, reconcile, reconcile_to_serve};
+pub use reconcile::{catch_up, follow_files, is_behind, leave_finished, reconcile, reconcile_to_serve};
 pub use recount::{count_anew, forget_count};
 pub use report::{FilesReport, LogReport, StreamReport};
 pub use restore::{FENCE, Restored, Shape, Wanted, restore};

@@ -57,7 +57,7 @@ fn reconcile_each(
     for record in journal.streams().into_iter().filter(|record| check_durable_name(&record.name).is_ok()) {
         let Some(current) = Documents::read_home(root, &record.name)? else { continue };
         if current.document.stream_id == record.stream_id {
-            let is_behind = record.log != current.document.live_log.name;
+            let is_behind = is_behind(&record, &current.document);
             if let Err(error) = catch_up(root, journal, &record, current) {
                 failed(&record.name, is_behind, error)?;
             }
@@ -66,7 +66,7 @@ fn reconcile_each(
     Ok(())
 }
 
-/// The same for one stream, whose document in the data root is `current`. Gives that back as it is afterwards.
+/// As [`reconcile`] for one stream, whose document in the data root is `current`. Gives that back as it is afterwards.
 ///
 /// # Errors
 /// As [`reconcile`], and when the document is another stream's, or older than the journal.
@@ -84,11 +84,17 @@ pub fn catch_up(
         path: root.to_owned(),
         source,
     })??;
-    if record.log != current.document.live_log.name || current.document.retirement.is_some() {
+    if is_behind(record, &current.document) || current.document.retirement.is_some() {
         documents.sync_home()?;
     }
     follow(ledger, record, &current.document)?;
     Ok(current)
+}
+
+/// Whether the journal has a stream in another log than its `document`.
+#[must_use]
+pub fn is_behind(record: &StreamRecord, document: &Document) -> bool {
+    document.stream_id == record.stream_id && document.live_log.name != record.log
 }
 
 /// Moves the ends of streams behind their files: those of a bulk load were never in the journal.
