@@ -74,13 +74,10 @@ class HalfWay(Commands):
         self.assertEqual(await broker.publish("x", wider), [{"ok": [2]}])
 
     async def test_a_migrated_stream_waits_for_room(self):
-        await self.comes_back(stream("x", WIDER))
-
-    async def test_one_that_a_start_has_migrated(self):
-        await self.comes_back(stream("x", WIDER, migrate=True))
-
-    async def test_one_that_is_not_declared(self):
-        await self.comes_back()
+        # Side by side, for each takes half a minute.
+        async with asyncio.TaskGroup() as cases:
+            for declared in [stream("x", WIDER)], [stream("x", WIDER, migrate=True)], []:
+                cases.create_task(self.comes_back(*declared))
 
     async def test_a_declaration_is_compared_with_the_columns_that_it_is_going_to_have(self):
         with small_disk(64) as disk:
