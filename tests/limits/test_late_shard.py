@@ -329,6 +329,7 @@ class LateClaim(Late):
         """A caller of the shard that is held and one of the other, with two bytes of their requests sent."""
         for caller in self.callers:
             caller.sendall(self.asked[1:2])
+        await eventually(lambda: not all(map(self.is_unread, self.callers)), "the other shard reads nothing")
         await asyncio.sleep(1)
         return next(filter(self.is_unread, self.callers)), next(caller for caller in self.callers if not self.is_unread(caller))
 

@@ -10,13 +10,13 @@ from urllib.parse import quote
 from broker import A, PATIENCE_S, TWO_CORES, Broker, stream
 from test_backlog import drain
 from test_commands import Commands
-from test_late_shard import held
+from test_late_shard import CALM_ALLOCATOR, held
 from test_places import schema_file
 
 
 class ServedAgain(Commands):
     async def test_a_late_shard_sends_no_row_that_is_erased_when_its_stream_is_served_again(self):
-        async with Broker(stream("between", A), args=TWO_CORES, registry={}) as broker:
+        async with Broker(stream("between", A), args=TWO_CORES, registry={}, prefix=CALM_ALLOCATOR) as broker:
             await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
             # One connection for all calls: a new one would have to be accepted by the shard.
             api = self.enterContext(contextlib.closing(HTTPConnection("127.0.0.1", broker.port, timeout=PATIENCE_S)))
