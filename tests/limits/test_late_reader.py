@@ -1,6 +1,5 @@
 """A reader that is overtaken while it finds out where a read starts: what is erased and purged meanwhile has not been evicted."""
 
-import asyncio
 import contextlib
 import itertools
 import json
@@ -10,19 +9,13 @@ from pathlib import Path
 
 from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, Peer, stream
 from test_backlog import drain
+from test_causes import comes_to
 from test_late_shard import CALM_ALLOCATOR, held, thread_of
 from test_taken_back import calls, erased, inserted, until_pages_are_read
 
 ROWS, ERASED = 30, 10
 LEFT = list(range(ERASED + 1, ROWS + 1))
-
-
-async def figure(broker: Broker, name: str, is_wanted=lambda _: True) -> float:
-    """A figure of `r`, once it is the wanted one."""
-    async with asyncio.timeout(PATIENCE_S):
-        while not is_wanted(value := (await broker.metrics()).get(f'streamcast_stream_{name}{{stream="r"}}', 0)):
-            await asyncio.sleep(0.02)
-    return value
+EVICTED_END, SEALED_BYTES = (f'streamcast_stream_{name}{{stream="r"}}' for name in ("evicted_end_offset", "sealed_bytes"))
 
 
 def stops_after(broker: Broker, step, reads: int) -> bool:
@@ -48,14 +41,14 @@ class LateReader(Case):
             broker.config["maintenance"] = dict.fromkeys(("flush_every", "seal_every", "publish_every", "clean_every"), 0.05)
             async with broker:
                 ids = await inserted(broker, [{"id": id, "price": 1} for id in range(ROWS)])
-                await figure(broker, "evicted_end_offset", lambda end: end > ROWS)
-                whole_bytes = await figure(broker, "sealed_bytes")
+                await comes_to(broker, EVICTED_END, lambda end: end > ROWS)
+                whole_bytes = (await broker.metrics())[SEALED_BYTES]
                 with held(broker, "sc-reader-0") as step:
                     answer = await ask(broker)
                     if not stops_after(broker, step, reads):
                         return self.assertGreater(reads, 1, "it has read nothing")
                     self.assertEqual(await erased(broker, entryIds=ids[:ERASED]), ERASED)
-                    await figure(broker, "sealed_bytes", lambda size: size != whole_bytes)
+                    await comes_to(broker, SEALED_BYTES, lambda size: size != whole_bytes)
                 self.assertEqual(await answer(), LEFT, f"held after {reads} reads")
 
     async def replay_from(self, offset: int) -> None:
