@@ -241,7 +241,7 @@ impl StreamRuntime for Managed {
 
     fn finish_stop(&self, stream: &Serve) -> Result<(), RuntimeError> {
         let (Some(record), Some(document)) = (self.record(stream)?, self.document(&stream.name)) else { return Ok(()) };
-        if document.live_log.name != record.log {
+        if life::is_behind(&record, &document) {
             // A migration has published all of that log.
             return Ok(());
         }

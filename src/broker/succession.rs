@@ -6,7 +6,7 @@ use super::error::BrokerError;
 use super::streams::Streams;
 use super::tables::mover_settings;
 use crate::journal::{Adopted, JournalError, Office, StreamRecord};
-use crate::lake::documents::{Documents, LiveLog};
+use crate::lake::documents::{Current, Documents, LiveLog};
 use crate::lake::life::{self, Estate, LakeMoving, Ledger, LifeError};
 use crate::schema::Schema;
 
@@ -69,13 +69,22 @@ impl Ledger for WritersLedger<'_> {
 
 /// The record of a stream that is to be served, in the log that its document names: the journal may have had no room to begin that.
 pub(super) fn caught_up(streams: &Streams, record: StreamRecord) -> Result<StreamRecord, BrokerError> {
-    let current = Documents::read_home(streams.root(), &record.name)?
-        .filter(|current| life::is_behind(&record, &current.document));
-    let Some(current) = current else { return Ok(record) };
-    life::catch_up(streams.root(), &mut WritersLedger(streams), &record, current)?;
+    match Documents::read_home(streams.root(), &record.name)? {
+        Some(current) if life::is_behind(&record, &current.document) => Ok(catch_up(streams, &record, current)?.0),
+        _ => Ok(record),
+    }
+}
+
+/// Does what a change that was cut off has left undone behind its document. Gives record and document as they are then.
+fn catch_up(
+    streams: &Streams,
+    record: &StreamRecord,
+    current: Current,
+) -> Result<(StreamRecord, Current), BrokerError> {
+    let current = life::catch_up(streams.root(), &mut WritersLedger(streams), record, current)?;
     let record = streams.record(&record.name)?.ok_or_else(|| LifeError::NoStream { stream: record.name.clone() })?;
     life::leave_finished(streams.root(), streams.lake().catalog(), &record)?;
-    Ok(record)
+    Ok((record, current))
 }
 
 /// Ends a stream that is not served for good.
@@ -117,18 +126,14 @@ fn with(
     let missing = || LifeError::NoStream { stream: name.to_owned() };
     let record = streams.record(name)?.ok_or_else(missing)?;
     let current = Documents::read_home(streams.root(), name)?.ok_or_else(missing)?;
-    let mut ledger = WritersLedger(streams);
-    // A change that was cut off may have left the journal behind the document.
-    let current = life::catch_up(streams.root(), &mut ledger, &record, current)?;
-    let record = streams.record(name)?.ok_or_else(missing)?;
+    let (record, current) = catch_up(streams, &record, current)?;
     life::add(&lake, &record, &current.document.live_log, &mover_settings(&streams.config().lake), false)?;
     let moving = LakeMoving(Arc::clone(&lake));
-    let mut estate = Estate { grounds: lake.grounds(), ledger: &mut ledger, moving: &moving };
+    let mut estate = Estate { grounds: lake.grounds(), ledger: &mut WritersLedger(streams), moving: &moving };
     let outcome = lake.check_copy(name).map_err(LifeError::from).and_then(|()| lake.block_on(work(&mut estate)));
     let evicted = matches!(outcome, Ok(true)).then(|| lake.evict(name));
     lake.remove(record.id);
     outcome?;
     evicted.transpose()?;
-    // A migration that is repeated has found its old log finished already.
-    Ok(life::leave_finished(streams.root(), lake.catalog(), &record)?)
+    Ok(())
 }

@@ -21,7 +21,12 @@ use crate::telemetry::now_us;
 /// # Errors
 /// When documents cannot be read, the data root is a copy of one that is still there, or the journal cannot be written.
 pub fn reconcile(root: &Path, journal: &mut Journal) -> Result<(), LifeError> {
-    reconcile_each(root, journal, |_, _, error| Err(error))
+    for record in journal.streams() {
+        if let Some(current) = document_of(root, &record)? {
+            catch_up(root, journal, &record, current)?;
+        }
+    }
+    Ok(())
 }
 
 /// As [`reconcile`], as far as the journal has room. Returns the names of the streams that it has in another log than their documents:
@@ -32,38 +37,32 @@ pub fn reconcile(root: &Path, journal: &mut Journal) -> Result<(), LifeError> {
 /// As there, but for a journal without room.
 pub fn reconcile_to_serve(root: &Path, journal: &mut Journal) -> Result<Vec<String>, LifeError> {
     let mut behind = Vec::new();
-    reconcile_each(root, journal, |name, is_behind, error| {
-        if !matches!(&error, LifeError::Journal(error) if error.is_out_of_room()) {
-            return Err(error);
-        }
+    for record in journal.streams() {
+        let Some(current) = document_of(root, &record)? else { continue };
+        let is_behind = is_behind(&record, &current.document);
+        let error = match catch_up(root, journal, &record, current) {
+            Ok(_) => continue,
+            Err(LifeError::Journal(error)) if error.is_out_of_room() => error,
+            Err(error) => return Err(error),
+        };
+        let stream = record.name;
         if is_behind {
-            tracing::warn!(%error, stream = name, "a stream is not served until the journal has room to begin its log");
-            behind.push(name.to_owned());
+            tracing::warn!(%error, stream, "a stream is not served until the journal has room to begin its log");
+            behind.push(stream);
         } else {
-            tracing::warn!(%error, stream = name, "a retired stream leaves the journal at a later start");
+            tracing::warn!(%error, stream, "a retired stream leaves the journal at a later start");
         }
-        Ok(())
-    })?;
+    }
     Ok(behind)
 }
 
-/// `failed` is told of a stream that cannot catch up, and whether the journal has it in another log; it may end the whole.
-fn reconcile_each(
-    root: &Path,
-    journal: &mut Journal,
-    mut failed: impl FnMut(&str, bool, LifeError) -> Result<(), LifeError>,
-) -> Result<(), LifeError> {
+/// The document in the data root that belongs to a record.
+fn document_of(root: &Path, record: &StreamRecord) -> Result<Option<Current>, LifeError> {
     // One that is called like a file of the broker is not served, and that file is none of its documents.
-    for record in journal.streams().into_iter().filter(|record| check_durable_name(&record.name).is_ok()) {
-        let Some(current) = Documents::read_home(root, &record.name)? else { continue };
-        if current.document.stream_id == record.stream_id {
-            let is_behind = is_behind(&record, &current.document);
-            if let Err(error) = catch_up(root, journal, &record, current) {
-                failed(&record.name, is_behind, error)?;
-            }
-        }
+    if check_durable_name(&record.name).is_err() {
+        return Ok(None);
     }
-    Ok(())
+    Ok(Documents::read_home(root, &record.name)?.filter(|current| current.document.stream_id == record.stream_id))
 }
 
 /// As [`reconcile`] for one stream, whose document in the data root is `current`. Gives that back as it is afterwards.
