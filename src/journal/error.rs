@@ -6,12 +6,16 @@ use super::ends::Lost;
 use crate::stream::name::NameError;
 
 /// SQLite calls it an I/O error when the index of its log cannot be made, or grow.
+fn is_out_of_room(error: &rusqlite::Error) -> bool {
+    use rusqlite::ffi::{SQLITE_FULL, SQLITE_IOERR_SHMOPEN, SQLITE_IOERR_SHMSIZE};
+    let code = error.sqlite_error().map(|error| error.extended_code);
+    matches!(code, Some(SQLITE_IOERR_SHMOPEN | SQLITE_IOERR_SHMSIZE | SQLITE_FULL))
+}
+
 fn way_out(error: &rusqlite::Error) -> &'static str {
-    use rusqlite::ffi::{
-        SQLITE_CANTOPEN, SQLITE_FULL, SQLITE_IOERR_SHMOPEN, SQLITE_IOERR_SHMSIZE, SQLITE_READONLY_DIRECTORY,
-    };
+    use rusqlite::ffi::{SQLITE_CANTOPEN, SQLITE_READONLY_DIRECTORY};
     match error.sqlite_error().map(|error| error.extended_code) {
-        Some(SQLITE_IOERR_SHMOPEN | SQLITE_IOERR_SHMSIZE | SQLITE_FULL) => "; make room on its disk",
+        _ if is_out_of_room(error) => "; make room on its disk",
         // Not the refusal of a missing database, which has its own way out.
         Some(SQLITE_CANTOPEN) if error.to_string().starts_with("unable to open") => {
             "; see that it and its directory can be written, that its disk has inodes (`df -i`), and the limit of open files"
@@ -188,8 +192,6 @@ impl JournalError {
     /// Whether SQLite had no room for a commit, or for the index of its log.
     #[must_use]
     pub fn is_out_of_room(&self) -> bool {
-        use rusqlite::ffi::{SQLITE_FULL, SQLITE_IOERR_SHMSIZE};
-        let Self::Sql { source, .. } = self else { return false };
-        matches!(source.sqlite_error().map(|error| error.extended_code), Some(SQLITE_FULL | SQLITE_IOERR_SHMSIZE))
+        matches!(self, Self::Sql { source, .. } if is_out_of_room(source))
     }
 }
