@@ -92,14 +92,6 @@ impl Managed {
         }
     }
 
-    /// The columns that a recorded stream is going to be served with, in their canonical form: the journal may have yet to follow.
-    fn columns(&self, record: StreamRecord) -> Option<String> {
-        match self.document(&record.name).filter(|document| life::is_behind(&record, document)) {
-            Some(later) => Some(Schema::compile(&later.live_log.schema, true).ok()?.canonical().to_owned()),
-            None => Some(record.schema_canonical),
-        }
-    }
-
     /// The document of a stream in the data root. One that cannot be read is told when it is served.
     fn document(&self, name: &str) -> Option<Document> {
         Documents::read_home(self.streams.root(), name).ok()?.map(|current| current.document)
@@ -153,6 +145,7 @@ impl StreamRuntime for Managed {
 
     fn fits(&self, name: &str, definition: &Definition, profile: &Profile) -> Result<(), Fault> {
         let wanted = Schema::compile(&definition.schema_value(), true).map_err(|_| Fault::InvalidDeclaration)?;
+        let document = self.document(name);
         // The columns of the stream that has the name, if one has. One that is declared already is not served.
         let has = match self.streams.find(name) {
             Some(served) => Some(served.schema.as_ref().map(|has| has.canonical().to_owned())),
@@ -161,7 +154,7 @@ impl StreamRuntime for Managed {
                     tracing::warn!(stream = name, %error, "a declaration cannot be compared with the journal");
                     Fault::BrokerUnavailable
                 };
-                self.streams.record(name).map_err(unknown)?.map(|record| self.columns(record))
+                self.streams.record(name).map_err(unknown)?.map(|record| columns(record, document.as_ref()))
             }
         };
         let is_other = has.as_ref().and_then(Option::as_deref) != Some(wanted.canonical());
@@ -174,21 +167,17 @@ impl StreamRuntime for Managed {
         if is_other {
             return Err(Fault::MigrationRequired);
         }
-        let order = self.document(name).and_then(|document| document.live_log.sort_by);
+        let Some(document) = document else { return Ok(()) };
+        let order = document.live_log.sort_by.as_ref();
         // One that is not given is the recorded one.
-        if !definition.sort_by.is_empty() && order.is_some_and(|has| has != definition.sort_by) {
+        if !definition.sort_by.is_empty() && order.is_some_and(|has| *has != definition.sort_by) {
             return Err(Fault::MigrationRequired);
         }
-        self.is_in_place(name, profile)
+        check_place(&document, profile)
     }
 
     fn is_in_place(&self, name: &str, profile: &Profile) -> Result<(), Fault> {
-        match self.document(name).filter(|document| document.live_log.published.is_some()) {
-            Some(document) => {
-                check_published(&document, profile.published.as_deref()).map_err(|_| Fault::ImmutableStorage)
-            }
-            None => Ok(()),
-        }
+        self.document(name).map_or(Ok(()), |document| check_place(&document, profile))
     }
 
     fn may_become(&self, name: &str, present: &Definition, target: &Definition) -> bool {
@@ -316,6 +305,22 @@ fn declared(stream: &Serve) -> StreamConfig {
         },
         ..StreamConfig::new(stream.name.clone(), Some(definition.schema_value()))
     }
+}
+
+/// The columns that a recorded stream is going to be served with, in their canonical form: the journal may have yet to follow.
+fn columns(record: StreamRecord, document: Option<&Document>) -> Option<String> {
+    match document.filter(|document| life::is_behind(&record, document)) {
+        Some(later) => Some(Schema::compile(&later.live_log.schema, true).ok()?.canonical().to_owned()),
+        None => Some(record.schema_canonical),
+    }
+}
+
+/// Checks that a profile has the tables where a stream's are, if it has a place for them.
+fn check_place(document: &Document, profile: &Profile) -> Result<(), Fault> {
+    if document.live_log.published.is_none() {
+        return Ok(());
+    }
+    check_published(document, profile.published.as_deref()).map_err(|_| Fault::ImmutableStorage)
 }
 
 /// Whether two rows have the same values in the same columns, in any order. A column that is left out is null, for which a
