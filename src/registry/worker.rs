@@ -149,15 +149,10 @@ impl Step<'_> {
     /// A pending operation, if it may have to wait for a bucket.
     fn needing_bucket(&self, id: &str) -> Option<Operation> {
         let (operation, record) = self.pending(id)?;
-        let is_far = self.is_far(&record)?;
+        let published = self.inner.profile(&record).ok()?.published.as_deref();
+        let is_far = published.map_or_else(|| self.runtime.has_bucket(&record.name), is_in_bucket);
         let is_done_here = record.desired == Desired::Retired && self.runtime.is_retired(&record.name);
         (is_far && !is_done_here).then_some(operation)
-    }
-
-    /// Whether the tables of a stream are in a bucket; `None` without its profile.
-    fn is_far(&self, record: &Record) -> Option<bool> {
-        let published = self.inner.profile(record).ok()?.published.as_deref();
-        Some(published.map_or_else(|| self.runtime.has_bucket(&record.name), is_in_bucket))
     }
 
     fn operation(&self, id: &str) {
@@ -245,11 +240,6 @@ impl Step<'_> {
                 // Nobody waits for a bucket when the broker starts. What it lacks is completed later.
                 if !(self.booting && self.runtime.is_retired(&record.name)) {
                     self.runtime.retire(&self.serve(record)?)?;
-                } else if record.pending.is_some() && self.is_far(record) == Some(false) {
-                    // Nothing else marks a table in the data root. Without room for that it is served all the same.
-                    if let Err(error) = self.runtime.retire(&self.serve(record)?) {
-                        tracing::warn!(stream = record.name, %error, "what a retirement may have left is not done");
-                    }
                 }
             }
         }

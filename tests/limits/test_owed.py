@@ -2,18 +2,15 @@
 
 import json
 import re
+import signal
 import sqlite3
 import unittest
 from contextlib import closing
 
-from broker import A, Broker, eventually, http, row
+from broker import A, Broker, eventually, http, row, stream
+from stored import properties, query
 from test_commands import Commands
 from test_places import schema_file, unmounted
-
-
-def query(database, sql: str) -> list:
-    with closing(sqlite3.connect(f"file:{database}?mode=ro", uri=True)) as connection:
-        return connection.execute(sql).fetchall()
 
 
 class Owed(Commands):
@@ -57,13 +54,28 @@ class Owed(Commands):
             await self.put(broker, "r/desired", revision, {"state": "retired"})
             await eventually(lambda: broker.process.poll() is not None, "the kill")
             broker.prefix = []
-            await broker.start()
+            await self.is_marked_by_a_start(broker)
             await self.remote(broker, "retire", "r")
-            for each in twin, broker:
-                await each.stop()
-                [versions] = (hint.parent for hint in each.root.glob("r/**/metadata/version-hint.text") if "published" in hint.parts)
-                current = versions / f"{(versions / 'version-hint.text').read_text()}.metadata.json"
-                self.assertIn("litelink.retired", list(json.loads(current.read_text())["properties"]), each is twin)
+
+    async def test_a_retirement_by_a_command_that_is_killed_is_marked_by_the_broker(self):
+        async def retire(broker: Broker, steps: str, code: int) -> str:
+            await broker.publish("r", row(0))
+            await broker.stop()
+            process = await self.begin("retire", "--root", broker.root, "r", prefix=["env", f"STREAMCAST_STEPS={steps}"])
+            _, told = await process.communicate()
+            self.assertEqual(process.returncode, code, told)
+            return told.decode()
+
+        async with Broker(stream("r", A)) as twin, Broker(stream("r", A)) as broker:
+            [step] = re.findall(r"step (\d+): journal follows", await retire(twin, "print", 0))
+            await retire(broker, step, -signal.SIGKILL)
+            await self.is_marked_by_a_start(broker)
+
+    async def is_marked_by_a_start(self, broker: Broker) -> None:
+        is_marked = lambda: "litelink.retired" in properties(broker.root / "r/r/published/r")  # noqa: E731
+        self.assertFalse(is_marked())
+        await broker.start()
+        await eventually(is_marked, "no mark")
 
     async def test_an_operation_that_a_start_could_not_keep_is_kept_later(self):
         async with Broker(registry={}) as broker:

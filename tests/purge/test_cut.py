@@ -4,7 +4,6 @@ import io
 import json
 import re
 import shutil
-import sqlite3
 import time
 from contextlib import closing, contextmanager, suppress
 
@@ -12,6 +11,7 @@ import pyarrow.parquet as pq
 import s3
 from api import Api
 from served import Served, until
+from stored import properties, query
 from test_mover import s3_env, s3_head
 from test_older import Ended, call, is_purged, killed_at, undeclare, ways_to_end
 
@@ -74,10 +74,6 @@ class Faults(Ended):
         files = [body for key, body in self.table(log).items() if "/data/" in key]
         return sorted(each for body in files for each in pq.ParquetFile(io.BytesIO(body)).read()["id"].to_pylist())
 
-    def catalog(self, query: str) -> list:
-        with closing(sqlite3.connect(f"file:{self.broker.root}/lake.db?mode=ro", uri=True)) as catalog:
-            return catalog.execute(query).fetchall()
-
     def versions(self) -> list[str]:
         return [key for key in self.store.keys("tables", f"{self.place}/t/t/metadata/") if key.endswith(".json")]
 
@@ -121,7 +117,8 @@ class Faults(Ended):
         self.broker.start()
         until(lambda: "merging failed" in self.broker.log(), "no merge fails")
         await self.broker.publish(6, 1)  # For which the first file has to make room.
-        until(lambda: self.catalog("SELECT local FROM files ORDER BY start_offset") == [(0,), (1,), (1,)], "nothing is evicted")
+        local = "SELECT local FROM files ORDER BY start_offset"
+        until(lambda: query(self.broker.root / "lake.db", local) == [(0,), (1,), (1,)], "nothing is evicted")
         rest = [(4, 3), (5, 4), (6, 5), (7, 6)]
         self.assertEqual(await self.broker.replay(4), rest)
         self.proxy.heal()
@@ -238,7 +235,7 @@ class Faults(Ended):
         self.reconfigure("snapshot_retention_s = 2", "snapshot_retention_s = 3600")
         self.broker.start()
         self.assertEqual(self.erase(1), 200)
-        until(lambda: self.catalog("SELECT * FROM condemned"), "nothing is condemned")
+        until(lambda: query(self.broker.root / "lake.db", "SELECT * FROM condemned"), "nothing is condemned")
         self.broker.stop()
         self.set_table({})
         self.broker.start()
@@ -346,6 +343,4 @@ class Marks(Ended):
                 ways["migrate"][-1].write_text(json.dumps(wider))
                 self.done(broker, *ways[way])
                 self.done(broker, "maintain", "t")
-                versions = tables / "t/t/metadata"
-                current = versions / f"{(versions / 'version-hint.text').read_text()}.metadata.json"
-                self.assertIn("litelink.retired", json.loads(current.read_text())["properties"])
+                self.assertIn("litelink.retired", properties(tables / "t/t"))

@@ -139,6 +139,8 @@ impl Moved {
         }
         let has_copy =
             is_in_bucket(stream.published) || document.as_ref().is_some_and(|current| current.document.has_copy(root));
+        // A crash may have come before the mark on its table.
+        let is_retired = document.as_ref().is_some_and(|current| current.document.retirement.is_some());
         let opened_end = noted_end(root, &record.name, log_name).unwrap_or(i64::MAX).min(record.end_offset);
         let layout = Layout::new(stream.schema)?;
         layout.sort_places(&record.sort_by)?;
@@ -179,7 +181,7 @@ impl Moved {
             has_copy,
             is_copy_compared: AtomicBool::new(!has_copy),
             may_be_copied: crate::journal::may_be_copied(root, record),
-            documents_due: Due::new(has_copy),
+            documents_due: Due::new(has_copy || is_retired),
             holes_published: tokio::sync::Mutex::new(i64::MIN),
             holes_due: Due::new(false),
             stopped: AtomicBool::new(false),
