@@ -174,6 +174,26 @@ class Moves(Case):
         broker.root = former
         self.assertEqual(published(broker), [7])
 
+    async def test_the_former_root_is_waited_for_where_it_is_a_mount_point(self):
+        broker = await self.with_rows()
+        broker.tool("migrate", "r", "--schema", schema_file(broker, WIDER))
+        former, broker.root = broker.root, broker.home / "new"
+        broker.tool("restore", "r", "--published", f"file://{former}")
+        await broker.start()
+        await broker.stop()
+        disk = former.rename(broker.home / "disk")
+        former.mkdir()
+        await broker.start()
+        await broker.publish("r", row(4))
+        self.assertEqual((await http(broker.port, "POST", "/v1/streams/r/erasures", body=b'{"where":{"id":2}}')).code, 503)
+        await broker.stop()
+        with self.assertRaisesRegex(AssertionError, "is missing; mount it"):
+            broker.tool("flush", "r")
+        former.rmdir()
+        disk.rename(former)
+        broker.tool("flush", "r")
+        self.assertEqual(published(broker), [1, 2, 3, 4])
+
     async def test_a_copy_with_tables_goes_on_only_behind_a_link(self):
         broker = await self.with_rows()
         original, broker.root = broker.root, shutil.copytree(broker.root, broker.home / "copy")
