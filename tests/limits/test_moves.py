@@ -235,6 +235,21 @@ class Moves(Case):
         await broker.start()
         await eventually(lambda: not has_any(broker, "r.metadata"), "the first deletion")
 
+    async def test_a_deletion_goes_by_the_plain_copy_of_a_document_that_is_damaged(self):
+        broker = await self.with_rows()
+        former, heir = broker.root, broker.home / "new"
+        broker.root = heir
+        broker.tool("restore", "r", "--published", f"file://{former}")
+        for broker.root, code in (former, 409), (heir, 202):
+            await broker.start()
+            versions = broker.root / "r/r.metadata"
+            (versions / (versions / "version-hint.text").read_text()).write_text("{")
+            self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/r")).code, code)
+            if code == 409:
+                await broker.stop()
+        await eventually(lambda: not has_any(broker, "r.metadata"), "the deletion")
+        self.assertEqual(list(former.rglob("*.parquet")), [])
+
     async def test_behind_a_link_a_deletion_spares_the_next_stream_of_the_name(self):
         broker = await self.with_rows()
         move_and_link(broker)

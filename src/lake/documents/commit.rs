@@ -104,12 +104,29 @@ impl Documents {
         Self::new(root, stream, None).current().now_or_never().expect("the disk does not wait")
     }
 
-    /// The same for whoever asks whose something is: a document that makes no sense is nobody's.
+    /// The current document of the data root, or its plain copy where the hint or the version is damaged. For whoever only has to know
+    /// where the tables are, and whose.
+    ///
+    /// # Errors
+    /// When a file cannot be read, or neither makes sense.
+    pub(in crate::lake) async fn current_or_plain(&self) -> Result<Option<Current>, LakeError> {
+        match self.current().await {
+            Err(error @ LakeError::Damaged { .. }) => {
+                let plain = Shelf { hint: Hint::Missing, ..self.shelf_at_home()? };
+                plain.current(&self.stream).await?.ok_or(error).map(Some)
+            }
+            found => found,
+        }
+    }
+
+    /// The same without waiting, for whoever asks whose something is: documents that make no sense are nobody's.
     ///
     /// # Errors
     /// When the disk does not tell what there is.
     pub(in crate::lake) fn sound_at_home(root: &Path, stream: &str) -> Result<Option<Document>, LakeError> {
-        match Self::read_home(root, stream) {
+        // panics: never, whatever the disk is asked for is there at once
+        let found = Self::new(root, stream, None).current_or_plain().now_or_never().expect("the disk does not wait");
+        match found {
             Err(error @ LakeError::Io { .. }) => Err(error),
             found => Ok(found.ok().flatten().map(|current| current.document)),
         }

@@ -55,7 +55,7 @@ pub async fn check_own_directory(store: &Store, root: &Path, stream: &str) -> Re
 /// When documents or a store cannot be read or written; what is deleted by then stays so.
 pub async fn delete_published(store: &Store, gone: &Gone<'_>) -> Result<(), LifeError> {
     let documents = Documents::new(gone.home, gone.stream, Some(std::sync::Arc::new(store.clone())));
-    let Some(current) = documents.current().await? else { return Ok(()) };
+    let Some(current) = documents.current_or_plain().await? else { return Ok(()) };
     let document = &current.document;
     if document.stream_id != gone.stream_id {
         return Ok(());
