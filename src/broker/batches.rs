@@ -172,11 +172,11 @@ impl Directory for Streams {
     }
 
     fn serve_again(&self, name: &str) -> Result<(), ApiError> {
-        // The registry starts and stops its streams itself.
+        let _claim = self.claim_for_request(name)?;
+        // The registry starts and stops its streams itself. Whoever had the claim may have declared this one.
         if self.is_managed(name) {
             return Ok(());
         }
-        let _claim = self.claim_for_request(name)?;
         let Some(record) = self.record(name).map_err(|error| failed(&error))? else {
             self.release(name);
             return Ok(());
