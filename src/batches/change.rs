@@ -170,10 +170,26 @@ impl Service {
     async fn serve_again(self: Arc<Self>, name: String) {
         loop {
             let (directory, owned) = (self.directory(), name.clone());
-            let Err(error) = self.changing(move || directory.serve_again(&owned)).await else { return };
+            let outcome = self.changing(move || directory.serve_again(&owned)).await;
+            self.note_served(&name, outcome.is_ok());
+            let Err(error) = outcome else { return };
             tracing::warn!(%error, stream = name, "a recorded stream cannot be served yet");
             tokio::time::sleep(TRY_AGAIN).await;
         }
+    }
+
+    fn note_served(&self, name: &str, is_served: bool) {
+        let mut recorded = self.recorded.lock().unwrap_or_else(PoisonError::into_inner);
+        recorded.unserved.retain(|other| other != name);
+        if !is_served {
+            recorded.unserved.push(name.to_owned());
+        }
+    }
+
+    /// How many recorded streams could not be taken into service when that was last tried.
+    #[must_use]
+    pub fn unserved(&self) -> usize {
+        self.recorded.lock().unwrap_or_else(PoisonError::into_inner).unserved.len()
     }
 
     /// Goes on with what an earlier process has left to do. To be called once, where requests are served.
@@ -182,7 +198,7 @@ impl Service {
             let mut recorded = self.recorded.lock().unwrap_or_else(PoisonError::into_inner);
             let unfinished = recorded.deleted.iter().filter(|deleted| deleted.purged_us.is_none()).cloned();
             let unfinished: Vec<Deleted> = unfinished.collect();
-            (std::mem::take(&mut recorded.unpurged), std::mem::take(&mut recorded.unserved), unfinished)
+            (std::mem::take(&mut recorded.unpurged), recorded.unserved.clone(), unfinished)
         };
         for deleted in deleted {
             tokio::spawn(Arc::clone(self).clear(deleted));

@@ -248,8 +248,8 @@ impl App {
             ("streamcast_http_connections", "HTTP connections open.", self.connections()),
             (
                 "streamcast_failed_streams",
-                "Declared streams that are not as they shall be.",
-                self.settings.registry.failed(),
+                "Declared or recorded streams that are not as they shall be.",
+                self.settings.registry.failed() + self.settings.batches.as_ref().map_or(0, |it| it.unserved()),
             ),
         ] {
             if let Ok(gauge) = prometheus::IntGauge::new(name, help) {

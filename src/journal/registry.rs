@@ -59,7 +59,7 @@ pub struct Recorded {
     pub unpurged: Vec<u32>,
     /// Streams that are no more.
     pub deleted: Vec<Deleted>,
-    /// The names of streams that a start has had no room to serve.
+    /// The names of streams that a start has had no room to serve, or that could not be served again since.
     pub unserved: Vec<String>,
     /// The names of the streams that there were at the start, by their UUIDs.
     pub names: HashMap<String, String>,

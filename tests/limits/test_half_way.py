@@ -65,10 +65,11 @@ class HalfWay(Commands):
             await broker.start()
             self.assertEqual(await ids(broker), [0])
             self.assertEqual(await status(broker, "x"), 503)
+            self.assertEqual((await broker.metrics())["streamcast_failed_streams"], 1)
         (disk / "greedy").unlink()
         os.sync()
         async with asyncio.timeout(2 * PATIENCE_S):
-            while await status(broker, "x") != 200:
+            while await status(broker, "x") != 200 or (await broker.metrics())["streamcast_failed_streams"]:
                 await asyncio.sleep(0.5)
         wider = json.dumps(json.loads(row(1)) | {"venue": "v"})
         self.assertEqual(await broker.publish("x", wider), [{"ok": [2]}])
