@@ -158,6 +158,8 @@ impl Directory for Streams {
         drop(change);
         let outcome = outcome.and_then(|outcome| outcome.map_err(BrokerError::from));
         if outcome.is_ok() {
+            // Before anybody is answered: the work on its files may take seconds to end.
+            self.unlist(stream);
             self.release(name);
             recorded(&deleted);
         }

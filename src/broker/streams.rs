@@ -433,6 +433,11 @@ impl Streams {
             self.lake.remove(id);
             self.catalog.change(|catalog| catalog.emptied(stream));
         }
+        self.unlist(stream);
+    }
+
+    /// Takes a stream out of statistics and metrics, if it is there still.
+    pub(super) fn unlist(&self, stream: &ServedStream) {
         self.telemetry.remove_stream(&stream.counters);
     }
 

@@ -2,8 +2,10 @@
 
 import asyncio
 import time
+from contextlib import closing
 
-from served import PATIENCE, Served, offsets_of, until
+from api import Api
+from served import EAGER, PATIENCE, Served, offsets_of, until
 from test_mover import Case, s3_env, s3_head
 
 
@@ -31,6 +33,21 @@ class Failing(Case):
             for word in "stop", "serve", "stop":
                 self.assertEqual(broker.remote(word, "s"), 0)
                 self.assertEqual(offsets_of("s3://tables/silent/s/s", self.store.pyiceberg()), [1])
+
+    async def test_a_deleted_stream_has_no_figures_while_its_last_upload_is_waited_for(self):
+        with Served(EAGER, s3_head(self.proxy.endpoint), 'published = "s3://tables/deleted"', s3_env()) as broker:
+            broker.stop()
+            # What the configuration declares cannot be deleted.
+            broker.config.write_text(broker.config.read_text().partition("[[stream]]")[0])
+            self.proxy.fail("hold", method="PUT", path="/data/")
+            self.addCleanup(self.proxy.heal)
+            broker.start()
+            await broker.publish(0, 1)
+            await asyncio.to_thread(until, lambda: self.proxy.struck, "nothing is uploaded")
+            with closing(Api(broker.port)) as api:
+                self.assertEqual(api.call("DELETE", "/v1/streams/t").status, 202)
+                self.assertEqual(api.get("/stats").json["streams"], [])
+                self.assertNotIn("streamcast_stream_rows_total", broker.metrics())
 
     async def test_a_store_without_conditions_is_sent_none(self):
         head = s3_head(self.proxy.endpoint) + "conditional_put = false"
