@@ -275,9 +275,10 @@ impl Session {
                 let view = self.control.get(&path(name)).await.ok().filter(|view| view.status == 200)?.body;
                 match (view["pending"].as_str(), view["observed"]["state"].as_str()) {
                     // Right after it was accepted that may be what came of the one before.
-                    (Some(pending), Some("error")) if pending == id && since >= SETTLED => Some("failed"),
-                    (Some(pending), _) if pending == id => None,
-                    _ => Some("succeeded"),
+                    (Some(_), Some("error")) if since >= SETTLED => Some("failed"),
+                    // Also if it is another one: somebody may have repeated this one, which has failed then.
+                    (Some(_), _) => None,
+                    (None, _) => Some("succeeded"),
                 }
             }
             _ => None,

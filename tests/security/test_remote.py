@@ -1,0 +1,41 @@
+"""`remote` for a caller who may see its own stream, and no operations."""
+
+import asyncio
+import json
+import os
+import subprocess
+
+from broker import A, ADAPTER, PATIENCE_S, http
+from guarded import REGISTRY, Guarded, basic, conditions, tool
+
+STREAM = "/control/v1/streams/absent"
+
+
+class OwnStream(Guarded):
+    settings = REGISTRY
+
+    async def get(self, path: str) -> dict:
+        return json.loads((await http(self.port, "GET", path, headers=basic("ops"))).text)
+
+    async def failed_revision(self) -> int:
+        async with asyncio.timeout(PATIENCE_S):
+            while True:
+                view = await self.get(STREAM)
+                if view.get("pending") and (await self.get(f"/control/v1/operations/{view['pending']}"))["status"] == "failed":
+                    return view["revision"]
+                await asyncio.sleep(0.05)
+
+    async def test_an_operation_that_has_failed_is_no_success_because_somebody_repeats_it(self):
+        key = tool("keys", "add", "own", "--grant", "control.*=absent", "--file", self.keys)
+        await self.reload("the policy was read again")
+        schema = self.broker.home / "schema.json"
+        schema.write_text(json.dumps(A))
+        words = "remote", "--broker", f"http://127.0.0.1:{self.port}", "create", "absent", "--schema", schema, "--open-existing"
+        how = {"env": os.environ | {"STREAMCAST_TOKEN": key}, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+        command = await asyncio.create_subprocess_exec(ADAPTER.program(), *words, **how)
+        headers = basic("ops") | conditions(STREAM, await self.failed_revision())
+        again = await http(self.port, "PUT", f"{STREAM}/desired", headers=headers, body=b'{"state":"serving"}')
+        self.assertEqual(again.code, 202)
+        told, _ = await asyncio.wait_for(command.communicate(), 2 * PATIENCE_S)
+        self.assertNotEqual((await self.get(STREAM))["observed"]["state"], "serving")
+        self.assertEqual(command.returncode, 3, told)
