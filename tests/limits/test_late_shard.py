@@ -9,6 +9,7 @@ import os
 import select
 import signal
 import socket
+import threading
 import time
 import unittest
 from http.client import HTTPConnection
@@ -69,10 +70,14 @@ def held(broker: Broker, name: str):
         ptrace(request, thread)
         os.waitpid(thread, ANY_CHILD)
 
-    until_stopped(PTRACE_INTERRUPT)
+    # A step that never ends, or steps that never get there, fail the test and do not hang it.
+    watchdog = threading.Timer(5 * PATIENCE_S, broker.process.kill)
+    watchdog.start()
     try:
+        until_stopped(PTRACE_INTERRUPT)
         yield lambda: until_stopped(PTRACE_SYSCALL)
     finally:
+        watchdog.cancel()
         if ptrace(PTRACE_DETACH, thread) != 0:
             # It has ended with its process, of which nobody is told before this.
             os.waitpid(thread, ANY_CHILD)
