@@ -7,7 +7,8 @@
 //! of a journal that is whole. It is exact after the death of the process; after a loss of power it is as old as the kernel's last
 //! writing of it, and tells of less.
 //!
-//! With each end goes which file it was written into. That is another one in a data root that was put back from a backup.
+//! With each end goes which file this was when the stream's table was found not to be ahead. That is another one in a data root that
+//! was put back from a backup, however many rows it has taken since.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -26,6 +27,9 @@ pub const ENDS_FILE: &str = "journal.ends";
 
 /// A stream has the slot of its number: its end, that once more mixed with its [`Tag`], and the [`identity`] of the file.
 type Slot = [[u8; 8]; 4];
+
+/// The front of a [`Slot`], which is all that rows change.
+type End = [[u8; 8]; 2];
 
 const SLOT_BYTES: usize = size_of::<Slot>();
 
@@ -64,7 +68,7 @@ fn noted(file: &File, record: &StreamRecord) -> io::Result<Option<(i64, i64)>> {
     Ok((end ^ mixed == Tag::of(record).0).then_some((end, identity)))
 }
 
-/// Whether a stream may have gone on in a data root of which this one is a copy: its end was noted elsewhere, or never.
+/// Whether a stream may have gone on in a data root of which this one is a copy: its table was compared elsewhere, or never.
 #[must_use]
 pub fn may_be_copied(root: &Path, record: &StreamRecord) -> bool {
     let Ok(file) = File::open(root.join(ENDS_FILE)) else { return true };
@@ -80,6 +84,15 @@ pub fn note_original(root: &Path, record: &StreamRecord) {
     };
     if let Err(error) = open(&root.join(ENDS_FILE)).and_then(note) {
         tracing::debug!(%error, stream = record.name, "the next start may ask again whether the data root is an older copy");
+    }
+}
+
+/// As [`note_original`], for a stream that may take rows meanwhile: its end is left to the writer.
+pub fn note_original_in_service(root: &Path, stream: u32) {
+    let at = u64::from(stream) * SLOT_BYTES as u64 + size_of::<End>() as u64;
+    let note = |file: File| file.write_all_at(&identity(&file)?.to_le_bytes(), at);
+    if let Err(error) = open(&root.join(ENDS_FILE)).and_then(note) {
+        tracing::debug!(%error, stream, "the next start may ask again whether the data root is an older copy");
     }
 }
 
@@ -123,7 +136,6 @@ pub(super) fn lost(root: &Path, streams: &[StreamRecord]) -> Result<Vec<Lost>, J
 pub(super) struct Ends {
     path: PathBuf,
     map: Option<MmapRaw>,
-    identity: i64,
     /// Whether the file could not grow. Rows are committed without it, and it is not tried again for each of them.
     is_stuck: bool,
 }
@@ -131,26 +143,25 @@ pub(super) struct Ends {
 impl Ends {
     /// Notes the ends of those `streams` that have none yet. They are on disk.
     pub(super) fn open(root: &Path, streams: &[StreamRecord]) -> Self {
-        let mut ends = Self { path: root.join(ENDS_FILE), map: None, identity: 0, is_stuck: false };
+        let mut ends = Self { path: root.join(ENDS_FILE), map: None, is_stuck: false };
         ends.slot(streams.iter().map(|record| record.id).max().unwrap_or(0));
         let Ok(file) = File::open(&ends.path) else { return ends };
         for record in streams.iter().filter(|record| matches!(noted(&file, record), Ok(None))) {
             // Nobody knows yet where it has gone on, even if it has no row here.
-            ends.write(record.id, Tag::of(record), record.end_offset, false);
+            if let Some(slot) = ends.slot(record.id) {
+                // SAFETY: the slot is within the mapping, and nobody has a reference to that.
+                unsafe { slot.write_volatile(Tag::of(record).slot(record.end_offset, 0)) };
+            }
         }
         ends
     }
 
     /// The rows of a stream before `end` are on disk. No system call, but for a number beyond those so far.
     pub(super) fn note(&mut self, stream: u32, tag: Tag, end: i64) {
-        self.write(stream, tag, end, true);
-    }
-
-    fn write(&mut self, stream: u32, tag: Tag, end: i64, is_original: bool) {
         if let Some(slot) = self.slot(stream) {
-            let identity = if is_original { self.identity } else { 0 };
+            let [end, mixed, ..] = tag.slot(end, 0);
             // SAFETY: the slot is within the mapping, and nobody has a reference to that.
-            unsafe { slot.write_volatile(tag.slot(end, identity)) };
+            unsafe { slot.cast::<End>().write_volatile([end, mixed]) };
         }
     }
 
@@ -159,8 +170,8 @@ impl Ends {
         let has_it = |map: &&MmapRaw| at + SLOT_BYTES <= map.len();
         if !self.is_stuck && self.map.as_ref().filter(has_it).is_none() {
             let file = extended(&self.path, (at + SLOT_BYTES).next_multiple_of(STEP_BYTES));
-            match file.and_then(|file| Ok((MmapRaw::map_raw(&file)?, identity(&file)?))) {
-                Ok((map, identity)) => (self.map, self.identity) = (Some(map), identity),
+            match file.and_then(|file| MmapRaw::map_raw(&file)) {
+                Ok(map) => self.map = Some(map),
                 Err(error) => {
                     self.is_stuck = true;
                     tracing::warn!(%error, path = %self.path.display(), "the loss of the write-ahead log may go unnoticed in this run");
@@ -236,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_is_a_copy_until_it_has_taken_a_row_or_was_asked_about() {
+    fn a_stream_is_a_copy_until_it_was_asked_about() {
         let (original, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let streams = [record(1, "a"), record(2, "b"), record(3, "never served")];
         let copied = |root: &Path| streams.each_ref().map(|record| may_be_copied(root, record));
@@ -247,6 +258,8 @@ mod tests {
         fs::copy(original.path().join(ENDS_FILE), copy.path().join(ENDS_FILE)).unwrap();
         assert_eq!((copied(original.path()), copied(copy.path())), ([false, false, true], [true; 3]));
         Ends::open(copy.path(), &streams[..2]).note(1, Tag::of(&streams[0]), 6);
+        assert_eq!(copied(copy.path()), [true; 3], "a row tells nothing");
+        note_original_in_service(copy.path(), 1);
         assert_eq!(copied(copy.path()), [false, true, true]);
         streams.iter().for_each(|record| note_original(copy.path(), record));
         assert_eq!(copied(copy.path()), [false; 3]);

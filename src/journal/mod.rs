@@ -57,7 +57,7 @@ mod writer;
 pub use adopt::Adopted;
 pub use archive::{Archive, NoArchive};
 pub use change::Deleted;
-pub use ends::{ENDS_FILE, Lost, may_be_copied, note_original};
+pub use ends::{ENDS_FILE, Lost, may_be_copied, note_original, note_original_in_service};
 pub use erase::{Erased, Marker};
 pub use error::JournalError;
 pub use evict::BURST;

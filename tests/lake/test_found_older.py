@@ -6,6 +6,7 @@ from contextlib import suppress
 
 import s3
 from served import PATIENCE, Served, offsets_of, until
+from test_copies import document
 from test_mover import Case, s3_env, s3_head
 from test_older import OLDER, backed_up, call, command, put_back
 
@@ -68,6 +69,22 @@ class FoundOlder(Case):
                 await broker.publish(3, 1)
                 broker.stop()
                 self.assertEqual(len(offsets_of("s3://tables/empty/t/t", self.store.pyiceberg())), 4)
+
+    async def test_a_copy_stays_one_that_has_taken_a_row_while_its_bucket_was_away(self):
+        with s3.FaultProxy(self.store.endpoint) as proxy:
+            with Served(head=s3_head(proxy.endpoint), stream='published = "s3://tables/kept"', env=s3_env()) as broker:
+                self.assertEqual(call(broker, "PUT", "/v1/streams/t/retention", {"maxAgeS": 3600}), 200)
+                await backed_up(broker)
+                self.assertEqual(command(broker, "retain", "t", "--max-age", "none").returncode, 0)
+                put_back(broker)
+                proxy.fail("deny")
+                broker.start()
+                await broker.publish(3, 1)
+                broker.kill()
+                proxy.heal()
+                broker.start()
+                broker.stop()
+                self.assertNotIn("retention", document(broker))
 
 
 if __name__ == "__main__":

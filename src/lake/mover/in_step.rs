@@ -151,6 +151,9 @@ pub(super) async fn compare(shared: &Shared, stream: &Moved, table: Option<&Tabl
         remove(&note_of(&shared.root, &stream.name, &stream.log_name))?;
     }
     stream.note_compared();
+    if stream.may_be_copied {
+        journal::note_original_in_service(&shared.root, stream.id);
+    }
     Ok(())
 }
 
