@@ -2,7 +2,6 @@
 
 import shutil
 import unittest
-from contextlib import suppress
 
 import s3
 from served import PATIENCE, Served, offsets_of, until
@@ -43,12 +42,48 @@ class FoundOlder(Case):
                 end(broker)
                 self.assertIn(OLDER, broker.log())
                 told = broker.log().count(OLDER)
-                # Only a data root that knows that it may be a copy asks at its start, and is refused.
-                with suppress(AssertionError):
+                with self.assertRaises(AssertionError):
                     broker.start()
-                end(broker)
                 self.assertGreater(broker.log().count(OLDER), told)
                 self.assertEqual(self.published(), before)
+
+    async def test_a_start_that_was_refused_is_refused_again_while_the_bucket_is_away(self):
+        with s3.FaultProxy(self.store.endpoint) as proxy:
+            with Served(head=s3_head(proxy.endpoint), stream='published = "s3://tables/away"', env=s3_env()) as broker:
+                await backed_up(broker)
+                broker.start()
+                await broker.publish(3, 2)
+                broker.stop()
+                shutil.copytree(broker.root, broker.home / "later")
+                put_back(broker)
+                with self.assertRaisesRegex(AssertionError, OLDER):
+                    broker.start()
+                proxy.fail("deny")
+                with self.assertRaisesRegex(AssertionError, "cannot be asked now"):
+                    broker.start()
+                proxy.heal()
+                shutil.copytree(broker.home / "later", broker.root, dirs_exist_ok=True)
+                broker.start()
+                self.assertFalse((broker.root / "t/t.behind").exists())
+
+    async def test_a_refusal_by_the_wrong_bucket_is_forgotten_also_by_a_stream_that_has_no_table_yet(self):
+        served = lambda endpoint: Served(head=s3_head(endpoint), stream='published = "s3://tables/moved"', env=s3_env())
+        with s3.Server("tables") as wrong, s3.FaultProxy(self.store.endpoint) as proxy:
+            with served(wrong.endpoint), served(proxy.endpoint) as broker:
+                broker.stop()
+                # As on another machine.
+                shutil.copytree(broker.root, broker.home / "backup")
+                put_back(broker)
+                right = broker.config.read_text()
+                broker.config.write_text(right.replace(proxy.endpoint, wrong.endpoint))
+                with self.assertRaisesRegex(AssertionError, "another stream of the same name"):
+                    broker.start()
+                broker.config.write_text(right)
+                broker.start()
+                await broker.publish(0, 3)
+                broker.stop()
+                proxy.fail("deny")
+                broker.start()
 
     async def test_a_restore_in_its_place_ends_that(self):
         with s3.FaultProxy(self.store.endpoint) as proxy:

@@ -111,6 +111,10 @@ class Older(Case):
                 versions = {path: path.read_bytes() for path in Path(table).glob("metadata/*.json")}
                 for path in versions:
                     path.write_bytes(b"{")
+                with self.assertRaisesRegex(AssertionError, "cannot be asked now"):
+                    broker.start()
+                # Unless a start was refused before; from here on, none was.
+                (broker.root / "t/t.behind").unlink()
                 (broker.home / "log").unlink()
                 broker.start()
                 for path, text in versions.items():

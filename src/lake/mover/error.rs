@@ -157,6 +157,18 @@ pub enum MoverError {
         /// The table.
         location: String,
     },
+    /// The data root was found to be older than the table, and nothing has said otherwise since.
+    #[error(
+        "this data root was put back from an older copy, as the table {location} has told before, which cannot be asked now; start \
+         or serve the stream again when it can. Only if a later backup was copied over it, delete {}",
+        .note.display()
+    )]
+    WasBehind {
+        /// The table.
+        location: String,
+        /// The file that keeps the finding.
+        note: std::path::PathBuf,
+    },
     /// The journal is older than the catalog.
     #[error(
         "lake.db has everything of stream {stream:?} before offset {sealed_end} in files, and the next row in journal.db gets \

@@ -99,15 +99,20 @@ pub(super) fn noted_end(root: &Path, stream: &str, log: &str) -> Option<i64> {
 
 /// The data root is an older copy. Where it takes rows that is noted: they would count when the stream next comes into the lake.
 fn behind(shared: &Shared, stream: &Moved, issued: i64, end: i64) -> MoverError {
-    let (root, name, log) = (&shared.root, &stream.name, &stream.log_name);
-    if shared.jobs.get().is_some()
-        && !stream.is_compared()
-        && noted_end(root, name, log).is_none()
-        && let Err(error) = put_file_if_absent(&note_of(root, name, log), format!("{end}\n").as_bytes())
+    if shared.jobs.get().is_some() && !stream.is_compared() {
+        write_note(shared, stream, &format!("{end}\n"));
+    }
+    MoverError::Behind { location: stream.location.clone(), issued, end }
+}
+
+/// Notes that the data root is an older copy, unless that is noted.
+fn write_note(shared: &Shared, stream: &Moved, text: &str) {
+    let note = note_of(&shared.root, &stream.name, &stream.log_name);
+    if !note.exists()
+        && let Err(error) = put_file_if_absent(&note, text.as_bytes())
     {
         tracing::warn!(%error, stream = stream.name, "the next start may not know that the data root is an older copy");
     }
-    MoverError::Behind { location: stream.location.clone(), issued, end }
 }
 
 /// The table knows of no offset that is still to be given out, and of no end that the data root does not
@@ -146,9 +151,11 @@ pub(super) async fn compare(shared: &Shared, stream: &Moved, table: Option<&Tabl
     }
     table.map_or(Ok(()), |table| check_table(shared, stream, table))?;
     compare_documents(shared, stream).await?;
-    if table.is_some() && noted_end(&shared.root, &stream.name, &stream.log_name).is_some() {
-        // The table was set back as well. Where there is none, this may be the wrong bucket.
-        remove(&note_of(&shared.root, &stream.name, &stream.log_name))?;
+    let (root, name, log) = (&shared.root, &stream.name, &stream.log_name);
+    if note_of(root, name, log).exists() && (table.is_some() || noted_end(root, name, log).is_none()) {
+        // The table was set back as well, or a later backup has come. Where there is none, this may be the wrong bucket: an end is
+        // kept for the right one. A refusal is over, for the stream is served.
+        remove(&note_of(root, name, log))?;
     }
     stream.note_compared();
     if stream.may_be_copied {
@@ -249,7 +256,9 @@ pub(super) async fn check_table_first(
     stream: &Moved,
     record: &StreamRecord,
 ) -> Result<(), MoverError> {
-    let may_be_copied = stream.may_be_copied;
+    let note = note_of(&shared.root, &stream.name, &stream.log_name);
+    let was_found = note.exists();
+    let may_be_copied = stream.may_be_copied || was_found;
     let outcome = if stream.is_local() {
         if may_be_copied && let Err(StoreError::Away { directory }) = shared.store.check_there(&stream.location) {
             return Err(MoverError::MayBeBehind { directory, location: stream.location.clone() });
@@ -265,7 +274,7 @@ pub(super) async fn check_table_first(
         if is_start || !is_answered {
             waited().time += began.elapsed();
         }
-        if !is_answered {
+        if !is_answered && !was_found {
             tracing::warn!(
                 stream = stream.name,
                 table = stream.location,
@@ -278,7 +287,21 @@ pub(super) async fn check_table_first(
     };
     match outcome {
         Some(Ok(())) if may_be_copied => journal::note_original(&shared.root, record),
-        Some(Err(error)) if error.is_of_older_copy() => return Err(error),
+        Some(Err(error)) if error.is_of_older_copy() => {
+            // Without an end, for it has taken no row. A service manager starts it again and again, also when the table is away.
+            if stream.has_tasks() {
+                write_note(shared, stream, "");
+            }
+            return Err(error);
+        }
+        // What was found once holds until the table says otherwise.
+        Some(Err(error)) if was_found && stream.has_tasks() && error.is_answer() => return Err(error),
+        outcome if was_found && stream.has_tasks() => {
+            if let Some(Err(error)) = outcome {
+                tracing::warn!(stream = stream.name, %error, "the table cannot be asked whether it is ahead");
+            }
+            return Err(MoverError::WasBehind { location: stream.location.clone(), note });
+        }
         _ => {}
     }
     Ok(())
