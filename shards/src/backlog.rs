@@ -240,6 +240,21 @@ mod tests {
     }
 
     #[test]
+    fn one_who_leaves_causes_a_pass_only_where_something_is_kept() {
+        let mut engine = Engine::new(Settings::default()).unwrap();
+        let feed = engine.create_feed(LIMITS);
+        let [early, held, _stays] = [(); 3].map(|()| Peer::subscribed(&mut engine, feed));
+        engine.unsubscribe(early.id);
+        assert!(!engine.has_output());
+        engine.subscribe(held.id, feed, true);
+        append(&mut engine, feed, 10, 100);
+        flush(&mut engine);
+        engine.unsubscribe(held.id);
+        flush(&mut engine);
+        assert_eq!(engine.feeds[feed.0 as usize].ring.retained_bytes(), 0);
+    }
+
+    #[test]
     fn nobody_is_to_blame_for_what_the_shard_has_not_sent() {
         let mut engine = Engine::new(Settings::default()).unwrap();
         let feed = engine.create_feed(LIMITS);

@@ -145,8 +145,10 @@ impl<S> Engine<S> {
         {
             conn.sub = Some((feed, slot));
         }
-        // What only the leaver held back can be freed.
-        self.list_feed(feed);
+        // What only the leaver held back can be freed. That takes a look at everybody, so not where nothing is kept.
+        if self.feeds[feed as usize].ring.retained_bytes() > 0 {
+            self.list_feed(feed);
+        }
     }
 
     /// Appends whole frames to a feed. Returned are the subscribers that have fallen too far behind: the caller
