@@ -22,8 +22,13 @@ pub(super) async fn find(
     filter: Arc<Predicate>,
     most: usize,
 ) -> Result<Vec<i64>, MoverError> {
-    // Purged or not, all of them are looked at.
-    let finished::Finished { mut logs, untold, .. } = finished::find(shared, stream, i64::MAX).await?;
+    let finished::Finished { mut logs, untold, .. } = tokio::select! {
+        biased;
+        // The logs are recorded in the catalog, in the place of those of any other stream that has the name by then.
+        () = stream.has_left() => return Err(MoverError::Unknown(stream.name.clone())),
+        // Purged or not, all of them are looked at.
+        found = finished::find(shared, stream, i64::MAX) => found?,
+    };
     untold.map_or(Ok(()), Err)?;
     logs.push(Arc::clone(stream));
     let (shared, current, handle) = (Arc::clone(shared), Arc::clone(stream), Handle::current());

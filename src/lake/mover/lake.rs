@@ -121,7 +121,7 @@ impl Lake {
     fn remove_by(&self, stream: u32, deadline: Instant) {
         let moved = self.shared.streams.write().unwrap_or_else(PoisonError::into_inner).remove(&stream);
         let mut ending = Vec::new();
-        if let Some(moved) = moved {
+        if let Some(moved) = &moved {
             moved.stopped.store(true, SeqCst);
             moved.left.notify_waiters();
             ending.extend(moved.acknowledger.lock().unwrap_or_else(PoisonError::into_inner).take());
@@ -131,6 +131,10 @@ impl Lake {
         drop(tasks);
         if !ending.is_empty() {
             self.block_on(stop::end(ending, deadline));
+        }
+        if let Some(moved) = moved.filter(|moved| moved.rewriting.try_lock().is_err()) {
+            // The search of an erasure is no task. It lets go as soon as it sees that the stream has left.
+            drop(self.block_on(async { tokio::time::timeout_at(deadline.into(), moved.rewriting.lock()).await }));
         }
         self.shared.cursors.close(stream);
     }

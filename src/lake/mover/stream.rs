@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{
     AtomicBool, AtomicI64,
-    Ordering::{Acquire, Relaxed},
+    Ordering::{Acquire, Relaxed, SeqCst},
 };
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
@@ -202,6 +202,14 @@ impl Moved {
     /// does not catch up by giving out offsets again.
     pub(super) fn undisputed_end(&self) -> i64 {
         self.counters.end_offset.load(Relaxed).min(self.opened_end.load(Relaxed))
+    }
+
+    /// Waits until it is taken out of the lake.
+    pub(super) async fn has_left(&self) {
+        let left = self.left.notified();
+        if !self.stopped.load(SeqCst) {
+            left.await;
+        }
     }
 
     /// Whether anything is done for it by itself.

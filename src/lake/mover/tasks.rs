@@ -164,12 +164,9 @@ pub(super) fn start_purging(shared: &Arc<Shared>, stream: &Arc<Moved>, stop: &wa
 
 /// Waits until the tasks of a stream are to end.
 async fn ended(stream: &Moved, mut stop: watch::Receiver<bool>) {
-    let left = stream.left.notified();
-    if !stream.stopped.load(SeqCst) {
-        tokio::select! {
-            () = left => {}
-            () = stop.wait_for(|stop| *stop).map(drop) => {}
-        }
+    tokio::select! {
+        () = stream.has_left() => {}
+        () = stop.wait_for(|stop| *stop).map(drop) => {}
     }
 }
 
