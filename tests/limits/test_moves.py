@@ -194,6 +194,34 @@ class Moves(Case):
         broker.tool("flush", "r")
         self.assertEqual(published(broker), [1, 2, 3, 4])
 
+    async def test_a_move_while_the_former_root_is_away_leaves_the_table_there(self):
+        broker = await self.with_rows()
+        former, broker.root = broker.root, broker.home / "new"
+        broker.tool("restore", "r", "--published", f"file://{former}")
+        await broker.start()
+        await broker.stop()
+        broker.root, disk = broker.root.rename(broker.home / "moved"), former.rename(broker.home / "disk")
+        await broker.start()
+        await broker.stop()
+        disk.rename(former)
+        self.assertEqual(published(broker), [1, 2, 3])
+
+    async def test_a_deletion_waits_for_the_former_root_after_a_migration_and_a_move(self):
+        broker = await self.with_rows()
+        former, broker.root = broker.root, broker.home / "new"
+        broker.tool("restore", "r", "--published", f"file://{former}")
+        broker.tool("migrate", "r", "--schema", schema_file(broker, WIDER))
+        broker.root = broker.root.rename(broker.home / "moved")
+        await broker.start()
+        disk = former.rename(broker.home / "disk")
+        self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/r")).code, 202)
+        await eventually(lambda: "is missing; mount it" in broker.log_path.read_text() or not has_any(broker, "r.metadata"), "an attempt")
+        await broker.stop()
+        disk.rename(former)
+        await broker.start()
+        await eventually(lambda: not has_any(broker, "r.metadata"), "the deletion")
+        self.assertEqual(list(former.rglob("*.parquet")), [])
+
     async def test_a_copy_with_tables_goes_on_only_behind_a_link(self):
         broker = await self.with_rows()
         original, broker.root = broker.root, shutil.copytree(broker.root, broker.home / "copy")

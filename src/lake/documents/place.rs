@@ -131,6 +131,9 @@ fn take_along(document: &mut Document, root: &Path) -> Result<bool, LakeError> {
         return Err(copied(writer));
     }
     let abroad = |published: &str| root_of(published, &stream).filter(|other| !is_same(other, root));
+    // A restore has left such tables where they were, so they do not move with this data root. Their disk may be away.
+    let is_taken_over =
+        |other: &Path| document.owner.is_some() && writer.as_deref().is_some_and(|writer| !is_same(writer, other));
     let mut changed = writer.is_some();
     for (published, log) in document.tables() {
         let Some(other) = abroad(published) else { continue };
@@ -149,7 +152,7 @@ fn take_along(document: &mut Document, root: &Path) -> Result<bool, LakeError> {
     }
     let live = &document.live_log;
     let recorded = live.published.as_deref().unwrap_or_default();
-    if let Some(other) = abroad(recorded).filter(|_| !has_table(recorded, &live.name)) {
+    if let Some(other) = abroad(recorded).filter(|other| !is_taken_over(other) && !has_table(recorded, &live.name)) {
         let default = default_prefix(root, &stream, &live.name)?;
         let gone = |log: &SealedLog| log.published.as_deref().is_none_or(|prefix| !has_table(prefix, &log.name));
         if has_table(&default, &live.name) || document.sealed_logs.iter().any(gone) {
