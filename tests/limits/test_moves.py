@@ -175,24 +175,27 @@ class Moves(Case):
         self.assertEqual(published(broker), [7])
 
     async def test_the_former_root_is_waited_for_where_it_is_a_mount_point(self):
-        broker = await self.with_rows()
-        broker.tool("migrate", "r", "--schema", schema_file(broker, WIDER))
-        former, broker.root = broker.root, broker.home / "new"
-        broker.tool("restore", "r", "--published", f"file://{former}")
-        await broker.start()
-        await broker.stop()
-        disk = former.rename(broker.home / "disk")
-        former.mkdir()
-        await broker.start()
-        await broker.publish("r", row(4))
-        self.assertEqual((await http(broker.port, "POST", "/v1/streams/r/erasures", body=b'{"where":{"id":2}}')).code, 503)
-        await broker.stop()
-        with self.assertRaisesRegex(AssertionError, "is missing; mount it"):
-            broker.tool("flush", "r")
-        former.rmdir()
-        disk.rename(former)
-        broker.tool("flush", "r")
-        self.assertEqual(published(broker), [1, 2, 3, 4])
+        for name, is_link in ("", False), ("r", False), ("r", True):
+            with self.subTest(name, is_link=is_link):
+                broker = await self.with_rows()
+                broker.tool("migrate", "r", "--schema", schema_file(broker, WIDER))
+                former, broker.root = broker.root, broker.home / "new"
+                broker.tool("restore", "r", "--published", f"file://{former}")
+                await broker.start()
+                await broker.stop()
+                mount = former / name
+                disk = mount.rename(broker.home / "disk")
+                mount.symlink_to(broker.home / "away/r") if is_link else mount.mkdir()
+                await broker.start()
+                await broker.publish("r", row(4))
+                self.assertEqual((await http(broker.port, "POST", "/v1/streams/r/erasures", body=b'{"where":{"id":2}}')).code, 503)
+                await broker.stop()
+                with self.assertRaisesRegex(AssertionError, "is missing; mount it"):
+                    broker.tool("flush", "r")
+                mount.unlink() if is_link else mount.rmdir()
+                disk.rename(mount)
+                broker.tool("flush", "r")
+                self.assertEqual(published(broker), [1, 2, 3, 4])
 
     async def test_a_move_while_the_former_root_is_away_leaves_the_table_there(self):
         broker = await self.with_rows()

@@ -37,18 +37,20 @@ impl Document {
     /// Keeps `store` from taking the stream's tables for missing while their directory is, or the path by which they know their data
     /// root: after a move that is a link.
     pub fn require_directory(&self, store: &Store) {
-        if let Some(directory) = self.required_directory().or_else(|| self.required_of_root()) {
+        let root = || root_of(self.live_log.published.as_deref()?, &self.stream);
+        if let Some(home) = root().and_then(|root| self.former_home(&root)) {
+            store.require_filled(home);
+        } else if let Some(directory) = self.required_directory().or_else(root) {
             store.require(directory);
         }
     }
 
-    /// What has to be there of the data root that has the tables. One that the stream was restored from may be a mount point, which is
-    /// there without its disk as well. The stream's directory tells then, unless that data root has deleted it.
-    fn required_of_root(&self) -> Option<PathBuf> {
-        let root = root_of(self.live_log.published.as_deref()?, &self.stream)?;
-        let (home, is_former) = (root.join(&self.stream), self.owner.is_some() && !self.is_written_by(&root));
-        let is_deleted = || !home.exists() && root.join(JOURNAL_FILE).exists();
-        Some(if is_former && !is_deleted() { home } else { root })
+    /// The stream's directory in `root`, if it was restored from that data root and is not deleted there. Either may be a mount point,
+    /// which is there without its disk as well, and the directory a link to a disk that is away.
+    fn former_home(&self, root: &Path) -> Option<PathBuf> {
+        let home = root.join(&self.stream);
+        let is_deleted = || home.symlink_metadata().is_err() && root.join(JOURNAL_FILE).exists();
+        (self.owner.is_some() && !self.is_written_by(root) && !is_deleted()).then_some(home)
     }
 
     fn required_directory(&self) -> Option<PathBuf> {

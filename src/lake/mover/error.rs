@@ -148,7 +148,7 @@ pub enum MoverError {
     /// Nobody knows whether the data root is older than the table.
     #[error(
         "this data root may be a copy, and only the table {location} can tell whether it is an old one; mount its disk, then start \
-         or serve the stream again. Only if {} is lost, make that directory anew",
+         or serve the stream again. Only if {} is lost, make that directory anew, with any file in it",
         .directory.display()
     )]
     MayBeBehind {

@@ -31,7 +31,7 @@ pub enum StoreError {
     },
     /// The directory that a stream was given for its tables is not there. Never taken for an object that is missing.
     #[error(
-        "the directory for tables {} is missing; mount it, or put the link back that it was, and the work goes on. Only if it is lost, make it anew",
+        "the directory for tables {} is missing; mount it, or put the link back that it was, and the work goes on. Only if it is lost, make it anew, with any file in it",
         .directory.display()
     )]
     Away {

@@ -12,9 +12,17 @@ use super::local;
 use super::objects::{Store, blocking};
 use super::uri::{self, Place};
 
-/// The directories that a store was told of, and where those led at that time that were reached by a link.
+/// The directories that a store was told of.
 #[derive(Debug, Default)]
-pub(super) struct Required(RwLock<HashMap<PathBuf, Option<PathBuf>>>);
+pub(super) struct Required(RwLock<HashMap<PathBuf, Known>>);
+
+#[derive(Debug, Default, Clone)]
+struct Known {
+    /// Where it led at that time, if it was reached by a link.
+    target: Option<PathBuf>,
+    /// Whether it is empty only without its disk.
+    is_filled: bool,
+}
 
 impl Store {
     /// From now on nothing below `directory` is read, written or deleted while that is missing, and nobody makes it. Nor
@@ -23,7 +31,14 @@ impl Store {
         let target = directory.canonicalize().ok().filter(|target| *target != directory);
         let mut all = self.required().0.write().unwrap_or_else(PoisonError::into_inner);
         let known = all.entry(directory).or_default();
-        *known = known.take().or(target);
+        known.target = known.target.take().or(target);
+    }
+
+    /// The same of a directory that may be a mount point: it counts as missing while it is empty.
+    pub fn require_filled(&self, directory: PathBuf) {
+        self.require(directory.clone());
+        let mut all = self.required().0.write().unwrap_or_else(PoisonError::into_inner);
+        all.entry(directory).or_default().is_filled = true;
     }
 
     /// Whether a file may be written at `uri` by other means than the store.
@@ -38,10 +53,10 @@ impl Store {
     /// The required directory that `path` is in, if it is in one.
     #[must_use]
     pub fn required_above(&self, path: &Path) -> Option<PathBuf> {
-        self.required_with_target(path).map(|(directory, _)| directory)
+        self.known_above(path).map(|(directory, _)| directory)
     }
 
-    fn required_with_target(&self, path: &Path) -> Option<(PathBuf, Option<PathBuf>)> {
+    fn known_above(&self, path: &Path) -> Option<(PathBuf, Known)> {
         let all = self.required().0.read().unwrap_or_else(PoisonError::into_inner);
         path.ancestors().find_map(|above| Some((above.to_owned(), all.get(above)?.clone())))
     }
@@ -50,9 +65,12 @@ impl Store {
     pub(super) fn place(&self, uri: &str) -> Result<Place, StoreError> {
         let place = uri::parse(uri)?;
         if let Place::Local(path) = &place
-            && let Some((directory, target)) = self.required_with_target(path)
+            && let Some((directory, Known { target, is_filled })) = self.known_above(path)
         {
             check_mounted(&directory)?;
+            if is_filled && directory.read_dir().is_ok_and(|mut entries| entries.next().is_none()) {
+                return Err(StoreError::Away { directory });
+            }
             if let Some(target) = target.filter(|target| !is_same(&directory, target)) {
                 return Err(StoreError::Replaced { directory, target });
             }
