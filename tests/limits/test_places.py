@@ -242,6 +242,28 @@ class InTheRoot(Case):
             await broker.start()
             self.assertEqual(await ids(broker), [1, 2, 3])
 
+    async def test_rows_wait_in_the_journal_when_the_directory_of_their_stream_goes(self):
+        for is_mount_point in True, False:
+            broker = Broker(stream("r", A))
+            broker.config["maintenance"] = BRISK
+            with self.subTest(is_mount_point=is_mount_point):
+                async with broker:
+                    await broker.publish("r", rows(1, 3))
+                    await broker.stop()
+                    broker.tool("flush", "r")
+                    await broker.start()
+                    mount = broker.root / "r"
+                    disk = mount.rename(broker.home / "disk")
+                    if is_mount_point:
+                        mount.mkdir()
+                    await broker.publish("r", row(4))
+                    await eventually(lambda: "mount its disk" in broker.log_path.read_text() or (mount / "r").exists(), "a seal")
+                    await broker.stop()
+                    self.assertEqual(list(mount.rglob("*.parquet")), [])
+                    disk.rename(mount)
+                    await broker.start()
+                    self.assertEqual(await ids(broker), [1, 2, 3, 4])
+
 
 class TakenOver(Case):
     def restore(self, broker: Broker) -> None:

@@ -90,7 +90,7 @@ pub fn vacate(root: &Path, stream: &str, trash: &Path) -> io::Result<()> {
 }
 
 /// Whether the directory of a stream is there and has nothing, as a mount point without its disk.
-pub(super) fn is_empty(root: &Path, stream: &str) -> bool {
+pub(in crate::lake) fn is_empty(root: &Path, stream: &str) -> bool {
     fs::read_dir(root.join(stream)).is_ok_and(|mut entries| entries.next().is_none())
 }
 

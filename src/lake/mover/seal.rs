@@ -17,8 +17,10 @@ use super::shared::{Shared, blocking};
 use super::stream::Moved;
 use super::tasks::SEALING;
 use crate::journal::BURST;
+use crate::lake::LakeError;
 use crate::lake::catalog::{NewFile, Tier};
 use crate::lake::columns::{FileName, Sealer};
+use crate::lake::documents::is_empty;
 use crate::lake::steps::step;
 use crate::lake::table::Table;
 use crate::telemetry::Telemetry;
@@ -132,6 +134,11 @@ async fn seal_one(
 /// Files of a table on disk are sealed right into its directory, and their rows leave the journal for that. So they stay in the
 /// journal while the directory is away, and if the table or its place has become somebody else's, who would delete the files as leftovers.
 async fn check_directory(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {
+    let home = shared.root.join(&stream.name);
+    // It may have a disk of its own, whose return would hide the file.
+    if stream.seals_at_home && (!home.exists() || is_empty(&shared.root, &stream.name)) {
+        return Err(MoverError::documents(LakeError::Empty { stream: stream.name.clone(), path: home }));
+    }
     if !stream.is_local() {
         return Ok(());
     }

@@ -20,7 +20,7 @@ use super::shared::Shared;
 use crate::lake::Owner;
 use crate::lake::catalog::{Catalog, LogId, LogView, NewLog, Tier};
 use crate::lake::columns::{Layout, WriteOptions};
-use crate::lake::documents::{Documents, below};
+use crate::lake::documents::{Documents, below, lies_in};
 use crate::lake::table::{Table, TableSpec};
 use crate::schema::Schema;
 use crate::stream::place::{bucket_and_key, is_in_bucket};
@@ -60,6 +60,8 @@ pub(super) struct Moved {
     pub location: String,
     /// The directory above the files' own, `data/` of the table or of the log.
     data: PathBuf,
+    /// Whether that is in the stream's directory, and this had documents when it came into the lake.
+    pub seals_at_home: bool,
     pub replay_published: AtomicBool,
     pub counters: Arc<StreamCounters>,
     /// Bytes of frames that were counted before rows began to be counted as unsealed, less what is unsealed.
@@ -139,6 +141,7 @@ impl Moved {
         }
         let has_copy =
             is_in_bucket(stream.published) || document.as_ref().is_some_and(|current| current.document.has_copy(root));
+        let seals_at_home = document.is_some() && (is_in_bucket(&location) || lies_in(&location, root, &record.name));
         // A crash may have come before the mark on its table.
         let is_retired = document.as_ref().is_some_and(|current| current.document.retirement.is_some());
         let opened_end = noted_end(root, &record.name, log_name).unwrap_or(i64::MAX).min(record.end_offset);
@@ -158,6 +161,7 @@ impl Moved {
             layout,
             settings: stream.settings.clone(),
             data,
+            seals_at_home,
             location,
             replay_published: AtomicBool::new(stream.replay_published),
             counters: Arc::clone(&stream.counters),
