@@ -1,9 +1,11 @@
 //! Rows that were refused, set aside in a file: one JSON object a line, with the place in the input, the stream and the publisher.
 
 use std::fs::{File, OpenOptions};
-use std::io::{self, BufRead, BufReader, Write};
+use std::io::{self, BufRead, BufReader, Seek, Write};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use rustix::fs::{FlockOperation, fcntl_lock};
 use serde_json::{Value, json};
 
 use super::tell::write_until_asked;
@@ -42,7 +44,7 @@ impl Aside {
         if is_file {
             // As /dev/fd/3 it is in a directory that is on no disk.
             path.canonicalize().map_or(Ok(()), |path| sync_name(&path)).map_err(told)?;
-            let entries = entries(&mut file).map_err(told)?;
+            let entries = alone(&mut file, entries).map_err(told)?;
             for (entry, number) in entries.iter().zip(1..) {
                 let Some(publisher) = publisher else { break };
                 let Some(line) = entry.get("line").and_then(Value::as_u64) else {
@@ -85,7 +87,13 @@ impl Aside {
         if !self.is_file {
             return write_until_asked(file, &entry, PATIENCE_MS);
         }
-        file.write_all(&entry)?;
+        alone(file, |file| {
+            // Another run may have left half a line since the file was opened.
+            if has_half_a_line(file)? {
+                entries(file)?;
+            }
+            file.write_all(&entry)
+        })?;
         self.added += 1;
         if self.publisher.is_some() { file.sync_data() } else { Ok(()) }
     }
@@ -113,9 +121,27 @@ pub fn is_device(path: &Path) -> bool {
     path.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir())
 }
 
+/// Keeps other runs out of the file meanwhile: a line that is being written looks like half of one, and would be cut off.
+fn alone<T>(file: &mut File, work: impl FnOnce(&mut File) -> io::Result<T>) -> io::Result<T> {
+    // A file system without locks keeps nobody out. Not the lock of `flock`, which whoever has begun this run may hold.
+    let _ = fcntl_lock(&*file, FlockOperation::LockExclusive);
+    let outcome = work(file);
+    let _ = fcntl_lock(&*file, FlockOperation::Unlock);
+    outcome
+}
+
+/// Whether the last line has no end.
+fn has_half_a_line(file: &File) -> io::Result<bool> {
+    let Some(at) = file.metadata()?.len().checked_sub(1) else { return Ok(false) };
+    let mut last = [0];
+    file.read_exact_at(&mut last, at)?;
+    Ok(last != *b"\n")
+}
+
 /// Every line as JSON, null if it is none. A last line without an end is completed: a whole one gets its line break, and half
 /// of one, of a full disk or a process that was killed, is cut off. Rows behind that one were not stored.
 fn entries(file: &mut File) -> io::Result<Vec<Value>> {
+    file.rewind()?;
     let mut reader = BufReader::new(&*file);
     let (mut entries, mut line, mut bytes) = (Vec::new(), Vec::new(), 0);
     loop {

@@ -1,0 +1,48 @@
+"""Several runs of `publish` that set their refused rows aside in one file (operations.md)."""
+
+import asyncio
+import fcntl
+import json
+from pathlib import Path
+
+from broker import A, Broker, eventually, stream
+from test_commands import Commands, lines
+from test_places import ids
+
+OTHER = json.dumps({"line": 1, "detail": "bad", "row": "{}", "publisher": "other", "stream": "r"}).encode() + b"\n"
+
+
+class SharedFile(Commands):
+    async def asyncSetUp(self):
+        await super().asyncSetUp()
+        self.broker = await self.enterAsyncContext(Broker(stream("r", A, exactly_once=True)))
+        self.file = self.broker.home / "refused"
+        self.words = "publish", self.broker.uri("r"), "--publisher", "p", "--refused", self.file
+
+    async def test_a_line_that_another_run_is_writing_is_not_cut_off(self):
+        def waits_or_has_ended() -> bool:
+            waiting = [line.split() for line in Path("/proc/locks").read_text().splitlines() if "->" in line]
+            return process.returncode is not None or any(str(process.pid) in words for words in waiting)
+
+        with open(self.file, "ab", buffering=0) as other:
+            fcntl.lockf(other, fcntl.LOCK_EX)
+            other.write(OTHER[:20])
+            process = await self.begin(*self.words, stdin=asyncio.subprocess.DEVNULL)
+            await eventually(waits_or_has_ended, "it neither waits for the file nor ends")
+            other.write(OTHER[20:])
+        self.assertEqual(await process.wait(), 0)
+        self.assertEqual(self.file.read_bytes(), OTHER)
+
+    async def test_a_run_does_not_wait_for_the_flock_that_has_begun_it(self):
+        await self.command(*self.words, prefix=("flock", "--no-fork", self.file), given=lines(1))
+
+    async def test_half_a_line_that_another_run_leaves_does_not_spoil_the_next(self):
+        process = await self.begin(*self.words)
+        process.stdin.write(b"no row\n")
+        await eventually(lambda: self.file.exists() and self.file.read_bytes().endswith(b"\n"), "nothing is set aside")
+        with open(self.file, "ab") as other:
+            other.write(OTHER[:20])
+        rest = b'{"no":"column"}\n' + lines(3)
+        await self.end(process, 1, rest)
+        await self.command(*self.words, given=b"no row\n" + rest)
+        self.assertEqual(await ids(self.broker), [0, 1, 2])
