@@ -44,7 +44,7 @@ pub struct ControlAnswer {
     pub status: u16,
     /// The revision in the ETag, if there is one.
     pub revision: Option<u64>,
-    /// The body; null if it is no JSON.
+    /// The body; null if that of a refusal is no JSON.
     pub body: Value,
 }
 
@@ -55,10 +55,19 @@ struct Answer {
     body: Bytes,
 }
 
-impl From<Answer> for ControlAnswer {
-    fn from(answer: Answer) -> Self {
+impl TryFrom<Answer> for ControlAnswer {
+    type Error = ClientError;
+
+    fn try_from(answer: Answer) -> Result<Self, ClientError> {
         let Answer { status, revision, body } = answer;
-        Self { status, revision, body: json::deserialize(&body).unwrap_or_default() }
+        // Schemas come back as they were sent, so it may take the parser that has let them in. That keeps fewer digits.
+        let as_broker = |_| json::parse(&body).map(|body| body.to_value()).unwrap_or_default();
+        let body: Value = json::deserialize(&body).unwrap_or_else(as_broker);
+        if (200..300).contains(&status) && !body.is_object() {
+            // What is missing in it would pass for no stream, and for no operation that is pending.
+            return Err(ClientError::Protocol(format!("its answer with status {status} cannot be read")));
+        }
+        Ok(Self { status, revision, body })
     }
 }
 
@@ -142,9 +151,9 @@ impl Control {
     /// Reads `path`.
     ///
     /// # Errors
-    /// When the broker cannot be reached or answers with something else than HTTP.
+    /// When the broker cannot be reached or answers with something else than HTTP, or agrees in words that cannot be read.
     pub async fn get(&self, path: &str) -> Result<ControlAnswer, ClientError> {
-        self.repeated(ATTEMPTS, || self.request(Method::GET, path), &Bytes::new()).await.map(ControlAnswer::from)
+        self.repeated(ATTEMPTS, || self.request(Method::GET, path), &Bytes::new()).await?.try_into()
     }
 
     /// Sends a change. A call that gets no answer is repeated under its key, and so is done once.
@@ -168,7 +177,7 @@ impl Control {
                 Precondition::Revision(revision) => request.header(IF_MATCH, format!("\"{revision}\"")),
             }
         };
-        self.repeated(ATTEMPTS, request, &body).await.map(ControlAnswer::from)
+        self.repeated(ATTEMPTS, request, &body).await?.try_into()
     }
 
     fn request(&self, method: Method, path: &str) -> hyper::http::request::Builder {
@@ -277,7 +286,7 @@ mod tests {
                 let (mut socket, _) = listener.accept().await.expect("a connection");
                 for _ in 0..2 {
                     if socket.read(&mut [0; 1024]).await.is_ok_and(|count| count > 0) {
-                        let answer = format!("HTTP/1.1 200 OK\r\ncontent-length: 1\r\n\r\n{number}");
+                        let answer = format!("HTTP/1.1 200 OK\r\ncontent-length: 7\r\n\r\n{{\"n\":{number}}}");
                         socket.write_all(answer.as_bytes()).await.expect("sent");
                     }
                 }
@@ -285,7 +294,7 @@ mod tests {
         });
         let control = Control::new(&url, None, Trust::default()).expect("an address");
         for number in [1, 1, 2, 2, 3] {
-            assert_eq!(control.clone().get("/").await.expect("an answer").body, number);
+            assert_eq!(control.clone().get("/").await.expect("an answer").body["n"], number);
         }
     }
 

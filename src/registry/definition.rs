@@ -91,7 +91,7 @@ impl Definition {
     /// The schema as a plain JSON value, key order kept.
     #[must_use]
     pub fn schema_value(&self) -> serde_json::Value {
-        to_value(&self.schema)
+        self.schema.to_value()
     }
 
     /// The definition as it is shown and stored, in the order of section 11.3.
@@ -165,7 +165,7 @@ impl Reader<'_> {
         let compiled = match self.rules {
             Some(rules) => {
                 rules.profiles.get(storage_profile)?;
-                Some(Schema::compile_strict(&to_value(&schema), true).ok()?)
+                Some(Schema::compile_strict(&schema.to_value(), true).ok()?)
             }
             None => None,
         };
@@ -264,21 +264,4 @@ pub(super) fn text(text: &str) -> Json {
 
 fn names(names: &[String]) -> Json {
     Json::Array(names.iter().map(|name| text(name)).collect())
-}
-
-/// The same value for those who know no other form. Integers beyond 64 bits become doubles.
-fn to_value(json: &Json) -> serde_json::Value {
-    use serde_json::Value;
-    match json {
-        Json::Null => Value::Null,
-        Json::Bool(flag) => Value::Bool(*flag),
-        Json::Int(number) => Value::from(*number),
-        Json::Wide(digits) => Value::from(digits.parse::<f64>().unwrap_or(f64::MAX)),
-        Json::Float(number) => Value::from(*number),
-        Json::String(text) => Value::from(text.as_str()),
-        Json::Array(items) => Value::Array(items.iter().map(to_value).collect()),
-        Json::Object(members) => {
-            Value::Object(members.iter().map(|(key, value)| (key.clone(), to_value(value))).collect())
-        }
-    }
 }

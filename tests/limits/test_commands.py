@@ -316,6 +316,18 @@ class Remote(Commands):
                     pass
                 self.assertEqual(await broker.publish(name, row(0)), [{"ok": [1]}])
 
+    async def test_an_answer_that_cannot_be_read_is_no_empty_list(self):
+        async with Broker(registry={}) as broker, proxy(broker, lambda data, _: data.replace(b'{"revision"', b'<"revision"')) as uri:
+            address = uri.replace("ws:", "http:").removesuffix("/r")
+            self.assertIn("cannot be read", await self.command("remote", "--broker", address, "streams", code=3))
+
+    async def test_a_schema_is_shown_with_all_digits_of_64_bits(self):
+        async with Broker(registry={}) as broker:
+            schema = A | {"title": 2**64 - 1}
+            (broker.home / "schema").write_text(json.dumps(schema))
+            await self.remote(broker, "create", "r", "--schema", broker.home / "schema")
+            self.assertEqual(json.loads(await self.remote(broker, "streams", "r"))["definition"]["schema"], schema)
+
     async def test_a_time_that_no_clock_has_is_refused_before_anything_is_sent(self):
         self.assertIn("--wait", await self.command("remote", "--wait", 2**64 - 1, "stop", "r", code=2))
 

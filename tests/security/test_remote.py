@@ -6,7 +6,7 @@ import os
 import subprocess
 
 from broker import A, ADAPTER, PATIENCE_S, http
-from guarded import REGISTRY, Guarded, basic, conditions, tool
+from guarded import PASSWORD, REGISTRY, Guarded, basic, conditions, tool
 
 STREAM = "/control/v1/streams/absent"
 
@@ -39,3 +39,18 @@ class OwnStream(Guarded):
         told, _ = await asyncio.wait_for(command.communicate(), 2 * PATIENCE_S)
         self.assertNotEqual((await self.get(STREAM))["observed"]["state"], "serving")
         self.assertEqual(command.returncode, 3, told)
+
+    async def test_a_schema_that_few_parsers_take_hides_neither_streams_nor_a_failure(self):
+        key = tool("keys", "add", "own", "--grant", "control.*=absent", "--file", self.keys)
+        await self.reload("the policy was read again")
+        body = json.dumps({"schema": A | {"title": 10**400}, "storage_profile": "local"}).encode()
+        declared = await http(self.port, "PUT", STREAM, headers=basic("ops") | conditions(STREAM), body=body)
+        self.assertEqual(declared.code, 202)
+        while (await self.get(STREAM))["pending"]:
+            await asyncio.sleep(0.05)
+        with self.subTest("a list"):
+            self.assertIn("absent", tool("remote", "--broker", f"http://ops:{PASSWORD}@127.0.0.1:{self.port}", "streams"))
+        command = ADAPTER.program(), "remote", "--broker", f"http://127.0.0.1:{self.port}", "serve", "absent"
+        done = subprocess.run(command, env=os.environ | {"STREAMCAST_TOKEN": key}, capture_output=True, timeout=2 * PATIENCE_S)
+        await self.failed_revision()
+        self.assertEqual(done.returncode, 3, done.stdout)

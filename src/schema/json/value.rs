@@ -26,6 +26,24 @@ pub enum Json {
 }
 
 impl Json {
+    /// As a plain value, key order kept. Integers that are too wide for it lose digits.
+    #[must_use]
+    pub fn to_value(&self) -> serde_json::Value {
+        use serde_json::Value;
+        match self {
+            Self::Null => Value::Null,
+            Self::Bool(flag) => Value::Bool(*flag),
+            Self::Int(number) => Value::from(*number),
+            Self::Wide(digits) => Value::from(digits.parse::<f64>().unwrap_or(f64::MAX)),
+            Self::Float(number) => Value::from(*number),
+            Self::String(text) => Value::from(text.as_str()),
+            Self::Array(items) => Value::Array(items.iter().map(Self::to_value).collect()),
+            Self::Object(members) => {
+                Value::Object(members.iter().map(|(key, value)| (key.clone(), value.to_value())).collect())
+            }
+        }
+    }
+
     /// The value's canonical compact text, appended to `out` (wire.md section 3.3).
     pub fn push_text(&self, out: &mut Vec<u8>) {
         match self {
