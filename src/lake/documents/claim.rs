@@ -140,6 +140,14 @@ impl Document {
         matches!(self.directory_to_claim(root).map(check), Some(Err(LakeError::Claimed { .. })))
     }
 
+    /// Whether the directory of its tables has a claim that makes no sense. Fails where that cannot be read.
+    pub(super) fn has_damaged_claim(&self) -> Result<bool, LakeError> {
+        match self.chosen_directory().map(|directory| read(&directory.join(FILE))).transpose() {
+            Err(LakeError::Damaged { .. }) => Ok(true),
+            claim => claim.map(|_| false),
+        }
+    }
+
     /// Within the stream's own directory the documents tell.
     fn directory_to_claim(&self, root: &Path) -> Option<PathBuf> {
         let is_at_home = self.tables().all(|(prefix, _)| lies_in(prefix, root, &self.stream));

@@ -110,13 +110,7 @@ impl Documents {
     /// # Errors
     /// When a file cannot be read, or neither makes sense.
     pub(in crate::lake) async fn current_or_plain(&self) -> Result<Option<Current>, LakeError> {
-        match self.current().await {
-            Err(error @ LakeError::Damaged { .. }) => {
-                let plain = Shelf { hint: Hint::Missing, ..self.shelf_at_home()? };
-                plain.current(&self.stream).await?.ok_or(error).map(Some)
-            }
-            found => found,
-        }
+        self.shelf_at_home()?.current_or_plain(&self.stream).await
     }
 
     /// The same without waiting, for whoever asks whose something is: documents that make no sense are nobody's.
@@ -437,6 +431,17 @@ impl Shelf<'_> {
     pub(super) async fn delete_plain(&self) -> Result<(), LakeError> {
         self.objects.delete(&self.places.plain_manifest).await?;
         self.objects.delete(&self.places.plain).await
+    }
+
+    /// The current document, or its plain copy where the hint or the version is damaged.
+    pub(super) async fn current_or_plain(&self, stream: &str) -> Result<Option<Current>, LakeError> {
+        match self.current(stream).await {
+            Err(error @ LakeError::Damaged { .. }) => {
+                let plain = Self { hint: Hint::Missing, ..self.clone() };
+                plain.current(stream).await?.ok_or(error).map(Some)
+            }
+            found => found,
+        }
     }
 
     pub(super) async fn current(&self, stream: &str) -> Result<Option<Current>, LakeError> {

@@ -50,10 +50,17 @@ impl Documents {
     /// # Errors
     /// When they cannot be read.
     pub async fn is_owned_below(&self, prefix: &str, document: &Document) -> Result<bool, LakeError> {
-        let there = match self.current_below(prefix).await {
+        let there = match self.shelf_below(prefix)?.current_or_plain(&self.stream).await {
             Ok(None) if !is_in_bucket(prefix) => self.copy_in_directory(document).await,
             there => there,
         };
+        if matches!(there, Err(LakeError::Damaged { .. })) || document.has_damaged_claim()? {
+            // Once another data root has deleted it, what is there is the next stream's, whether that can be told or not.
+            match self.check_not_deleted(document).await {
+                Err(LakeError::Deleted { .. }) => return Ok(false),
+                outcome => outcome?,
+            }
+        }
         match there {
             Ok(there) => Ok(there.is_none_or(|Current { document: there, .. }| {
                 there.stream_id == document.stream_id && Owner::admits(there.owner.as_ref(), document.owner.as_ref())
