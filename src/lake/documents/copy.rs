@@ -23,21 +23,21 @@ pub enum Standing {
 }
 
 impl Documents {
-    /// The current document beside the tables of `document`. In a bucket it may be another stream's; on disk one that
-    /// makes no sense is none.
+    /// The current document beside the tables of `document`, or else its plain copy. In a bucket it may be another stream's;
+    /// on disk one that makes no sense is none.
     ///
     /// # Errors
     /// When there is no way to the bucket, or a file cannot be read or makes no sense.
     pub async fn copy_of(&self, document: &Document) -> Result<Option<Current>, LakeError> {
         match document.bucket_prefix() {
-            Some(prefix) => self.current_below(prefix).await,
+            Some(prefix) => self.shelf_below(prefix)?.current_or_plain(&self.stream).await,
             None => self.copy_in_directory(document).await,
         }
     }
 
     pub(super) async fn copy_in_directory(&self, document: &Document) -> Result<Option<Current>, LakeError> {
         let Some(directory) = document.chosen_directory() else { return Ok(None) };
-        unless_damaged(self.shelf_in(&copy_in(&directory, &document.stream_id))?.current(&self.stream).await)
+        unless_damaged(self.shelf_in(&copy_in(&directory, &document.stream_id))?.current_or_plain(&self.stream).await)
     }
 
     /// The current document of the stream that has its tables in `directory` now.

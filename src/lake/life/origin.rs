@@ -48,7 +48,10 @@ pub(super) async fn find(grounds: Grounds<'_>, wanted: &Wanted<'_>) -> Result<Or
     // A copy is given up with `table_alone`, a data root's own documents never.
     let mut holes = if is_copy && wanted.table_alone { unless_damaged(holes)? } else { holes? }.unwrap_or_default();
     let Some(copy) = copy else { return Ok(Origin { current: named, holes, is_of_table_alone: false }) };
-    if let Some(there) = unless_damaged(documents.holes(&copy).await)?.filter(|there| there.end() > holes.end()) {
+    // It may have erasures that a backup lacks, and whose rows are still in the tables.
+    let there = documents.holes(&copy).await;
+    let there = if wanted.table_alone { unless_damaged(there)? } else { there? };
+    if let Some(there) = there.filter(|there| there.end() > holes.end()) {
         holes = there;
     }
     let current = if is_later(&copy, &named)? { copy } else { named };
