@@ -131,7 +131,7 @@ impl Directory for Streams {
                 ),
             ));
         }
-        self.lake().block_on(life::check_own_directory(self.lake().store(), self.root(), name)).map_err(|error| {
+        self.lake().block_on(life::check_deletable(self.lake().store(), self.root(), name)).map_err(|error| {
             if !matches!(error, LifeError::Table(TableError::Owned { .. })) {
                 return ApiError::unavailable(format!(
                     "cannot tell whose tables the directory of {name:?} has: {error}"

@@ -125,8 +125,8 @@ pub(super) fn move_away<'a>(
 ) -> Result<(), BrokerError> {
     let mut unfinished = deletions.into_iter().filter(|deleted| deleted.purged_us.is_none()).peekable();
     let Some(&Deleted { name, .. }) = unfinished.peek() else { return Ok(()) };
-    let owner = match Documents::read_home(root, name) {
-        Ok(Some(current)) => unfinished.find(|deleted| deleted.stream_id == current.document.stream_id),
+    let owner = match Documents::sound_at_home(root, name) {
+        Ok(Some(document)) => unfinished.find(|deleted| deleted.stream_id == document.stream_id),
         // Each was out of the way before the next was made.
         _ => unfinished.max_by_key(|deleted| deleted.stream).filter(|_| !is_recorded),
     };

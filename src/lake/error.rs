@@ -70,12 +70,23 @@ pub enum LakeError {
     /// The directory of a stream is away, or looks like a mount point without its disk. Its return would hide what is written there now.
     #[error(
         "stream {stream:?} has rows, and its directory {} is missing or is empty; mount its disk, or put it back. Only if what it had is \
-         lost, have it there with any file in it, and delete the stream, or `restore` the streams into a new data root before they take rows",
+         lost, have it there with any file in it, and delete the stream after the next start, or `restore` the streams into a new data \
+         root before they take rows",
         .path.display()
     )]
     Empty {
         /// The stream.
         stream: String,
+        /// Its directory.
+        path: PathBuf,
+    },
+    /// A stream that is served has no document any more.
+    #[error(
+        "its documents in {} are missing; mount its disk, or put them back. Only if they are lost, have the directory there with any file \
+         in it, and start the broker again, which writes new ones. Tables that these do not name are to be deleted by hand",
+        .path.display()
+    )]
+    Missing {
         /// Its directory.
         path: PathBuf,
     },

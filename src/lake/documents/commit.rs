@@ -117,7 +117,7 @@ impl Documents {
     ///
     /// # Errors
     /// When the disk does not tell what there is.
-    pub(in crate::lake) fn sound_at_home(root: &Path, stream: &str) -> Result<Option<Document>, LakeError> {
+    pub fn sound_at_home(root: &Path, stream: &str) -> Result<Option<Document>, LakeError> {
         // panics: never, whatever the disk is asked for is there at once
         let found = Self::new(root, stream, None).current_or_plain().now_or_never().expect("the disk does not wait");
         match found {

@@ -24,6 +24,16 @@ pub struct Gone<'a> {
     pub root: &'a Path,
 }
 
+/// Refuses to begin the deletion of a stream unless a document tells where its tables are, and none in its directory is another's.
+///
+/// # Errors
+/// Those of [`check_own_directory`], and when no document makes sense.
+pub async fn check_deletable(store: &Store, root: &Path, stream: &str) -> Result<(), LifeError> {
+    let documents = Documents::new(root, stream, None);
+    documents.current_or_plain().await?.ok_or_else(|| LakeError::Missing { path: root.join(stream) })?;
+    check_own_directory(store, root, stream).await
+}
+
 /// Refuses a stream whose directory has tables of a data root that has restored the stream from this one.
 /// What makes no sense is nobody else's: a damaged stream can be deleted.
 ///

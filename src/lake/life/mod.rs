@@ -32,7 +32,7 @@ mod successors;
 mod take_over;
 mod time;
 
-pub use delete::{Gone, check_own_directory, delete_published};
+pub use delete::{Gone, check_deletable, check_own_directory, delete_published};
 pub use error::LifeError;
 pub use estate::{Estate, Grounds, Moving};
 pub(crate) use finish::mark_finished;

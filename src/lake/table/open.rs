@@ -66,12 +66,22 @@ impl Table {
         }
     }
 
-    /// [`Table::check_owner`] of the table on this machine at `location`. One that is not there, or is damaged, is nobody else's.
+    /// [`Table::check_owner`] of the table on this machine at `location`. Of one that is damaged the last version that makes
+    /// sense tells; without any it is nobody else's.
     ///
     /// # Errors
     /// Also when the disk does not tell: it may well be somebody else's then.
     pub async fn check_owner_at(store: &Store, location: &str, owner: Option<&Owner>) -> Result<(), TableError> {
-        match Self::look(store, location).await {
+        let found = match Self::look(store, location).await {
+            Err(TableError::Damaged { .. } | TableError::Foreign { .. }) => {
+                // It may be from before `owner` took the table over.
+                let may_be_later = |table: &Self| table.owner().map(|it| it.at) > owner.map(|it| it.at.clone());
+                let last = version::last_sound(store, location).await;
+                last.map(|last| last.map(|last| Self::at(store, location, last)).filter(may_be_later))
+            }
+            found => found,
+        };
+        match found {
             Ok(Some(table)) => table.check_owner(owner),
             Err(error @ TableError::Store(StoreError::Io { .. })) => Err(error),
             Ok(None) | Err(_) => Ok(()),

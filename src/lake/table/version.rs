@@ -139,6 +139,22 @@ pub(super) async fn last(store: &Store, location: &str) -> Result<Option<Version
     Ok(Some(Version { metadata: decode(location, &uri, bytes).await?, stem }))
 }
 
+/// The highest version below `location` that makes sense.
+pub(super) async fn last_sound(store: &Store, location: &str) -> Result<Option<Version>, TableError> {
+    let mut above = u64::MAX;
+    loop {
+        let is_lower = move |it: &Object| names::stem_of(&it.uri).is_some_and(|stem| names::number(stem) < above);
+        let Some(stem) = highest(store, location, is_lower).await? else { return Ok(None) };
+        let uri = names::metadata(location, &stem);
+        if let Some(bytes) = store.get(&uri).await?
+            && let Ok(metadata) = decode(location, &uri, bytes).await
+        {
+            return Ok(Some(Version { stem, metadata }));
+        }
+        above = names::number(&stem);
+    }
+}
+
 /// The stem of the highest version below `location` among the files that `counts`, whatever the hint says.
 pub(super) async fn highest(
     store: &Store,

@@ -1,0 +1,228 @@
+"""What keeps rows from being deleted, or from coming back, holds also where the file that it goes by is damaged."""
+
+import json
+import shutil
+import tempfile
+from contextlib import closing
+from pathlib import Path
+
+import s3
+from api import Api
+from served import Served
+from test_copies import document
+from test_mover import s3_env, s3_head
+from test_older import OLDER, Ended, backed_up, command, delete, put_back, undeclare
+
+HINT = "t.metadata/version-hint.text"
+
+
+def asked_to_delete(broker: Served) -> int:
+    with closing(Api(broker.port)) as api:
+        return api.call("DELETE", "/v1/streams/t", None, {}).status
+
+
+def newest_version(table: Path) -> Path:
+    return max(table.glob("metadata/*.metadata.json"))
+
+
+def lose_documents(broker: Served) -> None:
+    shutil.rmtree(broker.root / "t/t.metadata")
+    (broker.root / "t/t.metadata.json").unlink()
+
+
+class Guards(Ended):
+    def other(self, like: Served) -> Served:
+        """A broker with the same streams and a data root of its own, which is not started."""
+        other = Served()
+        self.addCleanup(other.__exit__, None)
+        other.env = like.env
+        other.config.write_text(like.config.read_text().replace(f':{like.port}"', f':{other.port}"', 1))
+        return other
+
+
+class InDataRoot(Guards):
+    async def taken_over(self) -> Served:
+        """A broker that serves a stream whose table, in its data root, another one has restored and added to."""
+        former = self.enterContext(Served())
+        await former.publish(0, 3)
+        former.stop()
+        undeclare(former)
+        heir = self.heir = self.other(former)
+        self.done(heir, "restore", "t", "--published", f"file://{former.root}")
+        heir.start()
+        await heir.publish(3, 2)
+        heir.stop()
+        former.start()
+        return former
+
+    async def test_a_damaged_table_of_another_data_root_is_not_deleted(self):
+        spoils = {
+            "nothing": lambda table: None,
+            "hint": lambda table: (table / "metadata/version-hint.text").write_text(""),
+            "version": lambda table: newest_version(table).write_text(""),
+            "format": lambda table: (last := newest_version(table)).write_text(json.dumps(json.loads(last.read_text()) | {"format-version": 4})),
+        }
+        for name, spoil in spoils.items():
+            with self.subTest(name):
+                former = await self.taken_over()
+                spoil(former.table())
+                self.assertEqual(asked_to_delete(former), 409)
+
+    async def test_nor_is_a_sound_one_where_no_document_tells_of_it(self):
+        spoils = {
+            "lost": lose_documents,
+            "damaged": lambda broker: [(broker.root / "t" / name).write_text("") for name in (HINT, "t.metadata.json")],
+            "later": lambda broker: max(broker.root.glob("t/t.metadata/*.metadata.json")).write_text('{"streamcast_metadata": 4}'),
+        }
+        for name, spoil in spoils.items():
+            with self.subTest(name):
+                former = await self.taken_over()
+                spoil(former)
+                self.assertEqual(asked_to_delete(former), 503)
+
+    async def test_a_damaged_table_of_its_own_is_deleted(self):
+        with Served() as broker:
+            await broker.publish(0, 3)
+            broker.stop()
+            undeclare(broker)
+            broker.start()
+            newest_version(broker.table()).write_text("")
+            delete(broker, "t")
+
+    async def test_so_is_one_that_it_has_taken_back(self):
+        broker = await self.taken_over()
+        broker.stop()
+        lose_documents(broker)
+        for file in filter(Path.is_file, broker.root.iterdir()):
+            file.unlink()
+        self.done(broker, "restore", "t", "--published", f"file://{self.heir.root}")
+        broker.start()
+        newest_version(broker.table()).write_text("")
+        self.assertEqual(asked_to_delete(broker), 202)
+
+    async def test_a_stream_whose_directory_is_lost_is_deleted_in_the_way_that_is_told(self):
+        with Served() as broker:
+            await broker.publish(0, 3)
+            broker.stop()
+            undeclare(broker)
+            broker.start()
+            (broker.root / "t").rename(broker.home / "lost")
+            with closing(Api(broker.port)) as api:
+                self.assertIn("start the broker again", api.call("DELETE", "/v1/streams/t", None, {}).json["error"]["message"])
+            broker.kill()
+            (broker.root / "t").mkdir(exist_ok=True)
+            (broker.root / "t/any").touch()
+            broker.start()
+            delete(broker, "t")
+
+
+class Anywhere:
+    """`served` gives a broker that publishes to `self.place`; `put` writes a file of the copy of its documents."""
+
+    async def test_a_former_data_root_deletes_no_table_of_the_next_stream_whose_place_is_not_told(self):
+        for is_damaged in False, True:
+            with self.subTest(is_damaged=is_damaged), self.served() as former:
+                await former.publish(0, 3)
+                former.stop()
+                heir, successor = self.other(former), self.other(former)
+                undeclare(former)
+                undeclare(heir)
+                former.start()
+                with former.cut_off():
+                    self.done(heir, "restore", "t", "--published", self.place)
+                    heir.start()
+                    delete(heir, "t")
+                    heir.stop()
+                    successor.start()
+                    await successor.publish(100, 2)
+                    successor.stop()
+                    if is_damaged:
+                        self.spoil_claim(former)
+                    before = self.files()
+                delete(former, "t")
+                self.assertEqual(self.files(), before)
+
+    async def with_erasure_behind(self, broker: Served, hint: bool) -> None:
+        """The copy knows of an erasure that the backup and the table lack. Without `hint`, that is empty."""
+        await backed_up(broker)
+        holes = {"streamcast_holes": 1, "stream_id": document(broker)["stream_id"], "holes": [[2, 3, 4], [4, 5, 4]], "erasures": [[4, 1, 1]]}
+        self.put("t.metadata/holes.json", json.dumps(holes))
+        if not hint:
+            self.put(HINT, "")
+
+    async def test_a_backup_takes_back_no_erasure_beside_a_damaged_hint(self):
+        for hint in True, False:
+            with self.subTest(hint=hint), self.served() as broker:
+                await self.with_erasure_behind(broker, hint)
+                put_back(broker)
+                with self.assertRaisesRegex(AssertionError, OLDER):
+                    broker.start()
+
+    async def test_nor_does_a_restore_from_it(self):
+        for hint in True, False:
+            with self.subTest(hint=hint), self.served() as broker:
+                await self.with_erasure_behind(broker, hint)
+                shutil.rmtree(broker.root)
+                self.done(broker, "restore", "t", "--published", f"file://{broker.home}/backup")
+                broker.start()
+                with closing(Api(broker.port)) as api:
+                    self.assertEqual(api.get("/v1/streams/t").json["entryCount"], 2)
+
+
+class OnDisk(Anywhere, Guards):
+    def served(self) -> Served:
+        self.tables = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        self.place = f"file://{self.tables}"
+        return Served(stream=f'published = "{self.place}"')
+
+    def put(self, name: str, text: str) -> None:
+        (copy,) = self.tables.glob("t/.documents-*")
+        (copy / name).write_text(text)
+
+    def spoil_claim(self, former: Served) -> None:
+        (self.tables / "t/.claim").write_text("")
+        # The former data root may have been stopped just as it was about to write its copy.
+        (tombstone,) = self.tables.glob("t/.deleted-*")
+        shutil.copytree(former.home / "away/t/t.metadata", f"{tombstone}/t.metadata".replace(".deleted-", ".documents-"))
+
+    def files(self) -> list[Path]:
+        return sorted(self.tables.glob("t/t/**/*"))
+
+    async def test_a_stream_whose_documents_are_lost_does_not_count_as_deleted_while_it_has_a_table(self):
+        with self.served() as broker:
+            await broker.publish(0, 3)
+            broker.stop()
+            undeclare(broker)
+            broker.start()
+            lose_documents(broker)
+            self.assertEqual(asked_to_delete(broker), 503)
+
+    async def test_a_restore_from_a_backup_gives_up_damaged_holes_beside_the_tables_only_when_told_to(self):
+        with self.served() as broker:
+            await backed_up(broker)
+            self.put("t.metadata/holes.json", "")
+            shutil.rmtree(broker.root)
+            words = "restore", "t", "--published", f"file://{broker.home}/backup"
+            self.assertRegex(command(broker, *words).stderr, "error: .*holes.json")
+            self.done(broker, *words, "--table-alone")
+
+
+class InBucket(Anywhere, Guards):
+    @classmethod
+    def setUpClass(cls):
+        cls.store = cls.enterClassContext(s3.Server("tables"))
+        cls.prefixes = map(str, range(100))
+
+    def served(self) -> Served:
+        self.prefix = next(self.prefixes)
+        self.place = f"s3://tables/{self.prefix}"
+        return Served(head=s3_head(self.store.endpoint), stream=f'published = "{self.place}"', env=s3_env())
+
+    def put(self, name: str, text: str) -> None:
+        self.store.client().put_object(Bucket="tables", Key=f"{self.prefix}/t/{name}", Body=text)
+
+    def spoil_claim(self, former: Served) -> None:
+        self.put(HINT, "")
+
+    def files(self) -> list[str]:
+        return sorted(self.store.keys("tables", f"{self.prefix}/"))
