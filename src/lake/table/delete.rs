@@ -2,6 +2,7 @@
 
 use crate::lake::steps::step;
 use crate::lake::store::{Object, Store};
+use crate::stream::place::is_in_bucket;
 
 use super::error::TableError;
 use super::live::Table;
@@ -44,7 +45,7 @@ pub async fn delete_all(store: &Store, location: &str, dry_run: bool) -> Result<
     let (hint, lock) = (names::hint(location), format!("{}/.lock", names::metadata_directory(location)));
     let mut deletion = Deletion::default();
     let lasting = [hint.clone(), last.clone(), lock.clone()];
-    delete_below(store, &format!("{location}/data"), |_| true, dry_run, &mut deletion).await?;
+    delete_data(store, location, dry_run, &mut deletion).await?;
     let own = BESIDE_DATA.map(|name| format!("{location}/{name}"));
     let goes_now = |uri: &str| own.iter().any(|own| uri.starts_with(own)) && !lasting.iter().any(|it| it == uri);
     delete_below(store, location, goes_now, dry_run, &mut deletion).await?;
@@ -72,7 +73,18 @@ pub async fn delete_unnamed(store: &Store, location: &str) -> Result<(), TableEr
     if version::find(store, location).await?.is_some() || version::highest(store, location, |_| true).await?.is_some() {
         return Ok(());
     }
-    delete_below(store, &format!("{location}/data"), |_| true, false, &mut Deletion::default()).await
+    delete_data(store, location, false, &mut Deletion::default()).await
+}
+
+/// On disk they are listed twice. A thread that waits for the disk outlives the work on its stream, and may give a file its name
+/// after that was listed by the temporary one. Afterwards it has none to rename.
+async fn delete_data(store: &Store, location: &str, dry_run: bool, deletion: &mut Deletion) -> Result<(), TableError> {
+    let data = format!("{location}/data");
+    delete_below(store, &data, |_| true, dry_run, deletion).await?;
+    if dry_run || is_in_bucket(location) {
+        return Ok(());
+    }
+    delete_below(store, &data, |_| true, dry_run, deletion).await
 }
 
 /// The table at the version that has the mark; `None` if there is no version at all.

@@ -1,0 +1,34 @@
+"""A seal that waits for the disk of its table, and a stream that is deleted meanwhile."""
+
+import subprocess
+import tempfile
+from pathlib import Path
+
+from served import Served, offsets_of, until
+from test_mover import Case
+from test_older import delete, undeclare
+
+
+class LateName(Case):
+    async def test_a_file_that_gets_its_name_while_its_table_is_deleted_goes_with_it(self):
+        home = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        tables, library, held = home / "tables", home / "late_name.so", home / "held"
+        subprocess.run(["cc", "-shared", "-fPIC", "-o", library, Path(__file__).with_name("late_name.c"), "-ldl"], check=True)
+        with Served(stream=f'published = "file://{tables}"') as broker:
+            await broker.publish(0, 3)
+            broker.stop()
+            declared, env = broker.config.read_text(), broker.env
+            undeclare(broker)
+            broker.env = env | {"LD_PRELOAD": str(library), "HELD": str(held)}
+            broker.start()
+            await broker.publish(3, 3)
+            until(held.exists, "nothing is sealed")
+            delete(broker, "t")
+            self.assertEqual(list(tables.rglob("*.parquet")), [])
+            broker.stop()
+            broker.config.write_text(declared)
+            broker.env = env
+            broker.start()
+            await broker.publish(0, 2)
+            broker.stop()
+            self.assertEqual(offsets_of(tables / "t/t"), [1, 2])
