@@ -122,5 +122,19 @@ class FoundOlder(Case):
                 self.assertNotIn("retention", document(broker))
 
 
+class Former(Case):
+    async def test_nothing_fails_for_a_retired_stream_whose_table_another_data_root_has_taken(self):
+        with Served() as broker:
+            await broker.publish(0, 3)
+            broker.stop()
+            self.assertEqual(command(broker, "retire", "t").returncode, 0)
+            restore = "restore", "t", "--revive", "--published", f"file://{broker.root}"
+            self.assertEqual(command(broker, *restore, root=broker.home / "new").returncode, 0)
+            broker.start()
+            # The first pass begins with the start, and a stop waits for it.
+            broker.stop()
+            self.assertNotIn("purging failed", broker.log())
+
+
 if __name__ == "__main__":
     unittest.main()

@@ -11,6 +11,7 @@ use super::shared::{Shared, blocking};
 use super::stream::Moved;
 use crate::lake::documents::Holes;
 use crate::lake::life::mark_finished;
+use crate::lake::table::TableError;
 use crate::telemetry::now_us;
 
 /// Writes what the copy lacks of the data root's documents, and settles what a crash left in a bucket: once after a start, which
@@ -22,7 +23,14 @@ pub(super) async fn complete_documents(shared: &Arc<Shared>, stream: &Arc<Moved>
     let begun = stream.documents_due.begin();
     // Retention, which commits documents, holds it as well.
     let _rewriting = stream.rewriting.lock().await;
-    complete_copy(shared, stream).await?;
+    match complete_copy(shared, stream).await {
+        // Without a copy only the mark on the table was due, which is left to the data root that has taken that.
+        Err(MoverError::Table(TableError::Owned { .. })) if !stream.has_copy => {
+            stream.documents_due.end(&begun);
+            return Ok(());
+        }
+        completed => completed?,
+    }
     // On disk the start has done it.
     if !stream.is_local() {
         repair(shared, stream, Asks::Table).await?;
