@@ -233,3 +233,24 @@ class Broker(Traced):
         delete("t")
         broker.stop()
         self.comes_to_rest("the stop")
+
+    def test_no_erasure_is_purged_by_deletions_that_a_killed_broker_has_not_synced(self):
+        tables = self.top / "tables"
+        tables.mkdir()
+        broker = Served(EAGER + ", snapshot_retention_s = 3600", stream=f'published = "file://{tables}"', root=self.root)
+        self.addCleanup(broker.__exit__, None)
+        api = self.enterContext(contextlib.closing(Api(broker.port)))
+        broker.start()
+        inserted = api.insert("t", [{"id": 1}, {"id": 2}]).json
+        until(lambda: broker.metrics()["streamcast_stream_published_end_offset"] > 2)
+        [old] = tables.rglob("sealed/*.parquet")
+        api.erase("t", entryIds=[inserted["entries"][1]["id"]])
+        api.close()
+        # The file is written anew by then, and stays for the readers of its snapshot.
+        broker.stop()
+        broker.config.write_text(broker.config.read_text().replace("snapshot_retention_s = 3600", "snapshot_retention_s = 1"))
+        old.unlink()
+        self.start(broker)
+        self.trace.names.add(old)
+        until(lambda: api.get("/v1/streams/t/erasures").json["erasures"][0]["purgedAt"])
+        self.assertNotIn(f"the name of {old}", self.trace.unsynced())

@@ -25,10 +25,12 @@ use super::seal::{delete_failed, view_numbers};
 use super::shared::{Shared, blocking};
 use super::source::source_of;
 use super::stream::Moved;
+use crate::disk::{sync_directory, unless_gone};
 use crate::journal::RowReader;
 use crate::lake::catalog::{Intent, SealedFile, Tier};
 use crate::lake::columns::omit;
 use crate::lake::data_file::DataFile;
+use crate::lake::documents::local_path;
 use crate::lake::steps::step;
 use crate::lake::store::local_uri;
 use crate::lake::table::Table;
@@ -325,7 +327,17 @@ async fn acquit(shared: &Arc<Shared>, stream: &Arc<Moved>, cut_below: Option<i64
     let there: HashSet<String> = there.into_iter().collect();
     let gone: Vec<String> =
         shared.catalog.condemned(stream.log)?.into_iter().filter(|uri| !there.contains(uri)).collect();
+    let directories = gone.iter().filter_map(|uri| Some(local_path(uri)?.parent()?.to_owned())).collect();
+    blocking(move || sync_directories(directories)).await?;
     Ok(shared.catalog.forget_condemned(stream.log, &gone)?)
+}
+
+/// Makes it last that files are missing in `directories`: whoever deleted them may have been killed before the sync.
+fn sync_directories(directories: HashSet<PathBuf>) -> Result<(), MoverError> {
+    for path in directories.into_iter().filter(|path| path.is_dir()) {
+        unless_gone(sync_directory(&path)).map_err(|source| MoverError::Io { action: "sync", path, source })?;
+    }
+    Ok(())
 }
 
 /// The files of a log that its table does not need, in the table's store and here; those here that are in use included. `None` while

@@ -133,9 +133,9 @@ pub(super) fn delete(paths: &[PathBuf]) -> Result<(), StoreError> {
     let (mut touched, mut outcome) = (BTreeSet::new(), Ok(()));
     for path in paths {
         match fs::remove_file(path) {
-            Ok(()) => touched.extend(path.parent()),
-            Err(error) if absent(&error) => {}
-            Err(error) => outcome = outcome.and(Err(fail("delete", path)(error))),
+            Err(error) if !absent(&error) => outcome = outcome.and(Err(fail("delete", path)(error))),
+            // Whoever was first may not have come to the sync.
+            _ => touched.extend(path.parent()),
         }
     }
     for directory in touched {
