@@ -169,6 +169,12 @@ class FailedSyncs(Traced):
         self.loaded()
         self.assertIn("in force", self.told(*self.failing(self.root / "r"), *self.on_stream("retain", "--max-age", "1s")))
 
+    def test_a_retention_that_is_asked_for_again_is_synced(self):
+        self.loaded()
+        versions, retain = self.root / "r/r.metadata", self.on_stream("retain", "--max-age", "1h")
+        self.told(*self.failing(versions, 2), *retain)
+        self.assertIn(f"<{versions}>", self.synced(*retain))
+
     def test_keys_that_are_changed_are_told(self):
         self.assertIn("SIGHUP", self.told(*self.failing(self.top), BINARY, "keys", "add", "somebody", "--file", self.top / "keys.json"))
 

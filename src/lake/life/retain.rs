@@ -60,6 +60,7 @@ async fn note(documents: &Documents, stream: &str, change: impl Fn(&mut Document
         let mut document = current.document.clone();
         change(&mut document);
         if document == current.document {
+            documents.sync_home()?;
             // A change that failed may have reached the bucket all the same, and this takes it back.
             return Ok(documents.complete_current().await?);
         }
