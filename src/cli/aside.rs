@@ -1,5 +1,6 @@
 //! Rows that were refused, set aside in a file: one JSON object a line, with the place in the input, the stream and the publisher.
 
+use std::collections::HashSet;
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Seek, Write};
 use std::os::unix::fs::FileExt;
@@ -25,6 +26,8 @@ pub struct Aside {
     continued: bool,
     /// Lines of this input that were set aside before.
     pub before: SetAside,
+    /// The numbers of those, and of the ones that were added.
+    known: HashSet<u64>,
     /// `stream_id` of the stream that has refused them, and then of the one that is connected.
     pub stream_id: Option<String>,
     /// Rows that were added to one on a disk.
@@ -50,10 +53,7 @@ impl Aside {
                 let Some(line) = entry.get("line").and_then(Value::as_u64) else {
                     return Err(format!("{}:{number}: no refused row; name another file", path.display()));
                 };
-                // Without a key it was written by a version that did not keep it, and may be anybody's.
-                let has = |key: &str, ours: &str| entry.get(key).is_none_or(|value| value == ours);
-                let is_ours = has("stream", stream) && has("publisher", publisher) && entry.get("continued").is_none();
-                if is_ours && !continued {
+                if is_of_input(entry, stream, publisher) && !continued {
                     let row = entry.get("row").and_then(Value::as_str).unwrap_or_default();
                     before.entry(line).or_default().push(row.to_owned());
                     stream_id = entry.get("stream_id").and_then(Value::as_str).map(str::to_owned).or(stream_id);
@@ -65,7 +65,19 @@ impl Aside {
             }
         }
         let (path, stream, publisher) = (path.to_owned(), stream.to_owned(), publisher.map(str::to_owned));
-        Ok(Self { file: Some(file), is_file, path, stream, publisher, continued, before, stream_id, added: 0 })
+        let known = before.keys().copied().collect();
+        Ok(Self { file: Some(file), is_file, path, stream, publisher, continued, before, known, stream_id, added: 0 })
+    }
+
+    /// Whether another run of this input has set a line aside that this one would count.
+    pub fn is_outdated(&mut self) -> io::Result<bool> {
+        let (Some(file), Some(publisher)) = (&mut self.file, &self.publisher) else { return Ok(false) };
+        if !self.is_file || self.continued {
+            return Ok(false);
+        }
+        let entries = alone(file, entries)?;
+        let ours = entries.iter().filter(|entry| is_of_input(entry, &self.stream, publisher));
+        Ok(ours.filter_map(|entry| entry.get("line")?.as_u64()).any(|line| !self.known.contains(&line)))
     }
 
     /// Whether there is a file.
@@ -95,7 +107,11 @@ impl Aside {
             file.write_all(&entry)
         })?;
         self.added += 1;
-        if self.publisher.is_some() { file.sync_data() } else { Ok(()) }
+        if self.publisher.is_none() {
+            return Ok(());
+        }
+        self.known.insert(line.number);
+        file.sync_data()
     }
 
     /// Has the rows on disk that were added and are not yet.
@@ -119,6 +135,13 @@ impl Aside {
 /// Whether there is a device or a pipe at `path`.
 pub fn is_device(path: &Path) -> bool {
     path.metadata().is_ok_and(|found| !found.is_file() && !found.is_dir())
+}
+
+/// Whether an entry is a line of the input that `publisher` numbers from its beginning.
+fn is_of_input(entry: &Value, stream: &str, publisher: &str) -> bool {
+    // Without a key it was written by a version that did not keep it, and may be anybody's.
+    let has = |key: &str, ours: &str| entry.get(key).is_none_or(|value| value == ours);
+    has("stream", stream) && has("publisher", publisher) && entry.get("continued").is_none()
 }
 
 /// Keeps other runs out of the file meanwhile: a line that is being written looks like half of one, and would be cut off.

@@ -3,10 +3,11 @@
 import asyncio
 import fcntl
 import json
+import signal
 from pathlib import Path
 
-from broker import A, Broker, eventually, stream
-from test_commands import Commands, lines
+from broker import PATIENCE_S, A, Broker, eventually, stream
+from test_commands import Commands, lines, proxy, told
 from test_places import ids
 
 OTHER = json.dumps({"line": 1, "detail": "bad", "row": "{}", "publisher": "other", "stream": "r"}).encode() + b"\n"
@@ -46,3 +47,26 @@ class SharedFile(Commands):
         await self.end(process, 1, rest)
         await self.command(*self.words, given=b"no row\n" + rest)
         self.assertEqual(await ids(self.broker), [0, 1, 2])
+
+    async def beside_another_run(self, is_cut) -> None:
+        """A run is kept from the broker, by the bytes that `is_cut`, until another has published the same input."""
+        given, is_away = self.broker.home / "input", True
+        given.write_bytes(b'{"id":"x"}\n' + lines(3))
+        async with proxy(self.broker, lambda data, _: None if is_away and is_cut(data) else data) as uri:
+            process = await self.begin("publish", uri, *self.words[2:], given, "--wait", PATIENCE_S)
+            await told(process, "trying again")
+            process.send_signal(signal.SIGSTOP)
+            await self.command(*self.words, given, code=1)
+            is_away = False
+            process.send_signal(signal.SIGCONT)
+            said = await asyncio.wait_for(process.stderr.read(), PATIENCE_S)
+        self.assertEqual(await ids(self.broker), [0, 1, 2])
+        self.assertEqual((await process.wait(), b"another run" in said), (3, True), said)
+        await self.command(*self.words, given)
+        self.assertEqual(await ids(self.broker), [0, 1, 2])
+
+    async def test_a_line_that_is_set_aside_while_a_run_waits_for_the_broker_is_not_counted(self):
+        await self.beside_another_run(lambda data: True)
+
+    async def test_a_line_that_is_set_aside_while_a_run_has_lost_its_connection_is_not_counted(self):
+        await self.beside_another_run(lambda data: data.startswith(b"\x81") and b'"error"' in data)
