@@ -143,13 +143,15 @@ struct Target {
     file: File,
     /// A file on disk, and no pipe or terminal.
     is_regular: bool,
+    /// Its length before the last write.
+    length_before: u64,
     progress: watch::Sender<()>,
 }
 
 impl Target {
     fn new(file: File) -> io::Result<Self> {
         let is_regular = file.metadata()?.is_file();
-        Ok(Self { file, is_regular, progress: watch::Sender::new(()) })
+        Ok(Self { file, is_regular, length_before: 0, progress: watch::Sender::new(()) })
     }
 
     /// Begins a new line behind what somebody was killed over.
@@ -170,6 +172,9 @@ impl Target {
 
     /// Writes everything or, into a file, nothing.
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
+        if self.is_regular {
+            self.length_before = self.file.metadata()?.len();
+        }
         let mut written = 0;
         while written < bytes.len() {
             let rest = &bytes[written..];
@@ -195,14 +200,14 @@ impl Target {
         Ok(())
     }
 
-    /// Cuts off a file what was written to it last, unless somebody else has written behind it.
+    /// Cuts off a file what was written to it last, unless somebody else has written since that began. The position does not tell:
+    /// commands that one shell has given the file have it in common.
     fn take_back(&mut self, bytes: u64) -> io::Result<()> {
         if !self.is_regular || bytes == 0 {
             return Ok(());
         }
-        let end = self.file.stream_position()?;
-        if self.file.metadata()?.len() == end {
-            let start = end.saturating_sub(bytes);
+        let start = self.length_before;
+        if self.file.metadata()?.len() == start + bytes {
             self.file.set_len(start)?;
             self.file.seek(SeekFrom::Start(start))?;
         }

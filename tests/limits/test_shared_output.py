@@ -1,0 +1,27 @@
+"""Runs of `subscribe` that print into one file (operations.md)."""
+
+import asyncio
+import os
+
+from broker import A, Broker, eventually, rows, stream
+from test_commands import Commands
+
+
+class SharedOutput(Commands):
+    async def test_rows_that_are_taken_back_are_not_those_of_another_who_has_the_same_open_file(self):
+        """As in `{ subscribe a & subscribe b; } >> rows`, where both have one position in the file."""
+        async with Broker(stream("r", A)) as broker:
+            path, cursor = broker.home / "rows", broker.home / "cursor"
+            with open(path, "ab", buffering=0) as shared:
+                process = await self.begin("subscribe", broker.uri("r"), "--offset", 1, "--cursor", cursor, stdout=shared)
+                await eventually(cursor.exists, "no cursor is kept")
+                # The next one is not saved before somebody reads this, and then it cannot be synced.
+                os.mkfifo(cursor.with_suffix(".new"))
+                await broker.publish("r", rows(0, 1))
+                await eventually(path.read_bytes, "nothing is printed")
+                other = await self.begin("subscribe", broker.uri("r"), "--offset", 1, "--limit", 1, "--rows", stdout=shared)
+                self.assertEqual(await other.wait(), 0)
+            printed = path.read_bytes()
+            await asyncio.to_thread(cursor.with_suffix(".new").read_bytes)
+            self.assertIn("cannot be written", await self.end(process, 4))
+            self.assertEqual(path.read_bytes(), printed)
