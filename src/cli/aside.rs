@@ -5,11 +5,13 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Seek, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use rustix::fs::{FlockOperation, fcntl_lock};
+use rustix::io::Errno;
 use serde_json::{Value, json};
 
-use super::tell::write_until_asked;
+use super::tell::{is_impatient, write_until_asked};
 use crate::client::{Refused, SetAside, sync_name};
 use crate::logging::PATIENCE_MS;
 use crate::schema::json;
@@ -147,7 +149,13 @@ fn is_of_input(entry: &Value, stream: &str, publisher: &str) -> bool {
 /// Keeps other runs out of the file meanwhile: a line that is being written looks like half of one, and would be cut off.
 fn alone<T>(file: &mut File, work: impl FnOnce(&mut File) -> io::Result<T>) -> io::Result<T> {
     // A file system without locks keeps nobody out. Not the lock of `flock`, which whoever has begun this run may hold.
-    let _ = fcntl_lock(&*file, FlockOperation::LockExclusive);
+    while let Err(Errno::AGAIN | Errno::ACCESS) = fcntl_lock(&*file, FlockOperation::NonBlockingLockExclusive) {
+        // No signal would end a wait in the kernel.
+        if is_impatient() {
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "another process has it, and the command is to end"));
+        }
+        std::thread::sleep(Duration::from_millis(1));
+    }
     let outcome = work(file);
     let _ = fcntl_lock(&*file, FlockOperation::Unlock);
     outcome

@@ -20,6 +20,11 @@ pub fn lose_patience() {
     IS_IMPATIENT.store(true, Relaxed);
 }
 
+/// Whether the command was asked to end.
+pub fn is_impatient() -> bool {
+    IS_IMPATIENT.load(Relaxed)
+}
+
 /// Writes lines to standard output, and ends the last one. That nobody reads them any more is no failure of a command.
 #[must_use]
 pub fn tell(text: impl Display) -> Exit {
@@ -52,7 +57,7 @@ pub fn write_until_asked(out: &mut (impl Write + AsRawFd), bytes: &[u8], patienc
     // A pipe that has room takes so much without waiting.
     bytes.chunks(libc::PIPE_BUF).try_for_each(|piece| {
         while stays_full(out, patience_ms) {
-            if IS_IMPATIENT.load(Relaxed) {
+            if is_impatient() {
                 return Err(io::Error::new(io::ErrorKind::TimedOut, "it takes nothing, and the command is to end"));
             }
         }

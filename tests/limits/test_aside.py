@@ -3,7 +3,9 @@
 import asyncio
 import fcntl
 import json
+import os
 import signal
+from contextlib import suppress
 from pathlib import Path
 
 from broker import PATIENCE_S, A, Broker, eventually, stream
@@ -11,6 +13,14 @@ from test_commands import Commands, lines, proxy, told
 from test_places import ids
 
 OTHER = json.dumps({"line": 1, "detail": "bad", "row": "{}", "publisher": "other", "stream": "r"}).encode() + b"\n"
+CLOCK_NANOSLEEP = {"x86_64": "230", "aarch64": "115"}
+
+
+def waits(process) -> bool:
+    """Whether it is between two attempts to get a lock."""
+    with suppress(FileNotFoundError, ProcessLookupError):
+        return Path(f"/proc/{process.pid}/syscall").read_text().split()[0] == CLOCK_NANOSLEEP[os.uname().machine]
+    return False
 
 
 class SharedFile(Commands):
@@ -21,21 +31,28 @@ class SharedFile(Commands):
         self.words = "publish", self.broker.uri("r"), "--publisher", "p", "--refused", self.file
 
     async def test_a_line_that_another_run_is_writing_is_not_cut_off(self):
-        def waits_or_has_ended() -> bool:
-            waiting = [line.split() for line in Path("/proc/locks").read_text().splitlines() if "->" in line]
-            return process.returncode is not None or any(str(process.pid) in words for words in waiting)
-
         with open(self.file, "ab", buffering=0) as other:
             fcntl.lockf(other, fcntl.LOCK_EX)
             other.write(OTHER[:20])
             process = await self.begin(*self.words, stdin=asyncio.subprocess.DEVNULL)
-            await eventually(waits_or_has_ended, "it neither waits for the file nor ends")
+            await eventually(lambda: process.returncode is not None or waits(process), "it neither waits for the file nor ends")
             other.write(OTHER[20:])
         self.assertEqual(await process.wait(), 0)
         self.assertEqual(self.file.read_bytes(), OTHER)
 
     async def test_a_run_does_not_wait_for_the_flock_that_has_begun_it(self):
         await self.command(*self.words, prefix=("flock", "--no-fork", self.file), given=lines(1))
+
+    async def test_a_signal_ends_the_wait_for_the_file(self):
+        process = await self.begin(*self.words)
+        process.stdin.write(b"no row\n")
+        await eventually(lambda: self.file.exists() and self.file.read_bytes().endswith(b"\n"), "nothing is set aside")
+        with open(self.file, "ab") as other:
+            fcntl.lockf(other, fcntl.LOCK_EX)
+            process.stdin.write(b"nor this\n")
+            await eventually(lambda: waits(process), "it does not wait for the file")
+            process.terminate()
+            self.assertIn("the command is to end", await self.end(process, 4))
 
     async def test_half_a_line_that_another_run_leaves_does_not_spoil_the_next(self):
         process = await self.begin(*self.words)
