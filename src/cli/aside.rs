@@ -1,20 +1,24 @@
 //! Rows that were refused, set aside in a file: one JSON object a line, with the place in the input, the stream and the publisher.
 
-use std::collections::HashSet;
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Seek, Write};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rustix::fs::{FlockOperation, fcntl_lock};
-use rustix::io::Errno;
 use serde_json::{Value, json};
 
 use super::tell::{is_impatient, write_until_asked};
 use crate::client::{Refused, SetAside, sync_name};
 use crate::logging::PATIENCE_MS;
 use crate::schema::json;
+
+/// The byte that is locked while the file is read or written.
+const IN_USE: i64 = 0;
+
+/// From here on, far behind the end of the file, every input has a byte that its run keeps locked.
+const INPUTS: i64 = 1 << 62;
 
 /// Where refused rows are set aside.
 #[derive(Default)]
@@ -28,8 +32,6 @@ pub struct Aside {
     continued: bool,
     /// Lines of this input that were set aside before.
     pub before: SetAside,
-    /// The numbers of those, and of the ones that were added.
-    known: HashSet<u64>,
     /// `stream_id` of the stream that has refused them, and then of the one that is connected.
     pub stream_id: Option<String>,
     /// Rows that were added to one on a disk.
@@ -49,6 +51,12 @@ impl Aside {
         if is_file {
             // As /dev/fd/3 it is in a directory that is on no disk.
             path.canonicalize().map_or(Ok(()), |path| sync_name(&path)).map_err(told)?;
+            // Of two runs of one input each would count lines that the other sets aside, or set aside what that has stored.
+            if let Some(publisher) = publisher.filter(|_| !continued)
+                && !lock(&file, libc::F_WRLCK, byte_of_input(stream, publisher))
+            {
+                return Err(format!("{}: another run under the same id has it; end that one first", path.display()));
+            }
             let entries = alone(&mut file, entries).map_err(told)?;
             for (entry, number) in entries.iter().zip(1..) {
                 let Some(publisher) = publisher else { break };
@@ -67,19 +75,7 @@ impl Aside {
             }
         }
         let (path, stream, publisher) = (path.to_owned(), stream.to_owned(), publisher.map(str::to_owned));
-        let known = before.keys().copied().collect();
-        Ok(Self { file: Some(file), is_file, path, stream, publisher, continued, before, known, stream_id, added: 0 })
-    }
-
-    /// Whether another run of this input has set a line aside that this one would count.
-    pub fn is_outdated(&mut self) -> io::Result<bool> {
-        let (Some(file), Some(publisher)) = (&mut self.file, &self.publisher) else { return Ok(false) };
-        if !self.is_file || self.continued {
-            return Ok(false);
-        }
-        let entries = alone(file, entries)?;
-        let ours = entries.iter().filter(|entry| is_of_input(entry, &self.stream, publisher));
-        Ok(ours.filter_map(|entry| entry.get("line")?.as_u64()).any(|line| !self.known.contains(&line)))
+        Ok(Self { file: Some(file), is_file, path, stream, publisher, continued, before, stream_id, added: 0 })
     }
 
     /// Whether there is a file.
@@ -109,11 +105,7 @@ impl Aside {
             file.write_all(&entry)
         })?;
         self.added += 1;
-        if self.publisher.is_none() {
-            return Ok(());
-        }
-        self.known.insert(line.number);
-        file.sync_data()
+        if self.publisher.is_some() { file.sync_data() } else { Ok(()) }
     }
 
     /// Has the rows on disk that were added and are not yet.
@@ -148,8 +140,7 @@ fn is_of_input(entry: &Value, stream: &str, publisher: &str) -> bool {
 
 /// Keeps other runs out of the file meanwhile: a line that is being written looks like half of one, and would be cut off.
 fn alone<T>(file: &mut File, work: impl FnOnce(&mut File) -> io::Result<T>) -> io::Result<T> {
-    // A file system without locks keeps nobody out. Not the lock of `flock`, which whoever has begun this run may hold.
-    while let Err(Errno::AGAIN | Errno::ACCESS) = fcntl_lock(&*file, FlockOperation::NonBlockingLockExclusive) {
+    while !lock(file, libc::F_WRLCK, IN_USE) {
         // No signal would end a wait in the kernel.
         if is_impatient() {
             return Err(io::Error::new(io::ErrorKind::TimedOut, "another process has it, and the command is to end"));
@@ -157,8 +148,22 @@ fn alone<T>(file: &mut File, work: impl FnOnce(&mut File) -> io::Result<T>) -> i
         std::thread::sleep(Duration::from_millis(1));
     }
     let outcome = work(file);
-    let _ = fcntl_lock(&*file, FlockOperation::Unlock);
+    lock(file, libc::F_UNLCK, IN_USE);
     outcome
+}
+
+/// The byte whose lock says that an input is being published.
+fn byte_of_input(stream: &str, publisher: &str) -> i64 {
+    INPUTS + i64::from(crc32fast::hash(format!("{stream}/{publisher}").as_bytes()))
+}
+
+/// Locks a byte or lets it go; false if another process has it. A file system without locks keeps nobody out. Not the lock of
+/// `flock`, which whoever has begun this run may hold.
+fn lock(file: &File, kind: libc::c_int, byte: i64) -> bool {
+    let range = libc::flock { l_type: kind as _, l_whence: libc::SEEK_SET as _, l_start: byte, l_len: 1, l_pid: 0 };
+    // SAFETY: the file is open, and the call only reads `range`, which outlives it.
+    let outcome = unsafe { libc::fcntl(file.as_raw_fd(), libc::F_SETLK, &raw const range) };
+    outcome == 0 || !matches!(io::Error::last_os_error().raw_os_error(), Some(libc::EAGAIN | libc::EACCES))
 }
 
 /// Whether the last line has no end.

@@ -150,14 +150,6 @@ fn tell(
             progress.connected = true;
             progress.durable = greeting.durable;
             aside.stream_id.clone_from(&greeting.stream_id);
-            // From here on no other run under this id stores rows, and the file has every line that the mark leaves out.
-            match aside.is_outdated() {
-                Ok(false) => {}
-                outcome => {
-                    *trouble = outcome.err();
-                    return ControlFlow::Break(());
-                }
-            }
         }
         FeedEvent::Known(rows) => {
             progress.known += rows;

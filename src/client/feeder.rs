@@ -42,7 +42,7 @@ pub struct Feed {
 /// What happened on the way.
 #[derive(Debug)]
 pub enum FeedEvent<'e> {
-    /// A connection stands. Break ends the run, because lines of the input are left out of the mark that it would count.
+    /// A connection stands.
     Connected(&'e Greeting),
     /// The broker has the first rows of the input already: they are skipped.
     Known(u64),
@@ -177,10 +177,7 @@ where
                  its beginning, and set refused rows aside in another file"
             )));
         }
-        if (self.report)(FeedEvent::Connected(publisher.greeting())).is_break() {
-            let why = "another run under the same id has set lines aside meanwhile; run the same input again to go on";
-            return Err(ClientError::Mark(why.to_owned()));
-        }
+        let _ = (self.report)(FeedEvent::Connected(publisher.greeting()));
         match (publisher.mark(), self.begun) {
             (Some(mark), false) => {
                 self.window.begin(mark.last_seq);

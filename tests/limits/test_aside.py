@@ -8,7 +8,7 @@ import signal
 from contextlib import suppress
 from pathlib import Path
 
-from broker import PATIENCE_S, A, Broker, eventually, stream
+from broker import PATIENCE_S, A, Broker, eventually, row, stream
 from test_commands import Commands, lines, proxy, told
 from test_places import ids
 
@@ -32,7 +32,7 @@ class SharedFile(Commands):
 
     async def test_a_line_that_another_run_is_writing_is_not_cut_off(self):
         with open(self.file, "ab", buffering=0) as other:
-            fcntl.lockf(other, fcntl.LOCK_EX)
+            fcntl.lockf(other, fcntl.LOCK_EX, 1)
             other.write(OTHER[:20])
             process = await self.begin(*self.words, stdin=asyncio.subprocess.DEVNULL)
             await eventually(lambda: process.returncode is not None or waits(process), "it neither waits for the file nor ends")
@@ -48,7 +48,7 @@ class SharedFile(Commands):
         process.stdin.write(b"no row\n")
         await eventually(lambda: self.file.exists() and self.file.read_bytes().endswith(b"\n"), "nothing is set aside")
         with open(self.file, "ab") as other:
-            fcntl.lockf(other, fcntl.LOCK_EX)
+            fcntl.lockf(other, fcntl.LOCK_EX, 1)
             process.stdin.write(b"nor this\n")
             await eventually(lambda: waits(process), "it does not wait for the file")
             process.terminate()
@@ -65,25 +65,38 @@ class SharedFile(Commands):
         await self.command(*self.words, given=b"no row\n" + rest)
         self.assertEqual(await ids(self.broker), [0, 1, 2])
 
-    async def beside_another_run(self, is_cut) -> None:
-        """A run is kept from the broker, by the bytes that `is_cut`, until another has published the same input."""
-        given, is_away = self.broker.home / "input", True
-        given.write_bytes(b'{"id":"x"}\n' + lines(3))
-        async with proxy(self.broker, lambda data, _: None if is_away and is_cut(data) else data) as uri:
-            process = await self.begin("publish", uri, *self.words[2:], given, "--wait", PATIENCE_S)
-            await told(process, "trying again")
-            process.send_signal(signal.SIGSTOP)
-            await self.command(*self.words, given, code=1)
-            is_away = False
-            process.send_signal(signal.SIGCONT)
-            said = await asyncio.wait_for(process.stderr.read(), PATIENCE_S)
-        self.assertEqual(await ids(self.broker), [0, 1, 2])
-        self.assertEqual((await process.wait(), b"another run" in said), (3, True), said)
-        await self.command(*self.words, given)
-        self.assertEqual(await ids(self.broker), [0, 1, 2])
+    async def test_no_line_is_set_aside_that_another_run_has_stored(self):
+        """The first stands still with a refusal on its way, and the broker is made to take that row."""
+        given, is_stopped = f"{row(0)}\n{row(1, 'x' * 300)}\n{row(2)}\n".encode(), False
 
-    async def test_a_line_that_is_set_aside_while_a_run_waits_for_the_broker_is_not_counted(self):
-        await self.beside_another_run(lambda data: True)
+        def stop_at_the_refusal(data: bytes, _) -> bytes:
+            nonlocal is_stopped
+            if b"too_big" in data and not is_stopped:
+                first.send_signal(signal.SIGSTOP)
+                is_stopped = True
+            return data
 
-    async def test_a_line_that_is_set_aside_while_a_run_has_lost_its_connection_is_not_counted(self):
-        await self.beside_another_run(lambda data: data.startswith(b"\x81") and b'"error"' in data)
+        async def restart(limit: int) -> None:
+            self.broker.config["streams"] = [stream("r", A, exactly_once=True, max_message_bytes=limit)]
+            await self.broker.restart()
+
+        await restart(200)
+        async with proxy(self.broker, stop_at_the_refusal) as uri:
+            first = await self.begin("publish", uri, *self.words[2:], "--batch", 1)
+            first.stdin.write(given)
+            first.stdin.close()
+            await eventually(lambda: is_stopped, "nothing is refused")
+            await restart(2000)
+            second = await self.begin(*self.words)
+            _, said = await second.communicate(given)
+            first.send_signal(signal.SIGCONT)
+            await first.wait()
+        await self.command(*self.words, given=given + f"{row(3)}\n{row(4)}\n".encode())
+        self.assertEqual((await ids(self.broker))[-3:], [2, 3, 4])
+        self.assertEqual((second.returncode, b"another run" in said), (4, True), said)
+
+    async def test_a_run_that_waits_for_the_broker_keeps_only_its_own_input_out(self):
+        async with proxy(self.broker, lambda *_: None) as uri:
+            await told(await self.begin("publish", uri, *self.words[2:], "--wait", PATIENCE_S), "trying again")
+            self.assertIn("another run", await self.command(*self.words, code=4))
+            await self.command("publish", self.broker.uri("r"), "--publisher", "q", "--refused", self.file, given=lines(1))
