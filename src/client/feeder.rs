@@ -303,6 +303,7 @@ where
             self.refuse(&refused);
             return Ok(ControlFlow::Continue(()));
         }
+        self.window.forget_limit();
         if !(error.is_retryable() || self.begun && error.is_retryable_later()) {
             return Err(error.into());
         }

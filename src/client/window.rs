@@ -263,6 +263,11 @@ impl Window {
         refused
     }
 
+    /// The broker may come back with another limit.
+    pub fn forget_limit(&mut self) {
+        self.most_bytes = usize::MAX;
+    }
+
     /// The number of the row that is queued behind so many others, if rows are numbered.
     fn number_after(&self, rows: u64) -> Option<u64> {
         self.numbered.then(|| self.settled + 1 + rows)

@@ -1,0 +1,20 @@
+"""Commands that outlast a broker which comes back with other settings (operations.md)."""
+
+from broker import A, Broker, row, stream
+from test_commands import Commands, told
+from test_places import ids
+
+
+class Changed(Commands):
+    async def test_a_large_row_is_published_once_the_limit_is_raised(self):
+        async with Broker(stream("r", A, max_message_bytes=200)) as broker:
+            subscriber, _ = await broker.attach("r")
+            process = await self.begin("publish", broker.uri("r"))
+            process.stdin.write(f"{row(0, 'x' * 300)}\n{row(1)}\n".encode())
+            await subscriber.take()
+            subscriber.close()
+            broker.config["streams"] = [stream("r", A, max_message_bytes=2000)]
+            await broker.restart()
+            await told(process, "trying again")
+            await self.end(process, 1, f"{row(2, 'x' * 300)}\n".encode())
+            self.assertEqual(await ids(broker), [1, 2])
