@@ -101,6 +101,7 @@ pub fn run(args: Args) -> Exit {
         at_terminal: std::io::stdout().is_terminal(),
         quiet: args.quiet,
         with_cursor: cursor.is_some(),
+        is_warned: false,
         printed: 0,
     };
     let started = runtime().and_then(|runtime| Ok((runtime, Output::start(cursor)?)));
@@ -165,6 +166,8 @@ struct Printer {
     at_terminal: bool,
     quiet: bool,
     with_cursor: bool,
+    /// That the stream has no log. It may come back with one, and has a position from then on.
+    is_warned: bool,
     printed: u64,
 }
 
@@ -249,8 +252,8 @@ impl Printer {
             (None, None) => "now; the stream keeps no rows".to_owned(),
         };
         self.note(&format!("connected to {}, from {from}", greeting.stream));
-        if self.with_cursor && greeting.end_offset.is_none() {
-            self.with_cursor = false;
+        if self.with_cursor && greeting.end_offset.is_none() && !self.is_warned {
+            self.is_warned = true;
             note("warning: the stream has no log, so there is nothing to go on from, and no cursor is kept");
         }
     }

@@ -1,6 +1,6 @@
 """Commands that outlast a broker which comes back with other settings (operations.md)."""
 
-from broker import A, Broker, row, stream
+from broker import A, Broker, row, rows, stream
 from test_commands import Commands, told
 from test_places import ids
 
@@ -18,3 +18,15 @@ class Changed(Commands):
             await told(process, "trying again")
             await self.end(process, 1, f"{row(2, 'x' * 300)}\n".encode())
             self.assertEqual(await ids(broker), [1, 2])
+
+    async def test_a_cursor_is_kept_once_the_stream_has_a_log(self):
+        async with Broker(stream("r", A, durable=False)) as broker:
+            cursor = broker.home / "cursor"
+            process = await self.begin("subscribe", broker.uri("r"), "--cursor", cursor, "--limit", 1)
+            await told(process, "no cursor is kept")
+            broker.config["streams"] = [stream("r", A)]
+            await broker.restart()
+            await told(process, "connected to")
+            await broker.publish("r", rows(0, 3))
+            await self.end(process)
+            self.assertEqual(cursor.exists() and cursor.read_text(), "1\n")
