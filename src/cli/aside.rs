@@ -167,7 +167,7 @@ fn lock(file: &File, kind: libc::c_int, byte: i64) -> bool {
 }
 
 /// Whether the last line has no end.
-fn has_half_a_line(file: &File) -> io::Result<bool> {
+pub(super) fn has_half_a_line(file: &File) -> io::Result<bool> {
     let Some(at) = file.metadata()?.len().checked_sub(1) else { return Ok(false) };
     let mut last = [0];
     file.read_exact_at(&mut last, at)?;

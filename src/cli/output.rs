@@ -4,12 +4,12 @@
 use std::fs::File;
 use std::io::{self, Seek, SeekFrom, Write};
 use std::os::fd::AsFd;
-use std::os::unix::fs::FileExt;
 
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::{mpsc, oneshot, watch};
 
+use super::aside::has_half_a_line;
 use crate::client::{Cursor, CursorError, Position};
 
 /// Batches that may wait for the output.
@@ -159,15 +159,9 @@ impl Target {
         if !self.is_regular {
             return Ok(());
         }
-        let bytes = self.file.metadata()?.len();
-        let mut last = *b"\n";
         // The output itself is open for writing only. A file that may not be read is taken as it is.
-        if bytes > 0
-            && let Ok(file) = File::open("/proc/self/fd/1")
-        {
-            let _ = file.read_exact_at(&mut last, bytes - 1);
-        }
-        if last == *b"\n" { Ok(()) } else { self.write(b"\n") }
+        let is_half = File::open("/proc/self/fd/1").and_then(|file| has_half_a_line(&file)).unwrap_or(false);
+        if is_half { self.write(b"\n") } else { Ok(()) }
     }
 
     /// Writes everything or, into a file, nothing.

@@ -7,8 +7,8 @@
 //! of a journal that is whole. It is exact after the death of the process; after a loss of power it is as old as the kernel's last
 //! writing of it, and tells of less.
 //!
-//! With each end goes which file this was when the stream's table was found not to be ahead. That is another one in a data root that
-//! was put back from a backup, however many rows it has taken since.
+//! When a stream's table is found not to be ahead, the identity of this file is noted beside its end. In a data root that was put
+//! back from a backup the file has another identity, however many rows it has taken since.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};

@@ -7,6 +7,7 @@ from contextlib import closing
 from api import Api
 from served import EAGER, PATIENCE, Served, offsets_of, until
 from test_mover import Case, s3_env, s3_head
+from test_older import undeclare
 
 
 class Failing(Case):
@@ -38,7 +39,7 @@ class Failing(Case):
         with Served(EAGER, s3_head(self.proxy.endpoint), 'published = "s3://tables/deleted"', s3_env()) as broker:
             broker.stop()
             # What the configuration declares cannot be deleted.
-            broker.config.write_text(broker.config.read_text().partition("[[stream]]")[0])
+            undeclare(broker)
             self.proxy.fail("hold", method="PUT", path="/data/")
             self.addCleanup(self.proxy.heal)
             broker.start()

@@ -11,14 +11,13 @@ from api import Api
 from served import Served
 from test_copies import document
 from test_mover import s3_env, s3_head
-from test_older import OLDER, Ended, backed_up, command, delete, put_back, undeclare
+from test_older import OLDER, Ended, backed_up, call, command, delete, put_back, undeclare
 
 HINT = "t.metadata/version-hint.text"
 
 
 def asked_to_delete(broker: Served) -> int:
-    with closing(Api(broker.port)) as api:
-        return api.call("DELETE", "/v1/streams/t", None, {}).status
+    return call(broker, "DELETE", "/v1/streams/t", None)
 
 
 def newest_version(table: Path) -> Path:

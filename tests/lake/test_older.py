@@ -82,7 +82,7 @@ async def made_again(broker: Served) -> None:
     put_back(broker)
 
 
-def call(broker: Served, method: str, path: str, body: dict) -> int:
+def call(broker: Served, method: str, path: str, body: dict | None) -> int:
     with closing(Api(broker.port)) as api:
         return api.call(method, path, body, {}).status
 

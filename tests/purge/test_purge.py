@@ -11,7 +11,6 @@ import re
 import secrets
 import shutil
 import signal
-import sqlite3
 import sys
 import tempfile
 import time
@@ -30,6 +29,7 @@ sys.path[:0] = [str(TESTS / "support"), str(TESTS / "batches")]
 
 import s3  # noqa: E402
 from api import Api  # noqa: E402
+from stored import query  # noqa: E402
 from test_older import is_purged  # noqa: E402
 
 RETENTION = 2
@@ -476,8 +476,7 @@ class FailingBucket(unittest.TestCase):
         return json.loads(read(read("version-hint.text").decode().strip()))
 
     def is_rewritten(self) -> bool:
-        with contextlib.closing(sqlite3.connect(f"file:{self.broker.root}/lake.db?mode=ro", uri=True)) as catalog:
-            return catalog.execute("SELECT count(*) FROM condemned").fetchone()[0] > 0
+        return bool(query(self.broker.root / "lake.db", "SELECT * FROM condemned"))
 
 
 class Deleted(Case):

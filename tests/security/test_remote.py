@@ -46,8 +46,9 @@ class OwnStream(Guarded):
         body = json.dumps({"schema": A | {"title": 10**400}, "storage_profile": "local"}).encode()
         declared = await http(self.port, "PUT", STREAM, headers=basic("ops") | conditions(STREAM), body=body)
         self.assertEqual(declared.code, 202)
-        while (await self.get(STREAM))["pending"]:
-            await asyncio.sleep(0.05)
+        async with asyncio.timeout(PATIENCE_S):
+            while (await self.get(STREAM))["pending"]:
+                await asyncio.sleep(0.05)
         with self.subTest("a list"):
             self.assertIn("absent", tool("remote", "--broker", f"http://ops:{PASSWORD}@127.0.0.1:{self.port}", "streams"))
         command = ADAPTER.program(), "remote", "--broker", f"http://127.0.0.1:{self.port}", "serve", "absent"

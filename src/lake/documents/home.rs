@@ -16,7 +16,8 @@ const COMPLETE: &str = ".complete";
 
 const BEHIND: &str = ".behind";
 
-/// The file that says where a log ended when the data root was put back.
+/// The file that says that the data root was found to be an older copy. It has where the log ended when that was put back, or is
+/// empty if the stream was refused before it took a row.
 pub(in crate::lake) fn note_of(root: &Path, stream: &str, log: &str) -> PathBuf {
     root.join(stream).join(format!("{log}{BEHIND}"))
 }

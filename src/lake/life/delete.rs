@@ -30,17 +30,21 @@ pub struct Gone<'a> {
 /// Those of [`check_own_directory`], and when no document makes sense.
 pub async fn check_deletable(store: &Store, root: &Path, stream: &str) -> Result<(), LifeError> {
     let documents = Documents::new(root, stream, None);
-    documents.current_or_plain().await?.ok_or_else(|| LakeError::Missing { path: root.join(stream) })?;
-    check_own_directory(store, root, stream).await
+    let current = documents.current_or_plain().await?.ok_or_else(|| LakeError::Missing { path: root.join(stream) })?;
+    check_own_tables(store, root, stream, &current.document).await
 }
 
 /// Refuses a stream whose directory has tables of a data root that has restored the stream from this one.
-/// What makes no sense is nobody else's: a damaged stream can be deleted.
+/// Where no document makes sense, nothing is refused.
 ///
 /// # Errors
 /// Those of [`Table::check_owner_at`], and when the disk does not tell what there is.
 pub async fn check_own_directory(store: &Store, root: &Path, stream: &str) -> Result<(), LifeError> {
     let Some(document) = Documents::sound_at_home(root, stream)? else { return Ok(()) };
+    check_own_tables(store, root, stream, &document).await
+}
+
+async fn check_own_tables(store: &Store, root: &Path, stream: &str, document: &Document) -> Result<(), LifeError> {
     let inside = document.tables().filter(|(prefix, _)| lies_in(prefix, root, stream));
     // Not only those that the document names: the other one may have begun logs beside them.
     for path in inside.filter_map(|(prefix, _)| local_path(prefix)) {

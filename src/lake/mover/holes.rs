@@ -14,8 +14,8 @@ use crate::lake::life::mark_finished;
 use crate::lake::table::TableError;
 use crate::telemetry::now_us;
 
-/// Writes what the copy lacks of the data root's documents, and settles what a crash left in a bucket: once after a start, which
-/// does not wait for a bucket.
+/// Writes what the copy lacks of the data root's documents, settles what a crash left in a bucket, and marks finished tables: once
+/// after a start, which does not wait for a bucket.
 pub(super) async fn complete_documents(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), MoverError> {
     if !stream.documents_due.is_due() {
         return Ok(());

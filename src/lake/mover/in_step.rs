@@ -153,8 +153,8 @@ pub(super) async fn compare(shared: &Shared, stream: &Moved, table: Option<&Tabl
     compare_documents(shared, stream).await?;
     let (root, name, log) = (&shared.root, &stream.name, &stream.log_name);
     if note_of(root, name, log).exists() && (table.is_some() || noted_end(root, name, log).is_none()) {
-        // The table was set back as well, or a later backup has come. Where there is none, this may be the wrong bucket: an end is
-        // kept for the right one. A refusal is over, for the stream is served.
+        // The table was set back as well, or a later backup has come. Without a table this may be the wrong bucket, so a note with
+        // an end is kept for the right one. An empty note only tells of a refusal, and the stream is served now.
         remove(&note_of(root, name, log))?;
     }
     stream.note_compared();
