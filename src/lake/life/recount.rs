@@ -16,7 +16,9 @@ use crate::lake::table::Table;
 pub async fn forget_count(grounds: Grounds<'_>, stream: &str, log: &str) -> Result<(), LifeError> {
     let documents = grounds.documents(stream);
     again_if_changed(|| async {
-        let Some((current, mut rows, place)) = row_of(&documents, log).await? else { return Ok(()) };
+        let Some((current, mut rows, place)) = row_of(&documents, log).await? else {
+            return give_up_if_missing(&documents).await;
+        };
         if rows[place].record_count.take().is_some() {
             commit(&documents, &current, written(&current.document, rows)?).await?;
             step("recount: the count is open");
@@ -24,6 +26,15 @@ pub async fn forget_count(grounds: Grounds<'_>, stream: &str, log: &str) -> Resu
         Ok(())
     })
     .await
+}
+
+/// Has the document name no manifest that is missing. If it were put back, it would have the count from before a purge.
+async fn give_up_if_missing(documents: &Documents) -> Result<(), LifeError> {
+    let Some(current) = documents.current().await? else { return Ok(()) };
+    if current.document.manifest.is_some() && documents.manifest(&current).await?.is_none() {
+        commit(documents, &current, Change::Clear).await?;
+    }
+    Ok(())
 }
 
 /// The manifest says of a log what the files of its table say now. They are always looked at: whoever has changed them may not have
