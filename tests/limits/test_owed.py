@@ -49,6 +49,7 @@ class Owed(Commands):
         async with Broker(registry={}) as twin, Broker(registry={}) as broker:
             await stopped(twin, "print")
             await self.remote(twin, "retire", "r")
+            self.assertIn("litelink.retired", properties(twin.root / "r/r/published/r"))
             await stopped(broker, *re.findall(r"step (\d+): journal follows", twin.log_path.read_text()))
             revision = json.loads((await http(broker.port, "GET", "/control/v1/streams/r")).text)["revision"]
             await self.put(broker, "r/desired", revision, {"state": "retired"})
