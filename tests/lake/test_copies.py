@@ -109,7 +109,9 @@ class Anywhere:
                     self.assertEqual(api.get("/v1/streams/t/retention").json["maxAgeS"], now)
 
 
-class InBucket(Anywhere, Ended):
+class BucketPlaces:
+    """Gives each broker a place of its own in one bucket."""
+
     @classmethod
     def setUpClass(cls):
         cls.store = cls.enterClassContext(s3.Server("tables"))
@@ -117,10 +119,16 @@ class InBucket(Anywhere, Ended):
 
     def served(self) -> Served:
         self.prefix = next(self.prefixes)
-        return Served(head=s3_head(self.store.endpoint), stream=f'published = "s3://tables/{self.prefix}"', env=s3_env())
+        self.place = f"s3://tables/{self.prefix}"
+        return Served(head=s3_head(self.store.endpoint), stream=f'published = "{self.place}"', env=s3_env())
 
+    def put(self, name: str, text: str) -> None:
+        self.store.client().put_object(Bucket="tables", Key=f"{self.prefix}/t/{name}", Body=text)
+
+
+class InBucket(BucketPlaces, Anywhere, Ended):
     def put_holes(self, holes: dict) -> None:
-        self.store.client().put_object(Bucket="tables", Key=f"{self.prefix}/t/t.metadata/holes.json", Body=json.dumps(holes))
+        self.put("t.metadata/holes.json", json.dumps(holes))
 
     def delete_first_log(self) -> None:
         for key in self.store.keys("tables", f"{self.prefix}/t/t/"):

@@ -6,14 +6,20 @@ import tempfile
 from contextlib import closing
 from pathlib import Path
 
-import s3
 from api import Api
 from served import Served
-from test_copies import document
-from test_mover import s3_env, s3_head
+from test_copies import BucketPlaces, document
 from test_older import OLDER, Ended, backed_up, call, command, delete, put_back, undeclare
 
 HINT = "t.metadata/version-hint.text"
+
+
+async def deletable(broker: Served) -> None:
+    """Leaves the stream served, with a table, and no longer declared."""
+    await broker.publish(0, 3)
+    broker.stop()
+    undeclare(broker)
+    broker.start()
 
 
 def asked_to_delete(broker: Served) -> int:
@@ -81,10 +87,7 @@ class InDataRoot(Guards):
 
     async def test_a_damaged_table_of_its_own_is_deleted(self):
         with Served() as broker:
-            await broker.publish(0, 3)
-            broker.stop()
-            undeclare(broker)
-            broker.start()
+            await deletable(broker)
             newest_version(broker.table()).write_text("")
             delete(broker, "t")
 
@@ -101,10 +104,7 @@ class InDataRoot(Guards):
 
     async def test_a_stream_whose_directory_is_lost_is_deleted_in_the_way_that_is_told(self):
         with Served() as broker:
-            await broker.publish(0, 3)
-            broker.stop()
-            undeclare(broker)
-            broker.start()
+            await deletable(broker)
             (broker.root / "t").rename(broker.home / "lost")
             with closing(Api(broker.port)) as api:
                 self.assertIn("start the broker again", api.call("DELETE", "/v1/streams/t", None, {}).json["error"]["message"])
@@ -189,10 +189,7 @@ class OnDisk(Anywhere, Guards):
 
     async def test_a_stream_whose_documents_are_lost_does_not_count_as_deleted_while_it_has_a_table(self):
         with self.served() as broker:
-            await broker.publish(0, 3)
-            broker.stop()
-            undeclare(broker)
-            broker.start()
+            await deletable(broker)
             lose_documents(broker)
             self.assertEqual(asked_to_delete(broker), 503)
 
@@ -206,20 +203,7 @@ class OnDisk(Anywhere, Guards):
             self.done(broker, *words, "--table-alone")
 
 
-class InBucket(Anywhere, Guards):
-    @classmethod
-    def setUpClass(cls):
-        cls.store = cls.enterClassContext(s3.Server("tables"))
-        cls.prefixes = map(str, range(100))
-
-    def served(self) -> Served:
-        self.prefix = next(self.prefixes)
-        self.place = f"s3://tables/{self.prefix}"
-        return Served(head=s3_head(self.store.endpoint), stream=f'published = "{self.place}"', env=s3_env())
-
-    def put(self, name: str, text: str) -> None:
-        self.store.client().put_object(Bucket="tables", Key=f"{self.prefix}/t/{name}", Body=text)
-
+class InBucket(BucketPlaces, Anywhere, Guards):
     def spoil_claim(self, former: Served) -> None:
         self.put(HINT, "")
 
