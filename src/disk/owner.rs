@@ -78,6 +78,12 @@ pub fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
+/// Whether a directory is there and has nothing, as a mount point without its disk.
+#[must_use]
+pub fn is_empty_directory(path: &Path) -> bool {
+    path.read_dir().is_ok_and(|mut entries| entries.next().is_none())
+}
+
 /// What came of deleting or moving something, for those to whom it is as good that it was not there.
 ///
 /// # Errors

@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::claim::check_claim;
 use super::commit::{Change, Current, Documents, Order};
 use super::files::at_home;
-use super::home::{any_file, in_the_way, is_empty};
+use super::home::{any_file, in_the_way};
 use super::model::{Document, LiveLog, system_schema};
 use super::place::{check_neighbours, has_table, take_along_if_sure};
 use super::remote::Objects;
@@ -59,7 +59,9 @@ fn ensure_within(
 ) -> Result<Document, LakeError> {
     let work = ensure_there(root, stream, declared);
     let home = Documents::read_home(root, &stream.name)?;
-    if declared.misses_files || stream.end_offset > stream.first_offset && is_empty(root, &stream.name) {
+    if declared.misses_files
+        || stream.end_offset > stream.first_offset && disk::is_empty_directory(&root.join(&stream.name))
+    {
         return Err(LakeError::Empty { stream: stream.name.clone(), path: root.join(&stream.name) });
     }
     match declared.published.filter(|prefix| home.is_none() && is_in_bucket(prefix)) {

@@ -90,11 +90,6 @@ pub fn vacate(root: &Path, stream: &str, trash: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether the directory of a stream is there and has nothing, as a mount point without its disk.
-pub(in crate::lake) fn is_empty(root: &Path, stream: &str) -> bool {
-    fs::read_dir(root.join(stream)).is_ok_and(|mut entries| entries.next().is_none())
-}
-
 /// A file that a new stream would take for part of a log of its own.
 pub(in crate::lake) fn in_the_way(root: &Path, stream: &str) -> Option<PathBuf> {
     entries(root, stream).ok()?.into_iter().filter(|(kind, _)| *kind == Kind::Log).find_map(|(_, log)| any_file(&log))
@@ -197,7 +192,7 @@ mod tests {
         vacate(root.path(), "t", &trash).expect_err("it leads nowhere");
         fs::rename(disk, &mounted).unwrap();
         vacate(root.path(), "t", &trash).unwrap();
-        assert!(is_empty(root.path(), "t"));
+        assert!(crate::disk::is_empty_directory(&root.path().join("t")));
         assert_eq!(files(&trash.join("t")), DOCUMENTS);
     }
 

@@ -29,7 +29,7 @@ pub(crate) use ensure::{below, default_prefix};
 pub(in crate::lake) use files::at_home;
 pub use holes::Holes;
 pub use home::vacate;
-pub(in crate::lake) use home::{in_the_way, is_empty, note_of};
+pub(in crate::lake) use home::{in_the_way, note_of};
 pub(in crate::lake) use model::log_number;
 pub use model::{Document, Dropped, LiveLog, Pending, Retirement, SealedLog, system_schema};
 pub(in crate::lake) use place::{has_stream, has_table, lies_in, lies_in_log};

@@ -11,6 +11,7 @@ use super::error::StoreError;
 use super::local;
 use super::objects::{Store, blocking};
 use super::uri::{self, Place};
+use crate::disk::is_empty_directory;
 
 /// The directories that a store was told of.
 #[derive(Debug, Default)]
@@ -68,7 +69,7 @@ impl Store {
             && let Some((directory, Known { target, is_filled })) = self.known_above(path)
         {
             check_mounted(&directory)?;
-            if is_filled && directory.read_dir().is_ok_and(|mut entries| entries.next().is_none()) {
+            if is_filled && is_empty_directory(&directory) {
                 return Err(StoreError::Away { directory });
             }
             if let Some(target) = target.filter(|target| !is_same(&directory, target)) {
