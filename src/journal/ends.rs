@@ -77,21 +77,23 @@ pub fn may_be_copied(root: &Path, record: &StreamRecord) -> bool {
 
 /// Notes that a stream has not gone on elsewhere, so that nobody has to ask again. It takes no rows meanwhile.
 pub fn note_original(root: &Path, record: &StreamRecord) {
-    let note = |file: File| {
-        let end = noted(&file, record)?.map_or(record.end_offset, |(end, _)| end);
-        let slot = Tag::of(record).slot(end, identity(&file)?);
-        file.write_all_at(slot.as_flattened(), u64::from(record.id) * SLOT_BYTES as u64)
-    };
-    if let Err(error) = open(&root.join(ENDS_FILE)).and_then(note) {
-        tracing::debug!(%error, stream = record.name, "the next start may ask again whether the data root is an older copy");
-    }
+    write_slot(root, record.id, |file, at| {
+        let end = noted(file, record)?.map_or(record.end_offset, |(end, _)| end);
+        file.write_all_at(Tag::of(record).slot(end, identity(file)?).as_flattened(), at)
+    });
 }
 
 /// As [`note_original`], for a stream that may take rows meanwhile: its end is left to the writer.
 pub fn note_original_in_service(root: &Path, stream: u32) {
-    let at = u64::from(stream) * SLOT_BYTES as u64 + size_of::<End>() as u64;
-    let note = |file: File| file.write_all_at(&identity(&file)?.to_le_bytes(), at);
-    if let Err(error) = open(&root.join(ENDS_FILE)).and_then(note) {
+    write_slot(root, stream, |file, at| {
+        file.write_all_at(&identity(file)?.to_le_bytes(), at + size_of::<End>() as u64)
+    });
+}
+
+/// Gives `write` the file and where the slot of a stream begins in it.
+fn write_slot(root: &Path, stream: u32, write: impl FnOnce(&File, u64) -> io::Result<()>) {
+    let at = u64::from(stream) * SLOT_BYTES as u64;
+    if let Err(error) = open(&root.join(ENDS_FILE)).and_then(|file| write(&file, at)) {
         tracing::debug!(%error, stream, "the next start may ask again whether the data root is an older copy");
     }
 }

@@ -134,19 +134,14 @@ fn take_along(document: &mut Document, root: &Path) -> Result<bool, LakeError> {
     }
     let abroad = |published: &str| root_of(published, &stream).filter(|other| !is_same(other, root));
     // A restore has left such tables where they were, so they do not move with this data root. Their disk may be away.
-    let is_taken_over =
-        |other: &Path| document.owner.is_some() && writer.as_deref().is_some_and(|writer| !is_same(writer, other));
+    let is_taken_over = |other: &Path| writer.as_deref().is_some_and(|writer| !is_same(writer, other));
     let mut changed = writer.is_some();
     for (published, log) in document.tables() {
         let Some(other) = abroad(published) else { continue };
         changed = true;
         let is_here_too = has_table(&default_prefix(root, &stream, log)?, log);
-        let is_restored = match &writer {
-            // That one had taken the table over, and has moved since.
-            Some(writer) => !is_same(writer, &other),
-            // Older documents do not tell a copy from what was restored and left in its place. Only a copy has the table as well.
-            None => has_stream(&other, document) && !is_here_too,
-        };
+        // Older documents do not tell a copy from what was restored and left in its place. Only a copy has the table as well.
+        let is_restored = is_taken_over(&other) || writer.is_none() && has_stream(&other, document) && !is_here_too;
         // Even without its journal: erasures and retention would reach only one of the two tables.
         if has_table(published, log) && (is_here_too || other.join(JOURNAL_FILE).exists()) && !is_restored {
             return Err(copied(&other));
@@ -154,7 +149,10 @@ fn take_along(document: &mut Document, root: &Path) -> Result<bool, LakeError> {
     }
     let live = &document.live_log;
     let recorded = live.published.as_deref().unwrap_or_default();
-    if let Some(other) = abroad(recorded).filter(|other| !is_taken_over(other) && !has_table(recorded, &live.name)) {
+    if let Some(other) = abroad(recorded)
+        && !(document.owner.is_some() && is_taken_over(&other))
+        && !has_table(recorded, &live.name)
+    {
         let default = default_prefix(root, &stream, &live.name)?;
         let gone = |log: &SealedLog| log.published.as_deref().is_none_or(|prefix| !has_table(prefix, &log.name));
         if has_table(&default, &live.name) || document.sealed_logs.iter().any(gone) {

@@ -327,6 +327,9 @@ async fn acquit(shared: &Arc<Shared>, stream: &Arc<Moved>, cut_below: Option<i64
     let there: HashSet<String> = there.into_iter().collect();
     let gone: Vec<String> =
         shared.catalog.condemned(stream.log)?.into_iter().filter(|uri| !there.contains(uri)).collect();
+    if gone.is_empty() {
+        return Ok(());
+    }
     let directories = gone.iter().filter_map(|uri| Some(local_path(uri)?.parent()?.to_owned())).collect();
     blocking(move || sync_directories(directories)).await?;
     Ok(shared.catalog.forget_condemned(stream.log, &gone)?)

@@ -103,7 +103,7 @@ pub(super) struct Moved {
     pub is_copy_compared: AtomicBool,
     /// Whether the data root may be another one than that which wrote the stream last.
     pub may_be_copied: bool,
-    /// Whether the copy may lack documents that the data root has, and a crash may have left something there.
+    /// Whether the place of its tables may lack what the documents in the data root say: their copy, or the mark of a finished log.
     pub documents_due: Due,
     /// The end of the last hole that the document of holes has, as far as this process knows. Held while it is written.
     pub holes_published: tokio::sync::Mutex<i64>,
