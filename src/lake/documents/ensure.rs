@@ -16,6 +16,7 @@ use super::place::{check_neighbours, has_table, take_along_if_sure};
 use super::remote::Objects;
 use super::uri::local_path;
 use crate::disk;
+use crate::lake::boxed::boxed;
 use crate::lake::error::LakeError;
 use crate::lake::store::{StoreError, local_uri};
 use crate::schema::json;
@@ -93,7 +94,7 @@ fn wait<T: Send>(
     std::thread::scope(|scope| {
         let wait = || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            let outcome = runtime.block_on(async { tokio::time::timeout(patience, work).await });
+            let outcome = runtime.block_on(async { tokio::time::timeout(patience, boxed(work)).await });
             // A name that is still being looked up is not waited for.
             runtime.shutdown_background();
             Ok(outcome)

@@ -5,7 +5,6 @@ use std::fs::{self, File, TryLockError};
 use std::future::poll_fn;
 use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
-use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -13,6 +12,7 @@ use futures_util::FutureExt as _;
 use tokio::runtime::Builder;
 
 use crate::disk::{self, hand_over, no_link, remove_for_good};
+use crate::lake::boxed::boxed;
 use crate::lake::error::LakeError;
 
 /// The file in the directory of versions that names the current one.
@@ -110,7 +110,7 @@ async fn give_up_turn() {
 /// # Errors
 /// When such a thread cannot begin.
 pub(in crate::lake) fn at_home<T: Send>(work: impl Future<Output = T> + Send) -> std::io::Result<T> {
-    let mut work = pin!(work);
+    let mut work = boxed(work);
     if let Some(done) = work.as_mut().now_or_never() {
         return Ok(done);
     }

@@ -11,6 +11,7 @@ use super::error::MoverError;
 use super::shared::Shared;
 use super::stream::Moved;
 use super::{holes, publish, seal};
+use crate::lake::boxed::boxed;
 
 /// How long after a failure anybody tries again.
 const TRY_AGAIN: Duration = Duration::from_millis(500);
@@ -64,7 +65,7 @@ fn begin(
     if !stream.stopped.load(SeqCst) {
         let (shared, stream) = (Arc::clone(shared), Arc::clone(stream));
         *acknowledger = Some(tokio::spawn(async move {
-            let outcome = pass(&shared, &stream, end).await;
+            let outcome = boxed(pass(&shared, &stream, end)).await;
             let failed = outcome.is_err();
             // Whoever has gone does not want to know.
             let _ = tell.send(outcome);

@@ -11,6 +11,7 @@ use super::replay::readable;
 use super::shared::{Shared, blocking};
 use super::source::source_of;
 use super::stream::Moved;
+use crate::lake::boxed::boxed;
 use crate::lake::columns::FileRows;
 use crate::schema::Predicate;
 
@@ -27,7 +28,7 @@ pub(super) async fn find(
         // The logs are recorded in the catalog, in the place of those of any other stream that has the name by then.
         () = stream.has_left() => return Err(MoverError::Unknown(stream.name.clone())),
         // Purged or not, all of them are looked at.
-        found = finished::find(shared, stream, i64::MAX) => found?,
+        found = boxed(finished::find(shared, stream, i64::MAX)) => found?,
     };
     untold.map_or(Ok(()), Err)?;
     logs.push(Arc::clone(stream));

@@ -15,6 +15,7 @@ use super::shared::{Shared, blocking};
 use super::stream::Moved;
 use crate::journal::{self, StreamRecord};
 use crate::lake::LakeError;
+use crate::lake::boxed::boxed;
 use crate::lake::catalog::LogView;
 use crate::lake::documents::{Current, Documents, Standing, lies_in, note_of};
 use crate::lake::store::{StoreError, put_file_if_absent};
@@ -208,10 +209,10 @@ pub(super) async fn check_place(shared: &Shared, stream: &Moved) -> Result<(), M
         return Ok(());
     }
     let (documents, is_local) = (shared.grounds().documents(&stream.name), stream.is_local());
-    let check = async move {
+    let check = boxed(async move {
         let Ok(Some(ours)) = documents.current().await else { return Ok(()) };
         documents.check_place(&ours.document).await.map_err(MoverError::place)
-    };
+    });
     // A directory that hangs keeps the thread that asks it.
     if is_local { blocking(move || Handle::current().block_on(check)).await } else { check.await }
 }
@@ -268,7 +269,7 @@ pub(super) async fn check_table_first(
         let (began, is_start) = (Instant::now(), shared.jobs.get().is_none());
         let waited = || shared.asked_buckets.lock().unwrap_or_else(PoisonError::into_inner);
         let left = waited().left(began, is_start);
-        let outcome = timeout(left, look_and_compare(shared, stream)).await.ok();
+        let outcome = timeout(left, boxed(look_and_compare(shared, stream))).await.ok();
         let is_answered = outcome.as_ref().is_some_and(|it| it.as_ref().err().is_none_or(MoverError::is_answer));
         // Streams that come into service later use up the time only where they get no answer.
         if is_start || !is_answered {

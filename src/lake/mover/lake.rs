@@ -23,6 +23,7 @@ use super::{
 };
 use crate::journal::{Archive, JobSender, RowReader, StreamRecord};
 use crate::lake::UNKNOWN_STAMPS;
+use crate::lake::boxed::{boxed, boxed_local};
 use crate::lake::catalog::{Catalog, LogView};
 use crate::lake::life::Grounds;
 use crate::lake::store::Store;
@@ -413,8 +414,12 @@ impl Lake {
         until: Instant,
     ) -> Option<impl Future<Output = Result<(), MoverError>> + Send + 'static> {
         let moved = self.shared.stream(stream)?;
-        let passing =
-            self.runtime.as_ref()?.spawn(acknowledge::through(Arc::clone(&self.shared), moved, end, until.into()));
+        let passing = self.runtime.as_ref()?.spawn(boxed(acknowledge::through(
+            Arc::clone(&self.shared),
+            moved,
+            end,
+            until.into(),
+        )));
         Some(async { passing.await.unwrap_or_else(|error| Err(MoverError::Broken(error.to_string()))) })
     }
 
@@ -466,7 +471,7 @@ impl Lake {
 
     /// Runs something on the lake's threads and waits for it.
     pub fn block_on<F: Future>(&self, future: F) -> F::Output {
-        self.runtime().block_on(future)
+        self.runtime().block_on(boxed_local(future))
     }
 
     fn runtime(&self) -> &Runtime {

@@ -17,6 +17,7 @@ use super::error::MoverError;
 use super::shared::Shared;
 use super::stream::Moved;
 use super::{holes, publish, purge, seal};
+use crate::lake::boxed::boxed_local;
 
 /// How long a task that works when it is told to stop may go on, beyond the deadline of the stop.
 pub(super) const TASK_GRACE: Duration = Duration::from_millis(500);
@@ -66,10 +67,10 @@ pub(super) fn finish_in_time(
     let (handle, finished) = (runtime.clone(), Arc::clone(shared));
     let finish = move || {
         let finishing = finish_all(&finished, given.recv().unwrap_or_default(), deadline);
-        tell.send(handle.block_on(Abortable::new(finishing, given_up)))
+        tell.send(handle.block_on(Abortable::new(boxed_local(finishing), given_up)))
     };
     let Ok(thread) = std::thread::Builder::new().name("sc-lake-stop".to_owned()).spawn(finish) else {
-        return runtime.block_on(finish_all(shared, tasks, deadline));
+        return runtime.block_on(boxed_local(finish_all(shared, tasks, deadline)));
     };
     // It waits for them.
     let _ = give.send(tasks);
@@ -100,7 +101,7 @@ pub(super) async fn finish_all(
     for (id, tasks) in tasks {
         places.entry(shared.stream(id).and_then(|stream| bucket(&stream))).or_default().tasks.extend(tasks);
     }
-    join_all(places.into_values().map(|place| finish_place(shared, place, deadline))).await.concat()
+    join_all(places.into_values().map(|place| boxed_local(finish_place(shared, place, deadline)))).await.concat()
 }
 
 async fn finish_place(shared: &Arc<Shared>, Place { streams, tasks }: Place, deadline: Instant) -> Vec<Unfinished> {
@@ -133,7 +134,7 @@ pub(super) async fn unless_silent<T>(
         }
     };
     tokio::select! {
-        done = work => done,
+        done = boxed_local(work) => done,
         silent = silence, if !stream.is_local() => Err(silent),
     }
 }
@@ -158,7 +159,7 @@ async fn finish(shared: &Arc<Shared>, stream: &Arc<Moved>, deadline: Instant) ->
         publish::publish(shared, stream).await?;
         holes::publish_holes(shared, stream).await
     };
-    timeout_at(deadline.into(), work).await.unwrap_or_else(|_| Err(time_was_up()))
+    timeout_at(deadline.into(), boxed_local(work)).await.unwrap_or_else(|_| Err(time_was_up()))
 }
 
 fn unfinished(shared: &Shared, stream: &Moved, error: &MoverError) -> Option<Unfinished> {
@@ -193,7 +194,7 @@ async fn purge_by(shared: &Arc<Shared>, stream: &Arc<Moved>, deadline: Instant) 
         holes::publish_holes(shared, stream).await?;
         purge::purge(shared, stream, purge::Waiting::Leave).await.map(drop)
     };
-    timeout(left, work).await.unwrap_or_else(|_| Err(time_was_up()))
+    timeout(left, boxed_local(work)).await.unwrap_or_else(|_| Err(time_was_up()))
 }
 
 fn time_was_up() -> MoverError {

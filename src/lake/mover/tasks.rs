@@ -16,6 +16,7 @@ use super::purge::Waiting;
 use super::shared::Shared;
 use super::stream::Moved;
 use super::{clean, compact, evict, gather, holes, publish, purge, remains, seal};
+use crate::lake::boxed::boxed;
 use crate::telemetry::Reminder;
 
 /// Waits after a first, second, … failure in a row.
@@ -101,7 +102,7 @@ pub(super) fn start(shared: &Arc<Shared>, stream: &Arc<Moved>, stop: &watch::Rec
                 clean::retain(&shared, &stream).await;
             }
             tokio::select! {
-                evicted = evict::evict_by_policy(&shared, &stream) => evicted.map(drop)?,
+                evicted = boxed(evict::evict_by_policy(&shared, &stream)) => evicted.map(drop)?,
                 // It asks the bucket, and can as well be done another time.
                 () = ended(&stream, ending) => return Ok(()),
             }
@@ -271,7 +272,7 @@ where
             }
             began = Some(Instant::now());
             if let Some(pass) = pass(Arc::clone(&shared), Arc::clone(&stream), failing.times > 0) {
-                passing.spawn(pass);
+                passing.spawn(boxed(pass));
             }
             let outcome = match passing.join_next().await {
                 Some(Ok(outcome)) => outcome,
