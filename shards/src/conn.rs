@@ -84,6 +84,8 @@ pub(crate) struct Conn<S> {
     pub(crate) waits_turn: bool,
     /// Bytes have come that were not read yet.
     pub(crate) readable: bool,
+    /// What was read last has brought nothing to answer: a part of a message or of a record, or a pong.
+    pub(crate) needs_ack: bool,
     /// Nothing comes after what can be read.
     pub(crate) hung_up: bool,
     /// In the engine's list of connections to look after.
@@ -167,6 +169,7 @@ impl<S> Conn<S> {
             room_watched: false,
             waits_turn: false,
             readable: false,
+            needs_ack: false,
             hung_up: false,
             woken: false,
             paused: false,
@@ -255,6 +258,13 @@ impl<S> Conn<S> {
     /// The socket's descriptor, open as long as the connection is in the table.
     pub(crate) fn fd(&self) -> RawFd {
         self.socket.as_raw_fd()
+    }
+
+    /// Has the kernel acknowledge now what has come. It would wait 40 ms for a reply to carry that, while a peer without
+    /// TCP_NODELAY keeps the rest back until then.
+    pub(crate) fn ask_for_rest(&self) {
+        // It may be no TCP socket.
+        let _ = socket2::SockRef::from(&self.socket).set_tcp_quickack(true);
     }
 
     /// How long ago the kernel last sent bytes: as long as a peer's window is shut it sends none, and what a reactor says of

@@ -244,7 +244,7 @@ impl<A: App> Core<A> {
     /// Makes a connection a WebSocket; `response` is what accepts it, if nobody has sent that yet.
     pub(crate) fn open(&mut self, id: ConnId, head: &UpgradeHead, mut response: Vec<u8>) {
         let Some(conn) = self.engine.conn_mut(id) else { return };
-        conn.phase = Phase::Open;
+        (conn.phase, conn.needs_ack) = (Phase::Open, false);
         if let Some(extension) = head.extension {
             (conn.inflates, conn.inbound.takes_compressed) = (true, true);
             if !response.is_empty() {
@@ -305,6 +305,7 @@ impl<A: App> Core<A> {
 
     fn on_message(&mut self, id: ConnId, message: Message<'_>) -> Flow {
         let Some(conn) = self.engine.conn_mut(id) else { return Flow::Stop };
+        conn.needs_ack &= matches!(message, Message::Pong(_));
         if let Message::Close(close) = message {
             self.on_close(id, close);
             return Flow::Stop;

@@ -421,6 +421,9 @@ impl<A: App> Shard<A> {
             }
             let yields = std::mem::take(&mut conn.yields);
             if !(conn.resumed || conn.stopped || conn.readable) {
+                if std::mem::take(&mut conn.needs_ack) {
+                    conn.ask_for_rest();
+                }
                 return;
             }
             if yields || reads == READS_IN_A_ROW || reads > 0 && Instant::now() >= until {
@@ -450,6 +453,7 @@ impl<A: App> Shard<A> {
                     // A short read has taken everything; only the end can follow without being reported. But a record
                     // that is no data makes a read short as well.
                     conn.readable = recorded || count == most || conn.hung_up;
+                    conn.needs_ack = true;
                     self.core.on_bytes(id, &mut scratch[..count]);
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => conn.readable = false,

@@ -3,13 +3,16 @@ transport's ceiling (wire.md sections 4.2, 4.5, 4.6)."""
 
 import asyncio
 import contextlib
+import fcntl
 import json
 import signal
 import socket
 import struct
+import termios
 import unittest
 
-from broker import A, PATIENCE_S, Broker, Case, Closed, Conn, row, rows, stream
+from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, Closed, Conn, row, rows, stream
+from harness.ws import CONT, PONG, TEXT, frame
 
 
 class Inbound(Case):
@@ -19,6 +22,33 @@ class Inbound(Case):
         replies = await asyncio.gather(*(broker.publish(name, *texts) for _ in range(publishers)))
         self.assertTrue(all("ok" in reply for answers in replies for reply in answers))
         return [offset for answers in replies for reply in answers for offset in reply["ok"]]
+
+    async def test_the_rest_of_a_message_does_not_wait_for_a_delayed_acknowledgement(self):
+        """A client without TCP_NODELAY sends its second piece when the first is acknowledged."""
+        async with Broker(stream("r"), args=TWO_CORES) as broker:
+            conn, other = [await Conn.open(broker.port, "/r?publish") for _ in range(2)]
+            await conn.recv(PATIENCE_S)
+            await other.recv(PATIENCE_S)
+
+            async def ask(who: Conn, data: bytes) -> None:
+                who.writer.write(data)
+                self.assertEqual((await who.recv(PATIENCE_S)).text, '{"ok":[null]}')
+
+            whole = frame(TEXT, b"{}")
+            fragments = (frame(TEXT, b"{", fin=False), frame(CONT, b"}"))
+            for first, rest in [(frame(PONG, b""), whole), (whole[:6], whole[6:]), fragments]:
+                # Prompt replies teach the kernel to delay.
+                for _ in range(20):
+                    await ask(conn, whole)
+                conn.writer.write(first)
+                # The one shard is done with the piece by then.
+                for _ in range(2):
+                    await ask(other, whole)
+                queued = fcntl.ioctl(conn.writer.get_extra_info("socket").fileno(), termios.TIOCOUTQ, bytes(4))
+                self.assertEqual(struct.unpack("i", queued)[0], 0, "bytes that are not acknowledged")
+                await ask(conn, rest)
+            conn.abort()
+            other.abort()
 
     async def test_max_inbound_throttles_and_refuses_nothing(self):
         async with Broker(stream("r", A, max_inbound=20)) as broker:
