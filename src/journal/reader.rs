@@ -33,6 +33,9 @@ const FAR_THREADS_A_PLACE: usize = FAR_THREADS - 1;
 /// How long an end waits for those of them that are waiting for somebody else.
 const FAR_PATIENCE: Duration = Duration::from_secs(1);
 
+/// How long it waits for the others: sealed files may be in a directory that hangs.
+const NEAR_PATIENCE: Duration = Duration::from_secs(4);
+
 /// Requests that may wait at the same time; one replay has one.
 pub const MAX_WAITING_REQUESTS: usize = 65_536;
 
@@ -322,16 +325,25 @@ impl Drop for Readers {
         for _ in &self.threads {
             self.handle.send(Request::Stop);
         }
-        for thread in self.threads.drain(..) {
-            // A panic there has been printed already and concerns nobody any more.
-            let _ = thread.join();
-        }
-        // Their queue has ended with these. One that waits for a bucket ends with the process.
-        let until = Instant::now() + FAR_PATIENCE;
-        while self.far.iter().any(|thread| !thread.is_finished()) && Instant::now() < until {
-            std::thread::sleep(Duration::from_millis(1));
+        if have_ended(&self.threads, NEAR_PATIENCE) {
+            // Their queue has ended with these. One that waits for a bucket ends with the process.
+            have_ended(&self.far, FAR_PATIENCE);
+        } else {
+            tracing::warn!("a directory or a disk does not answer; a replay that reads from it is not waited for");
         }
     }
+}
+
+/// Waits for the end of threads, `patience` at most. A panic there has been printed already and concerns nobody any more.
+fn have_ended(threads: &[JoinHandle<()>], patience: Duration) -> bool {
+    let until = Instant::now() + patience;
+    while !threads.iter().all(JoinHandle::is_finished) {
+        if Instant::now() >= until {
+            return false;
+        }
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    true
 }
 
 impl ReaderHandle {

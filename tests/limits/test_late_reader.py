@@ -3,14 +3,15 @@
 import contextlib
 import itertools
 import json
+import signal
 import unittest
 from http.client import HTTPConnection
 from pathlib import Path
 
-from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, Peer, stream
+from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, Peer, eventually, row, stream
 from test_backlog import drain
 from test_causes import comes_to
-from test_late_shard import CALM_ALLOCATOR, held, thread_of
+from test_late_shard import CALM_ALLOCATOR, has_ended, held, thread_of
 from test_taken_back import calls, erased, inserted, until_pages_are_read
 
 ROWS, ERASED = 30, 10
@@ -81,6 +82,15 @@ class LateReader(Case):
             return answer
 
         await self.purged_after_each_read(ask)
+
+    async def test_a_stop_does_not_wait_for_one_that_never_comes_back(self):
+        """As from a directory that hangs."""
+        async with Broker(stream("r", A), args=TWO_CORES, stop_timeout_s=PATIENCE_S) as broker:
+            await broker.publish("r", row(1))
+            with held(broker, "sc-reader-0"):
+                broker.signal(signal.SIGTERM)
+                await eventually(lambda: has_ended(broker), "it does not end")
+            self.assertEqual(await broker.stop(), 0)
 
 
 if __name__ == "__main__":
