@@ -64,6 +64,22 @@ class Control(checks.Page):
             page.get_by_role("button", name="Serve orders").click()
             expect(row.locator("td").nth(1)).to_have_text("serving")
 
+    def another_broker(self, config: str) -> Broker:
+        """The one of this test's pages."""
+        broker = Broker(checks.BINARY, config)
+        self.addCleanup(broker.folder.cleanup)
+        broker.start()
+        self.addCleanup(broker.kill)
+        self.address = broker.address
+        return broker
+
+    def test_the_figures_count_streams_that_are_not_among_the_busiest(self):
+        self.another_broker("".join(f'[[stream]]\nname = "s{number:03}"\n' for number in range(257)))
+        with self.page() as page:
+            page.evaluate("window.peers = ['', '', '?publish'].map((query) => new WebSocket(`ws://${location.host}/s256${query}`))")
+            # The third is the page's own tail.
+            expect(page.locator('[data-tile="connections"]')).to_contain_text("3 subscribers, 1 publisher")
+
     def test_a_refused_row_says_why(self):
         with self.page() as page:
             page.locator("#streams-table").get_by_role("button", name="fixed", exact=True).click()

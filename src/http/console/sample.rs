@@ -28,8 +28,9 @@ pub struct PrevSample {
 
 /// A sample of everything, now. Rates are 0 in the first.
 ///
-/// An object of `at` (seconds since 1970), `elapsed_s`, `streams`, `stream_count`, `shards`, `writer`, `closed` (totals by
-/// cause) and `process`. Rates end in `_per_s`, `busy` is the part of a core; what is not known is null.
+/// An object of `at` (seconds since 1970), `elapsed_s`, `streams`, `stream_count`, `unlisted` (sums over the streams that
+/// are left out), `shards`, `writer`, `closed` (totals by cause) and `process`.
+/// Rates end in `_per_s`, `busy` is the part of a core; what is not known is null.
 pub fn sample(telemetry: &Telemetry, previous: &mut PrevSample) -> Value {
     sample_at(telemetry, previous, (SystemTime::now(), Instant::now()), process::read(), &process::threads())
 }
@@ -43,7 +44,7 @@ fn sample_at(
 ) -> Value {
     let elapsed_s = previous.at.map(|before| now.saturating_duration_since(before).as_secs_f64());
     let clock = Clock { now, elapsed_s: elapsed_s.filter(|&elapsed_s| elapsed_s > 0.0) };
-    let (listed, stream_count) = streams(telemetry, &mut previous.streams, clock);
+    let (listed, stream_count, unlisted) = streams(telemetry, &mut previous.streams, clock);
     previous.shards.resize(telemetry.shards.len(), [0; 4]);
     let shards: Vec<Value> = telemetry
         .shards
@@ -64,6 +65,7 @@ fn sample_at(
         "elapsed_s": clock.elapsed_s,
         "streams": listed,
         "stream_count": stream_count,
+        "unlisted": unlisted,
         "shards": shards,
         "writer": writer,
         "closed": closed(telemetry),
@@ -91,7 +93,11 @@ impl Clock {
     }
 }
 
-fn streams(telemetry: &Telemetry, previous: &mut HashMap<String, [u64; 2]>, clock: Clock) -> (Vec<Value>, usize) {
+fn streams(
+    telemetry: &Telemetry,
+    previous: &mut HashMap<String, [u64; 2]>,
+    clock: Clock,
+) -> (Vec<Value>, usize, Value) {
     let mut present = telemetry.streams();
     present.retain(|stream| !is_internal(&stream.name));
     let mut before = std::mem::take(previous);
@@ -107,10 +113,16 @@ fn streams(telemetry: &Telemetry, previous: &mut HashMap<String, [u64; 2]>, cloc
     let stream_count = described.len();
     if stream_count > MAX_LISTED_STREAMS {
         described.sort_by(|one, other| other.0[0].total_cmp(&one.0[0]));
-        described.truncate(MAX_LISTED_STREAMS);
     }
+    let (mut rows_per_s, mut subscribers, mut publishers) = (0.0_f64, 0_i64, 0_i64);
+    for (rates, _, stream) in described.split_off(stream_count.min(MAX_LISTED_STREAMS)) {
+        rows_per_s += rates[0];
+        subscribers += stream.subscribers.load(Relaxed);
+        publishers += stream.publishers.load(Relaxed);
+    }
+    let unlisted = json!({"rows_per_s": rows_per_s, "subscribers": subscribers, "publishers": publishers});
     let listed = described.into_iter().map(|(rates, rows, stream)| describe_stream(stream, rows, rates, clock.now));
-    (listed.collect(), stream_count)
+    (listed.collect(), stream_count, unlisted)
 }
 
 fn describe_stream(stream: &StreamCounters, rows: u64, rates: [f64; 2], now: Instant) -> Value {

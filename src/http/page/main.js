@@ -6,6 +6,7 @@ const KEPT_SAMPLES = 300, QUIET_MS = 4000, NAMES_POLL_MS = 5000, MOST_STREAMS = 
 const state = { samples: [], named: null, chosen: null, quiet: null, lastRow: null, heard: 0 };
 
 const total = (items, key) => items.reduce((sum, item) => sum + (item[key] ?? 0), 0);
+const ofAllStreams = (sample, key) => total(sample.streams, key) + sample.unlisted[key];
 const latest = () => state.samples.at(-1);
 const streamOf = (name) => [...state.named ?? latest()?.streams ?? [], state.quiet].find((stream) => stream?.name === name) ?? null;
 const endOffsetOf = (name) => streamOf(name)?.end_offset ?? null;
@@ -26,7 +27,7 @@ function rowSeries(samples) {
     name: shown(name), color: SERIES_COLORS[index], values: samples.map((sample) => sample.rates.get(name) ?? null),
   }));
   if (names.length > drawn.length) {
-    const rest = (sample) => [...sample.rates].reduce((sum, [name, rate]) => sum + (busiest.includes(name) ? 0 : rate), 0);
+    const rest = (sample) => [...sample.rates].reduce((sum, [name, rate]) => sum + (busiest.includes(name) ? 0 : rate), sample.unlisted.rows_per_s);
     series.push({ name: "others", color: "s6", values: samples.map(rest) });
   }
   return series;
@@ -91,6 +92,8 @@ function choose(name, byHand) {
 function keep(sample) {
   if (!Array.isArray(sample?.streams) || !Array.isArray(sample.shards) || !sample.writer) return;
   if (state.samples.some((kept) => kept.at === sample.at)) return;
+  // A page may outlive its broker and meet an earlier version.
+  sample.unlisted ??= { rows_per_s: 0, subscribers: 0, publishers: 0 };
   sample.rates = new Map(sample.streams.map((stream) => [stream.name, stream.rows_per_s]));
   state.samples.push(sample);
   state.samples.sort((one, other) => one.at - other.at);
@@ -138,8 +141,8 @@ function showTables(sample) {
 
 function showTiles(sample) {
   const { writer, process } = sample;
-  const rows = total(sample.streams, "rows_per_s"), deliveries = total(sample.shards, "deliveries_per_s");
-  const subscribers = total(sample.streams, "subscribers"), publishers = total(sample.streams, "publishers");
+  const rows = ofAllStreams(sample, "rows_per_s"), deliveries = total(sample.shards, "deliveries_per_s");
+  const subscribers = ofAllStreams(sample, "subscribers"), publishers = ofAllStreams(sample, "publishers");
   const perSecond = (value, units) => { const [number, unit] = scaled(value, units); return [number, `${unit}/s`]; };
   tiles.set("rows", perSecond(rows, ["", "k", "M", "G"]), `${short(writer.commits_per_s)} commits/s`);
   tiles.set("deliveries", perSecond(deliveries, ["", "k", "M", "G"]), rows > 0 ? `${short(deliveries / rows)} per row` : "row frames to subscribers");
