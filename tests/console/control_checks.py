@@ -80,6 +80,16 @@ class Control(checks.Page):
             # The third is the page's own tail.
             expect(page.locator('[data-tile="connections"]')).to_contain_text("3 subscribers, 1 publisher")
 
+    def test_a_list_that_a_changed_profile_withholds_says_so(self):
+        broker = self.another_broker('[registry.profiles.local]\nrevision = "1"\n')
+        headers = {"If-None-Match": "*", "Idempotency-Key": "first", "Content-Type": "application/json"}
+        broker.call("PUT", "/control/v1/streams/old", {"schema": SCHEMA, "storage_profile": "local"}, headers)
+        broker.stop()
+        broker.config = broker.config.replace("1", "2")
+        broker.start()
+        with self.page(calm=False) as page:
+            expect(page.locator("#control-aside")).to_contain_text("profile revision changed")
+
     def test_a_refused_row_says_why(self):
         with self.page() as page:
             page.locator("#streams-table").get_by_role("button", name="fixed", exact=True).click()

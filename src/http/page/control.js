@@ -8,6 +8,7 @@ const WORDS = {
   precondition_required: "there is such a stream already",
   precondition_failed: "somebody else has changed it meanwhile",
   transition_pending: "an operation is under way, or has failed and waits for the same wish again",
+  profile_revision_changed: "the configuration lacks the storage profile of a stream, or has another revision of it; the broker's log says which",
   forbidden: "you may not do that",
   static_stream: "it is declared in the configuration file",
 };
@@ -111,6 +112,8 @@ class ControlPanel {
     const views = [];
     for (let query = "?limit=200"; query; ) {
       const { status, body } = await callControl("GET", `/streams${query}`);
+      // Unlike other refusals it lasts.
+      if (body?.error?.code === "profile_revision_changed") setText(byId("control-aside"), refusalText({ status, body }));
       if (status !== 200) return;
       views.push(...body.streams);
       query = body.next_cursor ? `?limit=200&cursor=${encodeURIComponent(body.next_cursor)}` : "";
