@@ -1,4 +1,4 @@
-"""The manifest of a stream is away while a finished log is purged, and comes back."""
+"""The manifest of a stream is away or damaged while a finished log is purged, and comes back."""
 
 import asyncio
 
@@ -10,6 +10,12 @@ from test_older import call, command, is_purged, ways_to_end
 
 class LostManifest(Case):
     async def test_readers_do_not_take_the_purged_log_for_short(self):
+        await self.purged_without(is_damaged=False)
+
+    async def test_a_damaged_one_replaces_no_copy_and_holds_up_no_purge(self):
+        await self.purged_without(is_damaged=True)
+
+    async def purged_without(self, is_damaged: bool) -> None:
         with Served(lake=EAGER + ", snapshot_retention_s = 1") as broker:
             await broker.publish(0, 3)
             broker.stop()
@@ -17,7 +23,10 @@ class LostManifest(Case):
             broker.config.write_text(broker.config.read_text().replace('"note":', '"note":{"type":["string","null"]},"more":'))
             manifest = max((broker.root / "t/t.metadata").glob("*.manifest.parquet"))
             away = manifest.rename(broker.home / "away")
+            if is_damaged:
+                manifest.touch()
             broker.start()
+            self.assertEqual((broker.root / "t/t.manifest.parquet").read_bytes(), away.read_bytes())
             self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": 1}}), 200)
             await asyncio.to_thread(until, lambda: is_purged(broker), "it is not purged")
             broker.stop()

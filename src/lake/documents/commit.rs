@@ -13,6 +13,7 @@ use super::copy::unless_damaged;
 use super::files::{self, Places};
 use super::model::Document;
 use super::remote::{Disk, Objects};
+use crate::lake::columns::read_manifest_parquet;
 use crate::lake::error::LakeError;
 use crate::lake::owner::Owner;
 use crate::lake::steps::step;
@@ -134,7 +135,8 @@ impl Documents {
         self.shelf_below(prefix)?.current(&self.stream).await
     }
 
-    /// The bytes of the manifest that `current` names, from beside it; `None` if there is none.
+    /// The bytes of the manifest that `current` names, from beside it; `None` if there is none. A damaged one counts as missing: it
+    /// must replace no sound copy, and nothing has to wait for statistics.
     ///
     /// # Errors
     /// When the file cannot be read.
@@ -142,7 +144,13 @@ impl Documents {
         let Some(name) = &current.document.manifest else { return Ok(None) };
         let directory = current.source.rsplit_once('/').map_or("", |(directory, _)| directory);
         let objects = if directory.contains("://") { self.bucket()? } else { &Disk };
-        objects.get(&format!("{directory}/{name}")).await
+        let uri = format!("{directory}/{name}");
+        let Some(bytes) = objects.get(&uri).await? else { return Ok(None) };
+        if let Err(error) = read_manifest_parquet(&uri, bytes.clone().into()) {
+            tracing::warn!(stream = self.stream, %error, "the statistics of finished logs are passed over");
+            return Ok(None);
+        }
+        Ok(Some(bytes))
     }
 
     /// Writes `document` as the next version. With `expected`, the name of the version it was made from, nothing is

@@ -74,7 +74,7 @@ pub(super) async fn manifest_with(
     written(&current.document, rows)
 }
 
-/// The rows of the manifest that a document names.
+/// The rows of the manifest that a document names; none if that is missing or damaged.
 pub(super) async fn manifest_rows(documents: &Documents, current: &Current) -> Result<Vec<LogStatistics>, LifeError> {
     let Some(bytes) = documents.manifest(current).await? else { return Ok(Vec::new()) };
     let name = current.document.manifest.as_deref().unwrap_or_default();

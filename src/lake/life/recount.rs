@@ -4,7 +4,7 @@ use super::again::again_if_changed;
 use super::error::LifeError;
 use super::estate::Grounds;
 use super::finish::{layout, manifest_rows, written};
-use crate::lake::columns::{LogStatistics, log_statistics, read_manifest_parquet};
+use crate::lake::columns::{log_statistics, read_manifest_parquet};
 use crate::lake::documents::{Change, Current, Documents, LiveLog, Order};
 use crate::lake::steps::step;
 use crate::lake::table::Table;
@@ -16,25 +16,18 @@ use crate::lake::table::Table;
 pub async fn forget_count(grounds: Grounds<'_>, stream: &str, log: &str) -> Result<(), LifeError> {
     let documents = grounds.documents(stream);
     again_if_changed(|| async {
-        let Some((current, mut rows, place)) = row_of(&documents, log).await? else {
-            return give_up_if_missing(&documents).await;
-        };
-        if rows[place].record_count.take().is_some() {
+        let Some(current) = documents.current().await? else { return Ok(()) };
+        let mut rows = manifest_rows(&documents, &current).await?;
+        // One that is lost is given up: if it were put back, it would have the count from before the purge.
+        let is_lost = rows.is_empty() && current.document.manifest.is_some();
+        let count = rows.iter_mut().find(|row| row.log == log).and_then(|row| row.record_count.take());
+        if is_lost || count.is_some() {
             commit(&documents, &current, written(&current.document, rows)?).await?;
             step("recount: the count is open");
         }
         Ok(())
     })
     .await
-}
-
-/// Has the document name no manifest that is missing. If it were put back, it would have the count from before a purge.
-async fn give_up_if_missing(documents: &Documents) -> Result<(), LifeError> {
-    let Some(current) = documents.current().await? else { return Ok(()) };
-    if current.document.manifest.is_some() && documents.manifest(&current).await?.is_none() {
-        commit(documents, &current, Change::Clear).await?;
-    }
-    Ok(())
 }
 
 /// The manifest says of a log what the files of its table say now. They are always looked at: whoever has changed them may not have
@@ -48,7 +41,9 @@ pub async fn count_anew(grounds: Grounds<'_>, stream: &str, log: &str) -> Result
 
 async fn count(grounds: Grounds<'_>, stream: &str, log: &str) -> Result<(), LifeError> {
     let documents = grounds.documents(stream);
-    let Some((current, mut rows, place)) = row_of(&documents, log).await? else { return Ok(()) };
+    let Some(current) = documents.current().await? else { return Ok(()) };
+    let mut rows = manifest_rows(&documents, &current).await?;
+    let Some(place) = rows.iter().position(|row| row.log == log) else { return Ok(()) };
     let document = &current.document;
     let sealed = document.sealed_logs.iter().find(|sealed| sealed.name == log);
     let found: LiveLog = match sealed {
@@ -83,14 +78,6 @@ async fn count(grounds: Grounds<'_>, stream: &str, log: &str) -> Result<(), Life
         step("recount: the log is counted");
     }
     Ok(())
-}
-
-/// The current document, the rows of its manifest, and which of them is that of `log`.
-async fn row_of(documents: &Documents, log: &str) -> Result<Option<(Current, Vec<LogStatistics>, usize)>, LifeError> {
-    let Some(current) = documents.current().await? else { return Ok(None) };
-    let rows = manifest_rows(documents, &current).await?;
-    let place = rows.iter().position(|row| row.log == log);
-    Ok(place.map(|place| (current, rows, place)))
 }
 
 async fn commit(documents: &Documents, current: &Current, manifest: Change) -> Result<(), LifeError> {

@@ -278,15 +278,13 @@ async fn manifest(
     counted: &[LogStatistics],
     finished: Vec<LogStatistics>,
 ) -> Result<Change, LifeError> {
-    let before = match finish::manifest_rows(documents, found).await {
-        // A damaged one would hold up every purge, cut and migration from here on. The tables tell the same.
-        Err(LifeError::Columns(error)) => {
-            tracing::warn!(stream = document.stream, %error, "the statistics of finished logs are made anew");
-            let earlier = counted.iter().filter(|row| finished.iter().all(|other| other.log != row.log));
-            return finish::written(document, earlier.chain(&finished).cloned().collect());
-        }
-        before => before?,
-    };
+    let before = finish::manifest_rows(documents, found).await?;
+    if before.is_empty() && found.document.manifest.is_some() {
+        // It is missing or damaged. The tables tell the same.
+        tracing::warn!(stream = document.stream, "the statistics of finished logs are made anew");
+        let earlier = counted.iter().filter(|row| finished.iter().all(|other| other.log != row.log));
+        return finish::written(document, earlier.chain(&finished).cloned().collect());
+    }
     let now = |row: &LogStatistics| {
         let has_fewer = |now: &&LogStatistics| now.log == row.log && now.record_count < row.record_count;
         counted.iter().find(has_fewer).unwrap_or(row).clone()

@@ -7,6 +7,7 @@ use futures_util::future::{BoxFuture, FutureExt as _, pending, ready};
 
 use super::*;
 use crate::lake::Owner;
+use crate::lake::columns::write_manifest_parquet;
 use crate::lake::documents::model::Retirement;
 use crate::lake::documents::{Holes, files};
 use crate::lake::store::StoreError;
@@ -336,16 +337,17 @@ fn commits_are_compared_numbered_and_pruned() {
     let run = |work: BoxFuture<'_, Result<Current, LakeError>>| work.now_or_never().expect("no waiting");
     let first = documents.current().now_or_never().expect("no waiting").expect("read").expect("there");
     let mut current = first.clone();
+    let bytes = write_manifest_parquet(&[]).expect("a manifest");
     for number in 0..14_i64 {
         let document = Document { retention: Some(number), ..current.document.clone() };
-        let manifest = if number == 3 { Change::Replace(b"PAR1".to_vec()) } else { Change::Keep };
+        let manifest = if number == 3 { Change::Replace(bytes.clone()) } else { Change::Keep };
         current = run(documents.commit(document, manifest, Some(&current), Order::HomeFirst).boxed()).expect("written");
     }
     assert!(current.version.as_deref().expect("a version").starts_with("00015-"));
     assert!(current.document.manifest.as_deref().expect("a manifest").starts_with("00005-"));
     let manifest = documents.manifest(&current).now_or_never().expect("no waiting").expect("read");
-    assert_eq!(manifest, Some(b"PAR1".to_vec()));
-    assert_eq!(fs::read(dir.path().join("trades/trades.manifest.parquet")).expect("a copy"), b"PAR1");
+    assert_eq!(manifest, Some(bytes.clone()));
+    assert_eq!(fs::read(dir.path().join("trades/trades.manifest.parquet")).expect("a copy"), bytes);
     let names = files::names(&versions(dir.path())).expect("listed");
     assert_eq!(names.iter().filter(|name| files::version_number(name).is_some()).count(), 10);
     assert_eq!(names.iter().filter(|name| files::manifest_number(name).is_some()).count(), 1);
