@@ -46,6 +46,7 @@ impl Place<'_> {
         let bucket = Some(Arc::new(lake.store().clone()) as Arc<dyn Objects>);
         let declared = Declared {
             published,
+            table: lake.table_of(record),
             first_ts_us: lake.first_ts_us(record),
             misses_files: lake.misses_files(record),
             bucket,

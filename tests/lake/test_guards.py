@@ -192,6 +192,11 @@ class OnDisk(Anywhere, Guards):
             await deletable(broker)
             lose_documents(broker)
             self.assertEqual(asked_to_delete(broker), 503)
+            broker.kill()
+            (broker.root / "t/any").touch()
+            broker.start()
+            delete(broker, "t")
+            self.assertEqual(self.files(), [])
 
     async def test_a_restore_from_a_backup_gives_up_damaged_holes_beside_the_tables_only_when_told_to(self):
         with self.served() as broker:

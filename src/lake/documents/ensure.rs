@@ -12,7 +12,7 @@ use super::commit::{Change, Current, Documents, Order};
 use super::files::at_home;
 use super::home::{any_file, in_the_way};
 use super::model::{Document, LiveLog, system_schema};
-use super::place::{check_neighbours, has_table, take_along_if_sure};
+use super::place::{check_neighbours, chosen_prefix, has_table, take_along_if_sure};
 use super::remote::Objects;
 use super::uri::local_path;
 use crate::disk;
@@ -32,6 +32,8 @@ pub struct Declared<'a> {
     /// The URI below which its tables are to be, without the stream's name: `file:///prefix` or
     /// `s3://bucket/prefix`. Counts when the stream is created, and is compared afterwards.
     pub published: Option<&'a str>,
+    /// Where the catalog has the table of its log. It counts if the documents are lost and no place is declared.
+    pub table: Option<String>,
     /// The stamp of its first row, in microseconds, if there is one.
     pub first_ts_us: Option<i64>,
     /// Whether its directory is missing from the data root, with files whose rows are nowhere else.
@@ -58,8 +60,10 @@ fn ensure_within(
     declared: &Declared<'_>,
     patience: Duration,
 ) -> Result<Document, LakeError> {
-    let work = ensure_there(root, stream, declared);
     let home = Documents::read_home(root, &stream.name)?;
+    let known = declared.table.as_deref().filter(|_| home.is_none()).and_then(|table| chosen_prefix(table, stream));
+    let declared = Declared { published: declared.published.or(known), ..declared.clone() };
+    let work = ensure_there(root, stream, &declared);
     if declared.misses_files
         || stream.end_offset > stream.first_offset && disk::is_empty_directory(&root.join(&stream.name))
     {

@@ -192,6 +192,13 @@ fn root_of(published: &str, stream: &str) -> Option<PathBuf> {
     home.strip_suffix(stream)?.strip_suffix('/').map(PathBuf::from)
 }
 
+/// The place that was declared for a stream whose log has its table at `table`, unless that is in the directories of a data root.
+pub(super) fn chosen_prefix<'a>(table: &'a str, stream: &StreamRecord) -> Option<&'a str> {
+    let published = table.strip_suffix(stream.log.as_str())?.strip_suffix('/')?;
+    let prefix = published.strip_suffix(stream.name.as_str())?.strip_suffix('/')?;
+    root_of(published, &stream.name).is_none().then_some(prefix)
+}
+
 /// Whether the data root at `root` has the stream of a document, and not only one of its name.
 pub(in crate::lake) fn has_stream(root: &Path, document: &Document) -> bool {
     if !root.join(JOURNAL_FILE).exists() {

@@ -193,6 +193,13 @@ impl Lake {
             })
     }
 
+    /// Where the table of a stream's current log was when that was last in the lake.
+    #[must_use]
+    pub fn table_of(&self, record: &StreamRecord) -> Option<String> {
+        let view = self.shared.catalog.find(&record.name, &record.log).ok()?;
+        view.is_of(&record.stream_id).then(|| view.location.clone())
+    }
+
     /// The stamp of the first row of a stream's current log, in microseconds, as far as it can be told.
     #[must_use]
     pub fn first_ts_us(&self, record: &StreamRecord) -> Option<i64> {

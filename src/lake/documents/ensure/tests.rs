@@ -260,12 +260,8 @@ fn a_new_stream_does_not_publish_into_the_table_of_another() {
 fn a_bucket_has_the_same_documents_and_gives_them_back() {
     let dir = tempfile::tempdir().expect("a directory");
     let bucket = Arc::new(Bucket::default());
-    let declared = Declared {
-        published: Some("s3://b/pre"),
-        first_ts_us: None,
-        misses_files: false,
-        bucket: Some(Arc::clone(&bucket) as _),
-    };
+    let declared =
+        Declared { published: Some("s3://b/pre"), bucket: Some(Arc::clone(&bucket) as _), ..Declared::default() };
     let document = ensure(dir.path(), &record("trades"), &declared).expect("written");
     let there = "s3://b/pre/trades/trades.metadata";
     assert_eq!(bucket.text(&format!("{there}/version-hint.text")), Some(hint(dir.path())));
@@ -285,8 +281,8 @@ fn the_bucket_of_a_known_stream_is_not_asked_and_that_of_a_new_one_not_for_ever(
     let to = |bucket: Arc<dyn Objects>, first_ts_us| Declared {
         published: Some("s3://b/pre"),
         first_ts_us,
-        misses_files: false,
         bucket: Some(bucket),
+        ..Declared::default()
     };
     let (there, gone): (Arc<dyn Objects>, Arc<dyn Objects>) = (Arc::clone(&bucket) as _, Arc::new(Away));
     let error = ensure(dir.path(), &record("trades"), &to(Arc::clone(&gone), None)).expect_err("it is not known");
@@ -316,7 +312,7 @@ fn a_new_stream_in_a_bucket_has_a_name_that_a_uri_can_have() {
     let dir = tempfile::tempdir().expect("a directory");
     for name in ["n#1", "n?1"] {
         let bucket = Some(Arc::new(Bucket::default()) as Arc<dyn Objects>);
-        let declared = Declared { published: Some("s3://b/pre"), first_ts_us: None, misses_files: false, bucket };
+        let declared = Declared { published: Some("s3://b/pre"), bucket, ..Declared::default() };
         let error = ensure(dir.path(), &record(name), &declared).expect_err("nobody could read it").to_string();
         assert!(error.contains(&format!("s3://b/pre/{name}")) && error.contains("call the stream"), "{error}");
         for published in [None, Some("file:///pub")] {
@@ -375,12 +371,7 @@ fn commits_are_compared_numbered_and_pruned() {
 fn a_bucket_belongs_to_the_data_root_that_restored_the_stream_last() {
     let dir = tempfile::tempdir().expect("a directory");
     let bucket: Arc<dyn Objects> = Arc::new(Bucket::default());
-    let declared = Declared {
-        published: Some("s3://b/pre"),
-        first_ts_us: None,
-        misses_files: false,
-        bucket: Some(Arc::clone(&bucket)),
-    };
+    let declared = Declared { published: Some("s3://b/pre"), bucket: Some(Arc::clone(&bucket)), ..Declared::default() };
     let (lost, new) = (dir.path().join("lost"), dir.path().join("new"));
     let first = ensure(&lost, &record("trades"), &declared).expect("written");
     let [lost, new] = [lost, new].map(|root| Documents::new(&root, "trades", Some(Arc::clone(&bucket))));
