@@ -167,6 +167,16 @@ class Anywhere:
                 with closing(Api(broker.port)) as api:
                     self.assertEqual(api.get("/v1/streams/t").json["entryCount"], 2)
 
+    async def test_a_backup_brings_back_no_retention_beside_a_damaged_hint(self):
+        with self.served() as broker:
+            self.assertEqual(call(broker, "PUT", "/v1/streams/t/retention", {"maxAgeS": 3600}), 200)
+            await backed_up(broker)
+            self.done(broker, "retain", "t", "--max-age", "none")
+            self.put(HINT, "")
+            put_back(broker)
+            broker.start()
+            self.assertNotIn("retention", document(broker))
+
 
 class OnDisk(Anywhere, Guards):
     def served(self) -> Served:

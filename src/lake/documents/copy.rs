@@ -93,11 +93,41 @@ impl Documents {
             unless_damaged(self.holes(&copy).await)?.and_then(|holes| holes.end()).filter(|last| *last > end)
         {
             Standing::Erased(last - 1)
-        } else if there.retention != here.retention && is_later(&copy, ours)? {
+        } else if there.retention != here.retention && self.is_later(&copy, ours).await? {
             Standing::Retained(there.retention)
         } else {
             Standing::Current
         })
+    }
+
+    /// Whether `copy` was written after the document `own` of a data root. Either may have been put back from a backup.
+    ///
+    /// # Errors
+    /// When versions cannot be listed.
+    pub async fn is_later(&self, copy: &Current, own: &Current) -> Result<bool, LakeError> {
+        let (there, here) = (&copy.document, &own.document);
+        if here.has_ended_in(there) || there.has_ended_in(here) {
+            return Ok(here.has_ended_in(there));
+        }
+        // Two restores may have gone on from the same number, and earlier programs began anew.
+        if there.owner != here.owner {
+            return Ok(there.owner.as_ref().map(|owner| &owner.at) >= here.owner.as_ref().map(|owner| &owner.at));
+        }
+        let Some(version) = self.version_of(copy).await? else { return Ok(false) };
+        // Higher numbers do not tell: a data root has versions that the copy never gets.
+        let names = Path::new(&own.source).parent().map_or(Ok(Vec::new()), files::names)?;
+        let oldest = names.iter().filter_map(|name| files::version_number(name)).min();
+        Ok(!names.contains(&version) && files::version_number(&version) > oldest)
+    }
+
+    /// The name of a document's version. A plain copy, which is read for want of a sound hint, is taken for that of the newest.
+    async fn version_of(&self, current: &Current) -> Result<Option<String>, LakeError> {
+        if current.version.is_some() {
+            return Ok(current.version.clone());
+        }
+        let shelf = self.shelf_below(current.source.rsplit_once('/').map_or("", |(directory, _)| directory))?;
+        let versions = shelf.names().await?.into_iter().filter(|name| files::version_number(name).is_some());
+        Ok(versions.max_by_key(|name| files::version_number(name)))
     }
 }
 
@@ -109,23 +139,4 @@ pub fn unless_damaged<T>(read: Result<Option<T>, LakeError>) -> Result<Option<T>
     read.or_else(|error| {
         if matches!(error, LakeError::Damaged { .. } | LakeError::Foreign { .. }) { Ok(None) } else { Err(error) }
     })
-}
-
-/// Whether `copy` was written after the document `own` of a data root. Either may have been put back from a backup.
-///
-/// # Errors
-/// When the versions of the data root cannot be listed.
-pub fn is_later(copy: &Current, own: &Current) -> Result<bool, LakeError> {
-    let (there, here) = (&copy.document, &own.document);
-    if here.has_ended_in(there) || there.has_ended_in(here) {
-        return Ok(here.has_ended_in(there));
-    }
-    // Two restores may have gone on from the same number, and earlier programs began anew.
-    if there.owner != here.owner {
-        return Ok(there.owner.as_ref().map(|owner| &owner.at) >= here.owner.as_ref().map(|owner| &owner.at));
-    }
-    // Higher numbers do not tell: a data root has versions that the copy never gets.
-    let names = Path::new(&own.source).parent().map_or(Ok(Vec::new()), files::names)?;
-    let oldest = names.iter().filter_map(|name| files::version_number(name)).min();
-    Ok(copy.version.as_ref().is_some_and(|version| !names.contains(version)) && copy.number() > oldest)
 }

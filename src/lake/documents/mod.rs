@@ -21,7 +21,7 @@ mod uri;
 
 pub use claim::may_have_claimed;
 pub use commit::{Change, Current, Documents, Order};
-pub use copy::{Standing, is_later, unless_damaged};
+pub use copy::{Standing, unless_damaged};
 pub(crate) use ensure::check_same;
 pub(in crate::lake) use ensure::first_document;
 pub use ensure::{Declared, check_new, check_published, check_unused, ensure, prepare_new};

@@ -6,9 +6,7 @@ use super::error::LifeError;
 use super::estate::Grounds;
 use super::restore::Wanted;
 use super::successors::as_table_has_it;
-use crate::lake::documents::{
-    Current, Document, Documents, Holes, below, has_table, is_later, local_path, unless_damaged,
-};
+use crate::lake::documents::{Current, Document, Documents, Holes, below, has_table, local_path, unless_damaged};
 use crate::lake::store::{Store, is_same};
 use crate::lake::table::Table;
 
@@ -54,7 +52,7 @@ pub(super) async fn find(grounds: Grounds<'_>, wanted: &Wanted<'_>) -> Result<Or
     if let Some(there) = there.filter(|there| there.end() > holes.end()) {
         holes = there;
     }
-    let current = if is_later(&copy, &named)? { copy } else { named };
+    let current = if documents.is_later(&copy, &named).await? { copy } else { named };
     Ok(Origin { current, holes, is_of_table_alone: false })
 }
 
