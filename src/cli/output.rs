@@ -5,6 +5,7 @@ use std::fs::File;
 use std::io::{self, Seek, SeekFrom, Write};
 use std::os::fd::AsFd;
 
+use rustix::fs::{OFlags, fcntl_getfl};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -143,15 +144,18 @@ struct Target {
     file: File,
     /// A file on disk, and no pipe or terminal.
     is_regular: bool,
-    /// Its length before the last write.
-    length_before: u64,
+    /// It is written at its end, wherever the position is.
+    appends: bool,
+    /// Where it ended before the last write.
+    end_before: u64,
     progress: watch::Sender<()>,
 }
 
 impl Target {
     fn new(file: File) -> io::Result<Self> {
         let is_regular = file.metadata()?.is_file();
-        Ok(Self { file, is_regular, length_before: 0, progress: watch::Sender::new(()) })
+        let appends = fcntl_getfl(&file)?.contains(OFlags::APPEND);
+        Ok(Self { file, is_regular, appends, end_before: 0, progress: watch::Sender::new(()) })
     }
 
     /// Begins a new line behind what somebody was killed over.
@@ -167,7 +171,9 @@ impl Target {
     /// Writes everything or, into a file, nothing.
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         if self.is_regular {
-            self.length_before = self.file.metadata()?.len();
+            // The position lies behind the end of a file that somebody has emptied, as logrotate does.
+            let position = if self.appends { 0 } else { self.file.stream_position().unwrap_or(0) };
+            self.end_before = self.file.metadata()?.len().max(position);
         }
         let mut written = 0;
         while written < bytes.len() {
@@ -200,7 +206,7 @@ impl Target {
         if !self.is_regular || bytes == 0 {
             return Ok(());
         }
-        let start = self.length_before;
+        let start = self.end_before;
         if self.file.metadata()?.len() == start + bytes {
             self.file.set_len(start)?;
             self.file.seek(SeekFrom::Start(start))?;
@@ -250,8 +256,7 @@ mod tests {
     #[test]
     fn a_full_pipe_has_whole_lines_and_gets_the_rest_though_it_does_not_block() {
         let (mut reader, writer) = io::pipe().expect("a pipe");
-        let flags = rustix::fs::OFlags::NONBLOCK;
-        rustix::fs::fcntl_setfl(&writer, flags).expect("not blocking");
+        rustix::fs::fcntl_setfl(&writer, OFlags::NONBLOCK).expect("not blocking");
         let mut target = Target::new(File::from(std::os::fd::OwnedFd::from(writer))).expect("a pipe");
         let lines = "a line of some length\n".repeat(20_000).into_bytes();
         let mut got = Vec::new();

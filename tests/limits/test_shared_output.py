@@ -1,4 +1,4 @@
-"""Runs of `subscribe` that print into one file (operations.md)."""
+"""Runs of `subscribe` that print into a file which others change as well (operations.md)."""
 
 import asyncio
 import os
@@ -25,3 +25,18 @@ class SharedOutput(Commands):
             await asyncio.to_thread(cursor.with_suffix(".new").read_bytes)
             self.assertIn("cannot be written", await self.end(process, 4))
             self.assertEqual(path.read_bytes(), printed)
+
+    async def test_rows_are_taken_back_from_a_file_that_was_emptied_before(self):
+        """As by logrotate's `copytruncate`, under `>` and under `>>`."""
+        async with Broker(stream("r", A)) as broker:
+            for mode in "wb", "ab":
+                path, cursor = broker.home / f"rows-{mode}", broker.home / f"cursor-{mode}"
+                with self.subTest(mode), open(path, mode, buffering=0) as output:
+                    output.write(b"earlier\n")
+                    process = await self.begin("subscribe", broker.uri("r"), "--cursor", cursor, stdout=output)
+                    await eventually(cursor.exists, "no cursor is kept")
+                    os.truncate(path, 0)
+                    cursor.with_suffix(".new").mkdir()
+                    await broker.publish("r", rows(0, 1))
+                    self.assertIn("cannot be written", await self.end(process, 4))
+                    self.assertEqual(path.read_bytes().strip(b"\0"), b"")
