@@ -186,6 +186,14 @@ where
                     let _ = (self.report)(FeedEvent::Known(mark.last_seq));
                 }
             }
+            // Another run that begins with the first row has the same rows under these numbers; one that continues has others.
+            (Some(mark), true) if self.feed.continued && self.window.is_inside_batch(mark.last_seq) => {
+                return Err(ClientError::Mark(format!(
+                    "the broker knows {} rows of this publisher, and no batch of this run ends there: somebody else publishes \
+                     under the same id",
+                    mark.last_seq
+                )));
+            }
             (Some(mark), true) => match self.window.resume(mark.last_seq)? {
                 0 => {}
                 // They were stored and only the replies were lost.

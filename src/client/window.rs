@@ -207,6 +207,17 @@ impl Window {
         unsure
     }
 
+    /// Whether a mark lies inside a queued batch. A frame is stored as a whole, so no frame of this window has left it there.
+    #[must_use]
+    pub fn is_inside_batch(&self, last_seq: u64) -> bool {
+        let mut end = self.settled;
+        self.queue.iter().any(|batch| {
+            let start = end;
+            end += batch.len() as u64;
+            start < last_seq && last_seq < end
+        })
+    }
+
     /// Takes the mark of a new connection: rows up to it are settled. Returns how many those are.
     ///
     /// # Errors

@@ -147,6 +147,23 @@ class Publish(Commands):
             await self.end(process)
         self.assertEqual((cuts, await ids(self.broker)), ([], list(range(1000))))
 
+    async def test_who_continues_does_not_take_the_rows_of_another_run_for_its_own(self):
+        how = "--publisher", "p", "--continue", "--linger", 60_000
+        is_greeted = is_over = False
+
+        def meddle(data, is_answer):
+            """From the first greeting until the other run is over nothing reaches the broker."""
+            nonlocal is_greeted
+            is_greeted |= b'{"streamcast"' in data
+            return data if is_answer or is_over or not is_greeted else None
+
+        async with proxy(self.broker, meddle) as uri:
+            process = await self.begin("publish", uri, self.input, *how)
+            await told(process, "trying again")
+            await self.command("publish", self.broker.uri("r"), *how, given=lines(3))
+            is_over = True
+            self.assertIn("somebody else publishes", await self.end(process, 3))
+
     async def test_the_time_for_attempts_begins_anew_whenever_rows_are_settled(self):
         """It is shorter than one pause, so that no two failures in a row are got over."""
         hasty = "--window", 1, "--retry", 0.001
