@@ -1,7 +1,9 @@
 """A data root that was found to be an older copy stays one, though it has given out as many offsets as it lacked."""
 
 import shutil
+import sqlite3
 import unittest
+from contextlib import closing
 
 import s3
 from served import PATIENCE, Served, offsets_of, until
@@ -130,8 +132,13 @@ class Former(Case):
             self.assertEqual(command(broker, "retire", "t").returncode, 0)
             restore = "restore", "t", "--revive", "--published", f"file://{broker.root}"
             self.assertEqual(command(broker, *restore, root=broker.home / "new").returncode, 0)
+            due = broker.root / "t/due.parquet"
+            due.touch()
+            with closing(sqlite3.connect(broker.root / "lake.db")) as catalog, catalog:
+                catalog.execute("INSERT INTO trash VALUES (?, 1, 0)", (due.as_uri(),))
             broker.start()
-            # The first pass begins with the start, and a stop waits for it.
+            # Of a retired stream only the pass that purges deletes it, and a stop waits for that to end.
+            until(lambda: not due.exists(), "no pass has begun")
             broker.stop()
             self.assertNotIn("purging failed", broker.log())
 

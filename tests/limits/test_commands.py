@@ -11,12 +11,12 @@ import socket
 import tempfile
 import unittest
 from asyncio.subprocess import PIPE
-from contextlib import asynccontextmanager, closing, contextmanager
+from contextlib import closing, contextmanager
 from http.client import HTTPConnection
 from pathlib import Path
 from string import ascii_lowercase
 
-from broker import ADAPTER, PATIENCE_S, A, Broker, Case, http, row, rows, stream
+from broker import ADAPTER, PATIENCE_S, A, Broker, Case, http, proxy, row, rows, stream
 from test_backlog import Stalled, until_dropped
 from test_places import ids
 from websockets.asyncio.server import serve
@@ -64,24 +64,6 @@ def unable_to_store(broker: Broker):
     resource.prlimit(broker.process.pid, resource.RLIMIT_FSIZE, (0, before[1]))
     yield
     resource.prlimit(broker.process.pid, resource.RLIMIT_FSIZE, before)
-
-
-@asynccontextmanager
-async def proxy(broker: Broker, meddle):
-    """An address of `r`. `meddle(bytes, is_answer)` gives what is passed on, or None to cut the connection."""
-
-    async def carry(reader, writer, is_answer):
-        while (data := await reader.read(1 << 16)) and (data := meddle(data, is_answer)) is not None:
-            writer.write(data)
-        writer.close()
-
-    async def connect(reader, writer):
-        answers, requests = await asyncio.open_connection("127.0.0.1", broker.port)
-        await asyncio.gather(carry(reader, requests, False), carry(answers, writer, True), return_exceptions=True)
-
-    server = await asyncio.start_server(connect, "127.0.0.1", 0)
-    yield f"ws://127.0.0.1:{server.sockets[0].getsockname()[1]}/r"
-    server.close()
 
 
 class Publish(Commands):

@@ -4,8 +4,9 @@ import asyncio
 import json
 import os
 import subprocess
+from urllib.parse import urlsplit
 
-from broker import A, ADAPTER, PATIENCE_S, http
+from broker import A, ADAPTER, PATIENCE_S, http, proxy
 from guarded import PASSWORD, REGISTRY, Guarded, basic, conditions, tool
 
 STREAM = "/control/v1/streams/absent"
@@ -30,13 +31,23 @@ class OwnStream(Guarded):
         await self.reload("the policy was read again")
         schema = self.broker.home / "schema.json"
         schema.write_text(json.dumps(A))
-        words = "remote", "--broker", f"http://127.0.0.1:{self.port}", "create", "absent", "--schema", schema, "--open-existing"
-        how = {"env": os.environ | {"STREAMCAST_TOKEN": key}, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-        command = await asyncio.create_subprocess_exec(ADAPTER.program(), *words, **how)
-        headers = basic("ops") | conditions(STREAM, await self.failed_revision())
-        again = await http(self.port, "PUT", f"{STREAM}/desired", headers=headers, body=b'{"state":"serving"}')
-        self.assertEqual(again.code, 202)
-        told, _ = await asyncio.wait_for(command.communicate(), 2 * PATIENCE_S)
+        has_asked = is_repeated = False
+
+        def meddle(data, is_answer):
+            """Once it has asked to serve, the command learns nothing until that has failed and is repeated."""
+            nonlocal has_asked
+            has_asked |= b"/desired" in data
+            return None if has_asked and not is_repeated and data.startswith(b"GET") else data
+
+        async with proxy(self.broker, meddle) as uri:
+            words = "remote", "--broker", f"http://{urlsplit(uri).netloc}", "create", "absent", "--schema", schema, "--open-existing"
+            how = {"env": os.environ | {"STREAMCAST_TOKEN": key}, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+            command = await asyncio.create_subprocess_exec(ADAPTER.program(), *words, **how)
+            headers = basic("ops") | conditions(STREAM, await self.failed_revision())
+            again = await http(self.port, "PUT", f"{STREAM}/desired", headers=headers, body=b'{"state":"serving"}')
+            self.assertEqual((again.code, command.returncode), (202, None))
+            is_repeated = True
+            told, _ = await asyncio.wait_for(command.communicate(), 2 * PATIENCE_S)
         self.assertNotEqual((await self.get(STREAM))["observed"]["state"], "serving")
         self.assertEqual(command.returncode, 3, told)
 

@@ -15,6 +15,7 @@ import subprocess
 import sys
 import tempfile
 import unittest
+from contextlib import asynccontextmanager
 from importlib.machinery import SourceFileLoader
 from importlib.util import module_from_spec, spec_from_loader
 from pathlib import Path
@@ -31,8 +32,8 @@ from harness.ws import Conn  # noqa: E402
 from peer import Closed, Peer, Refused  # noqa: E402
 
 __all__ = [
-    "A", "PATIENCE_S", "TWO_CORES", "Broker", "Case", "Closed", "Conn", "Peer", "Refused", "StartFailed", "eventually", "http", "metrics", "row", "rows", "stream",
-    "tcp_queues",
+    "A", "PATIENCE_S", "TWO_CORES", "Broker", "Case", "Closed", "Conn", "Peer", "Refused", "StartFailed", "eventually", "http", "metrics", "proxy", "row", "rows",
+    "stream", "tcp_queues",
 ]
 
 #: Ends a wait that is hopeless. A machine may stand still for seconds, of a test, of the broker or of both: nothing is
@@ -185,6 +186,24 @@ class Broker(Server):
 
     def signal(self, number: signal.Signals) -> None:
         self.process.send_signal(number)
+
+
+@asynccontextmanager
+async def proxy(broker: Broker, meddle):
+    """An address of `r`. `meddle(bytes, is_answer)` gives what is passed on, or None to cut the connection."""
+
+    async def carry(reader, writer, is_answer):
+        while (data := await reader.read(1 << 16)) and (data := meddle(data, is_answer)) is not None:
+            writer.write(data)
+        writer.close()
+
+    async def connect(reader, writer):
+        answers, requests = await asyncio.open_connection("127.0.0.1", broker.port)
+        await asyncio.gather(carry(reader, requests, False), carry(answers, writer, True), return_exceptions=True)
+
+    server = await asyncio.start_server(connect, "127.0.0.1", 0)
+    yield f"ws://127.0.0.1:{server.sockets[0].getsockname()[1]}/r"
+    server.close()
 
 
 LINE = re.compile(r"^(\w+(?:\{[^}]*\})?) (\S+)$", re.MULTILINE)
