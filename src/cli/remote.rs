@@ -235,7 +235,7 @@ impl Session {
         let began = Instant::now();
         let until = began + self.wait;
         loop {
-            match self.status_of(&id, name, began.elapsed()).await {
+            match self.status_of(&id, name, revision.as_u64(), began.elapsed()).await {
                 Some("succeeded") => return say(&format!("{done}, revision {revision}")),
                 Some("failed") => {
                     let again = match body["state"].as_str() {
@@ -265,7 +265,7 @@ impl Session {
 
 impl Session {
     /// What has come of an operation that was accepted, if that can be told now: whatever goes wrong here, it goes on.
-    async fn status_of(&self, id: &str, name: &str, since: Duration) -> Option<&'static str> {
+    async fn status_of(&self, id: &str, name: &str, revision: Option<u64>, since: Duration) -> Option<&'static str> {
         let answer = self.control.get(&format!("/control/v1/operations/{id}")).await.ok()?;
         match (answer.status, answer.body["status"].as_str()) {
             (200, Some("succeeded")) => Some("succeeded"),
@@ -273,9 +273,10 @@ impl Session {
             // Operations are for those who may read all of them; the stream tells as much.
             (403, _) => {
                 let view = self.control.get(&path(name)).await.ok().filter(|view| view.status == 200)?.body;
+                // Until it begins, the stream shows what came of the one before; other brokers show that under the new revision.
+                let has_begun = view["observed"]["revision"].as_u64() >= revision && since >= SETTLED;
                 match (view["pending"].as_str(), view["observed"]["state"].as_str()) {
-                    // Right after it was accepted that may be what came of the one before.
-                    (Some(_), Some("error")) if since >= SETTLED => Some("failed"),
+                    (Some(_), Some("error")) if has_begun => Some("failed"),
                     // Also if it is another one: somebody may have repeated this one, which has failed then.
                     (Some(_), _) => None,
                     (None, _) => Some("succeeded"),

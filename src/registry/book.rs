@@ -72,6 +72,8 @@ impl Book {
         self.collection += 1;
         // Looked at again, because the revision is another one.
         match self.observed.get(&name).cloned() {
+            // A failure keeps its revision, or it could not be told from a failure of this operation.
+            Some(Observed { state: State::TransitionFailed | State::RecoveryFailed, .. }) => {}
             Some(seen) => {
                 let admission = Admission { read: seen.read_admission, write: seen.write_admission };
                 self.observe(&name, seen.state, seen.generation, Some(admission), seen.children_ready);

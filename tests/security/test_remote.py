@@ -51,6 +51,25 @@ class OwnStream(Guarded):
         self.assertNotEqual((await self.get(STREAM))["observed"]["state"], "serving")
         self.assertEqual(command.returncode, 3, told)
 
+    async def test_an_operation_that_is_repeated_has_not_failed_while_it_waits_for_its_turn(self):
+        key = tool("keys", "add", "own", "--grant", "control.*=absent", "--file", self.keys)
+        await self.reload("the policy was read again")
+        schema = self.broker.home / "schema.json"
+        schema.write_text(json.dumps(A))
+        ops = "remote", "--broker", f"http://ops:{PASSWORD}@127.0.0.1:{self.port}"
+        tool(*ops, "create", "absent", "--schema", schema, "--open-existing", "--wait", 0)
+        await self.failed_revision()
+        tool(*ops, "create", "ahead", "--schema", schema, "--stopped")
+        # Nobody writes to it, so the operation that reads it never ends.
+        hint = self.broker.root / "ahead/ahead.metadata/version-hint.text"
+        hint.parent.mkdir(parents=True)
+        os.mkfifo(hint)
+        tool(*ops, "serve", "ahead", "--wait", 0)
+        command = ADAPTER.program(), "remote", "--broker", f"http://127.0.0.1:{self.port}", "serve", "absent", "--wait", "4"
+        done = subprocess.run(command, env=os.environ | {"STREAMCAST_TOKEN": key}, capture_output=True, timeout=2 * PATIENCE_S)
+        self.assertEqual((await self.get(f"/control/v1/operations/{(await self.get(STREAM))['pending']}"))["status"], "accepted")
+        self.assertIn(b"still under way", done.stderr)
+
     async def test_a_schema_that_few_parsers_take_hides_neither_streams_nor_a_failure(self):
         key = tool("keys", "add", "own", "--grant", "control.*=absent", "--file", self.keys)
         await self.reload("the policy was read again")
