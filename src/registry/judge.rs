@@ -7,6 +7,9 @@ use crate::schema::json::Json;
 use crate::stream::name::check_durable_name;
 use crate::wire::target;
 
+/// Levels of JSON in a new schema. It is listed as it was sent, to readers whose parsers stop earlier than ours.
+const MAX_SCHEMA_LEVELS: usize = 128;
+
 /// A call that is well-formed and comes from somebody who may.
 #[derive(Debug, Clone, Copy)]
 pub struct Change<'a> {
@@ -102,6 +105,9 @@ fn create(change: Change<'_>, known: Known<'_>) -> Result<Record, Fault> {
         _ => return Err(Fault::PreconditionFailed),
     }
     let definition = read_definition(change, known)?;
+    if definition.schema.levels() > MAX_SCHEMA_LEVELS {
+        return Err(Fault::InvalidDeclaration);
+    }
     Ok(Record {
         name: change.name.to_owned(),
         profile_revision: profile_revision(&definition, known)?,
@@ -203,6 +209,10 @@ fn migrate(change: Change<'_>, known: Known<'_>, record: &Record) -> Result<(), 
     let idle = matches!(known.state, State::Stopped | State::TransitionFailed | State::RecoveryFailed);
     if !idle || record.desired != Desired::Stopped {
         return Err(Fault::MustBeStopped);
+    }
+    // One that has failed can only be repeated.
+    if known.pending.is_none() && schema.levels() > MAX_SCHEMA_LEVELS {
+        return Err(Fault::InvalidDeclaration);
     }
     record.definition.migrated(schema, sort_by, known.rules).map(drop)
 }

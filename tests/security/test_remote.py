@@ -85,3 +85,6 @@ class OwnStream(Guarded):
         done = subprocess.run(command, env=os.environ | {"STREAMCAST_TOKEN": key}, capture_output=True, timeout=2 * PATIENCE_S)
         await self.failed_revision()
         self.assertEqual(done.returncode, 3, done.stdout)
+        # As deep as a body can be: the list would have it three levels deeper.
+        path, body = "/control/v1/streams/deep", body.replace(b"%d" % 10**400, b"[" * 982 + b"]" * 982)
+        self.assertEqual((await http(self.port, "PUT", path, headers=basic("ops") | conditions(path), body=body)).code, 422)

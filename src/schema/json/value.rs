@@ -88,6 +88,16 @@ impl Json {
         String::from_utf8(out).unwrap_or_default()
     }
 
+    /// How many arrays and objects lie inside each other in it, itself included.
+    #[must_use]
+    pub fn levels(&self) -> usize {
+        match self {
+            Json::Array(items) => 1 + items.iter().map(Self::levels).max().unwrap_or(0),
+            Json::Object(members) => 1 + members.iter().map(|(_, value)| value.levels()).max().unwrap_or(0),
+            _ => 0,
+        }
+    }
+
     /// The word for the value's kind, for messages.
     #[must_use]
     pub fn kind(&self) -> &'static str {
