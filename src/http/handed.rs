@@ -50,6 +50,8 @@ pub struct HandedSocket {
     linger: Option<Linger>,
     /// Whether closing the socket resets its connection.
     resets: bool,
+    /// Whether bytes have come since the last write, which would have acknowledged them.
+    needs_ack: bool,
 }
 
 /// A socket that is shut for writing and still read, for closing it with bytes unread would take the answer from the
@@ -83,6 +85,7 @@ impl HandedSocket {
             patience: limits.linger,
             linger: None,
             resets: false,
+            needs_ack: false,
         })
     }
 
@@ -121,7 +124,17 @@ impl HandedSocket {
         Ok(())
     }
 
-    fn sent(&self) {
+    /// Has the kernel acknowledge now what has come. It would wait 40 ms for an answer to carry that, while a peer without
+    /// TCP_NODELAY keeps the rest of its request back until then.
+    fn ask_for_rest(&mut self) {
+        if std::mem::take(&mut self.needs_ack) {
+            // A socket that refuses is only slower.
+            let _ = socket2::SockRef::from(&self.socket).set_tcp_quickack(true);
+        }
+    }
+
+    fn sent(&mut self) {
+        self.needs_ack = false;
         self.activity.sent(Instant::now());
         // Hundreds of readers are served in one go, and a send takes longer than all else that is done for one of them.
         give_way();
@@ -159,8 +172,12 @@ impl AsyncRead for HandedSocket {
             return Poll::Ready(Ok(()));
         }
         let before = buf.filled().len();
-        ready!(Pin::new(&mut self.socket).poll_read(cx, buf))?;
+        if Pin::new(&mut self.socket).poll_read(cx, buf)?.is_pending() {
+            self.ask_for_rest();
+            return Poll::Pending;
+        }
         if buf.filled().len() > before {
+            self.needs_ack = true;
             self.activity.received(Instant::now());
         }
         self.records += self.edge.as_mut().map_or(0, |edge| edge.pass(&buf.filled()[before..]));

@@ -15,6 +15,10 @@ from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, Closed, Conn, row, ro
 from harness.ws import CONT, PONG, TEXT, frame
 
 
+def unacknowledged(writer: asyncio.StreamWriter) -> int:
+    return struct.unpack("i", fcntl.ioctl(writer.get_extra_info("socket").fileno(), termios.TIOCOUTQ, bytes(4)))[0]
+
+
 class Inbound(Case):
     async def flood(self, broker: Broker, name: str, publishers: int, frames: int, batch: int) -> list[int]:
         """Everybody sends at once, without waiting; all offsets given out."""
@@ -44,11 +48,27 @@ class Inbound(Case):
                 # The one shard is done with the piece by then.
                 for _ in range(2):
                     await ask(other, whole)
-                queued = fcntl.ioctl(conn.writer.get_extra_info("socket").fileno(), termios.TIOCOUTQ, bytes(4))
-                self.assertEqual(struct.unpack("i", queued)[0], 0, "bytes that are not acknowledged")
+                self.assertEqual(unacknowledged(conn.writer), 0)
                 await ask(conn, rest)
             conn.abort()
             other.abort()
+
+            async def request(who: tuple, data: bytes) -> None:
+                who[1].write(data)
+                await asyncio.wait_for(who[0].readuntil(b'{"status":"ok"}'), PATIENCE_S)
+
+            # The same with the one thread of HTTP.
+            conn, other = [await asyncio.open_connection("127.0.0.1", broker.port) for _ in range(2)]
+            whole = b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n"
+            for _ in range(20):
+                await request(conn, whole)
+            conn[1].write(whole[:-2])
+            for _ in range(2):
+                await request(other, whole)
+            self.assertEqual(unacknowledged(conn[1]), 0, "of a request")
+            await request(conn, whole[-2:])
+            conn[1].close()
+            other[1].close()
 
     async def test_max_inbound_throttles_and_refuses_nothing(self):
         async with Broker(stream("r", A, max_inbound=20)) as broker:
