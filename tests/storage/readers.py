@@ -7,15 +7,14 @@ import duckdb
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "conformance"))
 
-from harness.lake import load_iceberg  # noqa: E402
+from harness.lake import with_iceberg  # noqa: E402
 
 # DuckDB's C++ Avro reader ends the whole process on what it does not like, so a failure here may be an abort.
 
 
 def connect(s3: dict | None = None) -> duckdb.DuckDBPyConnection:
     """A connection that reads tables, in this bucket too."""
-    db = duckdb.connect()
-    load_iceberg(db, *(["httpfs"] if s3 else []))
+    db = with_iceberg(*(["httpfs"] if s3 else []))
     if s3:
         db.execute(f"""CREATE SECRET (TYPE s3, KEY_ID '{s3["access_key"]}', SECRET '{s3["secret_key"]}',
             ENDPOINT '{s3["endpoint"].removeprefix("http://")}', URL_STYLE 'path', USE_SSL false,
