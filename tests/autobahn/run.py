@@ -90,9 +90,12 @@ class Fuzzer(WebSocketClientProtocol):
 
     def sendFrame(self, opcode, payload=b"", fin=True, rsv=0, mask=None, payload_len=None, chopsize=None, sync=False):
         payload = octets(payload)
+        if payload_len is not None:
+            # The library would repeat it piece by piece.
+            payload = (payload * (payload_len // len(payload) + 1))[:payload_len]
         self.txFrameStats[opcode] += 1
-        self._remember(opcode, payload, fin, payload_len)
-        super().sendFrame(opcode, payload, fin, rsv, mask, payload_len, chopsize, sync)
+        self._remember(opcode, payload, fin)
+        super().sendFrame(opcode, payload, fin, rsv, mask, None, chopsize, sync)
 
     def sendMessage(self, payload, isBinary=False, fragmentSize=None, sync=False, doNotCompress=False):
         super().sendMessage(octets(payload), isBinary, fragmentSize, sync, doNotCompress)
@@ -108,10 +111,8 @@ class Fuzzer(WebSocketClientProtocol):
         self.partial[1].append(octets(payload))
         return super().sendMessageFrameData(octets(payload), sync)
 
-    def _remember(self, opcode, payload, fin, payload_len) -> None:
+    def _remember(self, opcode, payload, fin) -> None:
         """Collect the messages sent, to be echoed. Control frames and stray continuations are not messages."""
-        if payload_len is not None:
-            payload = (payload * (payload_len // max(1, len(payload)) + 1))[:payload_len]
         if opcode in (1, 2):
             self.partial = (opcode == 2, [])
         elif opcode != 0 or self.partial is None:
