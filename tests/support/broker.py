@@ -16,8 +16,6 @@ import sys
 import tempfile
 import unittest
 from contextlib import asynccontextmanager
-from importlib.machinery import SourceFileLoader
-from importlib.util import module_from_spec, spec_from_loader
 from pathlib import Path
 from typing import Callable
 
@@ -27,7 +25,7 @@ sys.dont_write_bytecode = True
 
 from harness.core import http, stream  # noqa: E402
 from harness.schemas import A  # noqa: E402
-from harness.server import Adapter, Server, StartFailed, spawn  # noqa: E402
+from harness.server import Adapter, Server, StartFailed, own_adapter, spawn  # noqa: E402
 from harness.ws import Conn  # noqa: E402
 from peer import Closed, Peer, Refused  # noqa: E402
 
@@ -43,15 +41,7 @@ PATIENCE_S = 60
 #: For tests of what one shard does: a larger machine would give the broker several.
 TWO_CORES = ["--cores", ",".join(map(str, sorted(os.sched_getaffinity(0))[:2]))]
 
-
-def _adapter():
-    loader = SourceFileLoader("conformance_adapter", str(TESTS / "conformance" / "adapter"))
-    module = module_from_spec(spec_from_loader(loader.name, loader))
-    loader.exec_module(module)
-    return module
-
-
-ADAPTER = _adapter()
+ADAPTER = own_adapter()
 
 
 async def eventually(condition: Callable, what: str):

@@ -11,9 +11,13 @@ import socket
 import subprocess
 import sys
 import time
+from functools import cache
+from importlib.machinery import SourceFileLoader
+from importlib.util import module_from_spec, spec_from_loader
 from pathlib import Path
 
 UNSUPPORTED = 64
+OWN_ADAPTER = Path(__file__).resolve().parents[1] / "adapter"
 
 #: A socket named after each of the last ports that this process has chosen, so that no other that chooses meanwhile takes the same.
 _chosen: list[socket.socket] = []
@@ -28,10 +32,24 @@ class StartFailed(Exception):
     """`serve` ended, or never listened."""
 
 
+@cache
+def own_adapter():
+    """The adapter of streamcast-uring as a module."""
+    loader = SourceFileLoader("conformance_adapter", str(OWN_ADAPTER))
+    module = module_from_spec(spec_from_loader(loader.name, loader))
+    loader.exec_module(module)
+    return module
+
+
 class Adapter:
     def __init__(self, path: str):
         self.path = Path(path)
         self.command = [sys.executable, str(self.path)] if self.path.suffix == ".py" else [str(self.path)]
+
+    def command_for(self, *words: str) -> list[str]:
+        """Our own adapter is only asked what it would become: its interpreter takes longer to start than the broker."""
+        is_own = self.command == [str(OWN_ADAPTER)]
+        return (is_own and own_adapter().command_for(list(words))) or [*self.command, *words]
 
     def call(self, verb: str, *args: str, timeout: float = 120) -> str:
         """Run an offline verb; its stdout."""
@@ -93,11 +111,10 @@ class Server:
         path = self.root.parent / f"{self.root.name}.streams.json"
         config = {k: v for k, v in self.config.items()}
         path.write_text(json.dumps(config, indent=1))
-        command = [*self.prefix, *self.adapter.command, "serve", "--root", str(self.root)]
-        command += ["--port", str(self.port), "--streams", str(path)]
+        words = ["serve", "--root", str(self.root), "--port", str(self.port), "--streams", str(path)]
         if config.get("registry"):
-            command.append("--registry")
-        self.process = spawn(command, self.log_path)
+            words.append("--registry")
+        self.process = spawn([*self.prefix, *self.adapter.command_for(*words)], self.log_path)
         deadline = time.monotonic() + timeout
         while time.monotonic() < deadline:
             if self.process.poll() is not None:
