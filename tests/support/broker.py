@@ -211,9 +211,10 @@ def tcp_queues() -> dict[tuple[int, int], tuple[int, int]]:
 
 
 def row(i: int, name: str | None = None) -> str:
-    return json.dumps({"id": i, "price": i + 0.5, "name": name}, separators=(",", ":"))
+    return rows(i, 1, name)[1:-1]
 
 
 def rows(start: int, count: int, name: str | None = None) -> str:
     """One batch frame."""
-    return "[" + ",".join(row(i, name) for i in range(start, start + count)) + "]"
+    text = json.dumps(name)
+    return "[" + ",".join([f'{{"id":{i},"price":{i + 0.5},"name":{text}}}' for i in range(start, start + count)]) + "]"
