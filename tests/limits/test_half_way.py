@@ -75,10 +75,10 @@ class HalfWay(Commands):
         self.assertEqual(await broker.publish("x", wider), [{"ok": [2]}])
 
     async def test_a_migrated_stream_waits_for_room(self):
-        # Side by side, for each takes half a minute.
+        # Side by side, for each takes half a minute. In loops of their own: they block, and a handshake has only seconds.
         async with asyncio.TaskGroup() as cases:
             for declared in [stream("x", WIDER)], [stream("x", WIDER, migrate=True)], []:
-                cases.create_task(self.comes_back(*declared))
+                cases.create_task(asyncio.to_thread(asyncio.run, self.comes_back(*declared)))
 
     async def test_a_declaration_is_compared_with_the_columns_that_it_is_going_to_have(self):
         with small_disk(64) as disk:
