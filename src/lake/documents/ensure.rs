@@ -129,6 +129,13 @@ async fn ensure_there(root: &Path, stream: &StreamRecord, declared: &Declared<'_
         let mut document = first_document(root, stream, declared)?;
         if stream.end_offset == stream.first_offset {
             check_no_table(&stream.name, document.live_log.published.as_deref().unwrap_or_default())?;
+        } else if let Some(directory) = document.chosen_directory()
+            && declared.table == Some(document.live_log.table())
+            && !directory.starts_with(root)
+            && (!directory.exists() || disk::is_empty_directory(&directory))
+        {
+            // Its disk has the copy, and its return would hide what is sealed in a directory that is made now.
+            return Err(StoreError::Away { directory }.into());
         } else {
             tracing::warn!(
                 stream = stream.name,
