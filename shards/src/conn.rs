@@ -84,7 +84,7 @@ pub(crate) struct Conn<S> {
     pub(crate) waits_turn: bool,
     /// Bytes have come that were not read yet.
     pub(crate) readable: bool,
-    /// What was read last has brought nothing to answer: a part of a message or of a record, or a pong.
+    /// What was read last has brought nothing to answer: a part of a message or of a record, a pong, or a subscriber's message.
     pub(crate) needs_ack: bool,
     /// Nothing comes after what can be read.
     pub(crate) hung_up: bool,

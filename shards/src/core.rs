@@ -305,7 +305,11 @@ impl<A: App> Core<A> {
 
     fn on_message(&mut self, id: ConnId, message: Message<'_>) -> Flow {
         let Some(conn) = self.engine.conn_mut(id) else { return Flow::Stop };
-        conn.needs_ack &= matches!(message, Message::Pong(_));
+        conn.needs_ack &= match message {
+            Message::Pong(_) => true,
+            Message::Text(_) | Message::Binary(_) => conn.sub.is_some(),
+            Message::Ping(_) | Message::Close(_) => false,
+        };
         if let Message::Close(close) = message {
             self.on_close(id, close);
             return Flow::Stop;

@@ -12,7 +12,7 @@ import termios
 import unittest
 
 from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, Closed, Conn, row, rows, stream
-from harness.ws import CONT, PONG, TEXT, frame
+from harness.ws import CONT, PING, PONG, TEXT, frame
 
 
 def unacknowledged(writer: asyncio.StreamWriter) -> int:
@@ -29,7 +29,7 @@ class Inbound(Case):
 
     async def test_the_rest_of_a_message_does_not_wait_for_a_delayed_acknowledgement(self):
         """A client without TCP_NODELAY sends its second piece when the first is acknowledged."""
-        async with Broker(stream("r"), args=TWO_CORES) as broker:
+        async with Broker(stream("r"), stream("quiet"), args=TWO_CORES) as broker:
             conn, other = [await Conn.open(broker.port, "/r?publish") for _ in range(2)]
             await conn.recv(PATIENCE_S)
             await other.recv(PATIENCE_S)
@@ -50,6 +50,18 @@ class Inbound(Case):
                     await ask(other, whole)
                 self.assertEqual(unacknowledged(conn.writer), 0)
                 await ask(conn, rest)
+            conn.abort()
+
+            # What a subscriber says gets no reply either, and its next ping or its close would wait.
+            conn = await Conn.open(broker.port, "/quiet")
+            await conn.recv(PATIENCE_S)
+            for _ in range(20):
+                conn.writer.write(frame(PING, b""))
+                self.assertEqual((await conn.recv(PATIENCE_S)).kind, "pong")
+            conn.writer.write(whole)
+            for _ in range(2):
+                await ask(other, whole)
+            self.assertEqual(unacknowledged(conn.writer), 0, "of a subscriber")
             conn.abort()
             other.abort()
 
