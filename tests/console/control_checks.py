@@ -2,6 +2,7 @@
 
 import json
 import re
+import time
 import urllib.request
 
 import checks
@@ -79,6 +80,34 @@ class Control(checks.Page):
             page.evaluate("window.peers = ['', '', '?publish'].map((query) => new WebSocket(`ws://${location.host}/s256${query}`))")
             # The third is the page's own tail.
             expect(page.locator('[data-tile="connections"]')).to_contain_text("3 subscribers, 1 publisher")
+
+    def test_a_stream_that_is_not_among_the_busiest_is_linked_to_and_browsed(self):
+        broker = self.another_broker("[registry]\n" + "".join(f'[[stream]]\nname = "s{number:03}"\n' for number in range(256)))
+        broker.call("POST", "/v1/streams", {"name": "unlisted"})
+        broker.insert("unlisted", [{"id": 0}])
+
+        def leaves_it_out(sample):
+            return sample["stream_count"] == 257 and all(stream["name"] != "unlisted" for stream in sample["streams"])
+
+        # The page begins with the last sample that there is.
+        deadline = time.monotonic() + checks.WAIT_MS / 1000
+        while not any(map(leaves_it_out, broker.call("GET", "/console/history")[-1:])):
+            self.assertLess(time.monotonic(), deadline)
+            time.sleep(0.2)
+        samples = checks.Samples()
+        samples.without = "unlisted"
+
+        def prepare(page):
+            samples.watch(page)
+            page.add_init_script("if (location.host) history.replaceState(null, '', '#unlisted')")
+
+        with self.page(prepare=prepare) as page:
+            expect(page.locator("#tail-stream")).to_have_value("unlisted")
+            expect(page.locator("#browse-status")).to_contain_text("to 1, the newest")
+            broker.insert("unlisted", [{"id": number} for number in range(300)])
+            expect(page.locator("#browse-next")).to_be_enabled()
+            page.locator("#browse-last").click()
+            expect(page.locator("#browse-status")).to_contain_text("to 301, the newest")
 
     def test_a_list_that_a_changed_profile_withholds_says_so(self):
         broker = self.another_broker('[registry.profiles.local]\nrevision = "1"\n')

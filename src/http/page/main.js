@@ -103,13 +103,28 @@ function keep(sample) {
   state.samples = state.samples.filter(told).slice(-KEPT_SAMPLES);
 }
 
+/** Makes a stream that samples leave out the chosen one, with the end that it has now. */
+async function lookUp(name) {
+  const { chosen } = state;
+  if (!session.may("data.read", name)) return;
+  const { status, body } = await session.ask("GET", batchesPath(name));
+  if (state.chosen !== chosen) return;
+  if (status === 404 && name === chosen) state.quiet = null;
+  if (status !== 200) return;
+  state.quiet = { name, durable: true, end_offset: body.endOffset };
+  if (name === chosen) return;
+  choose(name, false);
+  show();
+}
+
 function showOptions(sample) {
   const select = byId("tail-stream");
   const names = sample.streams.map((stream) => stream.name);
-  // Of many streams a sample has the busiest. The chosen one stays, as it was last seen, when it is not among them.
-  const listsIt = names.includes(state.chosen);
-  state.quiet = listsIt || sample.stream_count > names.length ? streamOf(state.chosen) : null;
+  // Of many streams a sample has the busiest. The chosen one stays when it is not among them.
+  const listsIt = names.includes(state.chosen), isCut = sample.stream_count > names.length;
+  state.quiet = listsIt || isCut ? streamOf(state.chosen) : null;
   if (state.quiet && !listsIt) names.push(state.chosen);
+  if (state.quiet?.durable && !listsIt) lookUp(state.chosen);
   const listed = [...select.options].map((option) => option.value);
   if (names.length !== listed.length || names.some((name, index) => name !== listed[index])) {
     select.replaceChildren(...names.map((name) => el("option", { value: name, text: shown(name) })));
@@ -119,6 +134,7 @@ function showOptions(sample) {
     let wanted = "";
     try { wanted = decodeURIComponent(location.hash.slice(1)); } catch { /* not one of ours */ }
     choose(names.includes(wanted) ? wanted : names[0], false);
+    if (isCut && wanted && !names.includes(wanted)) lookUp(wanted);
   }
 }
 
