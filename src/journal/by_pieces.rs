@@ -25,6 +25,7 @@ use rusqlite::ffi;
 use streamcast_shards::manner::{give_way, take_breaks};
 use streamcast_shards::writeback::Writeback;
 
+use super::emptied::end_if_emptied;
 use super::pass::{Pass, Target};
 use crate::disk::layer::{self, Calls, Kind};
 
@@ -236,6 +237,10 @@ unsafe fn end(file: *mut ffi::sqlite3_file) {
 unsafe extern "C" fn read(file: *mut ffi::sqlite3_file, data: *mut c_void, count: c_int, at: i64) -> c_int {
     // SAFETY: SQLite calls this for logs that came to `opened`.
     let Some((calls, ())) = (unsafe { LOG.parts(file) }) else { return ffi::SQLITE_IOERR_READ };
+    if HANDS.with_borrow(|hands| hands.pass.has_just_begun()) && at > 0 {
+        // SAFETY: the call is that of this open file.
+        unsafe { end_if_emptied(file, calls.read, "journal.db-wal") };
+    }
     // SAFETY: SQLite has room for `count` bytes there.
     let into = unsafe { std::slice::from_raw_parts_mut(data.cast::<u8>(), count.max(0) as usize) };
     // SAFETY: the file is open, and there is room for as many bytes as are asked for.

@@ -18,6 +18,7 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use rusqlite::{Connection, ffi};
 
 use super::by_pieces;
+use super::emptied::end_if_emptied;
 use super::error::JournalError;
 use super::settings::JournalSettings;
 use super::sql;
@@ -35,6 +36,12 @@ const RETRY_BYTES: u64 = 64 << 10;
 
 /// Moves what it can without waiting for anyone. Returns the pages in the log and how many are moved.
 pub(super) fn passive(connection: &Connection) -> rusqlite::Result<(u64, u64)> {
+    // Beforehand, as the pass may write the header anew.
+    layer::call_on_main_file(connection, |file, methods| {
+        // SAFETY: the method is that of this open file, which no other thread uses.
+        unsafe { end_if_emptied(file, methods.xRead?, "journal.db") };
+        Some(ffi::SQLITE_OK)
+    })?;
     connection.prepare_cached("PRAGMA wal_checkpoint(PASSIVE)")?.query_row([], |row| {
         let pages = |index| Ok::<u64, rusqlite::Error>(row.get::<_, i64>(index)?.max(0) as u64);
         Ok((pages(1)?, pages(2)?))

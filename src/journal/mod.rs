@@ -16,6 +16,7 @@ mod by_pieces;
 mod change;
 mod checkpoint;
 mod checksum;
+mod emptied;
 mod encode;
 mod ends;
 mod erase;

@@ -3,13 +3,14 @@
 import asyncio
 import itertools
 import json
+import os
 import re
 import shutil
 import signal
 import sqlite3
 import subprocess
 import unittest
-from contextlib import closing
+from contextlib import closing, suppress
 
 from broker import ADAPTER, PATIENCE_S, A, Broker, Case, Closed, StartFailed, eventually, http, row, rows, stream
 from test_places import WIDER, schema_file
@@ -114,6 +115,28 @@ class Loss(Case):
                     self.assertIn(f"{name} was deleted or replaced", broker.log_path.read_text())
                     await broker.start()
                     self.assertEqual(await kept(broker), [(1, 1), (2, 2), (3, 3)])
+
+    async def test_a_file_that_is_emptied_under_a_broker_ends_it_and_does_not_spoil_the_other(self):
+        for name, refusal in ("journal.db-wal", "offsets 4 to .*accept-loss"), ("journal.db", "missing or empty"):
+            with self.subTest(name):
+                async with Broker(stream("r", A)) as broker:
+                    await broker.publish("r", rows(1, 3))
+                    await broker.restart()
+                    # Keeps the log out of the file, however slow the test is.
+                    with closing(sqlite3.connect(f"file:{broker.root}/journal.db?mode=ro", uri=True)) as reader:
+                        reader.executescript("BEGIN; SELECT * FROM sqlite_schema")
+                        await broker.publish("r", rows(4, 300))
+                        os.truncate(broker.root / name, 0)
+                    # Each pause in the commits has the log moved, unless that is still under way.
+                    async with asyncio.timeout(PATIENCE_S):
+                        while broker.process.poll() is None:
+                            with suppress(Closed, OSError):
+                                await broker.publish("r", row(304))
+                            await asyncio.sleep(0.5)
+                    self.assertEqual(broker.process.returncode, 1)
+                    self.assertIn(f"{name} was emptied", broker.log_path.read_text())
+                    with self.assertRaisesRegex(StartFailed, refusal):
+                        await broker.start()
 
     async def test_a_deleted_log_is_saved_though_somebody_reads_or_the_stop_comes_first(self):
         for name, way in itertools.product(("journal.db", "lake.db", "registry.db"), ("read", "stopped")):
