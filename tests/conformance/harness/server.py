@@ -114,7 +114,9 @@ class Server:
         words = ["serve", "--root", str(self.root), "--port", str(self.port), "--streams", str(path)]
         if config.get("registry"):
             words.append("--registry")
-        self.process = spawn([*self.prefix, *self.adapter.command_for(*words)], self.log_path)
+        # The adapter has to see what a prefix changes.
+        command = [*self.prefix, *self.adapter.command, *words] if self.prefix else self.adapter.command_for(*words)
+        self.process = spawn(command, self.log_path)
         deadline = time.monotonic() + timeout
         while time.monotonic() < deadline:
             if self.process.poll() is not None:
