@@ -187,7 +187,7 @@ pub enum BrokerError {
     },
     /// A database beside the journal was taken away, or a write-ahead log.
     #[error(
-        "{} was deleted or replaced while it was in use, so the broker has stopped; start it again, and delete no file of a data \
+        "{} was deleted, emptied or replaced while it was in use, so the broker has stopped; start it again, and delete no file of a data \
          root: a -wal file holds the newest part of its database", file.display()
     )]
     FileGone {

@@ -1,6 +1,7 @@
 //! Whether the data root is still the one that was opened. A process goes on writing files that were deleted under it, and says
 //! that all is well; and where another data root has taken the place, it would end by writing into that one's tables.
 
+use std::fs::Metadata;
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -20,7 +21,7 @@ impl Ground {
     pub(super) fn of(journal: &Path, databases: &[&str]) -> Self {
         let databases: Vec<PathBuf> = databases.iter().map(|name| journal.with_file_name(name)).collect();
         let logs = databases.iter().map(PathBuf::as_path).chain([journal]).map(log_of);
-        let others = databases.iter().cloned().chain(logs).map(Opened::at).collect();
+        let others = databases.iter().cloned().map(Opened::never_empty).chain(logs.map(Opened::at)).collect();
         Self { journal: Opened::at(journal.to_owned()), others }
     }
 
@@ -41,23 +42,30 @@ impl Ground {
 struct Opened {
     path: PathBuf,
     identity: Option<(u64, u64)>,
+    least_bytes: u64,
 }
 
 impl Opened {
     fn at(path: PathBuf) -> Self {
-        Self { identity: identity(&path).ok(), path }
+        Self { identity: path.metadata().ok().as_ref().map(identity), path, least_bytes: 0 }
+    }
+
+    /// For a file that is as good as gone when it is emptied.
+    fn never_empty(path: PathBuf) -> Self {
+        Self { least_bytes: 1, ..Self::at(path) }
     }
 
     /// One that cannot be looked at for another reason is not.
     fn is_gone(&self) -> bool {
-        self.identity.is_some_and(|opened| {
-            identity(&self.path).map_or_else(|error| error.kind() == ErrorKind::NotFound, |found| found != opened)
+        self.identity.is_some_and(|opened| match self.path.metadata() {
+            Ok(found) => identity(&found) != opened || found.len() < self.least_bytes,
+            Err(error) => error.kind() == ErrorKind::NotFound,
         })
     }
 }
 
-fn identity(path: &Path) -> std::io::Result<(u64, u64)> {
-    path.metadata().map(|found| (found.dev(), found.ino()))
+fn identity(file: &Metadata) -> (u64, u64) {
+    (file.dev(), file.ino())
 }
 
 #[cfg(test)]

@@ -8,7 +8,9 @@ use std::sync::OnceLock;
 
 use rusqlite::{Connection, OpenFlags, ffi};
 
-type File = *mut ffi::sqlite3_file;
+use super::emptied;
+
+pub(crate) type File = *mut ffi::sqlite3_file;
 
 /// What SQLite's own file system does with a kind of file.
 pub(crate) struct Calls {
@@ -41,7 +43,7 @@ pub(crate) struct Kind<T> {
 /// What a file that was taken points to, from [`OWN_AT`].
 type Own<T> = (&'static Tables, T);
 
-/// Where a file of any layer has room for a pointer: behind what SQLite's own file system has in it.
+/// Where a file of any layer has room for two pointers, to what is kept and to its name: behind what SQLite's own file system has in it.
 static OWN_AT: OnceLock<usize> = OnceLock::new();
 
 impl<T: Default> Kind<T> {
@@ -106,6 +108,25 @@ unsafe fn slot<T>(file: File) -> Option<*mut *mut Own<T>> {
     OWN_AT.get().map(|at| unsafe { file.byte_add(*at) }.cast())
 }
 
+/// # Safety
+/// As [`slot`].
+unsafe fn name_slot(file: File) -> Option<*mut ffi::sqlite3_filename> {
+    // SAFETY: there is room for two pointers.
+    unsafe { slot::<()>(file).map(|kept| kept.add(1).cast()) }
+}
+
+/// The path of a file, for people.
+///
+/// # Safety
+/// `file` is open through a layer.
+pub(super) unsafe fn name_of(file: File) -> String {
+    // SAFETY: `open` has put the name there, which SQLite keeps until the file is closed. A temporary file has none.
+    let name = unsafe {
+        name_slot(file).map(|slot| slot.read()).filter(|name| !name.is_null()).map(|name| CStr::from_ptr(name))
+    };
+    name.unwrap_or_default().to_string_lossy().into_owned()
+}
+
 /// Drops what was kept for a file, and closes it.
 unsafe extern "C" fn close<T>(file: File) -> c_int {
     // SAFETY: SQLite calls this for files that were taken as a kind that keeps a `T`.
@@ -142,7 +163,7 @@ pub(crate) fn register(name: &'static CStr, opened: Opened) -> Option<&'static C
     let own_at = Some(*OWN_AT.get_or_init(|| their_bytes.next_multiple_of(8))).filter(|at| *at >= their_bytes)?;
     let layer = Layer { below, open: default.xOpen?, opened };
     let ours = ffi::sqlite3_vfs {
-        szOsFile: (own_at + size_of::<*mut c_void>()) as c_int,
+        szOsFile: (own_at + 2 * size_of::<*mut c_void>()) as c_int,
         pNext: std::ptr::null_mut(),
         zName: name.as_ptr(),
         pAppData: Box::into_raw(Box::new(layer)).cast(),
@@ -166,8 +187,16 @@ unsafe extern "C" fn open(
     // SAFETY: the arguments are passed on as they came; `file` has room for a file of SQLite's own and more.
     let code = unsafe { (layer.open)(layer.below, name, file, flags, out_flags) };
     if code == ffi::SQLITE_OK {
-        // SAFETY: the file is open.
-        unsafe { (layer.opened)(file, name, flags) };
+        // SAFETY: the file is open, and nobody else has it yet.
+        unsafe {
+            if let Some(slot) = name_slot(file) {
+                slot.write(name);
+            }
+            if flags & ffi::SQLITE_OPEN_WAL != 0 {
+                emptied::watch(file);
+            }
+            (layer.opened)(file, name, flags);
+        }
     }
     code
 }

@@ -1,6 +1,7 @@
 //! What the journal, the lake and the registry need alike to keep something on a disk: files that belong to the owner of the data
 //! root, names that outlast a loss of power, and SQLite databases that build on nothing whose sync has failed.
 
+pub(crate) mod emptied;
 pub(crate) mod index;
 pub(crate) mod layer;
 mod log;

@@ -25,8 +25,8 @@ use rusqlite::ffi;
 use streamcast_shards::manner::{give_way, take_breaks};
 use streamcast_shards::writeback::Writeback;
 
-use super::emptied::end_if_emptied;
 use super::pass::{Pass, Target};
+use crate::disk::emptied::end_at_once;
 use crate::disk::layer::{self, Calls, Kind};
 
 /// The file system's name for [`rusqlite::Connection::open_with_flags_and_vfs`].
@@ -78,11 +78,9 @@ pub(super) fn take_breaks_unless(awaited: Arc<AtomicBool>) {
 /// Nothing that reads the file from here on could be believed, and the log, which has all of it, might begin anew. So nobody gets
 /// to do anything; the next start moves the log from its beginning.
 fn end_process() {
-    tracing::error!(
-        "the last pages of a pass cannot be written to the journal; the next start has them in the write-ahead log"
+    end_at_once(
+        "the last pages of a pass cannot be written to the journal; the next start has them in the write-ahead log",
     );
-    // SAFETY: the call does not return, and nothing is left to do: what was acknowledged is in the log.
-    unsafe { libc::_exit(1) }
 }
 
 /// Has the main file written through this module, and the log read.
@@ -237,10 +235,6 @@ unsafe fn end(file: *mut ffi::sqlite3_file) {
 unsafe extern "C" fn read(file: *mut ffi::sqlite3_file, data: *mut c_void, count: c_int, at: i64) -> c_int {
     // SAFETY: SQLite calls this for logs that came to `opened`.
     let Some((calls, ())) = (unsafe { LOG.parts(file) }) else { return ffi::SQLITE_IOERR_READ };
-    if HANDS.with_borrow(|hands| hands.pass.has_just_begun()) && at > 0 {
-        // SAFETY: the call is that of this open file.
-        unsafe { end_if_emptied(file, calls.read, "journal.db-wal") };
-    }
     // SAFETY: SQLite has room for `count` bytes there.
     let into = unsafe { std::slice::from_raw_parts_mut(data.cast::<u8>(), count.max(0) as usize) };
     // SAFETY: the file is open, and there is room for as many bytes as are asked for.

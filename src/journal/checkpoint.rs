@@ -18,11 +18,11 @@ use crossbeam_channel::{Receiver, RecvTimeoutError, Sender, bounded};
 use rusqlite::{Connection, ffi};
 
 use super::by_pieces;
-use super::emptied::end_if_emptied;
 use super::error::JournalError;
 use super::settings::JournalSettings;
 use super::sql;
 use super::thread::{CHECKPOINT_SLICE_NS, pin_to, prefer_latency};
+use crate::disk::emptied::end_if_emptied;
 use crate::disk::{index, layer};
 
 /// What the writer moves itself, at most, to finish what the thread began.
@@ -38,8 +38,8 @@ const RETRY_BYTES: u64 = 64 << 10;
 pub(super) fn passive(connection: &Connection) -> rusqlite::Result<(u64, u64)> {
     // Beforehand, as the pass may write the header anew.
     layer::call_on_main_file(connection, |file, methods| {
-        // SAFETY: the method is that of this open file, which no other thread uses.
-        unsafe { end_if_emptied(file, methods.xRead?, "journal.db") };
+        // SAFETY: the methods are those of this open file, which no other thread uses.
+        unsafe { end_if_emptied(file, methods, || "journal.db".to_owned()) };
         Some(ffi::SQLITE_OK)
     })?;
     connection.prepare_cached("PRAGMA wal_checkpoint(PASSIVE)")?.query_row([], |row| {

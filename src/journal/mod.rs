@@ -16,7 +16,6 @@ mod by_pieces;
 mod change;
 mod checkpoint;
 mod checksum;
-mod emptied;
 mod encode;
 mod ends;
 mod erase;

@@ -60,11 +60,6 @@ impl Pass {
         *self = Self { under_way: true, held: self.empty(), next_page_at: -1, ..Self::default() };
     }
 
-    /// Whether SQLite is about to read the first of them.
-    pub(super) fn has_just_begun(&self) -> bool {
-        self.under_way && self.read_to == 0
-    }
-
     /// SQLite has moved the last page. Writes what is held.
     pub(super) fn end(&mut self, target: &mut impl Target) -> i32 {
         let code = self.hand_over(target);

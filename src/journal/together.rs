@@ -14,7 +14,6 @@ use std::sync::OnceLock;
 
 use rusqlite::ffi;
 
-use super::emptied::end_if_emptied;
 use crate::disk::index;
 use crate::disk::layer::{self, Calls, Kind};
 
@@ -38,13 +37,11 @@ static LOG: Kind<Kept> = Kind::new(|theirs| ffi::sqlite3_io_methods {
 struct Kept {
     at: i64,
     bytes: Vec<u8>,
-    /// Whether the header was looked at since the last sync. A pass begins with one.
-    has_seen_header: bool,
 }
 
 impl Default for Kept {
     fn default() -> Self {
-        Self { at: 0, bytes: Vec::with_capacity(PIECE_BYTES), has_seen_header: false }
+        Self { at: 0, bytes: Vec::with_capacity(PIECE_BYTES) }
     }
 }
 
@@ -127,15 +124,8 @@ unsafe extern "C" fn write(file: *mut ffi::sqlite3_file, data: *const c_void, co
 unsafe extern "C" fn read(file: *mut ffi::sqlite3_file, data: *mut c_void, count: c_int, at: i64) -> c_int {
     // SAFETY: as in `write`.
     let Some(mut log) = (unsafe { Log::of(file) }) else { return ffi::SQLITE_IOERR_READ };
-    // Who reads the header itself is ready for a log without one.
-    let looks = at > 0 && !std::mem::replace(&mut log.kept.has_seen_header, true);
-    // SAFETY: the call is that of this open file, and the arguments are passed on as they came.
-    log.after(|calls, file| unsafe {
-        if looks {
-            end_if_emptied(file, calls.read, "journal.db-wal");
-        }
-        (calls.read)(file, data, count, at)
-    })
+    // SAFETY: the arguments are passed on as they came.
+    log.after(|calls, file| unsafe { (calls.read)(file, data, count, at) })
 }
 
 unsafe extern "C" fn truncate(file: *mut ffi::sqlite3_file, length: i64) -> c_int {
@@ -148,7 +138,6 @@ unsafe extern "C" fn truncate(file: *mut ffi::sqlite3_file, length: i64) -> c_in
 unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, flags: c_int) -> c_int {
     // SAFETY: as in `write`.
     let Some(mut log) = (unsafe { Log::of(file) }) else { return ffi::SQLITE_IOERR_FSYNC };
-    log.kept.has_seen_header = false;
     // SAFETY: as in `read`.
     log.after(|calls, file| unsafe { (calls.sync)(file, flags) })
 }

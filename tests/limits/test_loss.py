@@ -13,6 +13,7 @@ import unittest
 from contextlib import closing, suppress
 
 from broker import ADAPTER, PATIENCE_S, A, Broker, Case, Closed, StartFailed, eventually, http, row, rows, stream
+from test_commands import declare
 from test_places import WIDER, schema_file
 
 FENCE = 1 << 40
@@ -112,7 +113,7 @@ class Loss(Case):
                     (broker.root / name).unlink()
                     await eventually(lambda: broker.process.poll() is not None, "it serves on")
                     self.assertEqual(broker.process.returncode, 1)
-                    self.assertIn(f"{name} was deleted or replaced", broker.log_path.read_text())
+                    self.assertIn(f"{name} was deleted, emptied or replaced", broker.log_path.read_text())
                     await broker.start()
                     self.assertEqual(await kept(broker), [(1, 1), (2, 2), (3, 3)])
 
@@ -137,6 +138,36 @@ class Loss(Case):
                     self.assertIn(f"{name} was emptied", broker.log_path.read_text())
                     with self.assertRaisesRegex(StartFailed, refusal):
                         await broker.start()
+
+    async def test_nothing_is_committed_to_a_log_that_was_emptied_and_its_database_stays_whole(self):
+        for name in "journal.db", "lake.db", "registry.db":
+            with self.subTest(name):
+                async with Broker(stream("r", A), registry={}) as broker:
+                    with closing(sqlite3.connect(f"file:{broker.root / name}?mode=ro", uri=True)) as reader:
+                        reader.executescript("BEGIN; SELECT * FROM sqlite_schema")
+                        # This takes commits in each of the three.
+                        remote(broker, "create", "m", "--schema", schema_file(broker, A))
+                        os.truncate(broker.root / f"{name}-wal", 0)
+                        with self.assertRaises((OSError, EOFError)):
+                            await declare(broker, "n", A)
+                            await http(broker.port, "POST", "/v1/streams", body=b'{"name":"o"}')
+                    await eventually(lambda: broker.process.poll() is not None, "it serves on")
+                    self.assertEqual(broker.process.returncode, 1)
+                    self.assertIn(f"{name}-wal was emptied", broker.log_path.read_text())
+                    with closing(sqlite3.connect(broker.root / name)) as database:
+                        self.assertEqual(database.execute("PRAGMA integrity_check").fetchall(), [("ok",)])
+
+    async def test_a_catalog_that_is_emptied_under_a_broker_stops_it_with_all_rows_in_their_table(self):
+        broker = cleaning_often()
+        tables = broker.config["streams"][0]["published"] = f"file://{broker.home}/tables"
+        async with broker:
+            await broker.publish("r", rows(1, 3))
+            os.truncate(broker.root / "lake.db", 0)
+            await eventually(lambda: broker.process.poll() is not None, "it serves on")
+            self.assertEqual(broker.process.returncode, 1)
+            self.assertIn("lake.db was deleted, emptied or replaced", broker.log_path.read_text())
+            shutil.rmtree(broker.root)
+            self.assertIn("has 3 rows", broker.tool("restore", "r", "--published", tables))
 
     async def test_a_deleted_log_is_saved_though_somebody_reads_or_the_stop_comes_first(self):
         for name, way in itertools.product(("journal.db", "lake.db", "registry.db"), ("read", "stopped")):
