@@ -84,6 +84,12 @@ pub fn is_empty_directory(path: &Path) -> bool {
     path.read_dir().is_ok_and(|mut entries| entries.next().is_none())
 }
 
+/// Whether a directory looks as it does while its disk is away.
+#[must_use]
+pub fn is_missing_or_empty(path: &Path) -> bool {
+    !path.exists() || is_empty_directory(path)
+}
+
 /// What came of deleting or moving something, for those to whom it is as good that it was not there.
 ///
 /// # Errors

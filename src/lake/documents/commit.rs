@@ -54,6 +54,13 @@ pub struct Current {
     pub source: String,
 }
 
+impl Current {
+    /// The directory, or the prefix in a bucket, that it was read from.
+    pub(super) fn directory(&self) -> &str {
+        self.source.rsplit_once('/').map_or("", |(directory, _)| directory)
+    }
+}
+
 /// The documents of one stream.
 #[derive(Debug, Clone)]
 pub struct Documents {
@@ -142,7 +149,7 @@ impl Documents {
     /// When the file cannot be read.
     pub async fn manifest(&self, current: &Current) -> Result<Option<Vec<u8>>, LakeError> {
         let Some(name) = &current.document.manifest else { return Ok(None) };
-        let directory = current.source.rsplit_once('/').map_or("", |(directory, _)| directory);
+        let directory = current.directory();
         let objects = if directory.contains("://") { self.bucket()? } else { &Disk };
         let uri = format!("{directory}/{name}");
         let Some(bytes) = objects.get(&uri).await? else { return Ok(None) };
@@ -151,6 +158,14 @@ impl Documents {
             return Ok(None);
         }
         Ok(Some(bytes))
+    }
+
+    /// What gives a new version the manifest of `current`, also in another place than that was read from.
+    ///
+    /// # Errors
+    /// As [`Self::manifest`].
+    pub async fn same_manifest(&self, current: &Current) -> Result<Change, LakeError> {
+        Ok(self.manifest(current).await?.map_or(Change::Clear, Change::Replace))
     }
 
     /// Writes `document` as the next version. With `expected`, the name of the version it was made from, nothing is
@@ -335,7 +350,7 @@ impl Documents {
 
     /// A file beside the versions of the place that `current` was read from: where it is, and its bytes if it is there.
     pub(super) async fn beside(&self, current: &Current, name: &str) -> Result<(String, Option<Vec<u8>>), LakeError> {
-        let directory = current.source.rsplit_once('/').map_or("", |(directory, _)| directory);
+        let directory = current.directory();
         let objects = if directory.contains("://") { self.bucket()? } else { &Disk };
         let uri = match current.version {
             Some(_) => format!("{directory}/{name}"),

@@ -115,7 +115,7 @@ impl Documents {
         }
         let Some(version) = self.version_of(copy).await? else { return Ok(false) };
         // Higher numbers do not tell: a data root has versions that the copy never gets.
-        let names = Path::new(&own.source).parent().map_or(Ok(Vec::new()), files::names)?;
+        let names = files::names(Path::new(own.directory()))?;
         let oldest = names.iter().filter_map(|name| files::version_number(name)).min();
         Ok(!names.contains(&version) && files::version_number(&version) > oldest)
     }
@@ -125,7 +125,7 @@ impl Documents {
         if current.version.is_some() {
             return Ok(current.version.clone());
         }
-        let shelf = self.shelf_below(current.source.rsplit_once('/').map_or("", |(directory, _)| directory))?;
+        let shelf = self.shelf_below(current.directory())?;
         let versions = shelf.names().await?.into_iter().filter(|name| files::version_number(name).is_some());
         Ok(versions.max_by_key(|name| files::version_number(name)))
     }

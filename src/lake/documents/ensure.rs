@@ -121,7 +121,7 @@ async fn ensure_there(root: &Path, stream: &StreamRecord, declared: &Declared<'_
         found = documents.copy_of(&Document::new(&stream.name, &stream.stream_id, live)).await?;
         if let Some(there) = &found {
             check_own_copy(root, there, stream)?;
-            let manifest = documents.manifest(there).await?.map_or(Change::Clear, Change::Replace);
+            let manifest = documents.same_manifest(there).await?;
             found = Some(documents.commit(there.document.clone(), manifest, None, Order::HomeFirst).await?);
         }
     }
@@ -132,7 +132,7 @@ async fn ensure_there(root: &Path, stream: &StreamRecord, declared: &Declared<'_
         } else if let Some(directory) = document.chosen_directory()
             && declared.table == Some(document.live_log.table())
             && !directory.starts_with(root)
-            && (!directory.exists() || disk::is_empty_directory(&directory))
+            && disk::is_missing_or_empty(&directory)
         {
             // Its disk has the copy, and its return would hide what is sealed in a directory that is made now.
             return Err(StoreError::Away { directory }.into());
@@ -165,7 +165,7 @@ async fn ensure_there(root: &Path, stream: &StreamRecord, declared: &Declared<'_
     }
     let is_at_its_place = document.live_log.published == found.document.live_log.published;
     let outcome = if document != found.document || found.version.is_none() {
-        let manifest = documents.manifest(&found).await?.map_or(Change::Clear, Change::Replace);
+        let manifest = documents.same_manifest(&found).await?;
         documents.commit_at_home(document, manifest, None).await.map(|now| now.document)
     } else {
         documents.complete_at_home(&found).await.map(|()| document)

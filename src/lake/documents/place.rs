@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::commit::{Change, Current, Documents};
+use super::commit::{Current, Documents};
 use super::ensure::{default_prefix, new_default_prefix};
 use super::model::{Document, SealedLog, log_number};
 use super::uri::local_path;
@@ -23,7 +23,7 @@ impl Documents {
         if !take_along_if_sure(&mut document, root, record)? {
             return Ok(current);
         }
-        let manifest = self.manifest(&current).await?.map_or(Change::Clear, Change::Replace);
+        let manifest = self.same_manifest(&current).await?;
         self.commit_at_home(document, manifest, None).await
     }
 }

@@ -293,7 +293,7 @@ async fn manifest(
     if rows != before {
         return finish::written(document, rows);
     }
-    Ok(documents.manifest(found).await?.map_or(Change::Clear, Change::Replace))
+    Ok(documents.same_manifest(found).await?)
 }
 
 /// Makes sure that what the data root has under the stream's name, the document that is `there` included, is of the `found` stream or

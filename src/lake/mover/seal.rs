@@ -16,7 +16,7 @@ use super::in_step;
 use super::shared::{Shared, blocking};
 use super::stream::Moved;
 use super::tasks::SEALING;
-use crate::disk::is_empty_directory;
+use crate::disk::is_missing_or_empty;
 use crate::journal::BURST;
 use crate::lake::LakeError;
 use crate::lake::catalog::{NewFile, Tier};
@@ -136,7 +136,7 @@ async fn seal_one(
 async fn check_directory(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {
     let home = shared.root.join(&stream.name);
     // It may have a disk of its own, whose return would hide the file.
-    if stream.seals_at_home && (!home.exists() || is_empty_directory(&home)) {
+    if stream.seals_at_home && is_missing_or_empty(&home) {
         return Err(MoverError::documents(LakeError::Empty { stream: stream.name.clone(), path: home }));
     }
     if !stream.is_local() {
