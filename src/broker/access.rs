@@ -1,6 +1,7 @@
 //! Who is let in: the gate of a configuration, and reading its files again.
 
 use std::net::{SocketAddr, TcpStream};
+use std::thread::JoinHandle;
 
 use streamcast_shards::Encryption;
 
@@ -81,8 +82,15 @@ pub(super) fn can_reload(gate: &Gate, certificates: &Option<Certificates>) -> bo
     gate.has_policy() || certificates.is_some()
 }
 
+/// Reloads on a thread, which a directory that hangs may keep; on this one if there is no other.
+pub(super) fn begin_reload(gate: &Gate, certificates: &Option<Certificates>) -> Option<JoinHandle<()>> {
+    let given = (gate.clone(), certificates.clone());
+    let begun = std::thread::Builder::new().name("reload".to_owned()).spawn(move || reload(&given.0, &given.1));
+    begun.inspect_err(|_| reload(gate, certificates)).ok()
+}
+
 /// Reads policy and certificates again; what cannot be read leaves the old in force.
-pub(super) fn reload(gate: &Gate, certificates: &Option<Certificates>) {
+fn reload(gate: &Gate, certificates: &Option<Certificates>) {
     match gate.reload() {
         Ok(()) if gate.has_policy() => tracing::info!(target: "audit", "the policy was read again"),
         Ok(()) => {}

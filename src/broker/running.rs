@@ -383,14 +383,15 @@ pub fn run(config: &Config) -> Result<(), BrokerError> {
     let control = broker.control_address().map(|address| format!("control API on {scheme}://{address}\n"));
     announce(&lines.chain(control).collect::<String>());
     notify::notify("READY=1");
+    let (mut is_reload_due, mut reloading) = (false, None::<JoinHandle<()>>);
     while broker.dead_part().is_none() {
         broker = broker.while_on_its_disk().inspect_err(|_| notify::notify("STOPPING=1"))?;
-        // A reload may take seconds. One does for all that were asked for meanwhile, and a stop waits for none of them.
-        let foremost = |first| signals.try_iter().find(|next| *next != signals::RELOAD).unwrap_or(first);
-        match signals.recv_timeout(LOOK_EVERY).map(foremost) {
-            Ok(signals::RELOAD) if access::can_reload(&broker.gate, &broker.certificates) => {
-                access::reload(&broker.gate, &broker.certificates);
-            }
+        // A reload may take long. One does for all that were asked for meanwhile, and a stop waits for none of them.
+        if is_reload_due && reloading.as_ref().is_none_or(JoinHandle::is_finished) {
+            (is_reload_due, reloading) = (false, access::begin_reload(&broker.gate, &broker.certificates));
+        }
+        match signals.recv_timeout(LOOK_EVERY) {
+            Ok(signals::RELOAD) if access::can_reload(&broker.gate, &broker.certificates) => is_reload_due = true,
             Ok(signals::RELOAD) if signals::ignores_hangups() => {}
             Ok(signal) => {
                 tracing::info!(signal, "stopping");

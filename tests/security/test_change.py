@@ -2,6 +2,7 @@
 
 import asyncio
 import base64
+import contextlib
 import json
 import os
 import signal
@@ -227,6 +228,21 @@ class Tokens(Guarded):
             with mock.patch.dict(os.environ, SSL_CERT_FILE=str(cert)):
                 await self.broker.restart()
             self.assertEqual(await self.codes(upgrade("/r", self.token())), [101])
+
+    async def test_a_stop_does_not_wait_for_a_reload_that_never_ends(self):
+        """As from a directory that hangs."""
+        keys = self.broker.home / "jwks.json"
+        keys.unlink()
+        os.mkfifo(keys)
+        self.broker.signal(signal.SIGHUP)
+
+        def opened() -> int | None:
+            """Only once somebody reads it."""
+            with contextlib.suppress(OSError):
+                return os.open(keys, os.O_WRONLY | os.O_NONBLOCK)
+
+        self.addCleanup(os.close, await eventually(opened, "the keys are not read again"))
+        self.assertEqual(await self.broker.stop(), 0)
 
     async def test_a_token_lets_in_until_it_expires(self):
         self.assertEqual(await self.codes(upgrade("/r", self.token())), [101])
