@@ -18,8 +18,9 @@ pub trait Archive: Send + Sync {
         false
     }
 
-    /// The name of the place that far rows of a stream come from. Streams whose rows are there fall silent together.
-    fn far_place(&self, stream: u32) -> String {
+    /// The name of the place that rows from `offset` on come from, for those who read what is far. All that is there falls silent
+    /// together.
+    fn far_place(&self, stream: u32, _offset: i64) -> String {
         stream.to_string()
     }
 

@@ -2,7 +2,8 @@
 //!
 //! A replay asks for one page at a time and its next page waits for its [turn](super::turns), so replays share the
 //! threads and none holds a transaction that would keep the write-ahead log from starting over. Rows that are in a bucket
-//! alone are read by threads of their own: whoever waits for a bucket that does not answer keeps nobody else waiting.
+//! alone are read by threads of their own: whoever waits for a bucket that does not answer keeps nobody else waiting. These
+//! also take over while all the others are stuck, as in a directory that hangs.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
@@ -33,8 +34,11 @@ const FAR_THREADS_A_PLACE: usize = FAR_THREADS - 1;
 /// How long an end waits for those of them that are waiting for somebody else.
 const FAR_PATIENCE: Duration = Duration::from_secs(1);
 
-/// How long it waits for the others: sealed files may be in a directory that hangs.
+/// How long it waits for the others, and so do their requests: sealed files may be in a directory that hangs.
 const NEAR_PATIENCE: Duration = Duration::from_secs(4);
+
+/// How often requests are fetched from threads that are stuck.
+const RELIEVE_EVERY: Duration = Duration::from_millis(5);
 
 /// Requests that may wait at the same time; one replay has one.
 pub const MAX_WAITING_REQUESTS: usize = 65_536;
@@ -194,26 +198,47 @@ impl Request {
 struct Queue {
     coming: Receiver<Request>,
     turns: Turns<Request>,
+    /// When a thread last went off with one.
+    taken: Instant,
+    /// The queue whose requests come here while its own threads are stuck.
+    relieved: Weak<Mutex<Self>>,
 }
 
 impl Queue {
-    fn shared() -> (Sender<Request>, Arc<Mutex<Self>>) {
+    fn shared(relieved: Weak<Mutex<Self>>) -> (Sender<Request>, Arc<Mutex<Self>>) {
         let (sender, coming) = unbounded();
-        (sender, Arc::new(Mutex::new(Self { coming, turns: Turns::new() })))
+        (sender, Arc::new(Mutex::new(Self { coming, turns: Turns::new(), taken: Instant::now(), relieved })))
+    }
+
+    /// Whether all threads of `queue` are stuck. What waits for them is moved to `others` then.
+    fn relieve(queue: &Mutex<Self>, others: &mut Turns<Request>) -> bool {
+        // One that has nothing to do holds the lock.
+        let stuck = queue.try_lock().ok().filter(|queue| queue.taken.elapsed() >= NEAR_PATIENCE);
+        let Some(mut stuck) = stuck else { return false };
+        let Self { coming, turns, .. } = &mut *stuck;
+        let waiting: Vec<_> = std::iter::from_fn(|| turns.pop()).chain(coming.try_iter()).collect();
+        for request in waiting {
+            let next = if matches!(request, Request::Stop) { &mut *turns } else { &mut *others };
+            next.push(request.lane(), request);
+        }
+        true
     }
 
     /// Waits for the request whose turn it is, after one of `lane` that `took` so long; `None` when nobody can ask any more.
     /// What is `recent` expires meanwhile. With it comes whether it has [company](COMPANY).
     fn next(queue: &Mutex<Self>, (lane, took): (Lane, Duration), recent: &Recent) -> Option<(Request, bool)> {
-        let Self { coming, turns } = &mut *queue.lock().unwrap_or_else(PoisonError::into_inner);
+        let Self { coming, turns, taken, relieved } = &mut *queue.lock().unwrap_or_else(PoisonError::into_inner);
         turns.charge(lane, took);
         coming.try_iter().for_each(|request| turns.push(request.lane(), request));
         loop {
             recent.expire(Instant::now());
-            match turns.pop().map_or_else(|| coming.recv_timeout(KEPT_FOR), Ok) {
+            let relieves = relieved.upgrade().is_some_and(|other| Self::relieve(&other, turns));
+            let patience = if relieves { RELIEVE_EVERY } else { KEPT_FOR };
+            match turns.pop().map_or_else(|| coming.recv_timeout(patience), Ok) {
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return None,
                 Ok(request) => {
+                    *taken = Instant::now();
                     let has_company = request.has_company(turns);
                     return Some((request, has_company));
                 }
@@ -269,7 +294,8 @@ impl Readers {
         settle: impl Fn() + Clone + Send + 'static,
         telemetry: Arc<Telemetry>,
     ) -> Result<Self, JournalError> {
-        let ((requests, queue), (to_far, far_queue)) = (Queue::shared(), Queue::shared());
+        let (requests, queue) = Queue::shared(Weak::new());
+        let (to_far, far_queue) = Queue::shared(Arc::downgrade(&queue));
         let (waiting, closing) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
         let handle = ReaderHandle { requests, waiting: Arc::clone(&waiting) };
         let mut readers = Self { handle, threads: Vec::new(), far: Vec::new(), closing: Arc::clone(&closing) };
@@ -411,7 +437,7 @@ impl Reader {
             last = match &request {
                 Request::Stop => break,
                 Request::Page(page) if self.far.is_none() => {
-                    self.answer_far(&self.archive.far_place(page.stream), request)
+                    self.answer_far(&self.archive.far_place(page.stream, page.from), request)
                 }
                 _ => self.answer(request, has_company),
             };

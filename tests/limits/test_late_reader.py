@@ -1,9 +1,12 @@
 """A reader that is overtaken while it finds out where a read starts: what is erased and purged meanwhile has not been evicted."""
 
+import asyncio
 import contextlib
 import itertools
 import json
+import os
 import signal
+import tempfile
 import unittest
 from http.client import HTTPConnection
 from pathlib import Path
@@ -82,6 +85,24 @@ class LateReader(Case):
             return answer
 
         await self.purged_after_each_read(ask)
+
+    async def test_replays_from_a_directory_that_hangs_keep_no_others_waiting(self):
+        tables = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        broker = Broker(stream("r", A, published=tables.as_uri()), stream("other", A), reader_threads=1)
+        broker.config["maintenance"] = dict.fromkeys(("flush_every", "seal_every", "publish_every", "clean_every"), 0.05)
+        async with broker:
+            await broker.publish("other", row(1))
+            await broker.publish("r", row(1))
+            await comes_to(broker, EVICTED_END, lambda end: end > 1)
+            await eventually(lambda: any(tables.rglob("*-m0.avro")), "it is not published")
+            (file,) = tables.rglob("*.parquet")
+            file.unlink()
+            os.mkfifo(file)
+            async with asyncio.timeout(PATIENCE_S):
+                # More than there are threads of any kind.
+                for _ in range(8):
+                    await broker.attach("r", "?offset=1")
+                self.assertEqual([offset for offset, *_ in await broker.log_of("other")], [1])
 
     async def test_a_stop_does_not_wait_for_one_that_never_comes_back(self):
         """As from a directory that hangs."""

@@ -39,6 +39,9 @@ const MAX_ATTEMPTS: usize = 3;
 /// How long a place is kept open that nobody goes on from.
 const MAX_IDLE: Duration = Duration::from_secs(30);
 
+/// The one place that all directories outside of the data root count as: several may be on a disk that hangs. No bucket is called so.
+const DIRECTORIES: &str = "/";
+
 /// The files of all streams of a lake.
 pub(super) struct LakeArchive {
     shared: Arc<Shared>,
@@ -228,8 +231,14 @@ impl Archive for LakeArchive {
         view.file_at_or_above(offset, readable(&moved)).is_some_and(|(_, file)| file.path.is_none())
     }
 
-    fn far_place(&self, stream: u32) -> String {
-        self.shared.stream(stream).and_then(|moved| moved.bucket().map(str::to_owned)).unwrap_or_default()
+    fn far_place(&self, stream: u32, offset: i64) -> String {
+        let Some((moved, view)) = self.view(stream) else { return String::new() };
+        match view.file_at_or_above(offset, readable(&moved)) {
+            Some((_, file)) if file.path.is_none() => moved.bucket().unwrap_or(DIRECTORIES).to_owned(),
+            Some(_) if !moved.seals_at_home => DIRECTORIES.to_owned(),
+            // The data root.
+            _ => String::new(),
+        }
     }
 
     fn rows(
