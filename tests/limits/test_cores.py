@@ -2,9 +2,12 @@
 
 import json
 import os
+import tempfile
 import unittest
+from pathlib import Path
 
 from broker import A, Broker, rows, stream
+from harness.server import OWN_ADAPTER, Adapter, Server
 from test_backlog import WIDE, Stalled
 from test_causes import comes_to
 from test_commands import Commands
@@ -35,6 +38,20 @@ class Cores(Commands):
                 await broker.metrics()
                 found = [os.sched_getaffinity(thread_of(broker, name)) for name in ("shard-0", "sc-writer", "http")]
                 self.assertEqual(found, [{core} for core in wanted], words)
+
+    @unittest.skipIf(len(ALLOWED) < 2, "needs two cores")
+    async def test_the_adapter_keeps_a_broker_to_its_cores_wherever_the_caller_is(self):
+        first, second = ALLOWED[:2]
+        for caller in f"{first}", f"{first},{second}":
+            with self.subTest(caller=caller), tempfile.TemporaryDirectory() as home:
+                prefix = ["env", f"CORES={second}", "taskset", "-c", caller]
+                server = Server(Adapter(str(OWN_ADAPTER)), Path(home) / "root", {"streams": []}, prefix)
+                try:
+                    await server.start()
+                    # Threads that are not pinned have what the first one has.
+                    self.assertEqual(os.sched_getaffinity(server.process.pid), {second})
+                finally:
+                    server.kill()
 
     async def test_a_subscriber_that_is_behind_shows_in_the_lag_of_its_shard(self):
         async with Broker(stream("r", A, max_backlog=100_000), args=["--cores", ALLOWED[0]]) as broker:

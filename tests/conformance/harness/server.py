@@ -114,8 +114,9 @@ class Server:
         words = ["serve", "--root", str(self.root), "--port", str(self.port), "--streams", str(path)]
         if config.get("registry"):
             words.append("--registry")
-        # The adapter has to see what a prefix changes.
-        command = [*self.prefix, *self.adapter.command, *words] if self.prefix else self.adapter.command_for(*words)
+        # The adapter has to see what a prefix changes, and needs a process of its own to keep to CORES.
+        is_run = self.prefix or os.environ.get("CORES")
+        command = [*self.prefix, *self.adapter.command, *words] if is_run else self.adapter.command_for(*words)
         self.process = spawn(command, self.log_path)
         deadline = time.monotonic() + timeout
         while time.monotonic() < deadline:
