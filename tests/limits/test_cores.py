@@ -44,8 +44,9 @@ class Cores(Commands):
         first, second = ALLOWED[:2]
         for caller in f"{first}", f"{first},{second}":
             with self.subTest(caller=caller), tempfile.TemporaryDirectory() as home:
-                prefix = ["env", f"CORES={second}", "taskset", "-c", caller]
-                server = Server(Adapter(str(OWN_ADAPTER)), Path(home) / "root", {"streams": []}, prefix)
+                # Nor does the caller's locale matter.
+                prefix = ["env", "LC_ALL=C", "PYTHONUTF8=0", f"CORES={second}", "taskset", "-c", caller]
+                server = Server(Adapter(str(OWN_ADAPTER)), Path(home) / "root", {"streams": [stream("größe", A)]}, prefix)
                 try:
                     await server.start()
                     # Threads that are not pinned have what the first one has.
