@@ -87,9 +87,9 @@ fn connections_within(descriptors: u64, shards: usize) -> usize {
     left.saturating_sub((left / 8).clamp(64, 1_024)).max(left / 8).max(1) as usize
 }
 
-/// Whether the size of the address space has a limit.
-pub(super) fn are_addresses_limited() -> bool {
-    getrlimit(Resource::As).current.is_some()
+/// The limit on the size of the address space, if there is one.
+pub(super) fn address_bytes() -> Option<u64> {
+    getrlimit(Resource::As).current
 }
 
 /// Raises a limit as far as it goes; nothing if there is none then.

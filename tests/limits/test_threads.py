@@ -47,6 +47,8 @@ class Arenas(Case):
     async def test_or_has_limited_the_addresses(self):
         # One mapping or another begins at such a multiple by chance.
         self.assertLessEqual((await self.counted("prlimit", f"--as={1 << 40}"))[1], USUAL_ARENAS + 3)
+        # They leave most of these to stacks and large pieces.
+        self.assertLessEqual((await self.counted("prlimit", f"--as={32 * ARENA_BYTES}"))[1], 8 + 3)
 
 
 class Threads(Case):
