@@ -72,6 +72,7 @@ pub fn judge(change: Change<'_>, known: Known<'_>, operation_id: String) -> Resu
         None => create(change, known)?,
         Some(record) => alter(change, known, record.clone())?,
     };
+    check_levels(change, known)?;
     if known.others_pending >= known.max_pending {
         return Err(Fault::OperationQueueFull);
     }
@@ -105,9 +106,6 @@ fn create(change: Change<'_>, known: Known<'_>) -> Result<Record, Fault> {
         _ => return Err(Fault::PreconditionFailed),
     }
     let definition = read_definition(change, known)?;
-    if definition.schema.levels() > MAX_SCHEMA_LEVELS {
-        return Err(Fault::InvalidDeclaration);
-    }
     Ok(Record {
         name: change.name.to_owned(),
         profile_revision: profile_revision(&definition, known)?,
@@ -210,11 +208,19 @@ fn migrate(change: Change<'_>, known: Known<'_>, record: &Record) -> Result<(), 
     if !idle || record.desired != Desired::Stopped {
         return Err(Fault::MustBeStopped);
     }
-    // One that has failed can only be repeated.
-    if known.pending.is_none() && schema.levels() > MAX_SCHEMA_LEVELS {
+    record.definition.migrated(schema, sort_by, known.rules).map(drop)
+}
+
+fn check_levels(change: Change<'_>, known: Known<'_>) -> Result<(), Fault> {
+    // A later declaration has the schema of the one before, and a migration that has failed can only be repeated.
+    let is_new = known.record.is_none() || (change.kind == Kind::Migration && known.pending.is_none());
+    let levels = member(change.body, "schema").map_or(0, Json::levels);
+    if is_new && levels > MAX_SCHEMA_LEVELS {
+        // The answer has no room for a reason (wire.md section 11.2).
+        tracing::warn!(stream = change.name, levels, "a schema is refused: over {MAX_SCHEMA_LEVELS} levels of JSON");
         return Err(Fault::InvalidDeclaration);
     }
-    record.definition.migrated(schema, sort_by, known.rules).map(drop)
+    Ok(())
 }
 
 fn read_definition(change: Change<'_>, known: Known<'_>) -> Result<Definition, Fault> {

@@ -280,6 +280,13 @@ class Subscribe(Commands):
             self.assertEqual((broker.home / "cursor").read_text(), kept)
 
 
+async def declare(broker: Broker, name: str, schema: dict) -> int:
+    """The status of a first declaration."""
+    headers = {"If-None-Match": "*", "Idempotency-Key": name, "Content-Type": "application/json"}
+    body = json.dumps({"schema": schema, "storage_profile": "local"}).encode()
+    return (await http(broker.port, "PUT", f"/control/v1/streams/{name}", headers=headers, body=body)).code
+
+
 class Remote(Commands):
     async def test_numbered_rows_are_allowed_later_and_the_stream_is_retired(self):
         async with Broker(registry={}) as broker:
@@ -326,6 +333,14 @@ class Remote(Commands):
             (broker.home / "schema").write_text(json.dumps(schema))
             await self.remote(broker, "create", "r", "--schema", broker.home / "schema")
             self.assertEqual(json.loads(await self.remote(broker, "streams", "r"))["definition"]["schema"], schema)
+
+    async def test_the_log_names_the_limit_of_a_schema_that_is_too_deep(self):
+        async with Broker(registry={}) as broker:
+            for levels, code in (129, 422), (128, 202):
+                title = json.loads("[" * (levels - 1) + "]" * (levels - 1))
+                self.assertEqual(await declare(broker, "r", A | {"title": title}), code)
+            await broker.stop()
+            self.assertEqual(broker.log_path.read_text().count("over 128 levels of JSON"), 1)
 
     async def test_a_time_that_no_clock_has_is_refused_before_anything_is_sent(self):
         self.assertIn("--wait", await self.command("remote", "--wait", 2**64 - 1, "stop", "r", code=2))
