@@ -27,6 +27,9 @@ const BEGIN_AFTER: Duration = Duration::from_millis(20);
 const PATIENCE: Duration = Duration::from_millis(250);
 const LOOK_AGAIN: Duration = Duration::from_millis(2);
 
+/// A page of the list ends with the stream that brings its schemas to so many bytes: clients bound what they read.
+const MAX_LISTED_SCHEMA_BYTES: usize = 8 << 20;
+
 /// A mutation: what is to be changed, who asks, and under which key its receipt is kept.
 #[derive(Debug, Clone, Copy)]
 pub struct Call<'a> {
@@ -234,7 +237,7 @@ impl Registry {
         Ok((self.0.view(&book, record)?, record.revision))
     }
 
-    /// `GET /control/v1/streams`: the names for which `visible` holds, `limit` of them from `cursor` on.
+    /// `GET /control/v1/streams`: the names for which `visible` holds, at most `limit` of them from `cursor` on.
     ///
     /// # Errors
     /// [`Fault::CollectionChanged`] for a cursor of another state, and as [`Registry::view`].
@@ -251,7 +254,14 @@ impl Registry {
         }
         let after = cursor.map_or(Unbounded, |cursor| Excluded(cursor.after.as_str()));
         let mut shown = book.records.range::<str, _>((after, Unbounded)).filter(|(name, _)| visible(name));
-        let page: Vec<&Record> = shown.by_ref().take(limit).map(|(_, record)| record).collect();
+        let (mut page, mut schema_bytes) = (Vec::<&Record>::new(), 0);
+        while page.len() < limit
+            && schema_bytes < MAX_LISTED_SCHEMA_BYTES
+            && let Some((_, record)) = shown.next()
+        {
+            schema_bytes += record.definition.schema.to_text().len();
+            page.push(record);
+        }
         let next = match (shown.next(), page.last()) {
             (Some(_), Some(last)) => {
                 text(&super::cursor::Cursor { collection: book.collection, after: last.name.clone() }.to_text())

@@ -342,6 +342,14 @@ class Remote(Commands):
             await broker.stop()
             self.assertEqual(broker.log_path.read_text().count("over 128 levels of JSON"), 1)
 
+    async def test_large_declarations_are_listed_in_pages_that_can_be_read(self):
+        async with Broker(**{"registry.control_max_bytes": 5 << 20}) as broker:
+            for name, size in ("a", 4 << 20), ("b", 4 << 20), ("c", 0):
+                self.assertEqual(await declare(broker, name, A | {"description": "x" * size}), 202)
+            page = json.loads((await http(broker.port, "GET", "/control/v1/streams")).text)
+            self.assertEqual([view["name"] for view in page["streams"]], ["a", "b"])
+            self.assertEqual([line[0] for line in (await self.remote(broker, "streams")).splitlines()], ["a", "b", "c"])
+
     async def test_a_time_that_no_clock_has_is_refused_before_anything_is_sent(self):
         self.assertIn("--wait", await self.command("remote", "--wait", 2**64 - 1, "stop", "r", code=2))
 

@@ -110,7 +110,7 @@ pub(super) async fn capabilities(State(registry): State<Registry>, caller: Calle
     tag = "control",
     summary = "The declared streams, by name, page by page",
     params(
-        ("limit" = Option<u16>, Query, description = "Streams of a page, 100 if not given", minimum = 1, maximum = 1000),
+        ("limit" = Option<u16>, Query, description = "Most streams of a page, 100 if not given", minimum = 1, maximum = 1000),
         ("cursor" = Option<String>, Query, description = "`next_cursor` of the page before"),
     ),
     responses(
