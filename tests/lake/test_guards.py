@@ -220,6 +220,20 @@ class OnDisk(Anywhere, Guards):
             self.assertRegex(command(broker, *words).stderr, "error: .*holes.json")
             self.done(broker, *words, "--table-alone")
 
+    async def test_a_restore_makes_no_holes_of_rows_whose_list_of_manifests_is_cut(self):
+        with self.served() as broker:
+            await broker.publish(0, 3)
+            broker.stop()
+            shutil.rmtree(broker.root)
+            (listed,) = self.tables.glob("t/t/metadata/snap-*")
+            whole = listed.read_bytes()
+            # The header and every block end with the same 16 bytes.
+            listed.write_bytes(whole[: whole.index(whole[-16:]) + 16])
+            words = "restore", "t", "--published", self.place
+            self.refused(broker, *words, why=f"{listed.name} is damaged")
+            listed.write_bytes(whole)
+            self.assertIn("has 3 rows", command(broker, *words).stdout)
+
 
 class InBucket(BucketPlaces, Anywhere, Guards):
     def spoil_claim(self, former: Served) -> None:

@@ -183,7 +183,7 @@ impl Table {
         manifests::write_list(&self.store, self.metadata(), numbers, &list, &listed).await?;
         step("the table's manifests are written");
         // Read back what a reader will find, with the numbers that the list gave to the new manifests.
-        let listed = manifests::read_list(&self.store, &self.location, &list).await?;
+        let listed = manifests::read_new_list(&self.store, &self.location, &list).await?;
         let index = Index { files: change.files, manifests: listed };
         let mut summary = summary(&change.added, &change.removed, &index);
         summary.insert(OFFSETS.to_owned(), format!("{}-{}", change.range.0, change.range.1));

@@ -152,10 +152,10 @@ impl Table {
             garbage.metadata.insert(pair[0].manifest_list().to_owned());
             let older = match before.take() {
                 Some(older) => older,
-                None => self.manifest_uris(pair[0].manifest_list()).await?,
+                None => self.manifest_uris(&pair[0]).await?,
             };
             let id = pair[1].snapshot_id();
-            let found = manifests::find_list(&self.store, &self.location, pair[1].manifest_list()).await;
+            let found = manifests::find_list(&self.store, &self.location, &pair[1]).await;
             let Some(newer_manifests) = unless_damaged(found, old.contains(&id))? else { continue };
             for manifest in newer_manifests.iter().filter(|it| it.added_snapshot_id == id && it.has_deleted_files()) {
                 let found = manifests::find_manifest(&self.store, manifest).await;
@@ -178,8 +178,8 @@ impl Table {
         garbage.metadata.retain(|uri| uri.starts_with(&below));
     }
 
-    async fn manifest_uris(&self, list: &str) -> Result<HashSet<String>, TableError> {
-        let listed = unless_damaged(manifests::find_list(&self.store, &self.location, list).await, true)?;
+    async fn manifest_uris(&self, snapshot: &SnapshotRef) -> Result<HashSet<String>, TableError> {
+        let listed = unless_damaged(manifests::find_list(&self.store, &self.location, snapshot).await, true)?;
         Ok(listed.into_iter().flatten().map(|manifest| manifest.manifest_path).collect())
     }
 }

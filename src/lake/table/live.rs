@@ -253,9 +253,8 @@ impl Table {
 
     pub(super) async fn index(&mut self) -> Result<&mut Index, TableError> {
         if self.index.is_none() {
-            let list = self.current_snapshot().map(|snapshot| snapshot.manifest_list().to_owned());
-            let listed = match list {
-                Some(uri) => manifests::read_list(&self.store, &self.location, &uri).await?,
+            let listed = match self.current_snapshot() {
+                Some(snapshot) => manifests::read_list(&self.store, &self.location, snapshot).await?,
                 None => Vec::new(),
             };
             self.index = Some(manifests::read_index(&self.store, &self.version.metadata, listed).await?);

@@ -8,12 +8,13 @@ use iceberg::io::FileIO;
 use iceberg::spec::{
     DataContentType, DataFile as Entry, DataFileBuilder, DataFileFormat, Datum, FormatVersion, Manifest,
     ManifestContentType, ManifestEntry, ManifestFile, ManifestList, ManifestListWriter, ManifestStatus,
-    ManifestWriterBuilder, Schema, Struct, TableMetadata,
+    ManifestWriterBuilder, Schema, Snapshot, Struct, TableMetadata,
 };
 
 use crate::lake::data_file::{ColumnStats, DataFile, UNKNOWN_STAMPS};
 use crate::lake::store::{Store, without_temporary_ending};
 
+use super::commit::OFFSETS;
 use super::error::TableError;
 use super::index::{Index, Live};
 use super::spec::{OFFSET_COLUMN, STAMP_COLUMN};
@@ -51,16 +52,42 @@ impl NewEntry {
 }
 
 /// The manifests of a snapshot. Refuses row-level deletes, which this program would have to apply and does not write.
-pub(super) async fn read_list(store: &Store, location: &str, uri: &str) -> Result<Vec<ManifestFile>, TableError> {
-    find_list(store, location, uri).await?.ok_or_else(|| missing(uri))
+pub(super) async fn read_list(
+    store: &Store,
+    location: &str,
+    snapshot: &Snapshot,
+) -> Result<Vec<ManifestFile>, TableError> {
+    find_list(store, location, snapshot).await?.ok_or_else(|| missing(snapshot.manifest_list()))
 }
 
 /// The same of a snapshot that may have been deleted: `None` if its list is not there.
 pub(super) async fn find_list(
     store: &Store,
     location: &str,
-    uri: &str,
+    snapshot: &Snapshot,
 ) -> Result<Option<Vec<ManifestFile>>, TableError> {
+    let uri = snapshot.manifest_list();
+    let Some(listed) = list_at(store, location, uri).await? else { return Ok(None) };
+    // One that is cut between two blocks, or is another one, reads well. The totals of other programs need not be right.
+    let summary = &snapshot.summary().additional_properties;
+    let total = |key: &str| summary.get(key)?.parse::<u64>().ok();
+    let totals = total("total-data-files").zip(total("total-records")).filter(|_| summary.contains_key(OFFSETS));
+    let files: u64 = listed.iter().map(live_files).sum();
+    let rows = listed.iter().filter_map(live_rows).fold(0, u64::saturating_add);
+    if let Some((total_files, total_rows)) = totals.filter(|totals| *totals != (files, rows)) {
+        let what =
+            format!("it has {files} files with {rows} rows, and its snapshot says {total_files} with {total_rows}");
+        return Err(TableError::Damaged { uri: uri.to_owned(), what });
+    }
+    Ok(Some(listed))
+}
+
+/// The manifests of a list that was just written, and that no snapshot names yet.
+pub(super) async fn read_new_list(store: &Store, location: &str, uri: &str) -> Result<Vec<ManifestFile>, TableError> {
+    list_at(store, location, uri).await?.ok_or_else(|| missing(uri))
+}
+
+async fn list_at(store: &Store, location: &str, uri: &str) -> Result<Option<Vec<ManifestFile>>, TableError> {
     let Some(bytes) = store.get(uri).await? else { return Ok(None) };
     let list = ManifestList::parse_with_version(&bytes, FormatVersion::V2);
     let list = list.map_err(|error| TableError::Damaged { uri: uri.to_owned(), what: error.to_string() })?;
@@ -90,9 +117,8 @@ pub(super) async fn find_manifest(
     // One that is cut between two blocks, or is another one, reads well.
     let alive = || entries.iter().filter(|entry| entry.is_alive());
     let found = (alive().count() as u64, alive().fold(0, |rows: u64, entry| rows.saturating_add(entry.record_count())));
-    let rows =
-        manifest.added_rows_count.zip(manifest.existing_rows_count).map(|(added, kept)| added.saturating_add(kept));
-    if let Some(listed) = rows.map(|rows| (live_files(manifest), rows)).filter(|listed| *listed != found) {
+    if let Some(listed) = live_rows(manifest).map(|rows| (live_files(manifest), rows)).filter(|listed| *listed != found)
+    {
         let ((files, rows), (listed_files, listed_rows)) = (found, listed);
         return Err(damaged(format!(
             "it has {files} files with {rows} rows, and its list says {listed_files} with {listed_rows}"
@@ -141,6 +167,11 @@ pub(super) async fn read_index(
 /// Live files of a manifest; what is not counted is taken for one.
 pub(super) fn live_files(manifest: &ManifestFile) -> u64 {
     u64::from(manifest.added_files_count.unwrap_or(1)) + u64::from(manifest.existing_files_count.unwrap_or(1))
+}
+
+/// Their rows, if they are counted.
+fn live_rows(manifest: &ManifestFile) -> Option<u64> {
+    manifest.added_rows_count.zip(manifest.existing_rows_count).map(|(added, kept)| added.saturating_add(kept))
 }
 
 fn missing(uri: &str) -> TableError {

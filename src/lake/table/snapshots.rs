@@ -45,7 +45,7 @@ impl Table {
         let snapshot = self.metadata().snapshot_by_id(snapshot_id);
         let snapshot =
             snapshot.ok_or_else(|| TableError::NoSnapshot { location: self.location.clone(), snapshot_id })?;
-        let listed = manifests::read_list(&self.store, &self.location, snapshot.manifest_list()).await?;
+        let listed = manifests::read_list(&self.store, &self.location, snapshot).await?;
         let index = manifests::read_index(&self.store, self.metadata(), listed).await?;
         Ok(index.files.iter().map(super::index::Live::data_file).collect())
     }

@@ -153,15 +153,14 @@ impl Table {
 
     /// Adds what a snapshot has. One that is deleted, or half deleted, has less; the current one must be whole.
     async fn reach(&self, reachable: &mut Reachable, snapshot: &SnapshotRef) -> Result<(), TableError> {
-        let list = snapshot.manifest_list();
-        if !reachable.add(list) {
+        if !reachable.add(snapshot.manifest_list()) {
             return Ok(());
         }
         let whole = Some(snapshot.snapshot_id()) == self.metadata().current_snapshot_id();
         let listed = if whole {
-            Some(manifests::read_list(&self.store, &self.location, list).await?)
+            Some(manifests::read_list(&self.store, &self.location, snapshot).await?)
         } else {
-            manifests::find_list(&self.store, &self.location, list).await?
+            manifests::find_list(&self.store, &self.location, snapshot).await?
         };
         for manifest in listed.into_iter().flatten() {
             if !reachable.add(&manifest.manifest_path) {
