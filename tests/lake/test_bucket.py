@@ -1,13 +1,15 @@
 """What a bucket that fails may cost: no other stream's time, and no work twice."""
 
 import asyncio
+import os
+import sqlite3
 import time
 from contextlib import closing
 
 from api import Api
 from served import EAGER, PATIENCE, Served, offsets_of, until
 from test_mover import Case, s3_env, s3_head
-from test_older import undeclare
+from test_older import call, undeclare
 
 
 class Failing(Case):
@@ -72,6 +74,25 @@ class Failing(Case):
             await broker.comes_to("published", 1_001)
             sent = [path.split("/")[-1].split("-")[0] for method, path in self.proxy.seen if method == "PUT" and "/data/" in path]
             self.assertEqual(sent, ["1", "501", "501", "501"])
+
+    async def test_no_copy_is_let_go_of_while_a_manifest_is_empty(self):
+        lake = "seal_every_s = 0.05, publish_every_s = 0.1, clean_every_s = 0.1, target_seal_rows = 1, local_max_bytes = 20000"
+        with Served(lake, s3_head(self.proxy.endpoint), 'published = "s3://tables/cut"', s3_env()) as broker:
+            # The sweep of the start would find the damage as well.
+            await asyncio.sleep(0.5)
+            # A manifest of two files, which the next commit does not read.
+            for row in 0, 1:
+                await broker.publish(row, 1)
+                await broker.comes_to("published", row + 2)
+            for key in self.store.keys("tables", "cut/t/t/metadata/"):
+                if key.endswith("-m0.avro"):
+                    self.store.client().put_object(Bucket="tables", Key=key, Body=b"")
+            beyond = {"id": 2, "note": os.urandom(30_000).hex()}
+            self.assertEqual(call(broker, "POST", "/v1/streams/t/entries", {"entries": [beyond]}), 200)
+            with closing(sqlite3.connect(broker.root / "lake.db")) as catalog:
+                evicted = lambda: catalog.execute("SELECT start_offset FROM files WHERE NOT local").fetchall()  # noqa: E731
+                until(lambda: evicted() or "-m0.avro is damaged" in broker.log(), "nothing is told")
+                self.assertEqual(evicted(), [])
 
     async def test_a_slow_expiry_that_cannot_delete_is_followed_by_a_rest(self):
         lake = "seal_every_s = 0.05, publish_every_s = 0.1, clean_every_s = 0.2, snapshot_retention_s = 1, target_seal_rows = 1"

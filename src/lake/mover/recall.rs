@@ -41,7 +41,7 @@ pub(super) async fn find(
 /// only ones. An object that is missing or of another size is uploaded again. The caller keeps others from rewriting files.
 ///
 /// # Errors
-/// As [`find`], and when the table is somebody else's or lacks an object that is not here.
+/// As [`find`], and when the table is somebody else's, is damaged, or lacks an object that is not here.
 pub(super) async fn confirm(shared: &Arc<Shared>, stream: &Arc<Moved>, through: i64) -> Result<(), MoverError> {
     if stream.is_local() {
         return Ok(());
@@ -56,6 +56,7 @@ pub(super) async fn confirm(shared: &Arc<Shared>, stream: &Arc<Moved>, through: 
         find(shared, stream, &mut slot).await?;
         let Some(table) = slot.as_mut() else { return Ok(()) };
         table.check_owner(stream.owner.as_ref())?;
+        table.check_readable().await?;
         table.files().await?
     };
     let view = stream.view(&shared.catalog)?;

@@ -117,20 +117,32 @@ impl Table {
         Ok(true)
     }
 
-    /// Whether the store has the table as it is known here: no other version, and the list and manifests that were read.
+    /// Whether the store has the table as it is known here: no other version, and the manifests that were read, in their sizes.
     pub async fn is_as_known(&mut self) -> bool {
         if !matches!(self.refresh().await, Ok(false)) {
             return false;
         }
-        let list = self.current_snapshot().map(|snapshot| snapshot.manifest_list().to_owned());
-        let manifests =
-            self.index.iter().flat_map(|index| &index.manifests).map(|manifest| manifest.manifest_path.clone());
-        for uri in list.into_iter().chain(manifests).collect::<Vec<_>>() {
-            if !matches!(self.store.size(&uri).await, Ok(Some(_))) {
+        let Some(index) = &self.index else { return true };
+        for manifest in &index.manifests {
+            let size = self.store.size(&manifest.manifest_path).await.ok().flatten();
+            if size != u64::try_from(manifest.manifest_length).ok() {
                 return false;
             }
         }
         true
+    }
+
+    /// Reads the current version and its list as one who opens the table would. The next snapshot needs neither of them, so a handle
+    /// is worth keeping when this fails.
+    ///
+    /// # Errors
+    /// When one of them is missing or damaged, or the store's.
+    pub async fn check_readable(&self) -> Result<(), TableError> {
+        version::find(&self.store, &self.location).await?;
+        if let Some(snapshot) = self.current_snapshot() {
+            manifests::read_list(&self.store, &self.location, snapshot).await?;
+        }
+        Ok(())
     }
 
     /// Completes a commit that a writer did not live to complete: looks for the current version and, where the hint is

@@ -86,3 +86,20 @@ async fn the_table_of_another_program_is_not_taken_for_what_is_left_of_one() {
     let opened = Table::open_own(&Store::default(), made.location(), None).await;
     assert!(matches!(opened, Err(TableError::Foreign { .. })), "{opened:?}");
 }
+
+#[tokio::test]
+async fn an_open_table_tells_of_a_damaged_version_or_list_until_its_next_snapshot() {
+    for is_list in [false, true] {
+        let directory = tempfile::tempdir().expect("a directory");
+        let mut made = table(directory.path()).await;
+        made.append(&[file(&made, 1, 11)], &at(1)).await.expect("appended");
+        let list = made.current_snapshot().expect("a state").manifest_list().to_owned();
+        let uri = if is_list { list } else { made.metadata_uri() };
+        std::fs::write(uri.replace("file://", ""), "").expect("emptied");
+        assert!(made.is_as_known().await);
+        let error = made.check_readable().await.expect_err("it is empty").to_string();
+        assert!(error.contains(&uri), "{error}");
+        made.append(&[file(&made, 11, 21)], &at(11)).await.expect("appended");
+        made.check_readable().await.expect("mended");
+    }
+}
