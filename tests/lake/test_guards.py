@@ -114,6 +114,18 @@ class InDataRoot(Guards):
             broker.start()
             delete(broker, "t")
 
+    async def test_a_damaged_hint_is_mended_in_the_way_that_is_told(self):
+        with Served() as broker:
+            await broker.publish(0, 3)
+            broker.stop()
+            hint = broker.table() / "metadata/version-hint.text"
+            for text in "", hint.read_text()[:20], "00000-expired":
+                hint.write_text(text)
+                self.assertRegex(command(broker, "retire", "t").stderr, "version-hint.text is damaged: .*; delete it")
+            hint.unlink()
+            self.done(broker, "retire", "t")
+            self.assertEqual(broker.published(), [1, 2, 3])
+
 
 class Anywhere:
     """`served` gives a broker that publishes to `self.place`; `put` writes a file of the copy of its documents."""

@@ -23,7 +23,7 @@ pub enum TableError {
         stem: String,
     },
     /// What is there does not make sense.
-    #[error("the table file {uri} is damaged: {what}; restore it from a backup")]
+    #[error("the table file {uri} is damaged: {what}; {}", way_out(.uri))]
     Damaged {
         /// The file.
         uri: String,
@@ -133,6 +133,15 @@ pub enum TableError {
         /// What the library said.
         source: Box<iceberg::Error>,
     },
+}
+
+/// A hint from a backup names a version that has expired, and a table can do without one.
+fn way_out(damaged: &str) -> &'static str {
+    if damaged.ends_with("/version-hint.text") {
+        "delete it, and the newest version is looked for"
+    } else {
+        "restore it from a backup"
+    }
 }
 
 impl TableError {

@@ -39,6 +39,12 @@ pub(super) async fn find(store: &Store, location: &str) -> Result<Option<Found>,
     let Some(hinted) = hinted(store, location).await? else { return Ok(None) };
     let uri = names::metadata(location, &hinted);
     let Some(bytes) = store.get(&uri).await? else {
+        // A hint that is old or cut. Without it nothing is lost, unless the newest version is the one that is missing.
+        let newest = highest(store, location, |_| true).await.ok().flatten();
+        if newest.is_some_and(|newest| names::number(&newest) >= names::number(&hinted)) {
+            let what = format!("it names {hinted}, which does not exist");
+            return Err(TableError::Damaged { uri: names::hint(location), what });
+        }
         let what = "it does not exist, although version-hint.text names it".to_owned();
         return Err(TableError::Damaged { uri, what });
     };
