@@ -48,12 +48,14 @@ class Faults(Ended):
 
     @contextmanager
     def document(self):
-        """That of the stopped broker, to be changed."""
+        """That of the broker, to be changed while it commits none."""
         versions = self.broker.root / "t/t.metadata"
         current = versions / (versions / "version-hint.text").read_text()
         document = json.loads(current.read_text())
         yield document
-        current.write_text(json.dumps(document))
+        changed = self.broker.home / "document"
+        changed.write_text(json.dumps(document))
+        changed.replace(current)
 
     def table(self, log: str = "t") -> dict[str, bytes]:
         """The objects of a log, but for those that are deleted meanwhile."""
@@ -211,24 +213,28 @@ class Faults(Ended):
         await self.broker.comes_to("published", 5)
         self.broker.stop()
         self.reconfigure("clean_every_s = 0.2", "clean_every_s = 0.2, compact_every_s = 600")
-        # Retention has cut off the ids 0 and 1, and deletes them in ten seconds.
-        due = time.time() + 10
+        # Retention has just cut off the ids 0 and 1, which share a file with the erased one.
         with self.document() as document:
-            document["pending"] = {"floor": 3, "at": int((due - 3600) * 1e6), "dropped": []}
+            document["pending"] = {"floor": 3, "at": int(time.time() * 1e6), "dropped": []}
             document["live_log"]["start_offset"] = 3
         self.broker.start()
-        time.sleep(max(0, due - 3 - time.time()))  # Until nothing expires any more.
-        self.proxy.fail("hold", "PUT", r"/t/t/metadata/.*\.metadata\.json", times=1)
+        # An expiry writes versions, too, but no such list.
+        self.proxy.fail("hold", "PUT", "/t/t/metadata/snap-", times=1)
         self.assertEqual(self.erase(2), 200)
         until(lambda: self.proxy.struck, "no commit is under way")
-        time.sleep(max(0, due + 0.5 - time.time()))
-        # The version of the purge is the last thing that the table's store takes. On a slow machine retention is through by now.
-        self.proxy.fail("deny", "PUT", "/t/t/metadata/")
+        # Only now is their hour over: a start would settle the purge first, and a cut before it would find no file to take.
+        with self.document() as document:
+            document["pending"]["at"] = 1
+        time.sleep(1)  # The next pass begins with retention.
+        # The version of the purge is the last thing that the table's store takes.
+        self.proxy.fail("deny", "PUT", r"/t/t/metadata/(version-hint|.*\.avro)")
         self.proxy.faults[0]["healed"].set()
-        until(lambda: re.search("retention failed|cut off are deleted", self.broker.log()), "the table is not cut")
+        until(lambda: "retention failed" in self.broker.log(), "the cut does not fail")
+        self.assertEqual(query(self.broker.root / "lake.db", "SELECT start_offset FROM files"), [(4,)])
         self.proxy.heal()
         until(lambda: is_purged(self.broker), "it is not purged", 120)  # A copy may stay for a minute.
         self.assertEqual(self.ids(), [3])
+        self.assertNotIn("a merge that was interrupted is completed", self.broker.log())
 
     async def test_a_purge_ends_when_the_table_of_a_finished_log_is_deleted_meanwhile(self):
         self.migrate()
