@@ -169,6 +169,18 @@ class Loss(Case):
             shutil.rmtree(broker.root)
             self.assertIn("has 3 rows", broker.tool("restore", "r", "--published", tables))
 
+    async def test_a_damaged_catalog_is_refused_with_the_way_out(self):
+        async with Broker(stream("r", A)) as broker:
+            await broker.publish("r", rows(1, 3))
+            await broker.stop()
+            (broker.root / "lake.db").write_bytes(bytes(4096))
+            with self.assertRaisesRegex(StartFailed, "lake.db: .* move the file and its -wal away"):
+                await broker.start()
+            for name in "lake.db", "lake.db-wal":
+                (broker.root / name).unlink(missing_ok=True)
+            await broker.start()
+            self.assertEqual(await kept(broker), [(1, 1), (2, 2), (3, 3)])
+
     async def test_a_deleted_log_is_saved_though_somebody_reads_or_the_stop_comes_first(self):
         for name, way in itertools.product(("journal.db", "lake.db", "registry.db"), ("read", "stopped")):
             with self.subTest(name, way=way):

@@ -2,11 +2,13 @@
 
 use std::path::PathBuf;
 
+use rusqlite::ErrorCode;
+
 /// Why the catalog cannot be read or changed.
 #[derive(Debug, thiserror::Error)]
 pub enum CatalogError {
     /// SQLite refused.
-    #[error("cannot {action} in the catalog {}: {source}", .path.display())]
+    #[error("cannot {action} in the catalog {}: {source}{}", .path.display(), way_out(.source))]
     Sql {
         /// What was being done.
         action: &'static str,
@@ -84,6 +86,16 @@ impl CatalogError {
     /// Whether a change was refused, and is not made, because the disk is full.
     #[must_use]
     pub fn is_out_of_room(&self) -> bool {
-        matches!(self, Self::Sql { source, .. } if source.sqlite_error_code() == Some(rusqlite::ErrorCode::DiskFull))
+        matches!(self, Self::Sql { source, .. } if source.sqlite_error_code() == Some(ErrorCode::DiskFull))
+    }
+}
+
+/// What to do where the file itself is damaged.
+fn way_out(refusal: &rusqlite::Error) -> &'static str {
+    match refusal.sqlite_error_code() {
+        Some(ErrorCode::NotADatabase | ErrorCode::DatabaseCorrupt) => {
+            "; put the data root back from a backup, or move the file and its -wal away: a start tells what is missing then"
+        }
+        _ => "",
     }
 }
