@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import shutil
 import sqlite3
 import time
 from contextlib import closing
@@ -9,7 +10,7 @@ from contextlib import closing
 from api import Api
 from served import EAGER, PATIENCE, Served, offsets_of, until
 from test_mover import Case, s3_env, s3_head
-from test_older import call, undeclare
+from test_older import call, command, undeclare
 
 
 class Failing(Case):
@@ -93,6 +94,33 @@ class Failing(Case):
                 evicted = lambda: catalog.execute("SELECT start_offset FROM files WHERE NOT local").fetchall()  # noqa: E731
                 until(lambda: evicted() or "-m0.avro is damaged" in broker.log(), "nothing is told")
                 self.assertEqual(evicted(), [])
+
+    async def test_a_catalog_from_before_a_merge_does_not_cost_the_merged_file(self):
+        lake = "seal_every_s = 0.05, publish_every_s = 0.1, compact_every_s = 3600, compact_min_files = 3, target_seal_rows = 1"
+        with Served(lake, s3_head(self.proxy.endpoint), 'published = "s3://tables/earlier"', s3_env()) as broker:
+            for row in range(3):
+                await broker.publish(row, 1)
+                await broker.comes_to("published", row + 2)
+            broker.stop()
+            earlier = shutil.copy(broker.root / "lake.db", broker.home / "earlier")
+            self.assertEqual(command(broker, "maintain").returncode, 0)
+            (merged,) = broker.root.glob("t/t/data/compacted/*.parquet")
+            right = shutil.copy(broker.root / "lake.db", broker.home / "right")
+            # As it is done a minute later.
+            for part in list(broker.root.glob("t/t/data/sealed/*.parquet")):
+                part.unlink()
+            leftover = merged.with_name("1-00000000.parquet")
+            leftover.write_text("no rows")
+            shutil.copy(earlier, broker.root / "lake.db")
+            broker.start()
+            broker.stop()
+            self.assertIn("files that lake.db names are missing", broker.log())
+            self.assertEqual((merged.exists(), leftover.exists()), (True, False))
+            shutil.copy(right, broker.root / "lake.db")
+            shutil.copy(merged, leftover)
+            broker.start()
+            self.assertEqual(await broker.replay(), [(1, 0), (2, 1), (3, 2)])
+            self.assertFalse(leftover.exists())
 
     async def test_a_slow_expiry_that_cannot_delete_is_followed_by_a_rest(self):
         lake = "seal_every_s = 0.05, publish_every_s = 0.1, clean_every_s = 0.2, snapshot_retention_s = 1, target_seal_rows = 1"

@@ -18,7 +18,8 @@ use super::recall;
 use super::shared::{Shared, blocking};
 use super::stream::Moved;
 use crate::disk::remove_for_good;
-use crate::lake::columns::UNFINISHED_SUFFIX;
+use crate::lake::catalog::LogView;
+use crate::lake::columns::{Source, UNFINISHED_SUFFIX, describe};
 use crate::lake::life::{LifeError, Passed, cutting_pass, deletion_pass, retention};
 use crate::lake::store::StoreError;
 use crate::lake::table::{Expire, Sweep, Swept, Table, TableError};
@@ -253,10 +254,12 @@ pub(super) async fn sweep_here(
         }
         let mut known: HashSet<PathBuf> = shared.catalog.intents()?.into_iter().map(|intent| intent.path).collect();
         known.extend(recorded_here(&shared, &stream)?);
+        let view = stream.view(&shared.catalog)?;
         let mut orphans = Vec::new();
         for (path, age) in listed {
             let unfinished = path.to_string_lossy().ends_with(UNFINISHED_SUFFIX);
-            let orphan = unfinished || (!stream.is_local() && !known.contains(&path));
+            let orphan =
+                unfinished || (!stream.is_local() && !known.contains(&path) && !has_missed_rows(&stream, &view, &path));
             if orphan && age >= min_age {
                 if !dry_run {
                     remove(&path)?;
@@ -267,6 +270,15 @@ pub(super) async fn sweep_here(
         Ok(orphans)
     })
     .await
+}
+
+/// Whether a file has offsets of one that the catalog names and that is missing. The catalog may be a copy from before that one
+/// was merged into it, and then it is all that is left of the rows, here or anywhere.
+fn has_missed_rows(stream: &Moved, view: &LogView, path: &Path) -> bool {
+    let Ok(found) = Source::file(path).and_then(|source| describe(source, &stream.layout, "")) else { return false };
+    view.files.iter().any(|file| {
+        file.start < found.end && file.end > found.start && file.path.as_deref().is_some_and(|named| !named.exists())
+    })
 }
 
 /// The files of a log on this machine that the catalog has recorded, in use or waiting to be deleted.
