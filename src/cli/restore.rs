@@ -88,8 +88,8 @@ pub fn run(args: Args) -> Exit {
         Ok(restored) => {
             if let Some(former) = &restored.former {
                 note(format_args!(
-                    "the data root {} is still there. Rows that it has not published are only in it, and their files beside \
-                     the tables are deleted in time: copy it now if they matter",
+                    "the data root {} is still there. Rows that it has not published are only in it, or in files beside \
+                     tables on disk, which the next start may delete: copy it and these now if they matter",
                     former.display()
                 ));
             }
