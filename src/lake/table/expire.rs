@@ -91,7 +91,8 @@ impl Table {
             if is_single && named.is_empty() && old.is_empty() {
                 return Ok(Expired::default());
             }
-            let garbage = self.garbage(&states, &old).await?;
+            let mut garbage = self.garbage(&states, &old).await?;
+            self.keep_current(&mut garbage).await?;
             if !named.is_empty() || !forgotten.is_empty() {
                 document.remove_snapshots(&named);
                 document.follow(at_ms);
@@ -169,6 +170,21 @@ impl Table {
         }
         self.keep_own(&mut garbage);
         Ok(garbage)
+    }
+
+    /// After a branch or a rollback of another program, the state that came after one is not made from it: what it lacks may be in use.
+    async fn keep_current(&mut self, garbage: &mut Garbage) -> Result<(), TableError> {
+        if garbage.metadata.is_empty() {
+            return Ok(());
+        }
+        let index = self.index().await?;
+        for manifest in &index.manifests {
+            garbage.metadata.remove(&manifest.manifest_path);
+        }
+        for file in &index.files {
+            garbage.data.remove(&*file.uri);
+        }
+        Ok(())
     }
 
     /// Whatever a table may name, only files below it are deleted.

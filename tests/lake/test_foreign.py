@@ -1,0 +1,44 @@
+"""Another program commits to the table, and has the hint name its version."""
+
+import asyncio
+from contextlib import contextmanager
+
+from pyiceberg.catalog.sql import SqlCatalog
+from served import EAGER, Served, until, version_of
+from test_mover import Case
+
+UNMERGED = EAGER.replace("compact_min_files = 3", "compact_min_files = 50")
+
+
+@contextmanager
+def changed(broker: Served):
+    catalog = SqlCatalog("other", uri="sqlite:///:memory:")
+    catalog.create_namespace("n")
+    table = catalog.register_table("n.t", f"file://{broker.table()}/metadata/{version_of(broker.table(), {})}.metadata.json")
+    yield table
+    hint = broker.home / "hint"
+    hint.write_text(table.metadata_location.rsplit("/", 1)[1])
+    hint.rename(broker.table() / "metadata/version-hint.text")
+
+
+async def commits(broker: Served, *firsts: int) -> None:
+    """One of two rows for each."""
+    for first in firsts:
+        await broker.comes_to("published", await broker.publish(first, 2))
+
+
+class Foreign(Case):
+    async def test_a_branch_that_is_given_up_takes_no_manifest_of_the_table_with_it(self):
+        with Served(lake=UNMERGED + ", snapshot_retention_s = 3600") as broker:
+            await commits(broker, 1, 3)
+            broker.stop()
+            with changed(broker) as table:
+                table.manage_snapshots().create_branch(table.current_snapshot().snapshot_id, "trial").commit()
+                table.delete("id = 1", branch="trial")
+                table.manage_snapshots().remove_branch("trial").commit()
+            broker.config.write_text(broker.config.read_text().replace("retention_s = 3600", "retention_s = 1"))
+            broker.start()
+            await commits(broker, 5)
+            await asyncio.to_thread(until, lambda: len(list(broker.table().glob("metadata/snap-*"))) == 1, "states are left")
+            broker.stop()
+            self.assertEqual(broker.published(), [1, 2, 3, 4, 5, 6])
