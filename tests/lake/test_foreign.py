@@ -42,3 +42,11 @@ class Foreign(Case):
             await asyncio.to_thread(until, lambda: len(list(broker.table().glob("metadata/snap-*"))) == 1, "states are left")
             broker.stop()
             self.assertEqual(broker.published(), [1, 2, 3, 4, 5, 6])
+
+    async def test_nothing_is_added_behind_rows_that_a_rollback_has_taken(self):
+        with Served(lake=UNMERGED) as broker:
+            await commits(broker, 1, 3)
+            with changed(broker) as table:
+                table.manage_snapshots().rollback_to_snapshot(table.current_snapshot().parent_snapshot_id).commit()
+            await commits(broker, 5)
+            self.assertEqual(broker.published(), [1, 2, 3, 4, 5, 6])

@@ -101,9 +101,11 @@ impl Table {
         if later.is_none() && hinted != self.version.stem && (names::number(&hinted) > known || !self.hint_is_behind) {
             let found = version::find(&self.store, &self.location).await?.ok_or_else(missing)?;
             let number = names::number(&found.version.stem);
+            let state = |metadata: &TableMetadata| metadata.current_snapshot().map(|it| it.sequence_number());
+            let is_rolled_back = number > known && state(&found.version.metadata) < state(self.metadata());
             // Another table may be another stream's. Of one that was put back to an earlier state, what is known here names files
-            // that are no more.
-            if found.version.metadata.uuid() != table || number < known {
+            // that are no more, and only whoever opens it looks for the rows that it lacks.
+            if found.version.metadata.uuid() != table || number < known || is_rolled_back {
                 return Err(missing());
             }
             later = (number > known).then_some(found.version);
