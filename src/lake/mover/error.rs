@@ -55,7 +55,8 @@ pub enum MoverError {
     /// The table does not have what it had, and nobody else has it.
     #[error(
         "the table {location} does not have the rows from offset {from} to {to} any more, and their files are not here either; \
-         bring the table back from a backup, or from earlier versions of the bucket's objects. Until then nothing is published, \
+         bring the table back from a backup, or from earlier versions of the bucket's objects; but if another program has had \
+         metadata/version-hint.text name an older version, delete that file. Until then nothing is published, \
          and rows stay here, where replays have them"
     )]
     Lost {
