@@ -12,6 +12,7 @@ use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, oneshot};
 use super::answers::Answers;
 use super::directory::Directory;
 use super::error::ApiError;
+use super::helper::with_helper;
 use super::limits::{
     INLINE_BODY_BYTES, MAX_CHANGING, MAX_CLEARING, MAX_IN_BUCKETS, MAX_PARSING, MAX_VALIDATING, MAX_WAITING_INSERTS,
 };
@@ -396,7 +397,8 @@ impl Service {
             let _permit = permit;
             work()
         };
-        tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(ended_by_panic(&error)))
+        let helper = with_helper(work).ok_or_else(|| ApiError::unavailable("the system gives the broker no thread"))?;
+        helper.await.unwrap_or_else(|error| Err(ended_by_panic(&error)))
     }
 
     /// Carries `work` to its end even if whoever asked for it goes away: what is on disk has to be known here, too.

@@ -7,7 +7,7 @@ pub enum Fault {
     AuthenticationRequired,
     /// The principal may not.
     Forbidden,
-    /// Starting or ending, or the disk refuses.
+    /// Starting or ending, or the system refuses a write or a thread.
     BrokerUnavailable,
     /// A mutation without a key.
     IdempotencyKeyRequired,

@@ -9,9 +9,12 @@ from pathlib import Path
 from broker import A, TWO_CORES, Broker, Case, StartFailed, eventually, http, rows, stream
 from test_late_shard import names_of_threads
 from test_places import BRISK
+from test_unwritable import create
 
 # A user that has no other process, with the files of root and without the rights that lift the limit.
 ALONE = ["setpriv", "--ruid", str(2_000_000 + os.getpid()), "--bounding-set=-sys_resource,-sys_admin"]
+# Somebody whom the limit binds, with the files of whoever runs the tests, and who may set it for the others of that name.
+BOUND = [] if os.getuid() else ["setpriv", "--reuid=65534", "--inh-caps=+dac_override", "--ambient-caps=+dac_override"]
 
 #: The size of the place that glibc takes for an arena, which begins at a multiple of it.
 ARENA_BYTES = 64 << 20
@@ -76,3 +79,22 @@ class Threads(Case):
         self.assertEqual((await http(broker.port, "POST", "/v1/streams", body=b'{"name":"other"}')).code, 201)
         await broker.stop()
         self.assertNotIn("panick", broker.log_path.read_text())
+
+    async def test_what_is_refused_for_want_of_a_thread_is_not_done_later_and_holds_nobody_up(self):
+        if subprocess.run([*BOUND, "true"], capture_output=True).returncode != 0:
+            raise unittest.SkipTest("root cannot become another user")
+        async with Broker(prefix=BOUND, registry={}) as broker:
+
+            def limit(most: int) -> None:
+                subprocess.run([*BOUND, "prlimit", f"--pid={broker.process.pid}", f"--nproc={most}:"], check=True)
+
+            await eventually(lambda: "serving" in broker.log_path.read_text(), "the end of its start")
+            await eventually(lambda: not any(name.startswith("tokio") for name in names_of_threads(broker).values()), "no helper of HTTP")
+            limit(1)
+            # More than may be under way at once.
+            for _ in range(5):
+                self.assertEqual(await create(broker, "s"), 503)
+            self.assertEqual((await http(broker.port, "GET", "/control/v1/operations/none")).code, 503)
+            limit(resource.getrlimit(resource.RLIMIT_NPROC)[0])
+            self.assertEqual(await create(broker, "other"), 201)
+            self.assertEqual(await create(broker, "s"), 201)

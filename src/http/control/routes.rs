@@ -17,6 +17,7 @@ use super::super::errors::{challenged, envelope, json, method_not_allowed, with_
 use super::super::lookout::Lookout;
 use super::request::{field, idempotency_key, json_body, name_in, page_request};
 use crate::auth::{Action, Resource};
+use crate::batches::with_helper;
 use crate::registry::{Call, Change, Fault, Kind, Receipt, Registry, etag};
 
 /// Where the control API begins.
@@ -47,7 +48,7 @@ impl Control {
             let _thread = thread;
             work(&registry)
         };
-        tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| {
+        with_helper(work).ok_or(Fault::BrokerUnavailable)?.await.unwrap_or_else(|error| {
             tracing::error!(%error, "a control call ended by a panic");
             Err(Fault::InternalError)
         })

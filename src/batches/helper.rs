@@ -1,0 +1,28 @@
+//! The threads that help that of HTTP with work that blocks.
+
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::mpsc::sync_channel;
+
+use tokio::task::{JoinHandle, spawn_blocking};
+
+/// Has a helper do `work`. None if the system gives no thread for one: `work` is dropped then.
+///
+/// tokio panics there and keeps the task for its next thread, which may come hours later. So the task gets `work` only afterwards:
+/// what was refused is never done, and holds no permit.
+pub fn with_helper<T: Send + 'static, W: FnOnce() -> T + Send + 'static>(work: W) -> Option<JoinHandle<T>> {
+    let (give, take) = sync_channel::<W>(1);
+    let task = move || {
+        // Nobody waits for a task that gets nothing.
+        let Ok(work) = take.recv() else { resume_unwind(Box::new(())) };
+        work()
+    };
+    let Ok(helper) = catch_unwind(AssertUnwindSafe(|| spawn_blocking(task))) else {
+        tracing::error!(
+            "a request is refused for want of a thread; raise the limit on processes (TasksMax, ulimit -u)"
+        );
+        return None;
+    };
+    // A runtime that ends has dropped the task, and its handle says so.
+    let _ = give.send(work);
+    Some(helper)
+}
