@@ -67,6 +67,8 @@ mod tests {
             ("", "localhost:8765", "127.0.0.1", true),
             ("", "[::1]:8765", "::1", true),
             ("", "127.0.0.1", "::ffff:127.0.0.1", true),
+            ("", "[::ffff:127.0.0.1]:8765", "::ffff:127.0.0.1", true),
+            ("", "[::ffff:10.0.0.1]:8765", "127.0.0.1", false),
             ("http://localhost:8765", "localhost:8765", "127.0.0.1", true),
             ("http://evil.example", "localhost:8765", "127.0.0.1", false),
             ("http://rebound.example", "rebound.example", "127.0.0.1", false),
