@@ -398,6 +398,7 @@ fn nobody_there_ends_with_3() {
         std::net::TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).expect("a port").port();
     let uri = format!("ws://127.0.0.1:{port}/r");
     check(&[], &["subscribe", &uri], 3, "", "is a broker running there?");
+    check(&[], &["subscribe", "ws://[::1]:1/r"], 3, "", "cannot reach [::1]:1: ");
     check(&[("rows", "{}\n")], &["publish", &uri, "rows"], 3, "", "is a broker running there?");
     check(&[], &["subscribe", &uri, "--wait", "0.3"], 3, "", "trying again");
 }

@@ -88,7 +88,7 @@ impl Transport {
     /// Connects to an address, under TLS if it asks for that.
     pub async fn open(address: &Address, trust: &Trust) -> Result<Self, ClientError> {
         let (host, port) = address.socket();
-        let at = || format!("{host}:{port}");
+        let at = || if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
         let unreachable = |source| ClientError::Connect { at: at(), source };
         let socket = TcpStream::connect((host, port)).await.map_err(unreachable)?;
         socket.set_nodelay(true).map_err(unreachable)?;
