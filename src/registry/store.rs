@@ -318,7 +318,8 @@ fn format_of(connection: &Connection, path: &Path) -> Result<i32, RegistryError>
     let (application, format) = match (head("application_id"), head("user_version")) {
         (Ok(application), Ok(format)) => (application, format),
         (Err(error), _) | (_, Err(error)) if error.sqlite_error_code() == Some(rusqlite::ErrorCode::NotADatabase) => {
-            return Err(foreign("it is no database".to_owned()));
+            let what = "it is no database; put it back from a backup, or move it and its -wal away and declare the streams again";
+            return Err(foreign(what.to_owned()));
         }
         (Err(error), _) | (_, Err(error)) => return Err(fail(error)),
     };

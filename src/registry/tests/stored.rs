@@ -18,7 +18,8 @@ fn a_registry_belongs_to_its_broker_and_to_this_program() {
     let error = Registry::open(root.path(), renamed).err().expect("refused").to_string();
     assert!(error.contains("\"primary\"") && error.contains("\"secondary\""), "{error}");
     let path = root.path().join(super::super::REGISTRY_FILE);
-    for (what, contents) in [("it is no database", "x".repeat(5_000)), ("another program", String::new())] {
+    for (what, contents) in [("it is no database; put it back", "x".repeat(5_000)), ("another program", String::new())]
+    {
         std::fs::remove_file(&path).expect("removed");
         std::fs::write(&path, contents).expect("written");
         if what == "another program" {
