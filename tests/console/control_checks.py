@@ -74,12 +74,21 @@ class Control(checks.Page):
         self.address = broker.address
         return broker
 
-    def test_the_figures_count_streams_that_are_not_among_the_busiest(self):
+    def test_a_live_stream_that_is_not_among_the_busiest_is_counted_and_linked_to(self):
         self.another_broker("".join(f'[[stream]]\nname = "s{number:03}"\n' for number in range(257)))
         with self.page() as page:
             page.evaluate("window.peers = ['', '', '?publish'].map((query) => new WebSocket(`ws://${location.host}/s256${query}`))")
             # The third is the page's own tail.
             expect(page.locator('[data-tile="connections"]')).to_contain_text("3 subscribers, 1 publisher")
+
+        def link(page):
+            page.add_init_script("if (location.host) history.replaceState(null, '', '#s256')")
+
+        # The browser tells of the 409 by which the page learns that the stream has no log.
+        with self.page(prepare=link, calm=False) as page:
+            expect(page.locator("#tail-stream")).to_have_value("s256")
+            expect(page.locator("#tail-status")).to_contain_text("Subscribed")
+            expect(page.locator("#browse-table")).to_contain_text("not logged")
 
     def test_a_stream_that_is_not_among_the_busiest_is_linked_to_and_browsed(self):
         broker = self.another_broker("[registry]\n" + "".join(f'[[stream]]\nname = "s{number:03}"\n' for number in range(256)))

@@ -110,8 +110,9 @@ async function lookUp(name) {
   const { status, body } = await session.ask("GET", batchesPath(name));
   if (state.chosen !== chosen) return;
   if (status === 404 && name === chosen) state.quiet = null;
-  if (status !== 200) return;
-  state.quiet = { name, durable: true, end_offset: body.endOffset };
+  const durable = status === 200;
+  if (!durable && body?.error?.code !== "stream_not_durable") return;
+  state.quiet = { name, durable, end_offset: durable ? body.endOffset : null };
   if (name === chosen) return;
   choose(name, false);
   show();
