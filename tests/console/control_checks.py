@@ -113,6 +113,7 @@ class Control(checks.Page):
         with self.page(prepare=prepare) as page:
             expect(page.locator("#tail-stream")).to_have_value("unlisted")
             expect(page.locator("#browse-status")).to_contain_text("to 1, the newest")
+            expect(page.locator("#lake-aside")).to_contain_text("only among the busiest 256 of 257")
             broker.insert("unlisted", [{"id": number} for number in range(300)])
             expect(page.locator("#browse-next")).to_be_enabled()
             page.locator("#browse-last").click()

@@ -30,7 +30,7 @@ function lakeGrid(choose) {
       cell.classList.toggle("hot", Boolean(error));
       cell.classList.add("wrap");
     } },
-  ], "No stream with a log is served.");
+  ], "None of the streams above has a log.");
 }
 
 /** Seconds of a span such as 30d; null for “for ever”. Throws an Error that says what is wrong. */

@@ -142,11 +142,12 @@ function showOptions(sample) {
 function showTables(sample) {
   if (!sample) return;
   const label = `${count(sample.stream_count)} in service`;
-  setText(byId("streams-aside"), sample.stream_count > sample.streams.length ? `the busiest ${sample.streams.length} of ${label}` : label);
+  const cut = sample.stream_count > sample.streams.length ? `the busiest ${sample.streams.length} of ${label}` : null;
+  setText(byId("streams-aside"), cut ?? label);
   streams.update(sample.streams, (stream) => stream.name, (row, stream) => row.classList.toggle("chosen", stream.name === state.chosen));
   tables.update(sample.streams.filter((stream) => stream.durable), (stream) => stream.name,
     (row, stream) => row.classList.toggle("chosen", stream.name === state.chosen));
-  setText(byId("lake-aside"), `journal ${bytes(sample.writer.journal_bytes)}, its log ${bytes(sample.writer.wal_bytes)}`);
+  setText(byId("lake-aside"), `${cut ? `only among ${cut} · ` : ""}journal ${bytes(sample.writer.journal_bytes)}, its log ${bytes(sample.writer.wal_bytes)}`);
   shards.update(sample.shards.map((shard, index) => ({ ...shard, index })), (shard) => shard.index);
   // A broker that has started since counts from nothing.
   const first = state.samples[0].process.started === sample.process.started ? state.samples[0].closed : {};
