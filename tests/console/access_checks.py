@@ -190,6 +190,13 @@ class Access(checks.Page):
         expect(page.locator("#tail-status")).to_contain_text("Subscribed")
         expect(page.locator("#browse-stream")).to_have_text("trades")
         self.calm(page)
+        page = self.opened()
+        # A full page before the broker's own; so many real streams take long to make.
+        first = {"streams": [{"name": f"s{number:03}", "endOffset": 1} for number in range(1_000)], "next": "s999"}
+        page.route(re.compile(r"/v1/streams\?limit=1000$"), lambda route: route.fulfill(json=first))
+        self.sign_in(page, "desk", PASSWORD)
+        expect(page.locator("#tail-stream option").last).to_have_text("trades")
+        self.calm(page)
 
     def test_who_may_not_see_figures_sees_the_newest_rows_after_an_erasure(self):
         ops = {"Authorization": "Basic " + base64.b64encode(f"ops:{PASSWORD}".encode()).decode()}

@@ -223,7 +223,7 @@ async function listByName() {
     const { status, body } = await session.ask("GET", `${BATCHES}?limit=1000${after}`);
     if (status !== 200) break;
     named.push(...body.streams.map((stream) => ({ name: stream.name, durable: true, end_offset: stream.endOffset })));
-    if (body.next === null || named.length >= 1000) {
+    if (body.next === null) {
       state.named = named;
       showOptions({ streams: named });
       break;
