@@ -68,6 +68,29 @@ class Orphans(Case):
             await asyncio.to_thread(until, lambda: not any(path.exists() for path in left), "orphans stay")
             self.assertEqual(broker.published(), [1])
 
+    async def test_a_catalog_and_a_table_from_before_a_merge_do_not_cost_the_merged_file(self):
+        lake = "seal_every_s = 0.05, publish_every_s = 0.1, clean_every_s = 0.1, compact_every_s = 3600, compact_min_files = 3"
+        with Served(lake + ", target_seal_rows = 1") as broker:
+            for row in range(3):
+                await broker.publish(row, 1)
+                await broker.comes_to("published", row + 2)
+            broker.stop()
+            # A copy that comes to the files when the parts have gone.
+            copy = shutil.copytree(broker.root, broker.home / "copy", ignore=shutil.ignore_patterns("sealed"))
+            subprocess.run([served.BINARY, "maintain", "--config", broker.config], check=True, capture_output=True)
+            (merged,) = broker.table().glob("data/compacted/*.parquet")
+            shutil.copytree(merged.parent, copy / merged.parent.relative_to(broker.root), dirs_exist_ok=True)
+            shutil.rmtree(broker.root)
+            copy.rename(broker.root)
+            leftover = merged.with_name("1-00000000.parquet")
+            leftover.write_text("no rows")
+            for path in (merged, leftover):
+                os.utime(path, (0, 0))
+            broker.start()
+            until(lambda: not leftover.exists(), "nothing is swept")
+            broker.stop()
+            self.assertTrue(merged.exists(), "the only file with the rows is deleted")
+
 
 class Damaged(Case):
     async def test_a_replay_gets_all_that_is_before_a_damaged_batch(self):

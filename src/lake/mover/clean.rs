@@ -20,6 +20,7 @@ use super::stream::Moved;
 use crate::disk::remove_for_good;
 use crate::lake::catalog::LogView;
 use crate::lake::columns::{Source, UNFINISHED_SUFFIX, describe};
+use crate::lake::documents::local_path;
 use crate::lake::life::{LifeError, Passed, cutting_pass, deletion_pass, retention};
 use crate::lake::store::StoreError;
 use crate::lake::table::{Expire, Sweep, Swept, Table, TableError};
@@ -219,6 +220,17 @@ pub(super) async fn sweep(shared: &Arc<Shared>, stream: &Arc<Moved>, dry_run: bo
     table.check_owner(stream.owner.as_ref())?;
     let keep = claimed(shared, stream)?;
     swept.orphans.retain(|orphan| !keep.contains(&orphan.uri));
+    if stream.is_local() && !swept.orphans.is_empty() {
+        let (worker, view) = (Arc::clone(stream), stream.view(&shared.catalog)?);
+        swept = blocking(move || {
+            let is_needed = |uri: &str| local_path(uri).is_some_and(|path| has_missed_rows(&worker, &view, &path));
+            swept.orphans.retain(|orphan| !is_needed(&orphan.uri));
+            // Otherwise the next sweep would find the same ones.
+            swept.more &= !swept.orphans.is_empty();
+            Ok(swept)
+        })
+        .await?;
+    }
     if !dry_run {
         swept.delete(&shared.store).await?;
         if swept.wants_version {
