@@ -2,6 +2,7 @@
 
 import os
 import resource
+import signal
 import subprocess
 import unittest
 from pathlib import Path
@@ -20,6 +21,17 @@ BOUND = [] if os.getuid() else ["setpriv", "--reuid=65534", "--inh-caps=+dac_ove
 ARENA_BYTES = 64 << 20
 #: How many it makes when left alone. Beyond nine cores that is enough for the threads of these tests.
 USUAL_ARENAS = 8 * os.cpu_count()
+
+
+def bound(*streams: dict, **settings) -> Broker:
+    if subprocess.run([*BOUND, "true"], capture_output=True).returncode != 0:
+        raise unittest.SkipTest("root cannot become another user")
+    return Broker(*streams, prefix=BOUND, **settings)
+
+
+def limit(broker: Broker, most: int = resource.getrlimit(resource.RLIMIT_NPROC)[0]) -> None:
+    """Sets how many threads the user of such a broker may have, or puts that back."""
+    subprocess.run([*BOUND, "prlimit", f"--pid={broker.process.pid}", f"--nproc={most}:"], check=True)
 
 
 def arenas(broker: Broker) -> int:
@@ -81,20 +93,27 @@ class Threads(Case):
         self.assertNotIn("panick", broker.log_path.read_text())
 
     async def test_what_is_refused_for_want_of_a_thread_is_not_done_later_and_holds_nobody_up(self):
-        if subprocess.run([*BOUND, "true"], capture_output=True).returncode != 0:
-            raise unittest.SkipTest("root cannot become another user")
-        async with Broker(prefix=BOUND, registry={}) as broker:
-
-            def limit(most: int) -> None:
-                subprocess.run([*BOUND, "prlimit", f"--pid={broker.process.pid}", f"--nproc={most}:"], check=True)
-
+        async with bound(registry={}) as broker:
             await eventually(lambda: "serving" in broker.log_path.read_text(), "the end of its start")
             await eventually(lambda: not any(name.startswith("tokio") for name in names_of_threads(broker).values()), "no helper of HTTP")
-            limit(1)
+            limit(broker, 1)
             # More than may be under way at once.
             for _ in range(5):
                 self.assertEqual(await create(broker, "s"), 503)
             self.assertEqual((await http(broker.port, "GET", "/control/v1/operations/none")).code, 503)
-            limit(resource.getrlimit(resource.RLIMIT_NPROC)[0])
+            limit(broker)
             self.assertEqual(await create(broker, "other"), 201)
             self.assertEqual(await create(broker, "s"), 201)
+
+    async def test_an_issuer_whose_name_cannot_be_looked_up_for_want_of_a_thread_is_only_away(self):
+        broker = bound()
+        policy = broker.home / "policy.toml"
+        policy.write_text('[[issuer]]\nissuer = "i"\naudience = "a"\njwks_url = "https://localhost:1/"\ngrants = "*"\n')
+        broker.adapter.args += ["--policy", str(policy)]
+        async with broker:
+            said = broker.log_path.read_text
+            await eventually(lambda: "serving" in said(), "the end of its start")
+            limit(broker, 1)
+            broker.signal(signal.SIGHUP)
+            await eventually(lambda: "the policy was read again" in said() or broker.process.poll() is not None, "no reload")
+            self.assertIsNone(broker.process.poll(), said())
