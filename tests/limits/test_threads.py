@@ -4,18 +4,22 @@ import os
 import resource
 import signal
 import subprocess
+import time
 import unittest
 from pathlib import Path
 
-from broker import A, TWO_CORES, Broker, Case, StartFailed, eventually, http, rows, stream
+from broker import A, ADAPTER, PATIENCE_S, TWO_CORES, Broker, Case, StartFailed, eventually, http, rows, stream
+from test_declared import declare
 from test_late_shard import names_of_threads
 from test_places import BRISK
 from test_unwritable import create
 
-# A user that has no other process, with the files of root and without the rights that lift the limit.
-ALONE = ["setpriv", "--ruid", str(2_000_000 + os.getpid()), "--bounding-set=-sys_resource,-sys_admin"]
+# A user that has no other process.
+USER = 2_000_000 + os.getpid()
+# That one, with the files of root and without the rights that lift the limit.
+ALONE = ["setpriv", "--ruid", str(USER), "--bounding-set=-sys_resource,-sys_admin"]
 # Somebody whom the limit binds, with the files of whoever runs the tests, and who may set it for the others of that name.
-BOUND = [] if os.getuid() else ["setpriv", "--reuid=65534", "--inh-caps=+dac_override", "--ambient-caps=+dac_override"]
+BOUND = [] if os.getuid() else ["setpriv", f"--reuid={USER}", "--inh-caps=+dac_override", "--ambient-caps=+dac_override"]
 
 #: The size of the place that glibc takes for an arena, which begins at a multiple of it.
 ARENA_BYTES = 64 << 20
@@ -117,3 +121,37 @@ class Threads(Case):
             broker.signal(signal.SIGHUP)
             await eventually(lambda: "the policy was read again" in said() or broker.process.poll() is not None, "no reload")
             self.assertIsNone(broker.process.poll(), said())
+
+    async def serving(self, room: int, **settings) -> tuple[Broker, str]:
+        """A broker that was told to serve `x` with room for so many more threads, and its log once that is over."""
+        broker = bound(**{"registry.profiles.local.revision": "1"}, **settings)
+        broker.config["maintenance"] = BRISK
+        await self.enterAsyncContext(broker)
+        said = broker.log_path.read_text
+        await eventually(lambda: "serving" in said(), "the end of its start")
+        self.assertEqual((await declare(broker, "x", A)).code, 202)
+        serve = [ADAPTER.program(), "remote", "--broker", f"http://127.0.0.1:{broker.port}", "--wait", "0", "serve", "x"]
+        # The helper of HTTP that is needed for it may have ended in between, and the declaration may be under way.
+        deadline = time.monotonic() + PATIENCE_S
+        while True:
+            await http(broker.port, "GET", "/control/v1/streams/x")
+            limit(broker, len(names_of_threads(broker)) + room)
+            if subprocess.run(serve, capture_output=True, timeout=PATIENCE_S).returncode == 0:
+                break
+            self.assertLess(time.monotonic(), deadline, said())
+            limit(broker)
+
+        def has_registry() -> bool:
+            return "registry" in names_of_threads(broker).values()
+
+        await eventually(lambda: "came into service" in said() or "an operation failed" in said() or not has_registry(), "no end")
+        self.assertTrue(has_registry(), said())
+        return broker, said()
+
+    async def test_the_lake_does_its_work_without_a_further_thread(self):
+        broker, said = await self.serving(room=0)
+        self.assertIn("came into service", said)
+        limit(broker, 1)
+        await broker.publish("x", rows(1, 3))
+        self.assertEqual(await broker.stop(), 0)
+        self.assertTrue(list(broker.root.glob("**/metadata/00001-*")), "the rows are not in their table")
