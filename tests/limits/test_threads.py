@@ -7,6 +7,7 @@ import subprocess
 import time
 import unittest
 from pathlib import Path
+from unittest import mock
 
 from broker import A, ADAPTER, PATIENCE_S, TWO_CORES, Broker, Case, StartFailed, eventually, http, rows, stream
 from test_declared import declare
@@ -155,3 +156,9 @@ class Threads(Case):
         await broker.publish("x", rows(1, 3))
         self.assertEqual(await broker.stop(), 0)
         self.assertTrue(list(broker.root.glob("**/metadata/00001-*")), "the rows are not in their table")
+
+    async def test_a_bucket_whose_name_cannot_be_looked_up_for_want_of_a_thread_is_only_away(self):
+        self.enterContext(mock.patch.dict(os.environ, AWS_ACCESS_KEY_ID="a", AWS_SECRET_ACCESS_KEY="b"))
+        # There is room for the thread that asks the bucket.
+        _, said = await self.serving(room=1, **{"registry.profiles.local.published": "s3://bucket/p", "s3.endpoint": "http://localhost:1"})
+        self.assertIn("an operation failed", said)

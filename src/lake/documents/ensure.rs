@@ -87,13 +87,12 @@ fn wait<T: Send>(
     work: impl Future<Output = Result<T, LakeError>> + Send,
 ) -> Result<T, LakeError> {
     let failed = |source| LakeError::Io { action: "start a runtime for", path: root.to_owned(), source };
-    let silent = || StoreError::Unavailable {
-        action: "reach",
-        uri: prefix.to_owned(),
-        why: format!(
+    let unreached = |why| StoreError::Unavailable { action: "reach", uri: prefix.to_owned(), why };
+    let silent = || {
+        unreached(format!(
             "there was no answer within {} s, and without one nobody knows whether the stream is new",
             patience.as_secs()
-        ),
+        ))
     };
     std::thread::scope(|scope| {
         let wait = || {
@@ -105,7 +104,8 @@ fn wait<T: Send>(
         };
         match std::thread::Builder::new().spawn_scoped(scope, wait).map_err(failed)?.join() {
             Ok(outcome) => outcome.map_err(failed)?.unwrap_or_else(|_| Err(silent().into())),
-            Err(panic) => std::panic::resume_unwind(panic),
+            // As tokio does where the system gives no thread to look a name up on.
+            Err(_) => Err(unreached("the request ended by a panic".to_owned()).into()),
         }
     })
 }
