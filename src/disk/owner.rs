@@ -84,10 +84,10 @@ pub fn is_empty_directory(path: &Path) -> bool {
     path.read_dir().is_ok_and(|mut entries| entries.next().is_none())
 }
 
-/// Whether a directory looks as it does while its disk is away.
+/// Whether a directory looks as it does while its disk is away. One that may not be looked for does not: its use says what is wrong.
 #[must_use]
 pub fn is_missing_or_empty(path: &Path) -> bool {
-    !path.exists() || is_empty_directory(path)
+    path.metadata().is_err_and(|error| error.kind() != ErrorKind::PermissionDenied) || is_empty_directory(path)
 }
 
 /// What came of deleting or moving something, for those to whom it is as good that it was not there.

@@ -4,6 +4,7 @@ import asyncio
 import fnmatch
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
@@ -263,6 +264,20 @@ class InTheRoot(Case):
                     disk.rename(mount)
                     await broker.start()
                     self.assertEqual(await ids(broker), [1, 2, 3, 4])
+
+    async def test_a_directory_that_may_not_be_reached_is_not_said_to_be_missing(self):
+        broker = Broker(stream("r", A), prefix=[] if os.getuid() else ["setpriv", "--bounding-set=-dac_override,-dac_read_search"])
+        broker.config["maintenance"] = BRISK
+        async with broker:
+            await broker.publish("r", row(1))
+            await eventually(lambda: list(broker.root.glob("**/metadata/00001-*")), "the row in its table")
+            broker.root.chmod(0)
+            try:
+                await broker.publish("r", row(2))
+                [said, *_] = await eventually(lambda: re.findall("sealing failed.*", broker.log_path.read_text()), "a seal")
+            finally:
+                broker.root.chmod(0o700)
+            self.assertIn("Permission denied", said)
 
 
 class TakenOver(Case):
