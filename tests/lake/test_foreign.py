@@ -50,3 +50,7 @@ class Foreign(Case):
                 table.manage_snapshots().rollback_to_snapshot(table.current_snapshot().parent_snapshot_id).commit()
             await commits(broker, 5)
             self.assertEqual(broker.published(), [1, 2, 3, 4, 5, 6])
+            with changed(broker) as table:
+                table.delete("id >= 5")
+            await commits(broker, 7)
+            self.assertEqual(broker.published(), [1, 2, 3, 4, 5, 6, 7, 8])

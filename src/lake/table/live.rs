@@ -9,6 +9,7 @@ use crate::lake::data_file::DataFile;
 use crate::lake::steps::step;
 use crate::lake::store::{Placed, Store};
 
+use super::commit::OFFSETS;
 use super::error::TableError;
 use super::index::Index;
 use super::spec::TableSpec;
@@ -102,10 +103,14 @@ impl Table {
             let found = version::find(&self.store, &self.location).await?.ok_or_else(missing)?;
             let number = names::number(&found.version.stem);
             let state = |metadata: &TableMetadata| metadata.current_snapshot().map(|it| it.sequence_number());
-            let is_rolled_back = number > known && state(&found.version.metadata) < state(self.metadata());
+            let (was, is) = (state(self.metadata()), state(&found.version.metadata));
+            // A later state of another program may be made from an earlier one, or be without the last files.
+            let is_foreign = |it: &SnapshotRef| !it.summary().additional_properties.contains_key(OFFSETS);
+            let is_changed = is > was && found.version.metadata.current_snapshot().is_some_and(is_foreign);
+            let may_lack_rows = number > known && (is < was || is_changed);
             // Another table may be another stream's. Of one that was put back to an earlier state, what is known here names files
             // that are no more, and only whoever opens it looks for the rows that it lacks.
-            if found.version.metadata.uuid() != table || number < known || is_rolled_back {
+            if found.version.metadata.uuid() != table || number < known || may_lack_rows {
                 return Err(missing());
             }
             later = (number > known).then_some(found.version);
