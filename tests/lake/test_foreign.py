@@ -28,7 +28,7 @@ async def commits(broker: Served, *firsts: int) -> None:
 
 
 class Foreign(Case):
-    async def test_a_branch_that_is_given_up_takes_no_manifest_of_the_table_with_it(self):
+    async def test_changes_that_are_given_up_expire_and_take_no_manifest_of_the_table_with_them(self):
         with Served(lake=UNMERGED + ", snapshot_retention_s = 3600") as broker:
             await commits(broker, 1, 3)
             broker.stop()
@@ -36,6 +36,8 @@ class Foreign(Case):
                 table.manage_snapshots().create_branch(table.current_snapshot().snapshot_id, "trial").commit()
                 table.delete("id = 1", branch="trial")
                 table.manage_snapshots().remove_branch("trial").commit()
+                table.update_spec().add_identity("id").commit()
+                table.update_spec().remove_field("id").commit()
             broker.config.write_text(broker.config.read_text().replace("retention_s = 3600", "retention_s = 1"))
             broker.start()
             await commits(broker, 5)

@@ -136,7 +136,8 @@ impl Table {
             return Ok(None);
         }
         let Some(bytes) = self.store.get(uri).await? else { return Ok(None) };
-        let metadata = version::decode(&self.location, uri, bytes).await?;
+        // What another program has made of the table, and has undone since, is in nobody's way.
+        let metadata = version::parse(uri, bytes).await?;
         Ok(Some(metadata).filter(|metadata| metadata.uuid() == self.metadata().uuid()))
     }
 }

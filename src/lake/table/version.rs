@@ -119,12 +119,17 @@ pub(super) fn encode(uri: &str, metadata: &TableMetadata) -> Result<Bytes, Table
     serde_json::to_vec(&document).map(Bytes::from).map_err(damaged)
 }
 
-/// Reads a version. What this program cannot work with is refused here, once.
-pub(super) async fn decode(location: &str, uri: &str, bytes: Bytes) -> Result<TableMetadata, TableError> {
+/// Reads a version, of whatever kind of table.
+pub(super) async fn parse(uri: &str, bytes: Bytes) -> Result<TableMetadata, TableError> {
     let parsed = tokio::task::spawn_blocking(move || json::deserialize::<TableMetadata>(&bytes)).await;
     let damaged = |what: String| TableError::Damaged { uri: uri.to_owned(), what };
-    let metadata = parsed.map_err(|error| damaged(error.to_string()))?.map_err(|error| damaged(error.to_string()))?;
+    parsed.map_err(|error| damaged(error.to_string()))?.map_err(|error| damaged(error.to_string()))
+}
+
+/// Reads a version to go on from. What this program cannot work with is refused here, once.
+pub(super) async fn decode(location: &str, uri: &str, bytes: Bytes) -> Result<TableMetadata, TableError> {
     let foreign = |what: &str| TableError::Foreign { location: location.to_owned(), what: what.to_owned() };
+    let metadata = parse(uri, bytes).await?;
     if metadata.format_version() != FormatVersion::V2 {
         return Err(foreign("is not of Iceberg's format version 2"));
     }
