@@ -1,11 +1,14 @@
 """Another program commits to the table, and has the hint name its version."""
 
 import asyncio
+import os
 from contextlib import contextmanager
 
 from pyiceberg.catalog.sql import SqlCatalog
+from pyiceberg.table.statistics import StatisticsFile
 from served import EAGER, Served, until, version_of
 from test_mover import Case
+from test_older import command
 
 UNMERGED = EAGER.replace("compact_min_files = 3", "compact_min_files = 50")
 
@@ -56,3 +59,18 @@ class Foreign(Case):
                 table.delete("id >= 5")
             await commits(broker, 7)
             self.assertEqual(broker.published(), [1, 2, 3, 4, 5, 6, 7, 8])
+
+    async def test_statistics_that_the_table_names_are_not_swept_away(self):
+        with Served(lake=UNMERGED) as broker:
+            await commits(broker, 1)
+            broker.stop()
+            named, left = broker.table() / "metadata/named.stats", broker.table() / "metadata/left.stats"
+            for path in named, left:
+                path.touch()
+                os.utime(path, (1e9, 1e9))
+            with changed(broker) as table:
+                file = StatisticsFile(snapshot_id=table.current_snapshot().snapshot_id, statistics_path=f"file://{named}",
+                                      file_size_in_bytes=0, file_footer_size_in_bytes=0, blob_metadata=[])
+                table.update_statistics().set_statistics(file).commit()
+            self.assertEqual(command(broker, "maintain").returncode, 0)
+            self.assertEqual((named.exists(), left.exists()), (True, False))

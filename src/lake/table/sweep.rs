@@ -146,6 +146,14 @@ impl Table {
             }
             for snapshot in page.snapshots() {
                 self.reach(&mut reachable, snapshot).await?;
+                // Other programs write these, and plan their queries by them.
+                let id = snapshot.snapshot_id();
+                if let Some(file) = page.statistics_for_snapshot(id) {
+                    reachable.add(&file.statistics_path);
+                }
+                if let Some(file) = page.partition_statistics_for_snapshot(id) {
+                    reachable.add(&file.statistics_path);
+                }
             }
         }
         Ok(reachable)
