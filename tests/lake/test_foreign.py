@@ -1,6 +1,7 @@
 """Another program commits to the table, and has the hint name its version."""
 
 import asyncio
+import gzip
 import os
 from contextlib import contextmanager
 
@@ -60,7 +61,7 @@ class Foreign(Case):
             await commits(broker, 7)
             self.assertEqual(broker.published(), [1, 2, 3, 4, 5, 6, 7, 8])
 
-    async def test_statistics_that_the_table_names_are_not_swept_away(self):
+    async def test_statistics_are_not_swept_away_and_compressed_metadata_is_no_damage(self):
         with Served(lake=UNMERGED) as broker:
             await commits(broker, 1)
             broker.stop()
@@ -74,3 +75,6 @@ class Foreign(Case):
                 table.update_statistics().set_statistics(file).commit()
             self.assertEqual(command(broker, "maintain").returncode, 0)
             self.assertEqual((named.exists(), left.exists()), (True, False))
+            version = broker.table() / "metadata" / table.metadata_location.rsplit("/", 1)[1]
+            version.write_bytes(gzip.compress(version.read_bytes()))
+            self.assertRegex(command(broker, "maintain").stderr, "has compressed metadata.*version-hint.text")

@@ -56,8 +56,8 @@ pub enum MoverError {
     #[error(
         "the table {location} does not have the rows from offset {from} to {to} any more, and their files are not here either; \
          bring the table back from a backup, or from earlier versions of the bucket's objects; but if another program has had \
-         metadata/version-hint.text name an older version, delete that file. Until then nothing is published, \
-         and rows stay here, where replays have them"
+         metadata/version-hint.text name an older version, delete that file, and if it has rolled the table back, have it \
+         make the newest snapshot the current one again. Until then nothing is published, and rows stay here, where replays have them"
     )]
     Lost {
         /// The table.

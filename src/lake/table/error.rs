@@ -3,6 +3,9 @@
 use crate::lake::owner::Owner;
 use crate::lake::store::StoreError;
 
+/// Where the ways out of a misfit are that this program does not bring about.
+pub(super) const BY_OTHERS: &str = "(docs/storage.md, \"Other programs\")";
+
 /// Why a table cannot be read or changed.
 #[derive(Debug, thiserror::Error)]
 pub enum TableError {
@@ -31,7 +34,10 @@ pub enum TableError {
         what: String,
     },
     /// The table has something in it that this program does not write and cannot carry on.
-    #[error("the table {location} {what}; it was written by another program and can only be read by others")]
+    #[error(
+        "the table {location} {what}; it was written by another program and can only be read by others. If it was a stream's, \
+         write the name of the version before that change into metadata/version-hint.text"
+    )]
     Foreign {
         /// The table.
         location: String,

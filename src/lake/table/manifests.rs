@@ -15,7 +15,7 @@ use crate::lake::data_file::{ColumnStats, DataFile, UNKNOWN_STAMPS};
 use crate::lake::store::{Store, without_temporary_ending};
 
 use super::commit::OFFSETS;
-use super::error::TableError;
+use super::error::{BY_OTHERS, TableError};
 use super::index::{Index, Live};
 use super::spec::{OFFSET_COLUMN, STAMP_COLUMN};
 
@@ -280,7 +280,7 @@ pub(super) fn entry(location: &str, schema: &Schema, file: &DataFile) -> Result<
     let (mut lower, mut upper) = (HashMap::new(), HashMap::new());
     for column in &file.columns {
         let field = schema.field_by_id(column.field_id);
-        let field = field.ok_or_else(|| damaged(format!("the table has no field {}", column.field_id)))?;
+        let field = field.ok_or_else(|| damaged(format!("the table has no field {} {BY_OTHERS}", column.field_id)))?;
         let Some(primitive) = field.field_type.as_primitive_type() else { continue };
         for (bound, bounds) in [(&column.lower, &mut lower), (&column.upper, &mut upper)] {
             if let Some(bytes) = bound {

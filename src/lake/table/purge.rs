@@ -9,7 +9,7 @@ use crate::lake::data_file::DataFile;
 
 use super::append::misfit;
 use super::commit::{Commit, Committed};
-use super::error::TableError;
+use super::error::{BY_OTHERS, TableError};
 use super::index::Live;
 use super::live::Table;
 use super::manifests;
@@ -60,7 +60,8 @@ impl Table {
 
 fn check_purge(location: &str, range: &Range<i64>, old: &[Live], new: &[DataFile]) -> Result<(), TableError> {
     if let Some(across) = old.iter().find(|file| file.start < range.start || file.end > range.end) {
-        return Err(misfit(location, &across.data_file(), "it is not wholly inside the range that is to be purged"));
+        let why = format!("it is not wholly inside the range that is to be purged {BY_OTHERS}");
+        return Err(misfit(location, &across.data_file(), &why));
     }
     let Some(first) = new.first() else { return Ok(()) };
     let (before, after) =

@@ -20,6 +20,9 @@ use crate::schema::json;
 /// More links than that are not followed at once. A hint is behind by one, if at all.
 const MAX_LINKS: usize = 1000;
 
+/// How a version begins that was written with `write.metadata.compression-codec = gzip`.
+const GZIP_MAGIC: &[u8] = b"\x1f\x8b";
+
 /// One version of a table's metadata.
 #[derive(Debug, Clone)]
 pub(super) struct Version {
@@ -129,6 +132,9 @@ pub(super) async fn parse(uri: &str, bytes: Bytes) -> Result<TableMetadata, Tabl
 /// Reads a version to go on from. What this program cannot work with is refused here, once.
 pub(super) async fn decode(location: &str, uri: &str, bytes: Bytes) -> Result<TableMetadata, TableError> {
     let foreign = |what: &str| TableError::Foreign { location: location.to_owned(), what: what.to_owned() };
+    if bytes.starts_with(GZIP_MAGIC) {
+        return Err(foreign("has compressed metadata"));
+    }
     let metadata = parse(uri, bytes).await?;
     if metadata.format_version() != FormatVersion::V2 {
         return Err(foreign("is not of Iceberg's format version 2"));
