@@ -30,12 +30,21 @@ pub(super) unsafe fn watch(file: File) {
 }
 
 unsafe extern "C" fn sync(file: File, flags: c_int) -> c_int {
-    let Some((theirs @ Methods { xSync: Some(sync), .. }, _)) = LOG.get() else { return ffi::SQLITE_IOERR_FSYNC };
+    let Some((theirs, _)) = LOG.get() else { return ffi::SQLITE_IOERR_FSYNC };
     // SAFETY: SQLite calls this for open logs that came to `watch`, and the arguments are passed on as they came.
     unsafe {
         end_if_emptied(file, theirs, || name_of(file));
-        sync(file, flags)
+        sync_unwatched(file, flags)
     }
+}
+
+/// Syncs a log without a look at it.
+///
+/// # Safety
+/// `file` is a log that is open through a layer.
+pub(crate) unsafe fn sync_unwatched(file: File, flags: c_int) -> c_int {
+    // SAFETY: the caller says so.
+    LOG.get().and_then(|(theirs, _)| theirs.xSync).map_or(ffi::SQLITE_IOERR_FSYNC, |sync| unsafe { sync(file, flags) })
 }
 
 /// Ends the process if a file has lost its header, which a main file always has, and a log whenever it is synced.

@@ -11,17 +11,21 @@
 
 use std::ffi::{CStr, c_int, c_void};
 use std::sync::OnceLock;
+use std::time::{Duration, Instant};
 
 use rusqlite::ffi;
 
-use crate::disk::index;
 use crate::disk::layer::{self, Calls, Kind};
+use crate::disk::{emptied, index};
 
 /// The file system's name for [`rusqlite::Connection::open_with_flags_and_vfs`].
 const NAME: &CStr = c"streamcast-journal";
 
 /// Most bytes that one write takes. SQLite's own layer takes less than 128 KiB at once.
 const PIECE_BYTES: usize = 120 << 10;
+
+/// How long commits go without a look whether the log was [`emptied`]. One for each would cost waiting publishers 2 %.
+const LOOK_EVERY: Duration = Duration::from_millis(10);
 
 static LOG: Kind<Kept> = Kind::new(|theirs| ffi::sqlite3_io_methods {
     xRead: Some(read),
@@ -37,11 +41,13 @@ static LOG: Kind<Kept> = Kind::new(|theirs| ffi::sqlite3_io_methods {
 struct Kept {
     at: i64,
     bytes: Vec<u8>,
+    /// When the next look is due.
+    look_at: Instant,
 }
 
 impl Default for Kept {
     fn default() -> Self {
-        Self { at: 0, bytes: Vec::with_capacity(PIECE_BYTES) }
+        Self { at: 0, bytes: Vec::with_capacity(PIECE_BYTES), look_at: Instant::now() }
     }
 }
 
@@ -138,6 +144,13 @@ unsafe extern "C" fn truncate(file: *mut ffi::sqlite3_file, length: i64) -> c_in
 unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, flags: c_int) -> c_int {
     // SAFETY: as in `write`.
     let Some(mut log) = (unsafe { Log::of(file) }) else { return ffi::SQLITE_IOERR_FSYNC };
+    // Nothing is kept at the sync with which a checkpoint begins.
+    let now = Instant::now();
+    if !log.kept.bytes.is_empty() && now < log.kept.look_at {
+        // SAFETY: as in `read`.
+        return log.after(|_, file| unsafe { emptied::sync_unwatched(file, flags) });
+    }
+    log.kept.look_at = now + LOOK_EVERY;
     // SAFETY: as in `read`.
     log.after(|calls, file| unsafe { (calls.sync)(file, flags) })
 }

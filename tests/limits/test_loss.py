@@ -148,6 +148,7 @@ class Loss(Case):
                         # This takes commits in each of the three.
                         remote(broker, "create", "m", "--schema", schema_file(broker, A))
                         os.truncate(broker.root / f"{name}-wal", 0)
+                        await asyncio.sleep(0.02)  # Longer than the journal goes without a look.
                         with self.assertRaises((OSError, EOFError)):
                             await declare(broker, "n", A)
                             await http(broker.port, "POST", "/v1/streams", body=b'{"name":"o"}')
