@@ -6,7 +6,7 @@
 use std::collections::HashMap;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// Lines that standard error did not take. Logging begins before there is a broker.
@@ -35,6 +35,41 @@ impl Reminder {
     }
 }
 
+/// Where threads and tasks that a broker cannot do without, and that nobody waits for, leave word of their death. Clones are the
+/// same one.
+#[derive(Debug, Clone, Default)]
+pub struct Vitals(Arc<OnceLock<&'static str>>);
+
+impl Vitals {
+    /// What `part` holds for as long as it runs.
+    pub fn of(&self, part: &'static str) -> Vital {
+        Vital { vitals: self.clone(), part }
+    }
+
+    /// The first that has died.
+    #[must_use]
+    pub fn dead_part(&self) -> Option<&'static str> {
+        self.0.get().copied()
+    }
+}
+
+/// Tells its [`Vitals`] when a panic takes it along. Ending in order, or as a task that is aborted, is no death.
+#[derive(Debug)]
+#[must_use = "it tells of a panic only while it is held"]
+pub struct Vital {
+    vitals: Vitals,
+    part: &'static str,
+}
+
+impl Drop for Vital {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            // Later ones may have died of the first.
+            let _ = self.vitals.0.set(self.part);
+        }
+    }
+}
+
 /// Everything that is observed of one broker process.
 pub struct Telemetry {
     /// One entry a shard, by shard index.
@@ -43,6 +78,8 @@ pub struct Telemetry {
     pub writer: WriterCounters,
     /// How many connections may be open, which the limit of descriptors has a say in.
     pub max_connections: AtomicU64,
+    /// Whether all of it is alive.
+    pub vitals: Vitals,
     /// The streams in the order they came into service.
     streams: RwLock<Vec<Arc<StreamCounters>>>,
 }
@@ -55,6 +92,7 @@ impl Telemetry {
             shards: (0..shards).map(|_| ShardCounters::default()).collect(),
             writer: WriterCounters::default(),
             max_connections: AtomicU64::new(0),
+            vitals: Vitals::default(),
             streams: RwLock::default(),
         }
     }

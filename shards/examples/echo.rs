@@ -57,7 +57,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("echo on ws://{}", listener.local_addr()?);
     let (sender, receiver) = inbox::inbox()?;
     let cores = streamcast_shards::cores::allowed_cores();
-    let doorbell = streamcast_shards::doorbell::Doorbell::start(vec![sender.clone()], cores.clone())?;
+    let doorbell = streamcast_shards::doorbell::Doorbell::start(vec![sender.clone()], cores.clone(), ())?;
     let setup = shard::Setup {
         index: 0,
         core: cores[0],

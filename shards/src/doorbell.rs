@@ -19,8 +19,12 @@ pub struct Doorbell {
 }
 
 impl Doorbell {
-    /// Starts the thread, which may run on `cores`. It ends with the process: it owns nothing.
-    pub fn start<R: Send + 'static>(inboxes: Vec<InboxSender<Command<R>>>, cores: Vec<usize>) -> io::Result<Self> {
+    /// Starts the thread, which may run on `cores`. It ends with the process, or by a panic, which drops `held`.
+    pub fn start<R: Send + 'static>(
+        inboxes: Vec<InboxSender<Command<R>>>,
+        cores: Vec<usize>,
+        held: impl Send + 'static,
+    ) -> io::Result<Self> {
         // SAFETY: epoll_create1 takes no pointers; its result is checked before it is owned.
         let fd = unsafe { libc::epoll_create1(libc::EPOLL_CLOEXEC) };
         if fd < 0 {
@@ -30,6 +34,7 @@ impl Doorbell {
         let epoll = Arc::new(unsafe { OwnedFd::from_raw_fd(fd) });
         let watched = Arc::clone(&epoll);
         std::thread::Builder::new().name("doorbell".to_owned()).spawn(move || {
+            let _held = held;
             crate::cores::confine_current_thread(&cores);
             watch(&watched, &inboxes);
         })?;
@@ -62,8 +67,9 @@ fn watch<R>(epoll: &OwnedFd, inboxes: &[InboxSender<Command<R>>]) {
     loop {
         // SAFETY: the kernel writes at most EVENTS entries.
         let count = unsafe { libc::epoll_wait(epoll.as_raw_fd(), events.as_mut_ptr(), EVENTS as i32, -1) };
-        if count < 0 && io::Error::last_os_error().kind() != io::ErrorKind::Interrupted {
-            return;
+        if count < 0 {
+            let error = io::Error::last_os_error();
+            assert!(error.kind() == io::ErrorKind::Interrupted, "the listeners cannot be watched: {error}");
         }
         for event in events.iter().take(usize::try_from(count).unwrap_or(0)) {
             let shard = event.u64 as usize;

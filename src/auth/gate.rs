@@ -19,6 +19,7 @@ use super::policy::{Policy, PolicySources};
 use super::pool::{Checked, Done, Pool};
 use super::principal::Principal;
 use super::tickets::Tickets;
+use crate::telemetry::Vitals;
 
 /// How long a request waits for a thread that checks its password or token.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -128,7 +129,7 @@ impl Gate {
     ///
     /// # Errors
     /// When the policy cannot be read, or its threads do not start.
-    pub fn open(sources: &PolicySources, cores: &[usize]) -> Result<Self, AuthError> {
+    pub fn open(sources: &PolicySources, cores: &[usize], vitals: &Vitals) -> Result<Self, AuthError> {
         if !sources.any() {
             return Ok(Self::public());
         }
@@ -139,7 +140,7 @@ impl Gate {
             let mut inner = Inner::new(sources.clone(), Some(Arc::new(policy)), Principal::public());
             let weak = Weak::clone(weak);
             let current = move || weak.upgrade().and_then(|inner| inner.policy());
-            match Pool::start(threads, cores, Arc::clone(&inner.limiter), current) {
+            match Pool::start(threads, cores, vitals, Arc::clone(&inner.limiter), current) {
                 Ok(pool) => inner.pool = Some(pool),
                 Err(error) => failed = Some(error),
             }

@@ -15,6 +15,7 @@ use super::limiter::{Limiter, Pace, network};
 use super::policy::Policy;
 use super::principal::Principal;
 use super::token::Unfit;
+use crate::telemetry::Vitals;
 
 /// Different passwords that may wait to be checked: about as many as are through before their peers give up.
 const MAX_PASSWORDS: usize = 512;
@@ -87,6 +88,7 @@ impl Pool {
     pub fn start(
         threads: u32,
         cores: &[usize],
+        vitals: &Vitals,
         limiter: Arc<Limiter>,
         current: impl Fn() -> Option<Arc<Policy>> + Send + Clone + 'static,
     ) -> Result<Self, AuthError> {
@@ -97,9 +99,11 @@ impl Pool {
         for number in 0..threads {
             let (queues, shared, current) = (queues.clone(), Arc::clone(&shared), current.clone());
             let (name, cores) = (format!("auth-{number}"), cores.to_vec());
+            let vital = vitals.of("a thread that checks credentials");
             std::thread::Builder::new()
                 .name(name)
                 .spawn(move || {
+                    let _vital = vital;
                     pin_to(&cores);
                     run(&queues, &shared, &current);
                 })
@@ -260,7 +264,7 @@ mod tests {
     #[test]
     fn tokens_have_room_of_their_own_and_go_before_passwords() {
         let policy = Arc::new(Policy::load(&PolicySources::default()).unwrap());
-        let pool = Pool::start(1, &[], Arc::new(Limiter::new()), || None).unwrap();
+        let pool = Pool::start(1, &[], &Vitals::default(), Arc::new(Limiter::new()), || None).unwrap();
         // The thread waits until it is heard.
         let (tell, told) = bounded(0);
         let check = |credential, number: usize| {
@@ -287,7 +291,7 @@ mod tests {
             counted.fetch_add(1, Ordering::Relaxed);
             None
         };
-        let pool = Pool::start(1, &[], Arc::new(Limiter::new()), current).unwrap();
+        let pool = Pool::start(1, &[], &Vitals::default(), Arc::new(Limiter::new()), current).unwrap();
         for number in 0..CHECKS {
             let tell = told.0.clone();
             let done: Done = Box::new(move |checked| tell.send(checked.clone()).unwrap());
@@ -300,13 +304,26 @@ mod tests {
     }
 
     #[test]
+    fn a_thread_that_dies_leaves_word() {
+        let (policy, vitals) = (Arc::new(Policy::load(&PolicySources::default()).unwrap()), Vitals::default());
+        let pool = Pool::start(1, &[], &vitals, Arc::new(Limiter::new()), || None).unwrap();
+        let done: Done = Box::new(|_| panic!("for this test"));
+        assert!(pool.check(&policy, Credential::Token(String::new()), [0; 32], None, done));
+        let until = Instant::now() + Duration::from_secs(60);
+        while vitals.dead_part().is_none() {
+            assert!(Instant::now() < until, "nobody is told");
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
+
+    #[test]
     fn checks_keep_to_their_cores() {
         let (core, (tell, told)) = (allowed_cores()[0], bounded(1));
         let current = move || {
             let _ = tell.try_send(allowed_cores());
             None
         };
-        let _pool = Pool::start(1, &[core], Arc::new(Limiter::new()), current).unwrap();
+        let _pool = Pool::start(1, &[core], &Vitals::default(), Arc::new(Limiter::new()), current).unwrap();
         assert_eq!(told.recv().unwrap(), [core]);
     }
 }

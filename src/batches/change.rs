@@ -168,6 +168,7 @@ impl Service {
 
     /// Takes a recorded stream into service that a failed creation or deletion, or a start without room, has left out of it.
     async fn serve_again(self: Arc<Self>, name: String) {
+        let _vital = self.telemetry.vitals.of("the task that serves a stream again");
         loop {
             let (directory, owned) = (self.directory(), name.clone());
             let outcome = self.changing(move || directory.serve_again(&owned)).await;
@@ -213,6 +214,7 @@ impl Service {
 
     /// Takes the storage of a deleted stream away, until it is gone.
     async fn clear(self: Arc<Self>, deleted: Deleted) {
+        let _vital = self.telemetry.vitals.of("the task that clears a deleted stream");
         while let Err(error) = self.try_clear(&deleted).await {
             tracing::warn!(%error, stream = deleted.name, "a deleted stream cannot be cleared yet");
             tokio::time::sleep(TRY_AGAIN).await;

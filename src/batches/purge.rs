@@ -101,6 +101,7 @@ impl Service {
         let Some(more) = self.purges.begin(stream) else { return };
         let service = Arc::clone(self);
         tokio::spawn(async move {
+            let _vital = service.telemetry.vitals.of("the task that purges erased rows");
             let mut journal = Journal { oldest: i64::MIN, rewritten: i64::MIN, at: Instant::now(), scrubbed: i64::MIN };
             let mut wait = FIRST_WAIT;
             loop {

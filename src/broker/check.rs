@@ -10,6 +10,7 @@ use super::{access, build, directories, tables};
 use crate::config::{Config, Refusal, Setting, StreamConfig};
 use crate::lake::documents;
 use crate::stream::place::is_in_bucket;
+use crate::telemetry::Vitals;
 
 /// Looks at what a configuration names: policy and keys, certificates, addresses, the data root's path, and the columns of
 /// the streams. Nothing is changed.
@@ -18,7 +19,7 @@ use crate::stream::place::is_in_bucket;
 /// The first thing that would keep a broker from starting.
 pub fn check(config: &Config) -> Result<(), BrokerError> {
     directories::check(config)?;
-    access::gate(config, &[])?;
+    access::gate(config, &[], &Vitals::default())?;
     access::certificates(config, false)?;
     let root = resolved(&config.root);
     // Its documents name it, whatever streams there will be.

@@ -214,6 +214,12 @@ pub enum BrokerError {
         /// What the system said.
         source: std::io::Error,
     },
+    /// A thread or a task that a broker cannot do without ended by a panic.
+    #[error("{part} has ended by a defect; see standard error for where, and start the broker again")]
+    Dead {
+        /// Which.
+        part: &'static str,
+    },
     /// A shard ended by itself.
     #[error("shard {shard} ended: {detail}")]
     Shard {

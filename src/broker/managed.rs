@@ -58,11 +58,12 @@ fn history_guard(guard: &config::HistoryGuard) -> HistoryGuard {
     HistoryGuard { stream_id: guard.stream_id.clone(), known_offset: guard.known_offset, known_row }
 }
 
-/// Brings the streams of the registry into service, and starts its worker, which calls `settle` first.
-pub(super) fn recover(
+/// Brings the streams of the registry into service, and starts its worker, which calls `settle` first and holds what that
+/// returns.
+pub(super) fn recover<Held>(
     registry: &Registry,
     streams: &Arc<Streams>,
-    settle: impl FnOnce() + Send + 'static,
+    settle: impl FnOnce() -> Held + Send + 'static,
 ) -> Result<(), BrokerError> {
     if registry.is_managed() {
         streams.managed_by(registry);

@@ -4,6 +4,8 @@
 //! HTTP, shards. Nothing in the root is touched before the addresses are there.
 
 mod stop;
+#[cfg(test)]
+mod tests;
 
 use std::io::Write as _;
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -92,11 +94,13 @@ impl Broker {
         }
         directories::check(config)?;
         report_cores(&plan, &allowed);
+        let shards = plan.shards.len();
+        let telemetry = Arc::new(Telemetry::new(shards));
         // All on the writer's core, the guesses of strangers would hold up every commit.
-        let gate = access::gate(config, if plan.shares_background() { &[] } else { &plan.background })?;
+        let gate =
+            access::gate(config, if plan.shares_background() { &[] } else { &plan.background }, &telemetry.vitals)?;
         let kernel = access::kernel(config);
         let certificates = access::certificates(config, kernel.is_some())?;
-        let shards = plan.shards.len();
         let config = &Config { memory: memory::bounds(config, shards), ..config.clone() };
         memory::report(&config.memory);
         limits::raise(shards)?;
@@ -108,7 +112,6 @@ impl Broker {
         }
         probe::probe_io_uring()?;
         let sockets = Sockets::open(config, shards)?;
-        let telemetry = Arc::new(Telemetry::new(shards));
         telemetry.max_connections.store(most as u64, Relaxed);
         for (counters, core) in telemetry.shards.iter().zip(&plan.shards) {
             counters.core_plus_one.store(*core as u64 + 1, Relaxed);
@@ -221,15 +224,19 @@ impl Broker {
         catalog: &Arc<CatalogCell>,
     ) -> Result<(), BrokerError> {
         // Before anybody can connect: an unknown stream would end long-running clients for good.
-        let plan = self.plan.clone();
-        managed::recover(&self.registry, &self.streams, move || settle(&plan, Distance::Far))?;
+        let (plan, vital) = (self.plan.clone(), self.telemetry.vitals.of("the registry"));
+        managed::recover(&self.registry, &self.streams, move || {
+            settle(&plan, Distance::Far);
+            vital
+        })?;
         let listening = sockets.listen(self.plan.shards.len())?;
         if let Some((listener, address)) = listening.control.zip(self.control_address) {
             let refused = |source| BrokerError::ControlAddress(ListenError::Refused { address, source });
             self.http.listen_for_control(listener).map_err(refused)?;
         }
         let senders = self.peers.iter().map(|peer| peer.inbox.clone()).collect();
-        let doorbell = Doorbell::start(senders, self.plan.background.clone()).map_err(BrokerError::Thread)?;
+        let vital = self.telemetry.vitals.of("the doorbell");
+        let doorbell = Doorbell::start(senders, self.plan.background.clone(), vital).map_err(BrokerError::Thread)?;
         let (begun, all_begun) = mpsc::channel();
         for (index, (listeners, receiver)) in listening.shards.into_iter().zip(inboxes).enumerate() {
             let door = Door { listeners, doorbell: doorbell.clone(), begun: begun.clone() };
@@ -325,14 +332,14 @@ impl Broker {
         self.http.runtime()
     }
 
-    /// What has ended by itself, of the threads that a broker cannot do without.
+    /// What has ended by itself, of the threads and tasks that a broker cannot do without.
     #[must_use]
     pub fn dead_part(&self) -> Option<&'static str> {
         match () {
             () if self.has_dead_shard() => Some("a shard"),
             () if !self.writer.is_running() => Some("the writer"),
             () if self.http.has_ended() => Some("http"),
-            () => None,
+            () => self.telemetry.vitals.dead_part(),
         }
     }
 

@@ -134,7 +134,9 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("policy.toml");
         std::fs::write(&path, "trusted_proxies = [\"10.0.0.5\"]").expect("written");
-        let gate = Gate::open(&PolicySources { policy: Some(path), keys: None }, &[]).expect("a policy");
+        let gate =
+            Gate::open(&PolicySources { policy: Some(path), keys: None }, &[], &crate::telemetry::Vitals::default())
+                .expect("a policy");
         for (proxy, logged) in [("10.0.0.5", "203.0.113.9"), ("10.0.0.6", "10.0.0.6")] {
             let mut request = Request::delete("/v1/streams/a").header("x-forwarded-for", "203.0.113.9");
             request = request.extension(PeerAddress(proxy.parse().expect("an address")));

@@ -114,6 +114,7 @@ impl HttpHandle {
         let listener = tokio::net::TcpListener::from_std(listener)?;
         let (http, mut stopping) = (self.clone(), self.0.stopping.subscribe());
         self.0.runtime.spawn(async move {
+            let _vital = http.0.app.telemetry.vitals.of("the listener of the control API");
             let mut reminder = Reminder::default();
             loop {
                 let accepted = tokio::select! {
@@ -209,7 +210,11 @@ async fn run(
 ) {
     let watched = stopping.clone();
     if let Some(batches) = &app.settings.batches {
-        tokio::spawn(batches.answers().clone().run());
+        let (answers, vital) = (batches.answers().clone(), app.telemetry.vitals.of("the task that answers inserts"));
+        tokio::spawn(async move {
+            let _vital = vital;
+            answers.run().await;
+        });
         batches.resume();
     }
     let mut connections = tokio::task::JoinSet::new();

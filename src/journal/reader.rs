@@ -432,6 +432,7 @@ struct Reader {
 
 impl Reader {
     fn run(mut self) {
+        let _vital = self.telemetry.vitals.of("a reader");
         let mut last = (Lane::default(), Duration::ZERO);
         while let Some((request, has_company)) = Queue::next(&self.queue, last, &self.recent) {
             last = match &request {

@@ -149,15 +149,15 @@ impl Registry {
     }
 
     /// Brings every stream back to what it shall be, ends what was under way when the broker ended, and starts the
-    /// worker, whose thread calls `settle` first. Blocks until all of that is done; what needs a bucket is left to the
-    /// worker. Must be called once.
+    /// worker, whose thread calls `settle` first and holds what that returns until it ends. Blocks until all of that is
+    /// done; what needs a bucket is left to the worker. Must be called once.
     ///
     /// # Errors
     /// When the worker's thread cannot start.
-    pub fn recover(
+    pub fn recover<Held>(
         &self,
         runtime: Arc<dyn StreamRuntime>,
-        settle: impl FnOnce() + Send + 'static,
+        settle: impl FnOnce() -> Held + Send + 'static,
     ) -> Result<(), RegistryError> {
         super::worker::recover(&self.0, &runtime);
         // A registry is recovered once.

@@ -179,7 +179,12 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let path = directory.path().join("policy.toml");
         std::fs::write(&path, "[anonymous.grants]\n\"data.read\" = \"r\"\n").expect("written");
-        let gate = Gate::open(&PolicySources { policy: Some(path.clone()), keys: None }, &[]).expect("a policy");
+        let gate = Gate::open(
+            &PolicySources { policy: Some(path.clone()), keys: None },
+            &[],
+            &crate::telemetry::Vitals::default(),
+        )
+        .expect("a policy");
         let Glance::Known(principal) = gate.glance(&RequestHead::new("GET", b"/r", [].into_iter(), None)) else {
             panic!("nobody is let in")
         };

@@ -30,6 +30,7 @@ impl Broker {
     /// When the writer could not commit everything in time, or one of the threads had ended by itself.
     pub fn stop(self) -> Result<(), BrokerError> {
         let deadline = Instant::now() + self.stop_timeout;
+        let dead = self.telemetry.vitals.dead_part();
         self.http.set_draining();
         self.registry.refuse_calls();
         let closed: Vec<_> = self.peers.iter().map(close_listener).collect();
@@ -77,7 +78,8 @@ impl Broker {
         let answered = self.http.stop(HTTP_PATIENCE);
         committed?;
         failed.map_or(Ok(()), Err)?;
-        Ok(answered?)
+        answered?;
+        dead.map_or(Ok(()), |part| Err(BrokerError::Dead { part }))
     }
 
     fn wait_while(&self, deadline: Instant, condition: impl Fn() -> bool) {

@@ -255,6 +255,8 @@ where
 {
     let (shared, stream, mut stop) = (Arc::clone(shared), Arc::clone(stream), stop.clone());
     tokio::spawn(async move {
+        // A pass may panic. If this does, there is no next one.
+        let _vital = shared.telemetry.get().map(|telemetry| telemetry.vitals.of("a task of the lake"));
         let mut failing = Failing::default();
         let mut began: Option<Instant> = None;
         let mut wait = every;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use super::super::{Cursor, Fault, Kind, StreamRuntime};
 use super::fleet::{declaration, json};
 use super::judged::Rig;
+use crate::telemetry::Vitals;
 
 #[test]
 fn the_same_call_is_answered_again_whatever_has_happened_since() {
@@ -117,6 +118,23 @@ fn calls_begin_after_the_recovery_and_end_with_the_broker() {
     assert!(rig.registry.close(Duration::from_secs(60)));
     assert_eq!(rig.registry.check_open(), Err(Fault::BrokerUnavailable));
     assert_eq!(rig.create("b", ""), Err(Fault::ControlEnded));
+}
+
+#[test]
+fn a_worker_that_dies_leaves_word() {
+    let root = tempfile::tempdir().expect("a directory");
+    let registry = super::super::Registry::open(root.path(), super::fleet::settings()).expect("a registry");
+    let (fleet, vitals) = (super::fleet::Fleet::default(), Vitals::default());
+    let vital = vitals.of("the registry");
+    registry.recover(Arc::new(fleet.clone()), move || vital).expect("a worker");
+    fleet.state().dies = Some((0, false));
+    let rig = Rig { registry, ..Rig::new() };
+    rig.create("a", "").expect("created");
+    let until = std::time::Instant::now() + Duration::from_secs(60);
+    while vitals.dead_part().is_none() {
+        assert!(std::time::Instant::now() < until, "nobody is told");
+        std::thread::sleep(Duration::from_millis(1));
+    }
 }
 
 #[test]
