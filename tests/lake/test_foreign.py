@@ -3,13 +3,14 @@
 import asyncio
 import gzip
 import os
-from contextlib import contextmanager
+import sqlite3
+from contextlib import closing, contextmanager
 
 from pyiceberg.catalog.sql import SqlCatalog
 from pyiceberg.table.statistics import StatisticsFile
 from served import EAGER, Served, until, version_of
 from test_mover import Case
-from test_older import command
+from test_older import call, command
 
 UNMERGED = EAGER.replace("compact_min_files = 3", "compact_min_files = 50")
 
@@ -60,6 +61,26 @@ class Foreign(Case):
                 table.delete("id >= 5")
             await commits(broker, 7)
             self.assertEqual(broker.published(), [1, 2, 3, 4, 5, 6, 7, 8])
+
+    async def test_a_broker_that_only_purges_goes_on_after_a_commit_of_another_program(self):
+        with Served(lake=UNMERGED) as broker:
+            await commits(broker, 1)
+            broker.stop()
+            broker.config.write_text(broker.config.read_text().replace("lake = {", "lake = { maintain = false,"))
+            broker.start()
+            await broker.publish(3, 2)
+
+            def erase(number: int) -> None:
+                """A row that no file has. The catalog tells sooner than `purgedAt` that the table was looked through."""
+                with closing(sqlite3.connect(broker.root / "lake.db")) as catalog:
+                    before = catalog.execute("SELECT * FROM purges").fetchall()
+                    self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": number}}), 200)
+                    until(lambda: catalog.execute("SELECT * FROM purges").fetchall() != before, "it is not purged")
+
+            erase(3)
+            with changed(broker) as table:
+                table.append(table.schema().as_arrow().empty_table())
+            erase(4)
 
     async def test_statistics_are_not_swept_away_and_compressed_metadata_is_no_damage(self):
         with Served(lake=UNMERGED) as broker:

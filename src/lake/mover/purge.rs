@@ -284,7 +284,9 @@ async fn condemn(
     let _rewriting = stream.rewriting.lock().await;
     // Nothing is gathered meanwhile.
     let mut slot = stream.table.lock().await;
-    let Some(mut found) = lying_about(shared, stream, &mut slot, cut_below).await? else { return Ok(()) };
+    let found = lying_about(shared, stream, &mut slot, cut_below).await;
+    // The next attempt looks at the table anew: where no rows move nobody else does.
+    let Some(mut found) = found.inspect_err(|_| *slot = None)? else { return Ok(()) };
     // Asked afterwards: a file is noted before it has its name.
     let view = stream.view(&shared.catalog)?;
     let mut needed: HashSet<String> =
