@@ -288,9 +288,17 @@ pub(super) async fn sweep_here(
 /// was merged into it, and then it is all that is left of the rows, here or anywhere.
 fn has_missed_rows(stream: &Moved, view: &LogView, path: &Path) -> bool {
     let Ok(found) = Source::file(path).and_then(|source| describe(source, &stream.layout, "")) else { return false };
-    view.files.iter().any(|file| {
-        file.start < found.end && file.end > found.start && file.path.as_deref().is_some_and(|named| !named.exists())
-    })
+    let sharing = view.files.iter().filter(|file| file.start < found.end && file.end > found.start);
+    let Some(missing) = sharing.filter_map(|file| file.path.as_deref()).find(|named| !named.exists()) else {
+        return false;
+    };
+    tracing::warn!(
+        stream = stream.name,
+        kept = %path.display(),
+        missing = %missing.display(),
+        "a file that lake.db does not know has offsets of a missing one; it is kept, with any erased rows in it, and purges wait for it"
+    );
+    true
 }
 
 /// The files of a log on this machine that the catalog has recorded, in use or waiting to be deleted.
