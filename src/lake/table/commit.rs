@@ -101,6 +101,11 @@ impl Draft {
     }
 }
 
+/// Whether this program has made a snapshot.
+pub(super) fn is_ours(snapshot: &Snapshot) -> bool {
+    snapshot.summary().additional_properties.contains_key(OFFSETS)
+}
+
 /// Milliseconds since 1970, by the clock of this machine.
 pub(super) fn now_ms() -> i64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis());

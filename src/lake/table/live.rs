@@ -9,7 +9,7 @@ use crate::lake::data_file::DataFile;
 use crate::lake::steps::step;
 use crate::lake::store::{Placed, Store};
 
-use super::commit::OFFSETS;
+use super::commit::is_ours;
 use super::error::TableError;
 use super::index::Index;
 use super::spec::TableSpec;
@@ -91,7 +91,8 @@ impl Table {
     /// Looks for a later version; whether there was one.
     ///
     /// # Errors
-    /// As [`Table::open`]; [`TableError::Missing`] when the table is gone, also with another in its place, or the version that is known.
+    /// As [`Table::open`]; [`TableError::Missing`] when the table is gone, also with another in its place, or the version that is known,
+    /// or when another program has changed its rows. The handle is of no more use then.
     pub async fn refresh(&mut self) -> Result<bool, TableError> {
         let missing = || TableError::Missing { location: self.location.clone() };
         let hinted = version::hinted(&self.store, &self.location).await?.ok_or_else(missing)?;
@@ -102,15 +103,10 @@ impl Table {
         if later.is_none() && hinted != self.version.stem && (names::number(&hinted) > known || !self.hint_is_behind) {
             let found = version::find(&self.store, &self.location).await?.ok_or_else(missing)?;
             let number = names::number(&found.version.stem);
-            let state = |metadata: &TableMetadata| metadata.current_snapshot().map(|it| it.sequence_number());
-            let (was, is) = (state(self.metadata()), state(&found.version.metadata));
-            // A later state of another program may be made from an earlier one, or be without the last files.
-            let is_foreign = |it: &SnapshotRef| !it.summary().additional_properties.contains_key(OFFSETS);
-            let is_changed = is > was && found.version.metadata.current_snapshot().is_some_and(is_foreign);
-            let may_lack_rows = number > known && (is < was || is_changed);
+            let is_set_back = number < known || (number > known && self.may_lack_rows(&found.version.metadata));
             // Another table may be another stream's. Of one that was put back to an earlier state, what is known here names files
             // that are no more, and only whoever opens it looks for the rows that it lacks.
-            if found.version.metadata.uuid() != table || number < known || may_lack_rows {
+            if found.version.metadata.uuid() != table || is_set_back {
                 return Err(missing());
             }
             later = (number > known).then_some(found.version);
@@ -122,6 +118,14 @@ impl Table {
         }
         self.version = current;
         Ok(true)
+    }
+
+    /// Whether a `later` version may lack rows that are known here: it was rolled back, or has a new state of another program, which
+    /// may be made from an earlier one, or be without the last files.
+    fn may_lack_rows(&self, later: &TableMetadata) -> bool {
+        let state = |metadata: &TableMetadata| metadata.current_snapshot().map(|it| it.sequence_number());
+        let (was, is) = (state(self.metadata()), state(later));
+        is < was || (is > was && later.current_snapshot().is_some_and(|it| !is_ours(it)))
     }
 
     /// Whether the store has the table as it is known here: no other version, and the manifests that were read, in their sizes.

@@ -14,7 +14,7 @@ use iceberg::spec::{
 use crate::lake::data_file::{ColumnStats, DataFile, UNKNOWN_STAMPS};
 use crate::lake::store::{Store, without_temporary_ending};
 
-use super::commit::OFFSETS;
+use super::commit::is_ours;
 use super::error::{BY_OTHERS, TableError};
 use super::index::{Index, Live};
 use super::spec::{OFFSET_COLUMN, STAMP_COLUMN};
@@ -71,7 +71,7 @@ pub(super) async fn find_list(
     // One that is cut between two blocks, or is another one, reads well. The totals of other programs need not be right.
     let summary = &snapshot.summary().additional_properties;
     let total = |key: &str| summary.get(key)?.parse::<u64>().ok();
-    let totals = total("total-data-files").zip(total("total-records")).filter(|_| summary.contains_key(OFFSETS));
+    let totals = total("total-data-files").zip(total("total-records")).filter(|_| is_ours(snapshot));
     let files: u64 = listed.iter().map(live_files).sum();
     let rows = listed.iter().filter_map(live_rows).fold(0, u64::saturating_add);
     if let Some((total_files, total_rows)) = totals.filter(|totals| *totals != (files, rows)) {
