@@ -24,7 +24,7 @@ const SHARD_THREADS: usize = 2;
 /// Threads for replays where nobody says how many and there are as many cores for them.
 const MOST_READERS: usize = 2;
 
-/// The threads beside those of shards and readers: half of them are always there, the others come for work that blocks.
+/// The threads beside those of shards and readers: two thirds are always there, the others come for work that blocks.
 const OTHER_THREADS: usize = 22;
 
 /// Enough for a thread that only waits.
