@@ -280,11 +280,10 @@ class Subscribe(Commands):
             self.assertEqual((broker.home / "cursor").read_text(), kept)
 
 
-async def declare(broker: Broker, name: str, schema: dict) -> int:
-    """The status of a first declaration."""
+def declare(broker: Broker, name: str, schema: dict):
+    body = json.dumps({"schema": schema, "storage_profile": "local", "initialization": "create_if_absent"})
     headers = {"If-None-Match": "*", "Idempotency-Key": name, "Content-Type": "application/json"}
-    body = json.dumps({"schema": schema, "storage_profile": "local"}).encode()
-    return (await http(broker.port, "PUT", f"/control/v1/streams/{name}", headers=headers, body=body)).code
+    return http(broker.port, "PUT", f"/control/v1/streams/{name}", headers=headers, body=body.encode())
 
 
 class Remote(Commands):
@@ -338,14 +337,14 @@ class Remote(Commands):
         async with Broker(registry={}) as broker:
             for levels, code in (129, 422), (128, 202):
                 title = json.loads("[" * (levels - 1) + "]" * (levels - 1))
-                self.assertEqual(await declare(broker, "r", A | {"title": title}), code)
+                self.assertEqual((await declare(broker, "r", A | {"title": title})).code, code)
             await broker.stop()
             self.assertEqual(broker.log_path.read_text().count("over 128 levels of JSON"), 1)
 
     async def test_large_declarations_are_listed_in_pages_that_can_be_read(self):
         async with Broker(**{"registry.control_max_bytes": 5 << 20}) as broker:
             for name, size in ("a", 4 << 20), ("b", 4 << 20), ("c", 0):
-                self.assertEqual(await declare(broker, name, A | {"description": "x" * size}), 202)
+                self.assertEqual((await declare(broker, name, A | {"description": "x" * size})).code, 202)
             page = json.loads((await http(broker.port, "GET", "/control/v1/streams")).text)
             self.assertEqual([view["name"] for view in page["streams"]], ["a", "b"])
             self.assertEqual([line[0] for line in (await self.remote(broker, "streams")).splitlines()], ["a", "b", "c"])

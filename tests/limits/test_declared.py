@@ -9,16 +9,10 @@ import unittest
 from contextlib import closing
 
 from broker import A, PATIENCE_S, Broker, StartFailed, http, row, stream
-from test_commands import Commands, lines
+from test_commands import Commands, declare, lines
 from test_places import WIDER, ids, publishing, schema_file
 
 GUARD = {f"registry.history_guards.r.{key}": value for key, value in (("stream_id", "x"), ("known_offset", 1), ("known_row.id", 0))}
-
-
-def declare(broker: Broker, name: str, schema: dict):
-    body = json.dumps({"schema": schema, "storage_profile": "local", "initialization": "create_if_absent"})
-    headers = {"If-None-Match": "*", "Idempotency-Key": name, "Content-Type": "application/json"}
-    return http(broker.port, "PUT", f"/control/v1/streams/{name}", headers=headers, body=body.encode())
 
 
 class Declared(Commands):

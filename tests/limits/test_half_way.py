@@ -12,8 +12,7 @@ from pathlib import Path
 
 from broker import A, ADAPTER, PATIENCE_S, Broker, http, row, stream
 from disks import greedy, small_disk
-from test_commands import Commands
-from test_declared import declare
+from test_commands import Commands, declare
 from test_places import WIDER, ids, schema_file
 
 #: Leaves the write-ahead log no room for a commit. Closing would delete its index as well.

@@ -10,7 +10,7 @@ from pathlib import Path
 from unittest import mock
 
 from broker import A, ADAPTER, PATIENCE_S, TWO_CORES, Broker, Case, StartFailed, eventually, http, rows, stream
-from test_declared import declare
+from test_commands import declare
 from test_late_shard import names_of_threads
 from test_places import BRISK
 from test_unwritable import create

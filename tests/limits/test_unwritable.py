@@ -11,7 +11,7 @@ from pathlib import Path
 
 from broker import A, ADAPTER, Broker, Case, StartFailed, eventually, http, rows, stream
 from disks import small_disk
-from test_declared import declare
+from test_commands import declare
 from test_disk import fill_all
 
 NUMBERS = itertools.count()
