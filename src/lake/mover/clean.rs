@@ -19,7 +19,7 @@ use super::shared::{Shared, blocking};
 use super::stream::Moved;
 use crate::disk::remove_for_good;
 use crate::lake::catalog::LogView;
-use crate::lake::columns::{Source, UNFINISHED_SUFFIX, describe};
+use crate::lake::columns::{ColumnsError, Source, UNFINISHED_SUFFIX, describe};
 use crate::lake::documents::local_path;
 use crate::lake::life::{LifeError, Passed, cutting_pass, deletion_pass, retention};
 use crate::lake::store::StoreError;
@@ -287,7 +287,12 @@ pub(super) async fn sweep_here(
 /// Whether a file has offsets of one that the catalog names and that is missing. The catalog may be a copy from before that one
 /// was merged into it, and then it is all that is left of the rows, here or anywhere.
 fn has_missed_rows(stream: &Moved, view: &LogView, path: &Path) -> bool {
-    let Ok(found) = Source::file(path).and_then(|source| describe(source, &stream.layout, "")) else { return false };
+    let found = match Source::file(path).and_then(|source| describe(source, &stream.layout, "")) {
+        Ok(found) => found.start..found.end,
+        // One that cannot be opened now may have any.
+        Err(ColumnsError::Io { .. }) if path.exists() => i64::MIN..i64::MAX,
+        Err(_) => return false,
+    };
     let sharing = view.files.iter().filter(|file| file.start < found.end && file.end > found.start);
     let Some(missing) = sharing.filter_map(|file| file.path.as_deref()).find(|named| !named.exists()) else {
         return false;
@@ -296,7 +301,7 @@ fn has_missed_rows(stream: &Moved, view: &LogView, path: &Path) -> bool {
         stream = stream.name,
         kept = %path.display(),
         missing = %missing.display(),
-        "a file that lake.db does not know has offsets of a missing one; it is kept, with any erased rows in it, and purges wait for it"
+        "a file that lake.db does not know may have the rows of a missing one; it is kept, with any erased rows in it, and purges wait for it"
     );
     true
 }
