@@ -144,8 +144,8 @@ unsafe extern "C" fn truncate(file: *mut ffi::sqlite3_file, length: i64) -> c_in
 unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, flags: c_int) -> c_int {
     // SAFETY: as in `write`.
     let Some(mut log) = (unsafe { Log::of(file) }) else { return ffi::SQLITE_IOERR_FSYNC };
-    // Nothing is kept at the sync with which a checkpoint begins.
     let now = Instant::now();
+    // A checkpoint always looks: nothing is kept at the sync with which it begins.
     if !log.kept.bytes.is_empty() && now < log.kept.look_at {
         // SAFETY: as in `read`.
         return log.after(|_, file| unsafe { emptied::sync_unwatched(file, flags) });
