@@ -3,7 +3,7 @@
 //! A shard or the writer is the only writer of its own counters; `/stats`, `/metrics` and the console read
 //! them with relaxed loads. Names carry their unit; `_total` only ever grows.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
@@ -33,6 +33,21 @@ impl Reminder {
         }
         is_due
     }
+}
+
+/// Whether the log is to be told of something that work waits for, which is no failure and which only the operator can remove: the
+/// first time that this `cause` is met at this `place`, and then once an hour.
+#[must_use]
+pub fn is_obstacle_news(cause: &'static str, place: &str) -> bool {
+    const EVERY: Duration = Duration::from_secs(3600);
+    static TOLD: Mutex<BTreeMap<(&str, String), Instant>> = Mutex::new(BTreeMap::new());
+    let (mut told, key) = (TOLD.lock().unwrap_or_else(PoisonError::into_inner), (cause, place.to_owned()));
+    if told.get(&key).is_some_and(|at| at.elapsed() < EVERY) {
+        return false;
+    }
+    told.retain(|_, at| at.elapsed() < EVERY);
+    told.insert(key, Instant::now());
+    true
 }
 
 /// Where threads and tasks that a broker cannot do without, and that nobody waits for, leave word of their death. Clones are the

@@ -10,7 +10,7 @@ use super::change::TRY_AGAIN;
 use super::error::ApiError;
 use super::service::Service;
 use crate::journal::{PurgeAt, Renewal};
-use crate::telemetry::now_us;
+use crate::telemetry::{is_obstacle_news, now_us};
 
 /// How long is waited before what is left is looked at again: twice as long each time, since it may be there for as long
 /// as the table's readers have.
@@ -184,6 +184,13 @@ impl Service {
                 Renewal::Moving => return Ok(false),
                 Renewal::Read => {
                     scrubs.read = Some(Instant::now());
+                    // No warning: it may be a replay of this process that is slow for once.
+                    if is_obstacle_news("reader", "journal.db") {
+                        tracing::info!(
+                            "erasures and deletions wait for a transaction that is open on journal.db; if they go on waiting, end \
+                             the other process that reads it"
+                        );
+                    }
                     return Ok(false);
                 }
             }

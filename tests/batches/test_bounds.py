@@ -134,6 +134,7 @@ class Bounds(ApiCase):
                 self.assertEqual(self.api.insert("s", [{"a": 3}]).status, 200)
                 self.assertIsNone(self.purged_at())
             self.assertTrue(self.has("SECRET"))
+            until(lambda: "transaction that is open on journal.db" in self.broker.log_path.read_text())
         until(self.purged_at)
         self.assertFalse(self.has("SECRET"))
 

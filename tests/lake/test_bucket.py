@@ -116,6 +116,7 @@ class Failing(Case):
             broker.stop()
             self.assertIn("files that lake.db names are missing", broker.log())
             self.assertEqual((merged.exists(), leftover.exists()), (True, False))
+            self.assertRegex(broker.log(), f"does not know is kept.*{merged.name}")
             shutil.copy(right, broker.root / "lake.db")
             shutil.copy(merged, leftover)
             broker.start()

@@ -12,6 +12,7 @@ from contextlib import closing
 from pathlib import Path
 
 from served import BINARY, Served
+from test_older import command
 
 
 def call(*arguments: str | Path, fine: int = 0) -> str:
@@ -88,6 +89,9 @@ class Commands(unittest.TestCase):
             hint = broker.root / "t/t.metadata/version-hint.text"
             path = hint.with_name(hint.read_text().strip())
             document = json.loads(path.read_text())
+            ahead = document["pending"] | {"at": document["pending"]["at"] + 10**12}
+            path.write_text(json.dumps(document | {"pending": ahead, "retention": None}))
+            self.assertIn("a clock that was ahead", command(broker, "maintain").stderr)
             document["pending"]["at"] -= 2 * 3600 * 10**6
             path.write_text(json.dumps(document))
             for number in range(2_500):

@@ -3,14 +3,16 @@
 import asyncio
 import gzip
 import os
+import shutil
 import sqlite3
 from contextlib import closing, contextmanager
 
+from api import Api
 from pyiceberg.catalog.sql import SqlCatalog
 from pyiceberg.table.statistics import StatisticsFile
 from served import EAGER, Served, until, version_of
 from test_mover import Case
-from test_older import call, command
+from test_older import call, command, is_purged
 
 UNMERGED = EAGER.replace("compact_min_files = 3", "compact_min_files = 50")
 
@@ -99,3 +101,29 @@ class Foreign(Case):
             version = broker.table() / "metadata" / table.metadata_location.rsplit("/", 1)[1]
             version.write_bytes(gzip.compress(version.read_bytes()))
             self.assertRegex(command(broker, "maintain").stderr, "has compressed metadata.*version-hint.text")
+
+    async def test_the_log_names_once_what_an_erasure_waits_for(self):
+        with Served(lake=UNMERGED + ", snapshot_retention_s = 1") as broker, closing(Api(broker.port)) as api:
+            await commits(broker, 1, 3)
+            broker.stop()
+            with changed(broker) as table:
+                table.manage_snapshots().create_tag(table.current_snapshot().snapshot_id, "audit").commit()
+            (file,) = broker.table().glob("data/sealed/3-*.parquet")
+            (broker.table() / "data/saved").mkdir()
+            strays = shutil.copy(file, broker.table() / "data/saved"), shutil.copy(file, broker.table() / "export.parquet")
+            broker.start()
+            self.assertEqual(api.erase("t", where={"id": 1}).json["erased"], 1)
+            told = '"names":"audit"', f'{strays[0]}","files":2', "transaction open on lake.db"
+            until(lambda: told[0] in broker.log() and told[1] in broker.log(), "the tag and the files are not named")
+            self.assertFalse(is_purged(broker))
+            broker.stop()
+            with changed(broker) as table:
+                table.manage_snapshots().remove_tag("audit").commit()
+            broker.start()
+            with closing(sqlite3.connect(broker.root / "lake.db", isolation_level=None)) as reader:
+                reader.executescript("BEGIN; SELECT * FROM sqlite_schema")
+                for path in strays:
+                    os.unlink(path)
+                until(lambda: told[2] in broker.log(), "the reader is not named")
+            until(lambda: is_purged(broker), "it is not purged")
+            self.assertEqual((broker.log().count(told[0]), broker.log().count(told[2])), (1, 1))

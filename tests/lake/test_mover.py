@@ -90,7 +90,7 @@ class Orphans(Case):
             until(lambda: not leftover.exists(), "nothing is swept")
             broker.stop()
             self.assertTrue(merged.exists(), "the only file with the rows is deleted")
-            self.assertRegex(broker.log(), f"it is kept.*{merged.name}")
+            self.assertRegex(broker.log(), f"is kept for the rows.*{merged.name}")
 
 
 class Damaged(Case):

@@ -21,7 +21,7 @@ use crate::lake::documents::{
 };
 use crate::lake::steps::step;
 use crate::lake::table::{Commit, Table, delete_all};
-use crate::telemetry::now_us;
+use crate::telemetry::{is_obstacle_news, now_us};
 
 /// What a pass did.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -155,6 +155,15 @@ async fn pass(
         // A cut by a clock that was ahead would hold up all others until its time comes. What it has taken is older than now, and
         // so has to go one window from now in any case.
         let latest_us = now_us.saturating_add(current.document.retention.unwrap_or(i64::MAX));
+        let stream = current.document.stream.as_str();
+        if current.document.retention.is_none() && pending.at > now_us && is_obstacle_news("cut ahead", stream) {
+            tracing::warn!(
+                stream,
+                until = super::time::iso(pending.at),
+                "rows were cut off by a clock that was ahead: their files stay until then, and erasures may not count as purged; \
+                 set a retention, and they go when that has passed"
+            );
+        }
         if pending.at > latest_us && !dry_run {
             let document = Document { pending: Some(Pending { at: latest_us, ..pending }), ..current.document.clone() };
             documents.commit(document, Change::Keep, Some(current), Order::HomeFirst).await?;

@@ -24,7 +24,7 @@ use crate::lake::documents::local_path;
 use crate::lake::life::{LifeError, Passed, cutting_pass, deletion_pass, retention};
 use crate::lake::store::StoreError;
 use crate::lake::table::{Expire, Sweep, Swept, Table, TableError};
-use crate::telemetry::now_us;
+use crate::telemetry::{is_obstacle_news, now_us};
 
 /// Files that are deleted in one pass, at most.
 const MAX_TRASH: usize = 500;
@@ -297,12 +297,15 @@ fn has_missed_rows(stream: &Moved, view: &LogView, path: &Path) -> bool {
     let Some(missing) = sharing.filter_map(|file| file.path.as_deref()).find(|named| !named.exists()) else {
         return false;
     };
-    tracing::warn!(
-        stream = stream.name,
-        kept = %path.display(),
-        missing = %missing.display(),
-        "a file that lake.db does not know may have the rows of a missing one; it is kept, with any erased rows in it, and purges wait for it"
-    );
+    if is_obstacle_news("kept", &stream.location) {
+        tracing::warn!(
+            stream = stream.name,
+            kept = %path.display(),
+            missing = %missing.display(),
+            "a file that lake.db does not know is kept for the rows of one that is missing, and no erasure counts as purged \
+             meanwhile: put the missing files back, or the right lake.db; or `restore` the stream into a new data root"
+        );
+    }
     true
 }
 

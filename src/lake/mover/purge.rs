@@ -6,7 +6,7 @@
 //! everything else that lies below the table is condemned: superseded files may hold them until they are deleted, which
 //! is when no reader can be using them any more. The rows are gone when the last condemned file is.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
@@ -35,6 +35,7 @@ use crate::lake::steps::step;
 use crate::lake::store::local_uri;
 use crate::lake::table::Table;
 use crate::stream::place::is_in_bucket;
+use crate::telemetry::is_obstacle_news;
 
 /// Files of failed attempts that may wait to be given up. Each is as large as the one that is purged.
 const MAX_UNSETTLED: usize = 3;
@@ -77,6 +78,11 @@ pub(super) async fn purge(shared: &Arc<Shared>, stream: &Arc<Moved>, waiting: Wa
         shared.cursors.close(id);
         let worker = Arc::clone(shared);
         if !blocking(move || Ok(worker.catalog.empty_log()?)).await? {
+            if is_obstacle_news("reader", "lake.db") {
+                tracing::warn!(
+                    "no erasure counts as purged while another process has a transaction open on lake.db; end that"
+                );
+            }
             return Ok(true);
         }
     }
@@ -120,6 +126,7 @@ async fn purge_log(
             expired => expired.map(|_| None)?,
         };
         acquit(shared, stream, cut_below).await?;
+        tell_strays(shared, stream)?;
         if let Some(lost) = lost {
             return shared.catalog.first_condemned(log)?.map_or(Ok(newest), |_| Err(lost));
         }
@@ -335,6 +342,35 @@ async fn acquit(shared: &Arc<Shared>, stream: &Arc<Moved>, cut_below: Option<i64
     let directories = gone.iter().filter_map(|uri| Some(local_path(uri)?.parent()?.to_owned())).collect();
     blocking(move || sync_directories(directories)).await?;
     Ok(shared.catalog.forget_condemned(stream.log, &gone)?)
+}
+
+/// Tells of condemned files below the table that no sweep takes: it looks into two directories, and goes by the names of files.
+fn tell_strays(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {
+    fn name(uri: &str) -> &str {
+        uri.rsplit('/').next().unwrap_or(uri)
+    }
+    let (view, table) = (stream.view(&shared.catalog)?, format!("{}/", stream.location));
+    // One that is named by another path to the table would pass for a copy of itself.
+    let own = view.files.iter().filter(|file| file.uri.starts_with(table.as_str()));
+    let in_use: HashMap<&str, &str> = own.map(|file| (name(&file.uri), file.uri.as_str())).collect();
+    let mut strays = shared.catalog.condemned(stream.log)?;
+    strays.retain(|uri| {
+        let Some(path) = uri.strip_prefix(table.as_str()) else { return false };
+        let is_copy = in_use.get(name(uri)).is_some_and(|original| *original != uri.as_str());
+        is_copy || !(path.starts_with("data/") || path.starts_with("metadata/"))
+    });
+    if let Some(first) = strays.first()
+        && is_obstacle_news("stray", first)
+    {
+        tracing::warn!(
+            stream = stream.name,
+            first = first.as_str(),
+            files = strays.len(),
+            "files that somebody has put below the table may have erased rows, and no erasure counts as purged while they are \
+             there; take them away"
+        );
+    }
+    Ok(())
 }
 
 /// Makes it last that files are missing in `directories`: whoever deleted them may have been killed before the sync.

@@ -76,9 +76,15 @@ impl Document {
         gone
     }
 
-    /// Whether there are branches or tags besides the main one.
+    /// The names of the branches and tags besides the main one.
+    pub(super) fn branches(&self) -> Vec<&str> {
+        let refs = self.fields.get("refs").and_then(Value::as_object);
+        refs.into_iter().flat_map(|refs| refs.keys()).map(String::as_str).filter(|name| *name != "main").collect()
+    }
+
+    /// Whether there are any.
     pub(super) fn has_branches(&self) -> bool {
-        self.fields.get("refs").and_then(Value::as_object).is_some_and(|refs| refs.keys().any(|name| name != "main"))
+        !self.branches().is_empty()
     }
 
     pub(super) fn into_metadata(self) -> Result<TableMetadata, TableError> {

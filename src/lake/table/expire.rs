@@ -15,11 +15,12 @@ use crate::lake::steps::step;
 
 use super::commit::{MAX_ATTEMPTS, now_ms};
 use super::document::Document;
-use super::error::TableError;
+use super::error::{BY_OTHERS, TableError};
 use super::history::{Passed, ordered};
 use super::live::Table;
 use super::manifests;
 use crate::lake::owner::Owner;
+use crate::telemetry::is_obstacle_news;
 
 /// What [`Table::expire`] lets go of.
 #[derive(Debug, Clone)]
@@ -78,6 +79,15 @@ impl Table {
             let cutoff_ms = self.table_time(at_ms.saturating_sub(retention_ms), at_ms).await?;
             let mut document = Document::of(self.metadata_uri(), self.metadata())?;
             let branches = document.has_branches();
+            if branches && is_obstacle_news("branches", &self.location) {
+                let names = document.branches().join(", ");
+                tracing::warn!(
+                    table = self.location,
+                    names,
+                    "tags or branches keep all states of a table: files that were merged or cut off stay, and no erasure counts \
+                     as purged; remove them {BY_OTHERS}"
+                );
+            }
             let passed = self.passed(cutoff_ms).await?;
             // Those that the current version names go first: whoever reads it never finds them half deleted.
             let named = if branches { Vec::new() } else { self.old_snapshots(cutoff_ms) };
