@@ -63,6 +63,7 @@ class Foreign(Case):
                 table.delete("id >= 5")
             await commits(broker, 7)
             self.assertEqual(broker.published(), [1, 2, 3, 4, 5, 6, 7, 8])
+            self.assertNotIn("there is no table", broker.log())
 
     async def test_a_broker_that_only_purges_goes_on_after_a_commit_of_another_program(self):
         with Served(lake=UNMERGED) as broker:

@@ -56,6 +56,15 @@ pub enum TableError {
         /// Where it would be.
         location: String,
     },
+    /// The table is not what its handle knows, nor made from that.
+    #[error(
+        "the table {location} was set back, replaced or changed by another program since it was read; the next attempt opens it \
+         anew"
+    )]
+    Diverged {
+        /// The table.
+        location: String,
+    },
     /// The description of a table cannot be used.
     #[error("the table {location} cannot be created: {why}")]
     Spec {

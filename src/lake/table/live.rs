@@ -91,8 +91,8 @@ impl Table {
     /// Looks for a later version; whether there was one.
     ///
     /// # Errors
-    /// As [`Table::open`]; [`TableError::Missing`] when the table is gone, also with another in its place, or the version that is known,
-    /// or when another program has changed its rows. The handle is of no more use then.
+    /// As [`Table::open`]; [`TableError::Missing`] when the table is gone, [`TableError::Diverged`] when another is in its place, or
+    /// it may lack rows of the version that is known. The handle is of no more use then.
     pub async fn refresh(&mut self) -> Result<bool, TableError> {
         let missing = || TableError::Missing { location: self.location.clone() };
         let hinted = version::hinted(&self.store, &self.location).await?.ok_or_else(missing)?;
@@ -107,7 +107,7 @@ impl Table {
             // Another table may be another stream's. Of one that was put back to an earlier state, what is known here names files
             // that are no more, and only whoever opens it looks for the rows that it lacks.
             if found.version.metadata.uuid() != table || is_set_back {
-                return Err(missing());
+                return Err(TableError::Diverged { location: self.location.clone() });
             }
             later = (number > known).then_some(found.version);
         }

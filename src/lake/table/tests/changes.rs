@@ -455,7 +455,7 @@ async fn nothing_is_added_to_a_state_that_a_table_was_put_back_from() {
     paths().for_each(|path| std::fs::remove_file(path).expect("removed"));
     backup.iter().for_each(|(bytes, path)| std::fs::write(path, bytes).expect("written"));
     let added = table.append(&[file(&table, 20, 30)], &Commit::default()).await;
-    assert!(matches!(added, Err(TableError::Missing { .. })), "{added:?}");
+    assert!(matches!(added, Err(TableError::Diverged { .. })), "{added:?}");
 }
 
 #[tokio::test]
@@ -466,6 +466,6 @@ async fn a_table_that_is_open_does_not_become_the_one_that_was_made_in_its_place
     let mut next = table(dir.path()).await;
     next.append(&[file(&next, 1, 4)], &Commit::default()).await.expect("added");
     let added = first.append(&[file(&first, 4, 6)], &Commit::default()).await;
-    assert!(matches!(added, Err(TableError::Missing { .. })), "{added:?}");
+    assert!(matches!(added, Err(TableError::Diverged { .. })), "{added:?}");
     assert_eq!(ranges(&reopened(&next).await.files().await.expect("read")), [(1, 4)]);
 }
