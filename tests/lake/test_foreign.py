@@ -128,3 +128,19 @@ class Foreign(Case):
                 until(lambda: told[2] in broker.log(), "the reader is not named")
             until(lambda: is_purged(broker), "it is not purged")
             self.assertEqual((broker.log().count(told[0]), broker.log().count(told[2])), (1, 1))
+
+    async def test_a_restore_tells_of_rows_that_a_rollback_has_taken(self):
+        with Served(lake=UNMERGED) as broker:
+            await commits(broker, 1, 3)
+            broker.stop()
+            with changed(broker) as table:
+                newest = table.current_snapshot()
+                table.manage_snapshots().rollback_to_snapshot(newest.parent_snapshot_id).commit()
+            short = command(broker, "restore", "t", "--published", f"file://{broker.root}", root=broker.home / "short")
+            self.assertIn("has 2 rows", short.stdout)
+            with changed(broker) as table:
+                table.manage_snapshots().set_current_snapshot(newest.snapshot_id).commit()
+            whole = command(broker, "restore", "t", "--published", f"file://{broker.home}/short", root=broker.home / "whole")
+            self.assertIn("has 4 rows", whole.stdout)
+            self.assertNotIn("rolled back", whole.stderr)
+            self.assertRegex(short.stderr, f"rolled back.*{newest.snapshot_id}")

@@ -165,6 +165,7 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     let mut last = 0;
     if let Some(table) = &mut table {
         check_table(table, stream, live)?;
+        tell_rollback(table);
         last = table.extent().await?.map_or(0, |(_, end)| end - 1);
         issued = issued.max(table.issued_through().unwrap_or(0)).max(last);
     }
@@ -174,9 +175,8 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     // What cannot be opened is told before the other server has lost a table.
     let mut older = Vec::new();
     for (prefix, log) in document.tables().filter(|(_, log)| *log != live.name) {
-        older.extend(
-            Table::open(estate.grounds.store, &below(prefix, log)).await?.map(|table| table.location().to_owned()),
-        );
+        let opened = Table::open(estate.grounds.store, &below(prefix, log)).await?;
+        older.extend(opened.inspect(tell_rollback).map(|table| table.location().to_owned()));
     }
     let exhausted = || LifeError::Exhausted { stream: stream.to_owned() };
     // A log that begins now was never written by anybody else.
@@ -345,6 +345,18 @@ fn former(own: &Path, wanted: &Wanted<'_>, document: &Document) -> Result<Option
     }
     let has_tables = |root: &&&Path| document.tables().any(|(prefix, _)| lies_in(prefix, root, ""));
     Ok(there.iter().find(has_tables).or(there.first()).map(|root| root.to_path_buf()))
+}
+
+/// It is not refused: a restore is the way out of a rollback that has brought erased rows back.
+fn tell_rollback(table: &Table) {
+    if let Some(snapshot) = table.rolled_back_from() {
+        tracing::warn!(
+            table = table.location(),
+            snapshot,
+            "the table was rolled back, and the rows of its later snapshots are not restored. To keep them, start no broker: make \
+             this snapshot the current one (docs/storage.md, \"Other programs\"), and `restore` into another data root"
+        );
+    }
 }
 
 /// The table has to have the columns that the document says, exactly.

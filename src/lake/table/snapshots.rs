@@ -37,6 +37,15 @@ impl Table {
         self.ordered_snapshots().into_iter().map(info).collect()
     }
 
+    /// The newest snapshot that this program has made, if another has made one the current one that is from before rows were added.
+    #[must_use]
+    pub fn rolled_back_from(&self) -> Option<i64> {
+        let current = self.current_snapshot().map(|snapshot| snapshot.sequence_number());
+        let mut later = self.snapshots();
+        later.retain(|it| it.offsets.is_some() && Some(it.sequence_number) > current);
+        later.last().filter(|_| later.iter().any(|it| it.operation == "append")).map(|it| it.snapshot_id)
+    }
+
     /// The live files of an earlier state, by offset.
     ///
     /// # Errors
