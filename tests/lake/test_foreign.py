@@ -3,6 +3,7 @@
 import asyncio
 import gzip
 import os
+import re
 import shutil
 import sqlite3
 from contextlib import closing, contextmanager
@@ -12,7 +13,7 @@ from pyiceberg.catalog.sql import SqlCatalog
 from pyiceberg.table.statistics import StatisticsFile
 from served import EAGER, Served, until, version_of
 from test_mover import Case
-from test_older import call, command, is_purged
+from test_older import call, command, is_purged, ways_to_end
 
 UNMERGED = EAGER.replace("compact_min_files = 3", "compact_min_files = 50")
 
@@ -144,3 +145,21 @@ class Foreign(Case):
             self.assertIn("has 4 rows", whole.stdout)
             self.assertNotIn("rolled back", whole.stderr)
             self.assertRegex(short.stderr, f"rolled back.*{newest.snapshot_id}")
+
+    async def test_what_a_tag_has_kept_of_a_finished_log_goes_when_that_is_removed(self):
+        def states_after_two_hours() -> int:
+            for path in broker.table().glob("metadata/*.json"):
+                path.write_text(re.sub(r'(-ms": ?)(\d+)', lambda it: f"{it[1]}{int(it[2]) - 7_200_000}", path.read_text()))
+            self.assertEqual(command(broker, "maintain").returncode, 0)
+            return len(list(broker.table().glob("metadata/snap-*")))
+
+        with Served(lake=UNMERGED) as broker:
+            await commits(broker, 1, 3)
+            broker.stop()
+            self.assertEqual(command(broker, *ways_to_end(broker)["migrate"]).returncode, 0)
+            with changed(broker) as table:
+                table.manage_snapshots().create_tag(table.current_snapshot().snapshot_id, "audit").commit()
+            self.assertEqual(states_after_two_hours(), 2)
+            with changed(broker) as table:
+                table.manage_snapshots().remove_tag("audit").commit()
+            self.assertEqual(states_after_two_hours(), 1)

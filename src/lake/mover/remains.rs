@@ -88,6 +88,10 @@ async fn clear_log(
     if is_last {
         sweep_here(shared, &log, min_age, false).await?;
         while sweep(shared, &log, false).await?.more {}
+        // Removing a tag makes no new snapshot, so nobody would look again.
+        if table.is_held_back()? {
+            return Ok(false);
+        }
         step("remains: nothing of a finished log is left");
         table.set_cleared(stream.owner.as_ref()).await?;
     }

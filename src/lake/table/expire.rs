@@ -117,6 +117,15 @@ impl Table {
         Err(self.contended())
     }
 
+    /// Whether branches or tags keep earlier states from expiring.
+    ///
+    /// # Errors
+    /// When the current version makes no sense.
+    pub fn is_held_back(&self) -> Result<bool, TableError> {
+        Ok(self.metadata().snapshots().count() > 1
+            && Document::of(self.metadata_uri(), self.metadata())?.has_branches())
+    }
+
     /// Deletes data files, then manifests and lists, then versions.
     async fn delete(
         &self,
