@@ -243,6 +243,9 @@ class OnDisk(Anywhere, Guards):
             listed.write_bytes(whole[: whole.index(whole[-16:]) + 16])
             words = "restore", "t", "--published", self.place
             self.refused(broker, *words, why=f"{listed.name} is damaged")
+            # One bit, at which the library panics.
+            listed.write_bytes(whole.replace(b'"manifest_file"', b'"manifest_fi,e"'))
+            self.refused(broker, *words, why=f"{listed.name} is damaged")
             listed.write_bytes(whole)
             self.assertIn("has 3 rows", command(broker, *words).stdout)
 

@@ -17,6 +17,7 @@ use crate::lake::store::{Store, without_temporary_ending};
 use super::commit::is_ours;
 use super::error::{BY_OTHERS, TableError};
 use super::index::{Index, Live};
+use super::parse::apart;
 use super::spec::{OFFSET_COLUMN, STAMP_COLUMN};
 
 /// The most live files in a manifest that this program writes. More files are more manifests.
@@ -89,8 +90,7 @@ pub(super) async fn read_new_list(store: &Store, location: &str, uri: &str) -> R
 
 async fn list_at(store: &Store, location: &str, uri: &str) -> Result<Option<Vec<ManifestFile>>, TableError> {
     let Some(bytes) = store.get(uri).await? else { return Ok(None) };
-    let list = ManifestList::parse_with_version(&bytes, FormatVersion::V2);
-    let list = list.map_err(|error| TableError::Damaged { uri: uri.to_owned(), what: error.to_string() })?;
+    let list = apart(uri, move || ManifestList::parse_with_version(&bytes, FormatVersion::V2)).await?;
     let manifests: Vec<_> = list.consume_entries().into_iter().collect();
     if manifests.iter().any(|manifest| manifest.content != ManifestContentType::Data) {
         let what = "has deleted rows inside of files".to_owned();
@@ -110,10 +110,8 @@ pub(super) async fn find_manifest(
     manifest: &ManifestFile,
 ) -> Result<Option<Vec<ManifestEntry>>, TableError> {
     let Some(bytes) = store.get(&manifest.manifest_path).await? else { return Ok(None) };
-    let parsed = tokio::task::spawn_blocking(move || Manifest::parse_avro(&bytes)).await;
+    let (entries, _) = apart(&manifest.manifest_path, move || Manifest::parse_avro(&bytes)).await?.into_parts();
     let damaged = |what: String| TableError::Damaged { uri: manifest.manifest_path.clone(), what };
-    let parsed = parsed.map_err(|error| damaged(error.to_string()))?.map_err(|error| damaged(error.to_string()))?;
-    let (entries, _) = parsed.into_parts();
     // One that is cut between two blocks, or is another one, reads well.
     let alive = || entries.iter().filter(|entry| entry.is_alive());
     let found = (alive().count() as u64, alive().fold(0, |rows: u64, entry| rows.saturating_add(entry.record_count())));

@@ -12,6 +12,7 @@ mod live;
 mod manifests;
 mod names;
 mod open;
+mod parse;
 mod properties;
 mod purge;
 mod replace;

@@ -14,6 +14,7 @@ use crate::lake::store::{Object, Placed, Store};
 
 use super::error::TableError;
 use super::names;
+use super::parse::apart;
 use super::spec::OFFSET_COLUMN;
 use crate::schema::json;
 
@@ -124,9 +125,7 @@ pub(super) fn encode(uri: &str, metadata: &TableMetadata) -> Result<Bytes, Table
 
 /// Reads a version, of whatever kind of table.
 pub(super) async fn parse(uri: &str, bytes: Bytes) -> Result<TableMetadata, TableError> {
-    let parsed = tokio::task::spawn_blocking(move || json::deserialize::<TableMetadata>(&bytes)).await;
-    let damaged = |what: String| TableError::Damaged { uri: uri.to_owned(), what };
-    parsed.map_err(|error| damaged(error.to_string()))?.map_err(|error| damaged(error.to_string()))
+    apart(uri, move || json::deserialize::<TableMetadata>(&bytes)).await
 }
 
 /// Reads a version to go on from. What this program cannot work with is refused here, once.
