@@ -50,7 +50,7 @@ pub(super) async fn clear_all(shared: &Arc<Shared>, stream: &Arc<Moved>, min_age
     failed.map_or(Ok(()), Err)
 }
 
-/// Deletes what one log does not need any more, the current one without `sealed`. Returns whether nothing is left.
+/// Deletes what one log does not need any more, the current one without `sealed`. Returns whether this process is done with it.
 async fn clear_log(
     shared: &Arc<Shared>,
     stream: &Arc<Moved>,
@@ -88,9 +88,9 @@ async fn clear_log(
     if is_last {
         sweep_here(shared, &log, min_age, false).await?;
         while sweep(shared, &log, false).await?.more {}
-        // Removing a tag makes no new snapshot, so nobody would look again.
+        // Removing a tag makes no new snapshot, so the mark would hold. It takes a stop, and the next start looks again.
         if table.is_held_back()? {
-            return Ok(false);
+            return Ok(true);
         }
         step("remains: nothing of a finished log is left");
         table.set_cleared(stream.owner.as_ref()).await?;
