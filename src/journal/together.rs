@@ -145,7 +145,7 @@ unsafe extern "C" fn sync(file: *mut ffi::sqlite3_file, flags: c_int) -> c_int {
     // SAFETY: as in `write`.
     let Some(mut log) = (unsafe { Log::of(file) }) else { return ffi::SQLITE_IOERR_FSYNC };
     let now = Instant::now();
-    // A checkpoint always looks: nothing is kept at the sync with which it begins.
+    // A checkpoint begins with a sync and looks then: nothing is kept, but for what a transaction that was just given up has left.
     if !log.kept.bytes.is_empty() && now < log.kept.look_at {
         // SAFETY: as in `read`.
         return log.after(|_, file| unsafe { emptied::sync_unwatched(file, flags) });
