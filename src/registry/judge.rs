@@ -214,8 +214,8 @@ fn migrate(change: Change<'_>, known: Known<'_>, record: &Record) -> Result<(), 
 fn check_levels(change: Change<'_>, known: Known<'_>) -> Result<(), Fault> {
     // A later declaration has the schema of the one before, and a migration that has failed can only be repeated.
     let is_new = known.record.is_none() || (change.kind == Kind::Migration && known.pending.is_none());
-    let levels = member(change.body, "schema").map_or(0, Json::levels);
-    if is_new && levels > MAX_SCHEMA_LEVELS {
+    let levels = member(change.body, "schema").filter(|_| is_new).map_or(0, Json::levels);
+    if levels > MAX_SCHEMA_LEVELS {
         // The answer has no room for a reason (wire.md section 11.2).
         tracing::warn!(stream = change.name, levels, "a schema is refused: over {MAX_SCHEMA_LEVELS} levels of JSON");
         return Err(Fault::InvalidDeclaration);
