@@ -66,6 +66,19 @@ impl Vitals {
     pub fn dead_part(&self) -> Option<&'static str> {
         self.0.get().copied()
     }
+
+    /// The same, once there is one.
+    #[cfg(test)]
+    pub(crate) fn wait_for_death(&self) -> &'static str {
+        let until = Instant::now() + Duration::from_secs(60);
+        loop {
+            if let Some(part) = self.dead_part() {
+                return part;
+            }
+            assert!(Instant::now() < until, "nobody is told");
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    }
 }
 
 /// Tells its [`Vitals`] when a panic takes it along. Ending in order, or as a task that is aborted, is no death.

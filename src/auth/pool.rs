@@ -309,11 +309,7 @@ mod tests {
         let pool = Pool::start(1, &[], &vitals, Arc::new(Limiter::new()), || None).unwrap();
         let done: Done = Box::new(|_| panic!("for this test"));
         assert!(pool.check(&policy, Credential::Token(String::new()), [0; 32], None, done));
-        let until = Instant::now() + Duration::from_secs(60);
-        while vitals.dead_part().is_none() {
-            assert!(Instant::now() < until, "nobody is told");
-            std::thread::sleep(Duration::from_millis(1));
-        }
+        assert_eq!(vitals.wait_for_death(), "a thread that checks credentials");
     }
 
     #[test]

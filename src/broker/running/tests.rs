@@ -1,7 +1,5 @@
 //! A broker of which a part dies.
 
-use std::time::{Duration, Instant};
-
 use super::{Broker, BrokerError};
 use crate::config::Config;
 use crate::journal::reader::PageRequest;
@@ -24,11 +22,8 @@ fn a_broker_whose_reader_has_died_is_noticed_and_ends_with_an_error() {
         asker: None,
         reply: Box::new(|_| panic!("for this test")),
     });
-    let until = Instant::now() + Duration::from_secs(60);
-    while broker.dead_part().is_none() {
-        assert!(Instant::now() < until, "nobody notices");
-        std::thread::sleep(Duration::from_millis(1));
-    }
+    broker.telemetry.vitals.wait_for_death();
+    assert_eq!(broker.dead_part(), Some("a reader"));
     assert!(matches!(broker.stop(), Err(BrokerError::Dead { part: "a reader" })));
 }
 

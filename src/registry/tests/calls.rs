@@ -130,11 +130,7 @@ fn a_worker_that_dies_leaves_word() {
     fleet.state().dies = Some((0, false));
     let rig = Rig { registry, ..Rig::new() };
     rig.create("a", "").expect("created");
-    let until = std::time::Instant::now() + Duration::from_secs(60);
-    while vitals.dead_part().is_none() {
-        assert!(std::time::Instant::now() < until, "nobody is told");
-        std::thread::sleep(Duration::from_millis(1));
-    }
+    assert_eq!(vitals.wait_for_death(), "the registry");
 }
 
 #[test]
