@@ -48,7 +48,8 @@ pub struct Args {
     /// Publisher id, 1 to 128 bytes: store every row exactly once; the stream has to allow it [default: none]
     #[arg(long, value_name = "ID")]
     publisher: Option<String>,
-    /// With --publisher: the input goes on after the rows the broker has, instead of beginning with the first of them
+    /// With --publisher: the input goes on after the rows the broker has, instead of beginning with the first of them.
+    /// One run at a time: a newer one ends the older, which may instead lose rows unnoticed if the broker restarts before it is back
     #[arg(long = "continue", requires = "publisher")]
     continued: bool,
     /// File that refused rows are added to, one JSON object a line with line, detail, row, stream, stream_id and publisher. With
@@ -196,7 +197,7 @@ fn conclude(result: Option<Result<(), FeedError>>, plan: &Feed, progress: &Progr
              again, or set such rows aside with --refused FILE",
         )),
         Some(Err(FeedError::Client(error @ ClientError::Address { .. }))) => Exit::Usage.because(error),
-        Some(Err(FeedError::Client(error))) if progress.connected && error.is_retryable_later() => {
+        Some(Err(FeedError::Client(error))) if progress.connected && (plan.continued || error.is_retryable_later()) => {
             Exit::Broker.because(format_args!("{error}; given up{}", left_open(plan, progress)))
         }
         Some(Err(FeedError::Client(error))) => Exit::Broker.because(error),

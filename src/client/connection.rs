@@ -21,6 +21,7 @@ use super::close::Closed;
 use super::error::ClientError;
 use super::greeting::Greeting;
 use super::transport::{Transport, Trust, Upload};
+use crate::wire::{RUN_HEADER, Run};
 
 /// How a connection behaves.
 #[derive(Debug, Clone)]
@@ -37,6 +38,8 @@ pub struct Options {
     pub max_message_bytes: usize,
     /// Whose certificates are taken for good, where the address asks for TLS.
     pub trust: Trust,
+    /// The run of a publisher that the connection says it belongs to.
+    pub run: Option<Run>,
 }
 
 impl Default for Options {
@@ -49,6 +52,7 @@ impl Default for Options {
             // Written out, a row may take four times the largest message that a broker can be told to take.
             max_message_bytes: 1 << 30,
             trust: Trust::default(),
+            run: None,
         }
     }
 }
@@ -184,6 +188,10 @@ async fn upgrade(
     if let Some(authorization) = address.authorization() {
         let value = HeaderValue::try_from(authorization).map_err(|error| refused(error.to_string()))?;
         request.headers_mut().insert("Authorization", value);
+    }
+    if let Some(run) = options.run {
+        let value = HeaderValue::try_from(run.header()).map_err(|error| refused(error.to_string()))?;
+        request.headers_mut().insert(RUN_HEADER, value);
     }
     let limit = Some(options.max_message_bytes);
     let config = WebSocketConfig::default().max_message_size(limit).max_frame_size(limit);

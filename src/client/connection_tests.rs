@@ -52,6 +52,7 @@ fn quick() -> Options {
         close_timeout: Duration::from_millis(500),
         max_message_bytes: 8 << 20,
         trust: Trust::default(),
+        run: None,
     }
 }
 

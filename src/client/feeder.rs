@@ -17,6 +17,7 @@ use super::follow::seed;
 use super::greeting::Greeting;
 use super::publisher::Publisher;
 use super::window::{Outcome, Refused, Window};
+use crate::wire::Run;
 
 /// What to publish to, and how.
 #[derive(Debug, Clone)]
@@ -90,6 +91,8 @@ struct Feeder<'f, F> {
     window: Window,
     backoff: Backoff,
     begun: bool,
+    /// Tells this run from others under the same publisher id.
+    run_id: u64,
     /// Of the stream that rows are numbered for.
     stream_id: Option<String>,
     /// When the connection was made, if no row waited for it.
@@ -123,6 +126,7 @@ where
         window,
         backoff,
         begun: false,
+        run_id: seed().max(1),
         stream_id: feed.stream_id.clone(),
         idle_since: None,
         ended: false,
@@ -167,7 +171,10 @@ where
 
     async fn connect(&mut self) -> Result<Publisher, ClientError> {
         let Feed { address, options, publisher, .. } = self.feed;
-        let publisher = Publisher::open(address, options, publisher.as_deref()).await?;
+        // Another run that begins with the first row has the same rows under the same numbers; one that continues has others.
+        let run = self.feed.continued.then_some(Run { id: self.run_id, is_back: self.begun });
+        let options = Options { run, ..options.clone() };
+        let publisher = Publisher::open(address, &options, publisher.as_deref()).await?;
         if let Some(found) = publisher.mark().and(publisher.greeting().stream_id.as_ref())
             && let known = self.stream_id.get_or_insert_with(|| found.clone())
             && known != found
@@ -186,7 +193,7 @@ where
                     let _ = (self.report)(FeedEvent::Known(mark.last_seq));
                 }
             }
-            // Another run that begins with the first row has the same rows under these numbers; one that continues has others.
+            // Not every broker knows runs, and none across a restart.
             (Some(mark), true) if self.feed.continued && self.window.is_inside_batch(mark.last_seq) => {
                 return Err(ClientError::Mark(format!(
                     "the broker knows {} rows of this publisher, and no batch of this run ends there: somebody else publishes \

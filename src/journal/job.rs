@@ -9,6 +9,7 @@ use super::insert::Insert;
 use super::office::Errand;
 use crate::wire::batch::RowBatch;
 use crate::wire::publish::Seq;
+use crate::wire::run::Run;
 
 /// The publisher id of an exactly-once connection; the claim is held by the connection's token.
 pub type ClaimRef = Arc<str>;
@@ -36,6 +37,8 @@ pub enum Job {
         has_left: bool,
         /// When it was read, before that look. A holder that was read later stays as well: this one's shard was late.
         read_at: Instant,
+        /// The connection's run. One that is back after another has had the id is superseded, too.
+        run: Run,
     },
     /// A connection gives its id back, if it still holds it. Not answered.
     Release {

@@ -274,21 +274,24 @@ impl Worker {
                         alone.push((append, weight, admitted));
                     }
                 }
-                Job::Claim { stream, service, publisher, token, has_left, read_at } => {
+                Job::Claim { stream, service, publisher, token, has_left, read_at, run } => {
                     let index = self.index.get(&stream).copied();
                     let Some(index) = index.filter(|index| self.streams[*index].is_in(service)) else {
                         self.sink.claim_failed(stream, token, OUT_OF_SERVICE.to_owned());
                         continue;
                     };
+                    // It has missed its 4409, and would take the other's rows for those whose replies it has lost.
+                    let last_run = self.streams[index].marks.last_run(&publisher);
+                    let is_ousted = run.is_back && last_run.is_some_and(|last| last != run.id);
                     let held = &mut self.streams[index].claims;
-                    if held.get(&publisher).is_some_and(|(_, since)| has_left || *since > Some(read_at)) {
+                    if is_ousted || held.get(&publisher).is_some_and(|(_, since)| has_left || *since > Some(read_at)) {
                         self.sink.superseded(stream, token);
                         continue;
                     }
                     // One that has left keeps the name from nobody, however late it was read.
                     let since = (!has_left).then_some(read_at);
                     let older = held.insert(Arc::clone(&publisher), (token, since)).map(|(older, _)| older);
-                    claims.push((index, publisher, token, older.filter(|older| *older != token)));
+                    claims.push((index, publisher, token, run.id, older.filter(|older| *older != token)));
                 }
                 Job::Release { stream, publisher, token } => {
                     let Some(index) = self.index.get(&stream).copied() else { continue };
@@ -308,8 +311,8 @@ impl Worker {
             self.plan(&mut plan, weight.stream, append, admitted);
             self.carry_out(plan, &[weight]);
         }
-        for (index, publisher, token, older) in claims {
-            self.answer_claim(index, publisher, token, older);
+        for (index, publisher, token, run, older) in claims {
+            self.answer_claim(index, publisher, token, run, older);
         }
         if let Some(errand) = group.errand {
             self.run_errand(errand);
@@ -450,7 +453,7 @@ impl Worker {
         (state.id, Arc::new(block), count, last_ts_us)
     }
 
-    fn answer_claim(&mut self, index: usize, publisher: ClaimRef, token: u64, older: Option<u64>) {
+    fn answer_claim(&mut self, index: usize, publisher: ClaimRef, token: u64, run: u64, older: Option<u64>) {
         let state = &mut self.streams[index];
         if let Some(older) = older {
             self.sink.superseded(state.id, older);
@@ -459,7 +462,7 @@ impl Worker {
             Some(mark) => mark,
             None => match self.store.read_mark(state.id, &publisher) {
                 Ok(mark) => {
-                    state.marks.admit(publisher, mark);
+                    state.marks.admit(Arc::clone(&publisher), mark);
                     mark
                 }
                 Err(error) => {
@@ -469,6 +472,7 @@ impl Worker {
                 }
             },
         };
+        state.marks.greet(&publisher, run);
         self.sink.claimed(state.id, token, mark.last_seq, mark.last_offset);
     }
 

@@ -24,7 +24,7 @@ use crate::journal::{Append, Job, JobSender};
 use crate::schema::RowIndex;
 use crate::telemetry::{CloseCause, ShardCounters, Telemetry};
 use crate::wire::close::MAX_REASON_BYTES;
-use crate::wire::{BadTarget, CloseReason, FrameParser, Target, target};
+use crate::wire::{BadTarget, CloseReason, FrameParser, RUN_HEADER, Run, Target, target};
 
 /// A turn longer than this is counted as a stall.
 const STALL: Duration = Duration::from_millis(10);
@@ -59,7 +59,7 @@ pub struct Links {
 /// State of one connection.
 pub enum Session {
     /// Upgraded, not yet routed.
-    Opening(Box<Result<Target, BadTarget>>),
+    Opening(Box<(Result<Target, BadTarget>, Run)>),
     /// Sends rows.
     Publisher(Box<Publisher>),
     /// Gets rows.
@@ -229,7 +229,7 @@ impl SessionApp {
         &mut self,
         engine: &mut Engine<Session>,
         id: ConnId,
-        parsed: Result<Target, BadTarget>,
+        (parsed, run): (Result<Target, BadTarget>, Run),
     ) -> Result<(), CloseReason> {
         if self.stopping {
             return Err(CloseReason::StreamStopping);
@@ -240,7 +240,7 @@ impl SessionApp {
             if let Some((at_us, end_offset)) = stream.retired {
                 return Err(CloseReason::StreamRetired { at_us, end_offset });
             }
-            self.begin_publisher(engine, id, stream, target.publisher)
+            self.begin_publisher(engine, id, stream, target.publisher, run)
         } else {
             self.begin_subscriber(engine, id, stream, target)
         }
@@ -377,7 +377,8 @@ impl App for SessionApp {
 
     fn opened(&mut self, _: &mut Engine<Session>, id: ConnId, head: &UpgradeHead) -> Session {
         self.passes.keep(id, head);
-        Session::Opening(Box::new(target::parse(&head.target)))
+        let run = head.values(RUN_HEADER).find_map(Run::parse).unwrap_or_default();
+        Session::Opening(Box::new((target::parse(&head.target), run)))
     }
 
     fn started(&mut self, engine: &mut Engine<Session>, id: ConnId) {

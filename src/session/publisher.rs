@@ -16,7 +16,7 @@ use super::served::{ServedStream, end_offset};
 use crate::journal::{Append, Job, Outcome};
 use crate::telemetry::now_us;
 use crate::wire::row::build_block;
-use crate::wire::{CloseReason, Greeting, Numbering, PublishFrame, PublisherMark, Refusal, reply};
+use crate::wire::{CloseReason, Greeting, Numbering, PublishFrame, PublisherMark, Refusal, Run, reply};
 
 /// A publisher of short frames whose rows come to more than this with all their columns has had its turn.
 const GROWN_BYTES: usize = 256 * 1024;
@@ -150,6 +150,7 @@ impl SessionApp {
         id: ConnId,
         stream: Arc<ServedStream>,
         publisher: Option<String>,
+        run: Run,
     ) -> Result<(), CloseReason> {
         if publisher.is_some() && !(stream.settings.exactly_once && stream.durable()) {
             return Err(CloseReason::ExactlyOnceUnavailable);
@@ -182,7 +183,7 @@ impl SessionApp {
                 engine.pause_reading(id);
                 let read_at = Instant::now();
                 let (service, token, has_left) = (stream.counters.service, self.token(id), engine.has_peer_left(id));
-                self.job(engine, Job::Claim { stream: journal_id, service, publisher, token, has_left, read_at });
+                self.job(engine, Job::Claim { stream: journal_id, service, publisher, token, has_left, read_at, run });
             }
             _ => self.greet_publisher(engine, id, &stream, None),
         }

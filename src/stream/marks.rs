@@ -65,6 +65,8 @@ struct Entry {
     mark: Mark,
     ranges: VecDeque<Range>,
     used: u64,
+    /// The run that was greeted last. The table does not have it.
+    last_run: Option<u64>,
     tentative: Option<Tentative>,
 }
 
@@ -149,11 +151,27 @@ impl Marks {
         debug_assert!(!self.entries.contains_key(&publisher), "only an unknown publisher is admitted");
         self.uses += 1;
         self.by_use.insert(self.uses, Arc::clone(&publisher));
-        self.entries.insert(publisher, Entry { mark, ranges: VecDeque::new(), used: self.uses, tentative: None });
+        self.entries.insert(
+            publisher,
+            Entry { mark, ranges: VecDeque::new(), used: self.uses, last_run: None, tentative: None },
+        );
         // Those that move stay, and each newcomer would look at all of them. The end of the transaction makes up for it.
         if self.moving.is_empty() {
             self.forget_surplus();
         }
+    }
+
+    /// Notes that a connection of `run` is told the mark of `publisher`, which is in memory.
+    pub fn greet(&mut self, publisher: &str, run: u64) {
+        if let Some(entry) = self.entries.get_mut(publisher) {
+            entry.last_run = Some(run);
+        }
+    }
+
+    /// The run that was last told the mark of `publisher`, if that is remembered (wire.md section 5.7).
+    #[must_use]
+    pub fn last_run(&self, publisher: &str) -> Option<u64> {
+        self.entries.get(publisher)?.last_run
     }
 
     /// Judges a frame of `rows` rows that starts at `first_seq`, on top of what the open transaction has

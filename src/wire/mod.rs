@@ -7,10 +7,12 @@ pub mod greeting;
 pub mod publish;
 pub mod reply;
 pub mod row;
+pub mod run;
 pub mod target;
 
 pub use batch::RowBatch;
 pub use close::CloseReason;
 pub use greeting::{Greeting, PublisherMark};
 pub use publish::{FrameParser, Numbering, PublishFrame, Refusal, Seq};
+pub use run::{RUN_HEADER, Run};
 pub use target::{BadTarget, Conflate, OffsetParam, Target};

@@ -118,16 +118,16 @@ class Publish(Commands):
         self.assertEqual(await ids(self.broker), list(range(1000)))
 
     async def test_rows_whose_replies_are_lost_are_stored_once(self):
-        cuts = [None] * 3
-
         def meddle(data, is_answer):
             return cuts.pop() if cuts and is_answer and b'{"ok"' in data else data
 
-        async with proxy(self.broker, meddle) as uri:
-            process = await self.begin("publish", uri, self.input, "--publisher", "p", "--batch", 10)
-            await told(process, "1000 rows stored")
-            await self.end(process)
-        self.assertEqual((cuts, await ids(self.broker)), ([], list(range(1000))))
+        for runs, more in (1, ()), (2, ("--continue",)):
+            cuts = [None] * 3
+            async with proxy(self.broker, meddle) as uri:
+                process = await self.begin("publish", uri, self.input, "--publisher", "p", "--batch", 10, *more)
+                await told(process, "1000 rows stored")
+                await self.end(process)
+            self.assertEqual((cuts, await ids(self.broker)), ([], list(range(1000)) * runs))
 
     async def test_who_continues_does_not_take_the_rows_of_another_run_for_its_own(self):
         how = "--publisher", "p", "--continue", "--linger", 60_000
@@ -137,14 +137,18 @@ class Publish(Commands):
             """From the first greeting until the other run is over nothing reaches the broker."""
             nonlocal is_greeted
             is_greeted |= b'{"streamcast"' in data
+            data = data.replace(b"streamcast-run:", header)
             return data if is_answer or is_over or not is_greeted else None
 
-        async with proxy(self.broker, meddle) as uri:
-            process = await self.begin("publish", uri, self.input, *how)
-            await told(process, "trying again")
-            await self.command("publish", self.broker.uri("r"), *how, given=lines(3))
-            is_over = True
-            self.assertIn("somebody else publishes", await self.end(process, 3))
+        # As many rows as a batch has only the broker can tell apart. If it does not know runs, another count still tells.
+        for header, count, why in (b"streamcast-run:", 100, "only the newest may"), (b"x:", 3, "somebody else publishes"):
+            is_greeted = is_over = False
+            async with proxy(self.broker, meddle) as uri:
+                process = await self.begin("publish", uri, self.input, *how)
+                await told(process, "trying again")
+                await self.command("publish", self.broker.uri("r"), *how, given=lines(count))
+                is_over = True
+                self.assertRegex(await self.end(process, 3), f"{why}.*after 0 rows of this input")
 
     async def test_the_time_for_attempts_begins_anew_whenever_rows_are_settled(self):
         """It is shorter than one pause, so that no two failures in a row are got over."""

@@ -17,6 +17,7 @@ use crate::stream::replay::{Resolution, ResolveRequest};
 use crate::telemetry::{StreamCounters, Telemetry};
 use crate::wire::batch::RowBatch;
 use crate::wire::publish::Seq;
+use crate::wire::run::Run;
 
 /// Long enough for any machine; only a failing test waits for it.
 pub const PATIENCE: Duration = Duration::from_secs(60);
@@ -208,6 +209,7 @@ impl Rig {
             token,
             has_left: false,
             read_at: std::time::Instant::now(),
+            run: Run::default(),
         });
     }
 
