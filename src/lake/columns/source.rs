@@ -4,6 +4,8 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::{Buf as _, Bytes};
@@ -33,6 +35,7 @@ struct Inner {
     bytes: Held,
     /// A part that was fetched in one go, as its pages are about to be read.
     fetched: Mutex<Option<(u64, Bytes)>>,
+    disk_has_failed: AtomicBool,
 }
 
 enum Held {
@@ -74,7 +77,13 @@ impl Source {
     }
 
     fn new(name: String, length: u64, bytes: Held) -> Self {
-        Self(Arc::new(Inner { name, length, bytes, fetched: Mutex::new(None) }))
+        Self(Arc::new(Inner {
+            name,
+            length,
+            bytes,
+            fetched: Mutex::new(None),
+            disk_has_failed: AtomicBool::new(false),
+        }))
     }
 
     /// Its name in messages.
@@ -87,6 +96,12 @@ impl Source {
     #[must_use]
     pub fn length(&self) -> u64 {
         self.0.length
+    }
+
+    /// Whether a read of a local file has failed. The error of whoever asked for it says nothing of what is in the file then.
+    #[must_use]
+    pub fn disk_has_failed(&self) -> bool {
+        self.0.disk_has_failed.load(Relaxed)
     }
 
     /// Whether it is a file on this machine.
@@ -139,7 +154,7 @@ impl Source {
             Held::Memory(bytes) => Ok(bytes.slice(start as usize..start as usize + length)),
             Held::File(file) => {
                 let mut buffer = vec![0; length];
-                file.read_exact_at(&mut buffer, start)?;
+                file.read_exact_at(&mut buffer, start).inspect_err(|_| self.0.disk_has_failed.store(true, Relaxed))?;
                 Ok(buffer.into())
             }
             Held::Ranges(ranges) => match self.fetched(start, length) {

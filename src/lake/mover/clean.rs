@@ -1,8 +1,10 @@
 //! Deleting what nobody reads any more: states of the table that are too old, files that were merged or have left the
 //! local tier, and what crashes have left.
 
+use std::cell::LazyCell;
 use std::collections::HashSet;
 use std::io::ErrorKind;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -223,7 +225,8 @@ pub(super) async fn sweep(shared: &Arc<Shared>, stream: &Arc<Moved>, dry_run: bo
     if stream.is_local() && !swept.orphans.is_empty() {
         let (worker, view) = (Arc::clone(stream), stream.view(&shared.catalog)?);
         swept = blocking(move || {
-            let is_needed = |uri: &str| local_path(uri).is_some_and(|path| has_missed_rows(&worker, &view, &path));
+            let missing = missing_files(&view);
+            let is_needed = |uri: &str| local_path(uri).is_some_and(|path| has_missed_rows(&worker, &missing, &path));
             swept.orphans.retain(|orphan| !is_needed(&orphan.uri));
             // Otherwise the next sweep would find the same ones.
             swept.more &= !swept.orphans.is_empty();
@@ -267,11 +270,13 @@ pub(super) async fn sweep_here(
         let mut known: HashSet<PathBuf> = shared.catalog.intents()?.into_iter().map(|intent| intent.path).collect();
         known.extend(recorded_here(&shared, &stream)?);
         let view = stream.view(&shared.catalog)?;
+        // Most sweeps find no file to ask about.
+        let missing = LazyCell::new(|| missing_files(&view));
         let mut orphans = Vec::new();
         for (path, age) in listed {
             let unfinished = path.to_string_lossy().ends_with(UNFINISHED_SUFFIX);
-            let orphan =
-                unfinished || (!stream.is_local() && !known.contains(&path) && !has_missed_rows(&stream, &view, &path));
+            let orphan = unfinished
+                || (!stream.is_local() && !known.contains(&path) && !has_missed_rows(&stream, &missing, &path));
             if orphan && age >= min_age {
                 if !dry_run {
                     remove(&path)?;
@@ -284,17 +289,34 @@ pub(super) async fn sweep_here(
     .await
 }
 
-/// Whether a file has offsets of one that the catalog names and that is missing. The catalog may be a copy from before that one
-/// was merged into it, and then it is all that is left of the rows, here or anywhere.
-fn has_missed_rows(stream: &Moved, view: &LogView, path: &Path) -> bool {
-    let found = match Source::file(path).and_then(|source| describe(source, &stream.layout, "")) {
-        Ok(found) => found.start..found.end,
-        // One that cannot be opened now may have any.
-        Err(ColumnsError::Io { .. }) if path.exists() => i64::MIN..i64::MAX,
-        Err(_) => return false,
-    };
-    let sharing = view.files.iter().filter(|file| file.start < found.end && file.end > found.start);
-    let Some(missing) = sharing.filter_map(|file| file.path.as_deref()).find(|named| !named.exists()) else {
+/// The offsets and paths of the files that the catalog names on this machine and that are not there.
+fn missing_files(view: &LogView) -> Vec<(Range<i64>, &Path)> {
+    let named = view.files.iter().filter_map(|file| Some((file.start..file.end, file.path.as_deref()?)));
+    named.filter(|(_, path)| !path.exists()).collect()
+}
+
+/// The offsets that a file may have: any, if it cannot be opened or read now. `None` if it is gone, or is no file of the log's rows.
+fn possible_offsets(stream: &Moved, path: &Path) -> Option<Range<i64>> {
+    let any = i64::MIN..i64::MAX;
+    match Source::file(path) {
+        Ok(source) => match describe(source.clone(), &stream.layout, "") {
+            Ok(found) => Some(found.start..found.end),
+            Err(_) => source.disk_has_failed().then_some(any),
+        },
+        Err(ColumnsError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => None,
+        Err(_) => Some(any),
+    }
+}
+
+/// Whether a file may have offsets of one of the [`missing_files`]. The catalog may be a copy from before that one was merged into
+/// it, and then it is all that is left of the rows, here or anywhere.
+pub(super) fn has_missed_rows(stream: &Moved, missing: &[(Range<i64>, &Path)], path: &Path) -> bool {
+    if missing.is_empty() {
+        return false;
+    }
+    let Some(found) = possible_offsets(stream, path) else { return false };
+    let Some((_, missing)) = missing.iter().find(|(offsets, _)| offsets.start < found.end && offsets.end > found.start)
+    else {
         return false;
     };
     if is_obstacle_news("kept", &stream.location) {

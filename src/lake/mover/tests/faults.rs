@@ -182,3 +182,19 @@ fn a_stop_ends_although_the_thread_of_the_lake_hangs() {
     let left = here.lake.stop(std::time::Instant::now());
     assert_eq!(left.iter().map(|left| left.unpublished_rows).collect::<Vec<_>>(), [10]);
 }
+
+#[test]
+fn an_unknown_file_that_cannot_be_opened_or_read_is_kept_while_a_known_one_is_missing() {
+    let [dir, unknown] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+    let here = rig(dir.path(), &[], None, true);
+    let (moved, at) = (here.lake.moved("t"), |name: &str| unknown.path().join(name));
+    // Modes do not stop root. A link to itself cannot be opened; a directory can, has a size if it is not empty, and cannot be read.
+    std::os::unix::fs::symlink("unopenable", at("unopenable")).expect("linked");
+    std::fs::create_dir_all(at("unreadable/longer-than-the-end-of-a-footer")).expect("made");
+    std::fs::write(at("rubbish"), "it can be read, and has no rows").expect("written");
+    let missing = [(1..11, Path::new("missing"))];
+    for (name, is_kept) in [("unopenable", true), ("unreadable", true), ("rubbish", false), ("gone", false)] {
+        assert_eq!(clean::has_missed_rows(&moved, &missing, &at(name)), is_kept, "{name}");
+        assert!(!clean::has_missed_rows(&moved, &[], &at(name)), "{name}");
+    }
+}
