@@ -9,6 +9,7 @@ pub mod columns;
 mod data_file;
 pub mod documents;
 mod error;
+mod guard;
 pub mod life;
 pub mod mover;
 mod owner;

@@ -12,6 +12,7 @@ use serde_json::{Map, Value, json};
 
 use super::error::ColumnsError;
 use super::layout::{ENCODING_KEY, Layout, OFFSET_COLUMN, STAMP_COLUMN, field_id};
+use crate::lake::guard::guarded;
 use crate::schema::Schema;
 
 /// The key in the Arrow schema's metadata which says that its one column holds the rows of a stream without a schema.
@@ -64,7 +65,7 @@ impl Layout {
         let bytes = data_encoding::HEXLOWER_PERMISSIVE
             .decode(hex.trim().as_bytes())
             .map_err(|error| recorded(format!("the property litelink.arrow_schema is not hexadecimal: {error}")))?;
-        let schema = super::guard::guarded(|| schema_of_message(&bytes))
+        let schema = guarded(|| schema_of_message(&bytes))
             .map_err(|why| recorded(format!("the property litelink.arrow_schema is damaged: {why}")))?;
         let layout = Self::from_arrow(schema.fields().iter().map(AsRef::as_ref))?;
         let any_object = Self::new(&Schema::any_object())?;

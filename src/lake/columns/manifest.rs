@@ -18,8 +18,8 @@ use parquet::basic::Compression;
 use parquet::file::properties::WriterProperties;
 
 use super::error::ColumnsError;
-use super::guard::guarded;
 use super::statistics::{ColumnRange, LogStatistics, Scalar, is_prunable};
+use crate::lake::guard::guarded;
 
 /// The columns that say which log a row is about. A column of a stream with one of these names has no statistics.
 const KEYS: [&str; 4] = ["log", "start_offset", "end_offset", "record_count"];

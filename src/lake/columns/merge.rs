@@ -6,7 +6,6 @@ use arrow::array::{Array, AsArray as _, RecordBatch, UInt32Array};
 use arrow::compute::take_record_batch;
 
 use super::error::ColumnsError;
-use super::guard::guarded;
 use super::layout::Layout;
 use super::ordered::Ordered;
 use super::read::describe;
@@ -14,6 +13,7 @@ use super::source::Source;
 use super::unnamed::Unnamed;
 use super::write::{FileWriter, WriteOptions};
 use crate::lake::DataFile;
+use crate::lake::guard::guarded;
 
 /// Rows that are handed to the writer at a time, at most, so that row groups end where they should.
 const SLICE_ROWS: u64 = 8192;

@@ -13,7 +13,6 @@ mod encodings;
 mod error;
 mod facts;
 mod footer;
-mod guard;
 pub mod ingest;
 mod ipc;
 mod layout;

@@ -5,7 +5,6 @@ use arrow::datatypes::Int64Type;
 use streamcast_shards::manner::give_way;
 
 use super::error::ColumnsError;
-use super::guard::guarded;
 use super::layout::Layout;
 use super::open::Opened;
 use super::ordered::{Ordered, OrderedBatch};
@@ -13,6 +12,7 @@ use super::plan::DECODER_BYTES;
 use super::print::Printer;
 use super::source::Source;
 use crate::lake::DataFile;
+use crate::lake::guard::guarded;
 
 /// Reads rows from one file, which may be of another writer: without field ids, with other names inside of lists and
 /// maps, with narrower integers, without columns that may be null.

@@ -9,11 +9,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use arrow::array::ArrayRef;
 
-use super::super::guard::guarded;
 use super::super::layout::{Layout, OFFSET_COLUMN, STAMP_COLUMN};
 use super::check::Checker;
 use super::error::IngestError;
 use super::{csv, lines, tables};
+use crate::lake::guard::guarded;
 
 /// The formats of sources.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
