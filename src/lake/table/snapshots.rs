@@ -4,7 +4,7 @@ use iceberg::spec::SnapshotRef;
 
 use crate::lake::data_file::DataFile;
 
-use super::commit::{EPOCH, OFFSETS};
+use super::commit::{EPOCH, OFFSETS, is_ours};
 use super::error::TableError;
 use super::live::Table;
 use super::manifests;
@@ -41,9 +41,9 @@ impl Table {
     #[must_use]
     pub fn rolled_back_from(&self) -> Option<i64> {
         let current = self.current_snapshot().map(|snapshot| snapshot.sequence_number());
-        let mut later = self.snapshots();
-        later.retain(|it| it.offsets.is_some() && Some(it.sequence_number) > current);
-        later.last().filter(|_| later.iter().any(|it| it.operation == "append")).map(|it| it.snapshot_id)
+        let mut later = self.ordered_snapshots();
+        later.retain(|it| is_ours(it) && Some(it.sequence_number()) > current);
+        later.last().filter(|_| later.iter().any(|it| operation(it) == "append")).map(|it| it.snapshot_id())
     }
 
     /// The live files of an earlier state, by offset.
