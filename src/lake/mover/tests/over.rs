@@ -199,3 +199,33 @@ fn a_purge_that_was_cut_off_long_ago_leaves_no_file_of_a_finished_log() {
     super::purge::purge(&here.lake);
     assert!(data_files(&place).is_empty());
 }
+
+#[test]
+fn a_finished_log_that_a_tag_holds_back_is_swept_once_a_start() {
+    let dir = tempfile::tempdir().expect("a directory");
+    for start in [1, 11] {
+        append(dir.path(), &[], start..start + 10);
+        rig(dir.path(), &[], None, true).flush();
+    }
+    Root::open(dir.path(), &LakeSettings::default()).expect("opens").retire("t").expect("retired");
+    let start = || rig_with(dir.path(), &[], None, true, still());
+    let version = start().lake.table("t").expect("read").expect("a table").metadata_uri().replace("file://", "");
+    let text = std::fs::read_to_string(&version).expect("read");
+    let mut tagged: serde_json::Value = serde_json::from_str(&text).expect("JSON");
+    let tag = serde_json::json!({"snapshot-id": tagged["current-snapshot-id"], "type": "tag"});
+    tagged["refs"]["audit"] = tag;
+    std::fs::write(&version, tagged.to_string()).expect("written");
+    let orphan = Path::new(&version).with_file_name("left.avro");
+    let sweeps = |here: &Rig| {
+        std::fs::File::create(&orphan).expect("made").set_modified(std::time::UNIX_EPOCH).expect("dated");
+        // The table has to be unchanged for longer than no time.
+        std::thread::sleep(Duration::from_millis(20));
+        let (shared, stream) = (here.lake.shared(), here.lake.moved("t"));
+        here.lake.block_on(remains::clear_all(&shared, &stream, Duration::ZERO)).expect("looked");
+        !orphan.exists()
+    };
+    for _ in 0..2 {
+        let here = start();
+        assert_eq!([sweeps(&here), sweeps(&here)], [true, false]);
+    }
+}
