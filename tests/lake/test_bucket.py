@@ -95,6 +95,17 @@ class Failing(Case):
                 until(lambda: evicted() or "-m0.avro is damaged" in broker.log(), "nothing is told")
                 self.assertEqual(evicted(), [])
 
+    async def test_a_log_does_not_end_without_a_word_of_a_file_that_is_lost(self):
+        with Served(head=s3_head(self.store.endpoint), stream='published = "s3://tables/lost"', env=s3_env()) as broker:
+            await broker.publish(0, 3)
+            broker.stop()
+            self.assertEqual(command(broker, "flush", "t", "--evict").returncode, 0)
+            (key,) = self.store.keys("tables", "lost/t/t/data/")
+            self.store.client().delete_object(Bucket="tables", Key=key)
+            told = command(broker, "retire", "t")
+            self.assertEqual(told.returncode, 0, told.stderr)
+            self.assertRegex(told.stderr, f"missing or cut.*{key}.* files=1 rows=3")
+
     async def test_a_catalog_from_before_a_merge_does_not_cost_the_merged_file(self):
         lake = "seal_every_s = 0.05, publish_every_s = 0.1, compact_every_s = 3600, compact_min_files = 3, target_seal_rows = 1"
         with Served(lake, s3_head(self.proxy.endpoint), 'published = "s3://tables/earlier"', s3_env()) as broker:

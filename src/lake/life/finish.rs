@@ -8,7 +8,7 @@ use super::time;
 use crate::lake::columns::{Layout, LogStatistics, log_statistics, read_manifest_parquet, write_manifest_parquet};
 use crate::lake::documents::{Change, Current, Document, Documents, LiveLog};
 use crate::lake::steps::step;
-use crate::lake::store::Store;
+use crate::lake::store::{Store, StoreError};
 use crate::lake::table::{Retired, Table, TableSpec};
 use crate::lake::{DataFile, Owner, UNKNOWN_STAMPS};
 use crate::stream::record::StreamRecord;
@@ -51,9 +51,46 @@ pub(super) async fn finish(
     if published < sealed || known.files.iter().any(|file| !file.published) {
         return Err(LifeError::Short { location: table.location().to_owned(), published, sealed });
     }
+    // No refusal: no copy of them is left to save, and a stream whose files are lost for good could never end or go on.
+    match lost(estate.grounds.store, table.location(), &files).await.as_deref() {
+        Ok([]) => {}
+        Ok(lost @ [first, ..]) => tracing::warn!(
+            stream = record.name,
+            first = first.uri,
+            files = lost.len(),
+            rows = lost.iter().map(|file| file.rows).sum::<u64>(),
+            "the log ends with files of its table missing or cut; whoever reads their rows fails until they are put back"
+        ),
+        Err(error) => tracing::warn!(stream = record.name, %error, "it is not known whether the table has its files"),
+    }
     let end = record.end_offset;
     let statistics = log_statistics(&layout, &live.name, live.start_offset, Some(end), &files);
     Ok(Finished { end, ts_us: stamps(&files), statistics })
+}
+
+/// When so many files have proved to be lost, the listing is believed for the others.
+const MAX_CONFIRMED: usize = 16;
+
+/// Those of the `files` of the table at `location` that are missing or of another size.
+async fn lost(store: &Store, location: &str, files: &[DataFile]) -> Result<Vec<DataFile>, StoreError> {
+    let (mut listing, mut listed) = (store.list(&format!("{location}/data"))?, BTreeMap::<String, u64>::new());
+    loop {
+        let page = listing.next_page().await?;
+        if page.is_empty() {
+            break;
+        }
+        listed.extend(page.into_iter().map(|object| (object.uri, object.size_bytes)));
+    }
+    let mut lost = Vec::new();
+    for file in files {
+        // Another program may have put it elsewhere, or spell its directory in another way.
+        if listed.get(&file.uri) != Some(&file.size_bytes)
+            && (lost.len() >= MAX_CONFIRMED || store.size(&file.uri).await? != Some(file.size_bytes))
+        {
+            lost.push(file.clone());
+        }
+    }
+    Ok(lost)
 }
 
 /// The lowest and the highest stamp in `files`, if all of them tell theirs.
