@@ -6,6 +6,7 @@ import tempfile
 from contextlib import closing
 from pathlib import Path
 
+import crafted
 from api import Api
 from served import Served
 from test_copies import BucketPlaces, document
@@ -247,6 +248,14 @@ class OnDisk(Anywhere, Guards):
             listed.write_bytes(whole.replace(b'"manifest_file"', b'"manifest_fi,e"'))
             self.refused(broker, *words, why=f"{listed.name} is damaged")
             listed.write_bytes(whole)
+            for path in listed, *self.tables.glob("t/t/metadata/*-m0.avro"):
+                sound = path.read_bytes()
+                for why, content in crafted.avro_files():
+                    with self.subTest(why, file=path.name):
+                        path.write_bytes(content)
+                        self.refused(broker, *words, why=f"{path.name} is damaged: {why}")
+                # As other programs write them.
+                path.write_bytes(crafted.deflated(sound))
             self.assertIn("has 3 rows", command(broker, *words).stdout)
 
 

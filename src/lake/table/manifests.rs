@@ -14,6 +14,7 @@ use iceberg::spec::{
 use crate::lake::data_file::{ColumnStats, DataFile, UNKNOWN_STAMPS};
 use crate::lake::store::{Store, without_temporary_ending};
 
+use super::avro;
 use super::commit::is_ours;
 use super::error::{BY_OTHERS, TableError};
 use super::index::{Index, Live};
@@ -90,7 +91,8 @@ pub(super) async fn read_new_list(store: &Store, location: &str, uri: &str) -> R
 
 async fn list_at(store: &Store, location: &str, uri: &str) -> Result<Option<Vec<ManifestFile>>, TableError> {
     let Some(bytes) = store.get(uri).await? else { return Ok(None) };
-    let list = apart(uri, move || ManifestList::parse_with_version(&bytes, FormatVersion::V2)).await?;
+    let parse = move || avro::read(&bytes, |file| ManifestList::parse_with_version(file, FormatVersion::V2));
+    let list = apart(uri, parse).await?;
     let manifests: Vec<_> = list.consume_entries().into_iter().collect();
     if manifests.iter().any(|manifest| manifest.content != ManifestContentType::Data) {
         let what = "has deleted rows inside of files".to_owned();
@@ -110,7 +112,8 @@ pub(super) async fn find_manifest(
     manifest: &ManifestFile,
 ) -> Result<Option<Vec<ManifestEntry>>, TableError> {
     let Some(bytes) = store.get(&manifest.manifest_path).await? else { return Ok(None) };
-    let (entries, _) = apart(&manifest.manifest_path, move || Manifest::parse_avro(&bytes)).await?.into_parts();
+    let parse = move || avro::read(&bytes, Manifest::parse_avro);
+    let (entries, _) = apart(&manifest.manifest_path, parse).await?.into_parts();
     let damaged = |what: String| TableError::Damaged { uri: manifest.manifest_path.clone(), what };
     // One that is cut between two blocks, or is another one, reads well.
     let alive = || entries.iter().filter(|entry| entry.is_alive());

@@ -1,6 +1,7 @@
 //! The Iceberg table of one log (docs/storage.md, "Published tables").
 
 mod append;
+mod avro;
 mod commit;
 mod delete;
 mod document;

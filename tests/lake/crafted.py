@@ -1,0 +1,63 @@
+"""Files that are made to mislead the libraries which read them."""
+
+import json
+import zlib
+
+MARKER = b"0123456789abcdef"
+
+
+def varint(number: int) -> bytes:
+    return bytes([number]) if number < 0x80 else bytes([number & 0x7F | 0x80]) + varint(number >> 7)
+
+
+def long(number: int) -> bytes:
+    return varint(2 * number)
+
+
+def sized(content: bytes) -> bytes:
+    return long(len(content)) + content
+
+
+def container(keys: dict[bytes, bytes], blocks: list[tuple[int, bytes]]) -> bytes:
+    head = b"Obj\x01" + long(len(keys)) + b"".join(sized(key) + sized(value) for key, value in keys.items()) + b"\0"
+    return head + MARKER + b"".join(long(count) + sized(block) + MARKER for count, block in blocks)
+
+
+def avro(kind, block: bytes = b"", count: int = 1, codec: bytes = b"null") -> bytes:
+    """Records with one field of a `kind`, and what a manifest has to say of its table."""
+    schema = {"type": "record", "name": "r", "fields": [{"name": "f", "type": kind}]}
+    table = {b"schema": b'{"type":"struct","schema-id":0,"fields":[]}', b"partition-spec": b"[]", b"format-version": b"2"}
+    return container({b"avro.schema": json.dumps(schema).encode(), b"avro.codec": codec} | table, [(count, block)])
+
+
+def avro_files() -> list[tuple[str, bytes]]:
+    """Each with why it is refused."""
+    return [
+        ("its schema is not like", avro("r")),
+        ("it has less than it announces", avro({"type": "array", "items": "long"}, long(1 << 29))),
+        ("it would take too much memory", avro({"type": "array", "items": "null"}, long(1 << 24) + long(0))),
+        ("one of its blocks", avro("long", zlib.compress(bytes(65 << 20), 1, wbits=-15), codec=b"deflate")),
+    ]
+
+
+def deflated(file: bytes) -> bytes:
+    """An Avro file of the broker's with its blocks packed."""
+    at = 4
+
+    def number() -> int:
+        nonlocal at
+        start, at = at, next(place for place in range(at, len(file)) if file[place] < 0x80) + 1
+        return sum((byte & 0x7F) << 7 * place for place, byte in enumerate(file[start:at])) // 2
+
+    def content() -> bytes:
+        nonlocal at
+        length = number()
+        at += length
+        return file[at - length : at]
+
+    keys, blocks = {content(): content() for _ in range(number())}, []
+    at += 1 + len(MARKER)
+    while at < len(file):
+        blocks.append((number(), zlib.compress(content(), wbits=-15)))
+        at += len(MARKER)
+    return container(keys | {b"avro.codec": b"deflate"}, blocks)
