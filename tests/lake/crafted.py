@@ -61,3 +61,18 @@ def deflated(file: bytes) -> bytes:
         blocks.append((number(), zlib.compress(content(), wbits=-15)))
         at += len(MARKER)
     return container(keys | {b"avro.codec": b"deflate"}, blocks)
+
+
+def parquet(count: int, elements: bytes) -> bytes:
+    """No rows, and a schema of which the footer says that it has `count` elements."""
+    footer = b"\x15\x02\x19\xfc" + varint(count) + elements + b"\x16\x00\x19\x0c\x00"
+    return b"PAR1" + footer + len(footer).to_bytes(4, "little") + b"PAR1"
+
+
+def nested_parquet(depth: int) -> bytes:
+    group, leaf = b"\x35\x00\x18\x02id\x15\x02\x00", b"\x15\x04\x25\x00\x18\x02id\x00"
+    return parquet(depth + 1, group * depth + leaf)
+
+
+def parquet_files() -> list[bytes]:
+    return [nested_parquet(100_000), parquet((1 << 31) - 1, b"")]

@@ -258,6 +258,16 @@ class OnDisk(Anywhere, Guards):
                 path.write_bytes(crafted.deflated(sound))
             self.assertIn("has 3 rows", command(broker, *words).stdout)
 
+    async def test_a_footer_that_is_made_to_mislead_is_refused(self):
+        with self.served() as broker:
+            await broker.publish(0, 3)
+            broker.stop()
+            source, why = broker.home / "rows.parquet", "its footer is malformed, or nested too deeply"
+            for content in crafted.parquet_files():
+                with self.subTest(bytes=len(content)):
+                    source.write_bytes(content)
+                    self.refused(broker, "ingest", "t", source, why=why)
+
 
 class InBucket(BucketPlaces, Anywhere, Guards):
     def spoil_claim(self, former: Served) -> None:

@@ -16,6 +16,7 @@ use parquet::file::reader::ChunkReader as _;
 use super::checksum::DIGITS;
 use super::encodings::WRITER;
 use super::source::Source;
+use super::thrift;
 
 /// The key. Its value is the CRC-32 of the footer without these eight hexadecimal digits.
 pub(super) const KEY: &str = "streamcast.footer.crc32";
@@ -42,7 +43,13 @@ pub(super) fn read(source: &Source) -> Result<ParquetMetaData, String> {
     if digits_in(&footer).is_some_and(|digits| sum(&footer, &digits).as_bytes() != &footer[digits]) {
         return Err("it is damaged: its footer does not have the checksum that it was written with".to_owned());
     }
+    thrift::check(&footer)?;
     ParquetMetaDataReader::decode_metadata(&footer).map_err(|error| error.to_string())
+}
+
+/// Whether the library can be left to read the footer of a file by itself.
+pub(super) fn check(source: &Source) -> Result<(), String> {
+    thrift::check(&bytes_of(source).map_err(|error| error.to_string())?.1)
 }
 
 /// Where the footer begins, and its bytes without the length and the mark that end the file.

@@ -18,6 +18,8 @@ use parquet::basic::Compression;
 use parquet::file::properties::WriterProperties;
 
 use super::error::ColumnsError;
+use super::footer;
+use super::source::Source;
 use super::statistics::{ColumnRange, LogStatistics, Scalar, is_prunable};
 use crate::lake::guard::guarded;
 
@@ -47,6 +49,7 @@ pub fn write_manifest_parquet(logs: &[LogStatistics]) -> Result<Vec<u8>, Columns
 /// [`ColumnsError::File`] if it is damaged, or no manifest.
 pub fn read_manifest_parquet(name: &str, bytes: Bytes) -> Result<Vec<LogStatistics>, ColumnsError> {
     guarded(|| {
+        footer::check(&Source::memory(name, bytes.clone()))?;
         let options = ArrowReaderOptions::new().with_skip_arrow_metadata(true);
         let builder = ParquetRecordBatchReaderBuilder::try_new_with_options(bytes, options);
         let builder = builder.map_err(|error| error.to_string())?;

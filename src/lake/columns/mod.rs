@@ -32,6 +32,7 @@ mod source;
 mod statistics;
 #[cfg(test)]
 mod tests;
+mod thrift;
 mod unnamed;
 mod write;
 

@@ -14,7 +14,7 @@ use parquet::errors::Result as ParquetResult;
 use parquet::file::reader::{ChunkReader, Length};
 
 use super::super::merge::batch_bytes;
-use super::super::{plan, source};
+use super::super::{footer, plan, source};
 use super::check::Checker;
 use super::ipc::{GOES_ON, Pieces};
 use super::source::{CHUNK_BYTES, CHUNK_ROWS, Counted, OpenError, ReadRows, Refused, Rows};
@@ -33,6 +33,7 @@ pub(super) fn parquet(
         source: source::Source::open_file(file.file).map_err(OpenError::damaged)?,
         bytes_read: file.bytes_read,
     };
+    footer::check(&pages.source).map_err(OpenError::Damaged)?;
     // The types as Parquet has them: dictionaries and views of the writer would only have to be undone.
     let options = ArrowReaderOptions::new().with_skip_arrow_metadata(true);
     let builder = ParquetRecordBatchReaderBuilder::try_new_with_options(pages, options).map_err(OpenError::damaged)?;
