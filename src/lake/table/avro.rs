@@ -202,3 +202,21 @@ impl<'a> Input<'a> {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn blocks_of_every_codec_are_unpacked_up_to_their_limit() {
+        let snappy =
+            |bytes: &[u8]| [snap::raw::Encoder::new().compress_vec(bytes).expect("packed"), vec![0; 4]].concat();
+        let zstandard = |bytes: &[u8]| zstd::encode_all(bytes, 1).expect("packed");
+        for (bytes, fits) in [(b"some values".to_vec(), true), (vec![0; MAX_BLOCK_BYTES + 1], false)] {
+            for (codec, block) in [("snappy", snappy(&bytes)), ("zstandard", zstandard(&bytes))] {
+                let unpacked = unpack(codec.as_bytes(), &block).ok();
+                assert_eq!(unpacked.map(|unpacked| *unpacked == *bytes), fits.then_some(true), "{codec}");
+            }
+        }
+    }
+}

@@ -2,10 +2,13 @@
 
 use std::path::Path;
 
+use iceberg::spec::Manifest;
+
 use super::fixture::{at, file, names, spec, table};
+use crate::lake::guard::guarded;
 use crate::lake::store::Store;
 use crate::lake::table::commit::now_ms;
-use crate::lake::table::{Expire, Sweep, Table, TableError};
+use crate::lake::table::{Expire, Sweep, Table, TableError, avro};
 
 #[tokio::test]
 async fn a_table_that_has_lost_its_hint_is_not_taken_for_none() {
@@ -42,6 +45,28 @@ async fn a_manifest_that_is_another_one_is_refused() {
     let mut opened = Table::open(&Store::default(), made.location()).await.expect("read").expect("there");
     let error = opened.extent().await.expect_err("rows are missing").to_string();
     assert!(error.contains(&manifests[1]) && error.contains("its list says"), "{error}");
+}
+
+#[tokio::test]
+async fn a_huge_number_anywhere_in_the_entries_of_a_manifest_does_not_end_the_process() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let mut made = table(directory.path()).await;
+    made.append(&[file(&made, 1, 11)], &at(1)).await.expect("appended");
+    let path = made.index().await.expect("read").manifests[0].manifest_path.replace("file://", "");
+    let sound = std::fs::read(path).expect("read");
+    let is_read = |bytes: &[u8]| guarded(|| avro::read(bytes, Manifest::parse_avro)).is_ok();
+    assert!(is_read(&sound));
+    // The header ends with the marker with which every block does.
+    let marker = &sound[sound.len() - 16..];
+    let entries = sound.windows(16).position(|bytes| bytes == marker).expect("there") + 16;
+    let mut refused = 0;
+    for at in entries..sound.len() - 16 {
+        let mut bytes = sound.clone();
+        // 2^29: as the count of an array the library makes room for 30 GB.
+        bytes[at..at + 5].copy_from_slice(&[0x80, 0x80, 0x80, 0x80, 0x04]);
+        refused += usize::from(!is_read(&bytes));
+    }
+    assert!(refused > 20, "{refused}");
 }
 
 #[tokio::test]
