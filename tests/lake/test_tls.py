@@ -33,9 +33,16 @@ class Authorities(Case):
         table = f"s3://tables/{self._testMethodName}/t/t"
         until(lambda: len(offsets_of(table, self.store.pyiceberg())) == 10, "nothing is published")
 
-    async def test_a_store_that_is_trusted_gets_the_rows(self):
+    async def test_a_store_gets_the_rows_once_it_is_trusted(self):
         nonsense = b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"
-        with self.served(self.secure.endpoint, nonsense + self.tls[0].read_bytes()) as broker:
+        trusted, file = nonsense + self.tls[0].read_bytes(), self.home / "trusted.pem"
+        with self.served(self.secure.endpoint, trusted) as broker:
+            # As when the authority is not installed, or there is no descriptor to read it with.
+            broker.kill()
+            file.write_bytes(b"")
+            broker.start()
+            until(lambda: "SSL_CERT_FILE" in broker.log(), "the store is not refused")
+            file.write_bytes(trusted)
             await self.publishes(broker)
 
     async def test_a_host_without_authorities_reaches_a_store_without_tls(self):

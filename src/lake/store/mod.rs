@@ -10,6 +10,7 @@ mod objects;
 mod reason;
 mod s3;
 mod transfer;
+mod trust;
 mod turns;
 mod uri;
 

@@ -20,7 +20,7 @@ pub(super) fn translate(error: &object_store::Error, attempt: Attempt, uri: &str
     let uri = uri.to_owned();
     let full = full_text(error);
     let mut why = scrub(&brief(&full), secrets);
-    if full.contains("invalid peer certificate: UnknownIssuer") {
+    if is_of_unknown_issuer(error) {
         why.push_str("; install the authority of the store's certificate, or name a file that has it in SSL_CERT_FILE");
     }
     match error {
@@ -52,6 +52,11 @@ pub(super) fn translate(error: &object_store::Error, attempt: Attempt, uri: &str
 pub(super) fn is_not_implemented(error: &object_store::Error) -> bool {
     let full = full_text(error);
     full.contains("status code: 501") || full.contains("<Code>NotImplemented</Code>")
+}
+
+/// Whether the store's certificate is of no authority that the client trusts.
+pub(super) fn is_of_unknown_issuer(error: &object_store::Error) -> bool {
+    full_text(error).contains("invalid peer certificate: UnknownIssuer")
 }
 
 /// Whether the store has carried out a request to delete many keys, and refused one of them.

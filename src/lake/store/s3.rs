@@ -11,8 +11,8 @@ use futures_util::stream::{self, StreamExt as _};
 use object_store::aws::{AmazonS3, AmazonS3Builder, S3ConditionalPut};
 use object_store::path::Path as Key;
 use object_store::{
-    BackoffConfig, Certificate, ClientOptions, MultipartUpload, ObjectStore as _, ObjectStoreExt as _, PutMode,
-    RetryConfig, UpdateVersion,
+    BackoffConfig, ClientOptions, MultipartUpload, ObjectStore as _, ObjectStoreExt as _, PutMode, RetryConfig,
+    UpdateVersion,
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::{JoinError, JoinSet};
@@ -24,6 +24,7 @@ use super::listing::Listing;
 use super::local::{self, Temporary};
 use super::objects::{MAX_WHOLE_BYTES, Object, Placed, blocking};
 use super::reason::{Attempt, is_not_implemented, is_of_one_key, translate};
+use super::trust::Trust;
 use super::turns::{InTurns, MAX_REQUESTS, Room, Uploads};
 use super::uri;
 use crate::tls;
@@ -63,6 +64,7 @@ struct Shared {
     settled: Settled,
     /// Whether it was denied, or has found no keys, since that was compared with the surroundings.
     is_denied: AtomicBool,
+    trust: Trust,
     conditional_put: bool,
     /// Whether writes over an object name the one that they are meant for: until the store shows that it cannot have that.
     if_match: AtomicBool,
@@ -182,6 +184,7 @@ pub(super) fn connect(name: &str, config: &S3Config, ambient: &Ambient) -> Resul
     let settled = settle(config, ambient)?;
     let unencrypted = settled.endpoint.as_deref().map_or(Ok(false), |it| check_endpoint(it, config.allow_http))?;
     let path_style = config.path_style.unwrap_or(settled.endpoint.is_some());
+    let (options, trust) = Trust::give(client_options(config));
     let mut builder = AmazonS3Builder::new()
         .with_bucket_name(name)
         .with_region(&settled.region)
@@ -191,7 +194,7 @@ pub(super) fn connect(name: &str, config: &S3Config, ambient: &Ambient) -> Resul
         } else {
             S3ConditionalPut::Disabled
         })
-        .with_client_options(client_options(config).with_allow_http(unencrypted))
+        .with_client_options(options.with_allow_http(unencrypted))
         .with_http_connector(InTurns(config.request_timeout))
         .with_retry(RetryConfig {
             backoff: BackoffConfig { init_backoff: config.first_backoff, max_backoff: config.max_backoff, base: 2.0 },
@@ -227,6 +230,7 @@ pub(super) fn connect(name: &str, config: &S3Config, ambient: &Ambient) -> Resul
             secrets,
             settled,
             is_denied: AtomicBool::new(false),
+            trust,
             conditional_put: config.conditional_put,
             if_match: AtomicBool::new(config.conditional_put),
             part_bytes: config.part_bytes.max(5 << 20),
@@ -236,16 +240,11 @@ pub(super) fn connect(name: &str, config: &S3Config, ambient: &Ambient) -> Resul
     })
 }
 
-/// The authorities are handed over: left to itself, the client cannot be made on a host that has none, not even for `http://`.
 fn client_options(config: &S3Config) -> ClientOptions {
-    tls::choose_cryptography();
-    let options = ClientOptions::new()
+    ClientOptions::new()
         .with_timeout(config.request_timeout)
         .with_connect_timeout(config.connect_timeout)
         .with_pool_max_idle_per_host(MAX_REQUESTS)
-        .with_no_system_certificates(true);
-    let authorities = tls::authorities().into_iter().filter_map(|der| Certificate::from_der(&der).ok());
-    authorities.fold(options, ClientOptions::with_root_certificate)
 }
 
 /// With the bucket in the host's name, an endpoint has to have it there.
@@ -274,6 +273,7 @@ impl Bucket {
     fn fail(&self, attempt: Attempt, key: &str) -> impl FnOnce(object_store::Error) -> StoreError + '_ {
         let uri = self.uri(key);
         move |error| {
+            self.shared.trust.note(&error);
             let error = translate(&error, attempt, &uri, &self.shared.secrets);
             if matches!(error, StoreError::Denied { .. } | StoreError::NoKeys { .. }) {
                 self.shared.is_denied.store(true, Relaxed);
@@ -283,10 +283,11 @@ impl Bucket {
     }
 
     /// Whether it was denied, and other keys are there by now: whoever changes keys writes them into the profile. The
-    /// files are looked at once for each denial.
+    /// files are looked at once for each denial. Or whether it has refused the store's certificate.
     pub(super) fn is_outdated(&self, config: &S3Config, ambient: &Ambient) -> bool {
-        self.shared.is_denied.swap(false, Relaxed)
-            && settle(config, ambient).is_ok_and(|settled| settled != self.shared.settled)
+        self.shared.trust.is_outdated()
+            || self.shared.is_denied.swap(false, Relaxed)
+                && settle(config, ambient).is_ok_and(|settled| settled != self.shared.settled)
     }
 
     pub(super) async fn get(&self, key: &str) -> Result<Option<Bytes>, StoreError> {
