@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, HashSet};
 use std::fs;
 use std::io;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 
 use super::error::BrokerError;
@@ -137,7 +138,10 @@ pub(super) fn move_away<'a>(
     if root.join(name).is_dir() {
         // Another data root may have restored the stream since its deletion began. Not every caller has a lake, and no bucket is asked.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().map_err(failed)?;
-        runtime.block_on(check_own_directory(&Store::new(StoreConfig::default()), root, name))?;
+        let store = Store::new(StoreConfig::default());
+        // tokio panics where the system gives no thread to read a table on.
+        let checked = catch_unwind(AssertUnwindSafe(|| runtime.block_on(check_own_directory(&store, root, name))));
+        checked.map_err(|_| failed(io::Error::other("the look at its tables ended by a panic")))??;
     }
     Ok(vacate(root, name, &trash).map_err(failed)?)
 }

@@ -1,5 +1,6 @@
 """A limit on threads, which the libraries would meet with a panic. And what threads do not share."""
 
+import json
 import os
 import resource
 import signal
@@ -123,13 +124,16 @@ class Threads(Case):
             await eventually(lambda: "the policy was read again" in said() or broker.process.poll() is not None, "no reload")
             self.assertIsNone(broker.process.poll(), said())
 
-    async def serving(self, room: int, **settings) -> tuple[Broker, str]:
+    async def serving(self, room: int, before=None, **settings) -> tuple[Broker, str]:
         """A broker that was told to serve `x` with room for so many more threads, and its log once that is over."""
         broker = bound(**{"registry.profiles.local.revision": "1"}, **settings)
         broker.config["maintenance"] = BRISK
         await self.enterAsyncContext(broker)
         said = broker.log_path.read_text
         await eventually(lambda: "serving" in said(), "the end of its start")
+        if before:
+            await before(broker)
+        earlier = len(said())
         self.assertEqual((await declare(broker, "x", A)).code, 202)
         serve = [ADAPTER.program(), "remote", "--broker", f"http://127.0.0.1:{broker.port}", "--wait", "0", "serve", "x"]
         # The helper of HTTP that is needed for it may have ended in between, and the declaration may be under way.
@@ -145,7 +149,7 @@ class Threads(Case):
         def has_registry() -> bool:
             return "registry" in names_of_threads(broker).values()
 
-        await eventually(lambda: "came into service" in said() or "an operation failed" in said() or not has_registry(), "no end")
+        await eventually(lambda: "came into service" in said()[earlier:] or "an operation failed" in said() or not has_registry(), "no end")
         self.assertTrue(has_registry(), said())
         return broker, said()
 
@@ -156,6 +160,20 @@ class Threads(Case):
         await broker.publish("x", rows(1, 3))
         self.assertEqual(await broker.stop(), 0)
         self.assertTrue(list(broker.root.glob("**/metadata/00001-*")), "the rows are not in their table")
+
+    async def test_a_deleted_stream_that_cannot_be_moved_away_for_want_of_a_thread_fails_only_the_next_of_its_name(self):
+        async def delete(broker: Broker) -> None:
+            self.assertEqual((await http(broker.port, "POST", "/v1/streams", body=json.dumps({"name": "x", "schema": A}).encode())).code, 201)
+            await broker.publish("x", rows(1, 3))
+            await eventually(lambda: list(broker.root.glob("x/**/metadata/00001-*")), "the rows in their table")
+            # In the way of its directory.
+            (broker.root / ".deleted").touch()
+            self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/x")).code, 202)
+            await eventually(lambda: "cannot be cleared yet" in broker.log_path.read_text(), "no attempt to clear it")
+
+        broker, said = await self.serving(room=0, before=delete)
+        self.assertIn("an operation failed", said)
+        self.assertEqual((await http(broker.port, "GET", "/healthz")).code, 200)
 
     async def test_a_bucket_whose_name_cannot_be_looked_up_for_want_of_a_thread_is_only_away(self):
         self.enterContext(mock.patch.dict(os.environ, AWS_ACCESS_KEY_ID="a", AWS_SECRET_ACCESS_KEY="b"))
