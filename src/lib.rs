@@ -13,6 +13,7 @@ pub mod journal;
 pub mod lake;
 pub mod logging;
 pub mod registry;
+mod runtime;
 pub mod schema;
 pub mod session;
 pub mod stream;

@@ -29,6 +29,7 @@ const ROOMS: &[Room] = &[
     room("wire", &["schema"], &["Block", "frame"]),
     room("stream", &["schema", "wire"], &[]),
     room("disk", &[], &[]),
+    room("runtime", &[], &[]),
     room(
         "journal",
         &["disk", "schema", "stream", "telemetry", "wire"],
@@ -36,7 +37,7 @@ const ROOMS: &[Room] = &[
     ),
     room(
         "lake",
-        &["disk", "journal", "schema", "stream", "telemetry", "tls", "wire"],
+        &["disk", "journal", "runtime", "schema", "stream", "telemetry", "tls", "wire"],
         &["cores", "manner", "writeback"],
     ),
     room("session", &["auth", "journal", "schema", "stream", "telemetry", "wire"], ANY),
@@ -45,7 +46,7 @@ const ROOMS: &[Room] = &[
     room("tls", &[], &["Cipher", "Encryption"]),
     room("logging", &["config", "telemetry"], &[]),
     room("config", &["schema", "stream", "wire"], &["cores"]),
-    room("auth", &["schema", "telemetry", "tls"], &["cores"]),
+    room("auth", &["runtime", "schema", "telemetry", "tls"], &["cores"]),
     room("batches", &["journal", "lake", "schema", "session", "stream", "telemetry", "wire"], &["frame"]),
     room(
         "http",
@@ -76,7 +77,17 @@ const PLACES: &[(&str, &[&str])] = &[
     ("tokio_tungstenite", &["src/client/", "src/http/"]),
     (
         "tokio",
-        &["src/auth/", "src/batches/", "src/http/", "src/client/", "src/cli/", "src/demo/", "src/broker/", "src/lake/"],
+        &[
+            "src/auth/",
+            "src/batches/",
+            "src/http/",
+            "src/client/",
+            "src/cli/",
+            "src/demo/",
+            "src/broker/",
+            "src/lake/",
+            "src/runtime.rs",
+        ],
     ),
     ("iceberg", &["src/lake/"]),
     ("object_store", &["src/lake/store/"]),

@@ -1,7 +1,6 @@
 //! The public keys of an issuer: read from a file or fetched, and looked at again when that can help.
 
 use std::error::Error;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 use std::time::{Duration, Instant};
 
@@ -9,6 +8,7 @@ use jsonwebtoken::DecodingKey;
 use jsonwebtoken::jwk::{Jwk, JwkSet, PublicKeyUse};
 
 use super::file::{IssuerText, read};
+use crate::runtime::block_on;
 use crate::schema::json;
 use crate::telemetry::Reminder;
 
@@ -175,13 +175,8 @@ fn verifier(key: &Jwk) -> Option<Verifier> {
 
 /// Gets a key set over HTTP. Runs on a thread that may wait.
 fn fetch(url: &str) -> Result<String, String> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|e| e.to_string())?;
     let fetching = async { tokio::time::timeout(FETCH_TIMEOUT, get(url)).await };
-    // tokio panics where the system gives no thread to look a name up on.
-    let fetched = catch_unwind(AssertUnwindSafe(|| runtime.block_on(fetching)));
-    // Dropping it would wait for a name server that does not answer.
-    runtime.shutdown_background();
-    let fetched = fetched.map_err(|_| "the request ended by a panic".to_owned())?;
+    let fetched = block_on(fetching).map_err(|error| error.to_string())?;
     fetched.unwrap_or_else(|_| Err("no answer in time".to_owned()))
 }
 

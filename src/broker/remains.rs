@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, HashSet};
 use std::fs;
 use std::io;
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 
 use super::error::BrokerError;
@@ -17,6 +16,7 @@ use crate::lake::documents::{Documents, vacate};
 use crate::lake::life::check_own_directory;
 use crate::lake::mover::{Lake, MoverError};
 use crate::lake::store::{Store, StoreConfig};
+use crate::runtime::block_on;
 
 /// Where the directories of deleted streams wait to be removed, below the data root: `<UUID>/<name>`. No stream is
 /// called like it.
@@ -137,11 +137,7 @@ pub(super) fn move_away<'a>(
     let failed = |source| LakeError::Io { action: "move away", path: root.join(name), source };
     if root.join(name).is_dir() {
         // Another data root may have restored the stream since its deletion began. Not every caller has a lake, and no bucket is asked.
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().map_err(failed)?;
-        let store = Store::new(StoreConfig::default());
-        // tokio panics where the system gives no thread to read a table on.
-        let checked = catch_unwind(AssertUnwindSafe(|| runtime.block_on(check_own_directory(&store, root, name))));
-        checked.map_err(|_| failed(io::Error::other("the look at its tables ended by a panic")))??;
+        block_on(check_own_directory(&Store::new(StoreConfig::default()), root, name)).map_err(failed)??;
     }
     Ok(vacate(root, name, &trash).map_err(failed)?)
 }

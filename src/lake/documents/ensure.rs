@@ -19,6 +19,7 @@ use crate::disk;
 use crate::lake::boxed::boxed;
 use crate::lake::error::LakeError;
 use crate::lake::store::{StoreError, local_uri};
+use crate::runtime::block_on;
 use crate::schema::json;
 use crate::stream::place::is_in_bucket;
 use crate::stream::record::StreamRecord;
@@ -86,7 +87,7 @@ fn wait<T: Send>(
     patience: Duration,
     work: impl Future<Output = Result<T, LakeError>> + Send,
 ) -> Result<T, LakeError> {
-    let failed = |source| LakeError::Io { action: "start a runtime for", path: root.to_owned(), source };
+    let failed = |source| LakeError::Io { action: "start a thread for", path: root.to_owned(), source };
     let unreached = |why| StoreError::Unavailable { action: "reach", uri: prefix.to_owned(), why };
     let silent = || {
         unreached(format!(
@@ -94,20 +95,12 @@ fn wait<T: Send>(
             patience.as_secs()
         ))
     };
-    std::thread::scope(|scope| {
-        let wait = || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            let outcome = runtime.block_on(async { tokio::time::timeout(patience, boxed(work)).await });
-            // A name that is still being looked up is not waited for.
-            runtime.shutdown_background();
-            Ok(outcome)
-        };
-        match std::thread::Builder::new().spawn_scoped(scope, wait).map_err(failed)?.join() {
-            Ok(outcome) => outcome.map_err(failed)?.unwrap_or_else(|_| Err(silent().into())),
-            // As tokio does where the system gives no thread to look a name up on.
-            Err(_) => Err(unreached("the request ended by a panic".to_owned()).into()),
-        }
-    })
+    let wait = || block_on(async { tokio::time::timeout(patience, boxed(work)).await });
+    let outcome = std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().spawn_scoped(scope, wait).map_err(failed)?;
+        Ok::<_, LakeError>(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+    })?;
+    outcome.map_err(|error| unreached(error.to_string()))?.unwrap_or_else(|_| Err(silent().into()))
 }
 
 /// The same, for those who can wait for a bucket.
