@@ -206,7 +206,8 @@ impl StreamRuntime for Managed {
         if record.is_none() && !stream.create {
             return Err(RuntimeError(format!(
                 "there is no stream {:?} to open, and its declaration does not say create_if_absent; stop the broker, \
-                 `restore` the stream or, unless it is guarded, `create` it, then ask for it to be served again",
+                 `restore` the stream or, unless it is guarded, `create` it, then ask for it to be served again; \
+                 or `undeclare` it",
                 stream.name
             )));
         }

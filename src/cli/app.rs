@@ -7,7 +7,7 @@ use clap::{Parser, Subcommand};
 use super::exit::{EXIT_CODES, Exit};
 use super::{
     accept_loss, create, demo, doctor, flush, ingest, keys, maintain, migrate, publish, remote, restore, retain,
-    retire, schema, serve, show, streams, subscribe,
+    retire, schema, serve, show, streams, subscribe, undeclare,
 };
 
 /// A durable fan-out server: rows are fsynced before anyone sees them, then sent to every WebSocket subscriber as the
@@ -46,6 +46,7 @@ enum Command {
     Show(show::Args),
     Publish(publish::Args),
     Remote(remote::Args),
+    Undeclare(undeclare::Args),
     Subscribe(subscribe::Args),
     Doctor(doctor::Args),
     Schema(schema::Args),
@@ -84,6 +85,7 @@ pub fn main() -> ExitCode {
         Some(Command::Show(args)) => show::run(args),
         Some(Command::Publish(args)) => publish::run(args),
         Some(Command::Remote(args)) => remote::run(args),
+        Some(Command::Undeclare(args)) => undeclare::run(args),
         Some(Command::Subscribe(args)) => subscribe::run(args),
         Some(Command::Doctor(args)) => doctor::run(args),
         Some(Command::Schema(args)) => schema::run(args),

@@ -29,6 +29,7 @@ mod streams;
 mod subscribe;
 mod tell;
 mod times;
+mod undeclare;
 
 pub use app::main;
 pub use exit::{EXIT_CODES, Exit};

@@ -67,8 +67,8 @@ enum Verb {
         /// Let publishers name themselves and number their rows
         #[arg(long)]
         exactly_once: bool,
-        /// Take up a stream that is there already. Where there is none it fails, and the name takes nothing else until `create`
-        /// has made the stream on the stopped broker's root
+        /// Take up a stream that is there already. Where there is none it fails, and the name takes nothing else until, on the
+        /// stopped broker's root, `create` has made the stream or `undeclare` has freed the name
         #[arg(long)]
         open_existing: bool,
         /// Declare it only
@@ -243,7 +243,10 @@ impl Session {
                         Some("serving") => "`remote serve NAME`",
                         _ => "The same command again",
                     };
-                    let why = format!("operation {id} failed; the broker's log says why. {again} repeats it");
+                    let why = format!(
+                        "operation {id} failed; the broker's log says why. {again} repeats it; `undeclare NAME` gives it \
+                         up while the broker is stopped"
+                    );
                     return Err(Trouble::Refused(why));
                 }
                 _ if self.wait.is_zero() => {
@@ -334,14 +337,18 @@ fn hint(code: &str) -> &'static str {
         "management_disabled" => "; the broker's configuration has no [registry]",
         "precondition_required" => "; there is such a stream already",
         "precondition_failed" => "; somebody else has changed it meanwhile, try again",
-        "transition_pending" => "; an operation is under way, or has failed and waits for the same command again",
+        "transition_pending" => {
+            "; an operation is under way, or has failed and waits for the same command again. One that cannot succeed is given \
+             up with `undeclare NAME` while the broker is stopped"
+        }
         "collection_changed" => "; streams keep changing while they are listed, try again",
         "profile_revision_changed" => {
             "; a stream was declared under a profile or a revision that [registry.profiles] does not have, and the broker's log \
              names them"
         }
         "identity_mismatch" => {
-            "; a stream that has never been served has no log to migrate: serve it and stop it first"
+            "; a stream that has never been served has no log to migrate: serve it and stop it first, or `undeclare` it \
+             while the broker is stopped"
         }
         "must_be_stopped" => "; stop it first, unless it is retired, which is for ever",
         "unknown_stream" => {

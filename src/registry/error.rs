@@ -48,7 +48,9 @@ pub enum RegistryError {
         what: String,
     },
     /// A stream is in the configuration file and in the registry.
-    #[error("stream {name:?} is declared in the configuration and in the registry; rename it in the configuration")]
+    #[error(
+        "stream {name:?} is declared in the configuration and in the registry; rename it in the configuration, or take it out of the registry with `streamcast-uring undeclare`"
+    )]
     Twice {
         /// The name.
         name: String,

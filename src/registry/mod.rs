@@ -29,4 +29,4 @@ pub use profile::{HistoryGuard, Profile};
 pub use record::{Desired, Kind, Observed, Operation, Record, State, Status};
 pub use runtime::{Admission, RuntimeError, Serve, Started, StreamRuntime};
 pub use settings::RegistrySettings;
-pub use store::{KEPT_OPERATIONS, REGISTRY_FILE, Receipt, declarations, declared, rebind};
+pub use store::{KEPT_OPERATIONS, REGISTRY_FILE, Receipt, declarations, declared, rebind, undeclare};

@@ -393,6 +393,27 @@ pub fn rebind(root: &Path, stream: &str, stream_id: &str) -> Result<(), Registry
     })
 }
 
+/// Takes the declaration of a stream out of the data root `root`, which no broker serves. False if there is none.
+///
+/// # Errors
+/// When SQLite refuses; nothing is changed then.
+pub fn undeclare(root: &Path, stream: &str) -> Result<bool, RegistryError> {
+    let path = root.join(REGISTRY_FILE);
+    let Some(connection) = open_for_command(&path)? else { return Ok(false) };
+    let mut store = Store { connection, path };
+    let mut was_there = false;
+    let outcome = store.transact(|transaction| {
+        was_there = transaction.execute("DELETE FROM streams WHERE name = ?1", [stream])? > 0;
+        if was_there {
+            // A receipt that stayed would answer the same declaration under the same key, and nothing would be declared.
+            transaction.execute("DELETE FROM operations WHERE name = ?1", [stream])?;
+            transaction.execute("UPDATE broker SET collection = collection + 1", [])?;
+        }
+        Ok(())
+    });
+    outcome.map(|()| was_there).map_err(|source| store.sql("take a stream out", source))
+}
+
 fn put_record(transaction: &Transaction<'_>, record: &Record) -> rusqlite::Result<usize> {
     transaction.execute(
         "INSERT OR REPLACE INTO streams VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)",

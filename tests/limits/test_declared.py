@@ -61,6 +61,26 @@ class Declared(Commands):
             with closing(sqlite3.connect(broker.root / "lake.db")) as catalog:
                 self.assertEqual(catalog.execute("SELECT local FROM files").fetchall(), [(0,)])
 
+    async def test_what_can_never_succeed_is_given_up_with_its_declaration(self):
+        async with Broker(registry={}) as broker:
+            await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
+            await broker.publish("r", row(0))
+            self.assertEqual((await declare(broker, "again", A)).code, 202)
+            await self.remote(broker, "create", "typo", "--schema", schema_file(broker, A), "--open-existing", code=3)
+            self.assertIn("undeclare", await self.remote(broker, "stop", "typo", code=3))
+            await self.offline(broker, "undeclare", "typo", code=4)
+            await broker.stop()
+            for name, left in ("typo", "the name is free"), ("r", "serves it"), ("again", "no longer declared"):
+                self.assertIn(left, await self.offline(broker, "undeclare", name))
+            await self.offline(broker, "undeclare", "typo", code=1)
+            await broker.start()
+            await self.remote(broker, "create", "typo", "--schema", schema_file(broker, WIDER))
+            await self.remote(broker, "create", "r", "--schema", schema_file(broker, A), "--open-existing")
+            self.assertEqual(await ids(broker), [0])
+            # Under the key that it had before.
+            await declare(broker, "again", A)
+            await self.remote(broker, "streams", "again")
+
     async def test_a_start_that_the_registry_refuses_migrates_nothing(self):
         async with Broker(registry={}) as broker:
             await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
@@ -117,7 +137,7 @@ class Declared(Commands):
             await self.offline(broker, "create", "g", "--schema", schema_file(broker, A))
             guard = '[registry.history_guards.g]\nstream_id = "x"\nknown_offset = 1\nknown_row = { id = 0 }\n'
             (broker.home / "streamcast.toml").write_text(guard)
-            for words in ("migrate", "g", "--schema", schema_file(broker, WIDER)), ("retire", "g"):
+            for words in ("migrate", "g", "--schema", schema_file(broker, WIDER)), ("retire", "g"), ("undeclare", "g"):
                 self.assertIn("is guarded", await self.offline(broker, *words, code=2))
 
     async def test_a_guarded_name_is_not_given_to_a_new_stream_and_a_start_migrates_none(self):

@@ -7,7 +7,7 @@ const WORDS = {
   management_disabled: "there is no [registry] in the configuration",
   precondition_required: "there is such a stream already",
   precondition_failed: "somebody else has changed it meanwhile",
-  transition_pending: "an operation is under way, or has failed and waits for the same wish again",
+  transition_pending: "an operation is under way, or has failed and waits for the same wish again; one that cannot succeed is given up with `undeclare` while the broker is stopped",
   profile_revision_changed: "the configuration lacks the storage profile of a stream, or has another revision of it; the broker's log says which",
   forbidden: "you may not do that",
   static_stream: "it is declared in the configuration file",
