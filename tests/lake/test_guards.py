@@ -267,6 +267,9 @@ class OnDisk(Anywhere, Guards):
                 with self.subTest(bytes=len(content)):
                     source.write_bytes(content)
                     self.refused(broker, "ingest", "t", source, why=why)
+            # Nothing need be wrong with one that cannot be read without a key.
+            source.write_bytes(b"PARE" + b"\xff" * 8 + (8).to_bytes(4, "little") + b"PARE")
+            self.refused(broker, "ingest", "t", source, "--format", "parquet", why="it is encrypted")
 
 
 class InBucket(BucketPlaces, Anywhere, Guards):

@@ -56,7 +56,11 @@ pub(super) fn check(source: &Source) -> Result<(), String> {
 fn bytes_of(source: &Source) -> Result<(u64, Bytes)> {
     let too_short = || ParquetError::EOF(format!("its {} bytes are too few for its footer", source.length()));
     let end = source.length().checked_sub(FOOTER_SIZE as u64).ok_or_else(too_short)?;
-    let length = FooterTail::try_from(&source.get_bytes(end, FOOTER_SIZE)?[..])?.metadata_length();
+    let tail = FooterTail::try_from(&source.get_bytes(end, FOOTER_SIZE)?[..])?;
+    if tail.is_encrypted_footer() {
+        return Err(ParquetError::General("it is encrypted".to_owned()));
+    }
+    let length = tail.metadata_length();
     let start = end.checked_sub(length as u64).ok_or_else(too_short)?;
     Ok((start, source.get_bytes(start, length)?))
 }
