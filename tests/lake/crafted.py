@@ -32,8 +32,10 @@ def avro(kind, block: bytes = b"", count: int = 1, codec: bytes = b"null") -> by
 
 def avro_files() -> list[tuple[str, bytes]]:
     """Each with why it is refused."""
+    with_default = {"name": "g", "type": {"type": "array", "items": "long"}, "default": [1]}
     return [
         ("its schema is not like", avro("r")),
+        ("its schema is not like", avro({"type": "record", "name": "s", "fields": [with_default]}, long(0))),
         ("it has less than it announces", avro({"type": "array", "items": "long"}, long(1 << 29))),
         ("it would take too much memory", avro({"type": "array", "items": "null"}, long(1 << 24) + long(0))),
         ("one of its blocks", avro("long", zlib.compress(bytes(65 << 20), 1, wbits=-15), codec=b"deflate")),

@@ -124,7 +124,12 @@ impl Shape {
                 Some(Self::Array(Box::new(Self::Record(entry))))
             }
             Some("record") => {
-                let field = |field: &Value| Some((field.get("name")?.as_str()?.len(), inner(field.get("type")?)?));
+                let field = |field: &Value| match field.get("default") {
+                    // The library fills each part of a default with the defaults of its own fields: they multiply.
+                    Some(Value::Array(parts)) if !parts.is_empty() => None,
+                    Some(Value::Object(parts)) if !parts.is_empty() => None,
+                    _ => Some((field.get("name")?.as_str()?.len(), inner(field.get("type")?)?)),
+                };
                 schema.get("fields")?.as_array()?.iter().map(field).collect::<Option<_>>().map(Self::Record)
             }
             _ => inner(kind),
