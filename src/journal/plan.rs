@@ -38,8 +38,8 @@ pub(super) struct StreamState {
     pub told_ahead: bool,
     pub marks: Marks,
     pub tails: Tails,
-    /// Who holds a publisher id, and when its claim was read, unless its peer had left by then.
-    pub claims: HashMap<ClaimRef, (u64, Option<Instant>)>,
+    /// Who holds a publisher id; when its claim was read, unless its peer had left by then; and its run.
+    pub claims: HashMap<ClaimRef, (u64, Option<Instant>, u64)>,
     pub counters: Option<Arc<StreamCounters>>,
     pub insert_sql: String,
     /// Which validator inserts have to have passed (docs/batches.md); 0 before there was one.
@@ -88,7 +88,12 @@ impl StreamState {
 
     /// The connection that holds a publisher id.
     pub(super) fn holder(&self, publisher: &ClaimRef) -> Option<u64> {
-        self.claims.get(publisher).map(|(token, _)| *token)
+        self.claims.get(publisher).map(|(token, ..)| *token)
+    }
+
+    /// The run that has had a publisher id last, if that is remembered. A holder is greeted only at the end of its turn.
+    pub(super) fn last_run(&self, publisher: &ClaimRef) -> Option<u64> {
+        self.claims.get(publisher).map(|(.., run)| *run).or_else(|| self.marks.last_run(publisher))
     }
 
     /// Whether it has not been stopped since somebody found it in `service`. A stop waits for nobody for ever, and afterwards the

@@ -281,16 +281,17 @@ impl Worker {
                         continue;
                     };
                     // It has missed its 4409, and would take the other's rows for those whose replies it has lost.
-                    let last_run = self.streams[index].marks.last_run(&publisher);
+                    let last_run = self.streams[index].last_run(&publisher);
                     let is_ousted = run.is_back && last_run.is_some_and(|last| last != run.id);
                     let held = &mut self.streams[index].claims;
-                    if is_ousted || held.get(&publisher).is_some_and(|(_, since)| has_left || *since > Some(read_at)) {
+                    if is_ousted || held.get(&publisher).is_some_and(|(_, since, _)| has_left || *since > Some(read_at))
+                    {
                         self.sink.superseded(stream, token);
                         continue;
                     }
                     // One that has left keeps the name from nobody, however late it was read.
                     let since = (!has_left).then_some(read_at);
-                    let older = held.insert(Arc::clone(&publisher), (token, since)).map(|(older, _)| older);
+                    let older = held.insert(Arc::clone(&publisher), (token, since, run.id)).map(|(older, ..)| older);
                     claims.push((index, publisher, token, run.id, older.filter(|older| *older != token)));
                 }
                 Job::Release { stream, publisher, token } => {

@@ -20,6 +20,7 @@ from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, Closed, Peer, eventua
 from harness.ws import CLOSE, TEXT, frame, upgrade
 from test_backlog import drain
 from test_causes import comes_to
+from websockets import ConnectionClosed, connect
 
 PTRACE_DETACH, PTRACE_SYSCALL, PTRACE_SEIZE, PTRACE_INTERRUPT = 17, 24, 0x4206, 0x4207
 ANY_CHILD = 0x40000000  # __WALL
@@ -392,6 +393,18 @@ class LateWriter(Late):
             successor.send(f"[1,{row(2)}]".encode())
             self.assertEqual(json.loads(await successor.first()), {"ok": [1]})
             self.assertEqual([found["id"] for _, _, found in await broker.log_of("r")], [2])
+
+    async def test_a_run_that_is_back_does_not_end_a_newer_one_that_is_not_greeted_yet(self):
+        async with Broker(stream("r", A, exactly_once=True), args=TWO_CORES) as broker:
+            def claim(run: str):
+                return connect(broker.uri("r") + "?publish&publisher=p", additional_headers={"Streamcast-Run": run}, proxy=None)
+
+            await (await claim("1")).recv()
+            with held(broker, "sc-writer"):
+                newer, older, _ = await claim("2"), await claim("1 again"), await broker.attach("r", "?publish")
+            self.assertIn("last_seq", await newer.recv())
+            with self.assertRaisesRegex(ConnectionClosed, "4409"):
+                await older.recv()
 
     async def test_a_publisher_whose_frames_were_not_stored_is_told_so_whatever_else_ends_it(self):
         for last in frame(CLOSE, (1000).to_bytes(2, "big")), frame(TEXT, b" " * 201):
