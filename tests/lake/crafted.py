@@ -37,6 +37,7 @@ def avro_files() -> list[tuple[str, bytes]]:
         ("its schema is not like", avro("r")),
         ("its schema is not like", avro({"type": "record", "name": "s", "fields": [with_default]}, long(0))),
         ("it has less than it announces", avro({"type": "array", "items": "long"}, long(1 << 29))),
+        ("it has less than it announces", avro({"type": "fixed", "name": "x", "size": 1 << 40})),
         ("it would take too much memory", avro({"type": "array", "items": "null"}, long(1 << 24) + long(0))),
         ("one of its blocks", avro("long", zlib.compress(bytes(65 << 20), 1, wbits=-15), codec=b"deflate")),
     ]

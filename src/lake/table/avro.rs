@@ -107,7 +107,7 @@ enum Shape {
 }
 
 impl Shape {
-    /// `None` for what no table without partitions needs: above all a type that is given by its name.
+    /// `None` for what no table of a stream needs: above all a type that is given by its name.
     fn of(schema: &Value, depth: usize) -> Option<Self> {
         let inner = |schema: &Value| if depth < MAX_DEPTH { Self::of(schema, depth + 1) } else { None };
         let kind = match schema {
@@ -119,6 +119,7 @@ impl Shape {
         let is_plain = schema.get("logicalType").is_none_or(|it| it == "map") && schema.get("aliases").is_none();
         match kind.as_str().filter(|_| is_plain) {
             Some("array") => Some(Self::Array(Box::new(inner(schema.get("items")?)?))),
+            Some("fixed") => usize::try_from(schema.get("size")?.as_u64()?).ok().map(Self::Width),
             Some("map") => {
                 let entry = vec![(0, Self::Bytes), (0, inner(schema.get("values")?)?)];
                 Some(Self::Array(Box::new(Self::Record(entry))))
