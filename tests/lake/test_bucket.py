@@ -76,6 +76,16 @@ class Failing(Case):
             sent = [path.split("/")[-1].split("-")[0] for method, path in self.proxy.seen if method == "PUT" and "/data/" in path]
             self.assertEqual(sent, ["1", "501", "501", "501"])
 
+    async def test_what_is_changed_on_the_way_is_sent_again(self):
+        with Served(EAGER, s3_head(self.proxy.endpoint), 'published = "s3://tables/flipped"', s3_env()) as broker:
+            self.proxy.fail("flip", method="PUT", path="/data/", times=1)
+            await broker.publish(0, 3)
+            await broker.comes_to("published", 4)
+            self.assertEqual(len(self.proxy.struck), 1)
+            (key,) = self.store.keys("tables", "flipped/t/t/data/")
+            (local,) = broker.root.glob("t/t/data/sealed/*.parquet")
+            self.assertTrue(self.store.client().get_object(Bucket="tables", Key=key)["Body"].read() == local.read_bytes(), "it is damaged")
+
     async def test_no_copy_is_let_go_of_while_a_manifest_is_empty(self):
         lake = "seal_every_s = 0.05, publish_every_s = 0.1, clean_every_s = 0.1, target_seal_rows = 1, local_max_bytes = 20000"
         with Served(lake, s3_head(self.proxy.endpoint), 'published = "s3://tables/cut"', s3_env()) as broker:

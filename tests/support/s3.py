@@ -16,7 +16,7 @@ stdin is a call of `fail` or `heal`, and the end of stdin ends the server:
 What a fault does to a request that fits: `refuse` closes the connection before anything is read, `throttle` answers 503
 SlowDown, `error` answers 500, `deny` 403, `lose` lets the server do it and then closes the connection without an answer, `stall`
 answers after `seconds`, `hold` keeps it from the server until `heal`, whether the client is still there or not, and `postpone` does so
-after it has answered 500. `mismatch` answers 412, `unknown` 501. A deletion is a POST.
+after it has answered 500. `mismatch` answers 412, `unknown` 501, `flip` changes a bit in the middle of the body. A deletion is a POST.
 """
 
 import http.client
@@ -230,11 +230,17 @@ class FaultProxy:
     def pass_on(self, request: http.server.BaseHTTPRequestHandler) -> None:
         fault = self._fault(request.command, request.path, request.headers)
         kind = fault["kind"] if fault else None
+        # As AWS does, and not this server.
+        if "content-md5" in request.headers and "content-md5" not in request.headers.get("authorization", ""):
+            kind = "deny"
         if kind == "refuse":
             request.close_connection = True
             request.connection.close()
             return
         body = request.rfile.read(int(request.headers.get("content-length", 0)))
+        if kind == "flip":
+            body = bytearray(body)
+            body[len(body) // 2] ^= 1
         if kind == "postpone":
             self._answer(request, 500, [("content-length", "0"), ("connection", "close")], b"")
         if kind in ("hold", "postpone"):

@@ -2,6 +2,7 @@
 
 mod ambient;
 mod config;
+mod digest;
 mod error;
 mod listing;
 mod local;

@@ -19,6 +19,7 @@ use tokio::task::{JoinError, JoinSet};
 
 use super::ambient::{Ambient, Profile};
 use super::config::{S3Config, Secret};
+use super::digest::Digests;
 use super::error::StoreError;
 use super::listing::Listing;
 use super::local::{self, Temporary};
@@ -185,6 +186,7 @@ pub(super) fn connect(name: &str, config: &S3Config, ambient: &Ambient) -> Resul
     let unencrypted = settled.endpoint.as_deref().map_or(Ok(false), |it| check_endpoint(it, config.allow_http))?;
     let path_style = config.path_style.unwrap_or(settled.endpoint.is_some());
     let (options, trust) = Trust::give(client_options(config));
+    let digests = Digests::new(&settled.region);
     let mut builder = AmazonS3Builder::new()
         .with_bucket_name(name)
         .with_region(&settled.region)
@@ -195,7 +197,7 @@ pub(super) fn connect(name: &str, config: &S3Config, ambient: &Ambient) -> Resul
             S3ConditionalPut::Disabled
         })
         .with_client_options(options.with_allow_http(unencrypted))
-        .with_http_connector(InTurns(config.request_timeout))
+        .with_http_connector(InTurns(config.request_timeout, Arc::clone(&digests)))
         .with_retry(RetryConfig {
             backoff: BackoffConfig { init_backoff: config.first_backoff, max_backoff: config.max_backoff, base: 2.0 },
             max_retries: config.max_retries,
@@ -223,6 +225,7 @@ pub(super) fn connect(name: &str, config: &S3Config, ambient: &Ambient) -> Resul
         let uri = uri::of_key(name, "");
         StoreError::Config { why: translate(&error, Attempt::Read, &uri, &secrets).to_string() }
     })?;
+    digests.sign_like(&client);
     Ok(Bucket {
         shared: Arc::new(Shared {
             client,

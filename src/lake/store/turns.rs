@@ -18,6 +18,8 @@ use object_store::client::{
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
+use super::digest::Digests;
+
 /// Requests to one bucket that are sent and not answered yet, at most.
 pub(super) const MAX_REQUESTS: usize = 64;
 
@@ -25,14 +27,15 @@ pub(super) const MAX_REQUESTS: usize = 64;
 /// would fill the memory, and run out of time on a link that takes them one after another.
 pub(super) const UPLOADS_MIB: usize = 48;
 
-/// Makes clients whose requests wait for their turn so long at most.
+/// Makes clients whose requests wait for their turn so long at most, and get their digest then.
 #[derive(Debug)]
-pub(super) struct InTurns(pub Duration);
+pub(super) struct InTurns(pub Duration, pub Arc<Digests>);
 
 impl HttpConnector for InTurns {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
         let client = ReqwestConnector::default().connect(options)?;
-        Ok(HttpClient::new(Turns { client, free: Semaphore::new(MAX_REQUESTS), patience: self.0 }))
+        let (patience, digests) = (self.0, Arc::clone(&self.1));
+        Ok(HttpClient::new(Turns { client, free: Semaphore::new(MAX_REQUESTS), patience, digests }))
     }
 }
 
@@ -41,16 +44,18 @@ struct Turns {
     client: HttpClient,
     free: Semaphore,
     patience: Duration,
+    digests: Arc<Digests>,
 }
 
 impl HttpService for Turns {
-    fn call<'s: 'f, 'f>(&'s self, request: HttpRequest) -> BoxFuture<'f, Result<HttpResponse, HttpError>> {
+    fn call<'s: 'f, 'f>(&'s self, mut request: HttpRequest) -> BoxFuture<'f, Result<HttpResponse, HttpError>> {
         Box::pin(async move {
             let _turn = timeout(self.patience, self.free.acquire()).await.map_err(|_| {
                 let why = format!("the {MAX_REQUESTS} requests before this one are not answered");
                 // Nothing was sent.
                 HttpError::new(HttpErrorKind::Connect, io::Error::new(io::ErrorKind::TimedOut, why))
             })?;
+            self.digests.add(&mut request).await.map_err(|why| HttpError::new_boxed(HttpErrorKind::Connect, why))?;
             self.client.execute(request).await
         })
     }
