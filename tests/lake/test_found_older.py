@@ -47,6 +47,11 @@ class FoundOlder(Case):
                 with self.assertRaises(AssertionError):
                     broker.start()
                 self.assertGreater(broker.log().count(OLDER), told)
+                # Nor when the note of that cannot be read, as for want of a descriptor.
+                note = broker.root / "t/t.behind"
+                note.unlink()
+                note.symlink_to(note.name)
+                self.assertRaisesRegex(AssertionError, "cannot read .*t.behind", broker.start)
                 self.assertEqual(self.published(), before)
 
     async def test_a_start_that_was_refused_is_refused_again_while_the_bucket_is_away(self):

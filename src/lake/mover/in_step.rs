@@ -1,6 +1,7 @@
 //! Whether the journal, the catalog and the table of a stream are of the same time. Whoever has put one of them back from a copy,
 //! or deleted it, is told before an offset is given out again or a file is taken for nobody's.
 
+use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering::Relaxed;
@@ -94,8 +95,14 @@ pub(super) fn tell_missing(shared: &Shared, stream: &Moved, view: &LogView) {
 }
 
 /// Where a log ended when the data root was put back, if a broker has found its table ahead of that.
-pub(super) fn noted_end(root: &Path, stream: &str, log: &str) -> Option<i64> {
-    std::fs::read_to_string(note_of(root, stream, log)).ok()?.strip_suffix('\n')?.parse().ok()
+pub(super) fn noted_end(root: &Path, stream: &str, log: &str) -> Result<Option<i64>, MoverError> {
+    let path = note_of(root, stream, log);
+    match std::fs::read(&path) {
+        Ok(note) => Ok(String::from_utf8_lossy(&note).strip_suffix('\n').and_then(|end| end.parse().ok())),
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
+        // Without the end the data root would pass for the original, and the note would be deleted.
+        Err(source) => Err(MoverError::Io { action: "read", path, source }),
+    }
 }
 
 /// The data root is an older copy. Where it takes rows that is noted: they would count when the stream next comes into the lake.
@@ -153,7 +160,7 @@ pub(super) async fn compare(shared: &Shared, stream: &Moved, table: Option<&Tabl
     table.map_or(Ok(()), |table| check_table(shared, stream, table))?;
     compare_documents(shared, stream).await?;
     let (root, name, log) = (&shared.root, &stream.name, &stream.log_name);
-    if note_of(root, name, log).exists() && (table.is_some() || noted_end(root, name, log).is_none()) {
+    if note_of(root, name, log).exists() && (table.is_some() || noted_end(root, name, log)?.is_none()) {
         // The table was set back as well, or a later backup has come. Without a table this may be the wrong bucket, so a note with
         // an end is kept for the right one. An empty note only tells of a refusal, and the stream is served now.
         remove(&note_of(root, name, log))?;

@@ -144,7 +144,7 @@ impl Moved {
         let seals_at_home = document.is_some() && (is_in_bucket(&location) || lies_in(&location, root, &record.name));
         // A crash may have come before the mark on its table.
         let is_retired = document.as_ref().is_some_and(|current| current.document.retirement.is_some());
-        let opened_end = noted_end(root, &record.name, log_name).unwrap_or(i64::MAX).min(record.end_offset);
+        let opened_end = noted_end(root, &record.name, log_name)?.unwrap_or(i64::MAX).min(record.end_offset);
         let layout = Layout::new(stream.schema)?;
         layout.sort_places(&record.sort_by)?;
         Ok(Self {
