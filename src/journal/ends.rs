@@ -14,7 +14,7 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
-use std::time::UNIX_EPOCH;
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use memmap2::MmapRaw;
 
@@ -35,6 +35,9 @@ const SLOT_BYTES: usize = size_of::<Slot>();
 
 /// The file grows by this much.
 const STEP_BYTES: usize = 4096;
+
+/// How long the file is left alone when it could not grow.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 /// Tells a stream's slot from one that is damaged, half written, or left by a stream of another journal.
 #[derive(Debug, Clone, Copy)]
@@ -138,14 +141,14 @@ pub(super) fn lost(root: &Path, streams: &[StreamRecord]) -> Result<Vec<Lost>, J
 pub(super) struct Ends {
     path: PathBuf,
     map: Option<MmapRaw>,
-    /// Whether the file could not grow. Rows are committed without it, and it is not tried again for each of them.
-    is_stuck: bool,
+    /// When the file last could not grow, unless it has since. Rows are committed without it, and it is not tried for each of them.
+    failed: Option<Instant>,
 }
 
 impl Ends {
     /// Notes the ends of those `streams` that have none yet. They are on disk.
     pub(super) fn open(root: &Path, streams: &[StreamRecord]) -> Self {
-        let mut ends = Self { path: root.join(ENDS_FILE), map: None, is_stuck: false };
+        let mut ends = Self { path: root.join(ENDS_FILE), map: None, failed: None };
         ends.slot(streams.iter().map(|record| record.id).max().unwrap_or(0));
         let Ok(file) = File::open(&ends.path) else { return ends };
         for record in streams.iter().filter(|record| matches!(noted(&file, record), Ok(None))) {
@@ -170,13 +173,15 @@ impl Ends {
     fn slot(&mut self, stream: u32) -> Option<*mut Slot> {
         let at = stream as usize * SLOT_BYTES;
         let has_it = |map: &&MmapRaw| at + SLOT_BYTES <= map.len();
-        if !self.is_stuck && self.map.as_ref().filter(has_it).is_none() {
+        if self.map.as_ref().filter(has_it).is_none() && self.failed.is_none_or(|at| at.elapsed() >= RETRY_AFTER) {
             let file = extended(&self.path, (at + SLOT_BYTES).next_multiple_of(STEP_BYTES));
             match file.and_then(|file| MmapRaw::map_raw(&file)) {
-                Ok(map) => self.map = Some(map),
+                Ok(map) => (self.map, self.failed) = (Some(map), None),
                 Err(error) => {
-                    self.is_stuck = true;
-                    tracing::warn!(%error, path = %self.path.display(), "the loss of the write-ahead log may go unnoticed in this run");
+                    if self.failed.is_none() {
+                        tracing::warn!(%error, path = %self.path.display(), "the loss of the write-ahead log may go unnoticed until this file can grow");
+                    }
+                    self.failed = Some(Instant::now());
                 }
             }
         }

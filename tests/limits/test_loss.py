@@ -98,6 +98,26 @@ class Loss(Case):
             await broker.stop()
             self.assertIn("6 rows are published", broker.tool("flush", "r"))
 
+    async def test_a_loss_is_noticed_though_the_ends_could_not_be_noted_for_a_while(self):
+        async with Broker(stream("r", A)) as broker:
+            await broker.stop()
+            earlier, ends = shutil.copy(broker.root / "journal.db", broker.home), broker.root / "journal.ends"
+            # As when there is no room, or no descriptor.
+            aside = ends.rename(broker.home / "ends")
+            ends.mkdir()
+            await broker.start()
+            await broker.publish("r", row(1))
+            ends.rmdir()
+            aside.rename(ends)
+            # It is tried again after a second.
+            await asyncio.sleep(1.1)
+            await broker.publish("r", row(2))
+            broker.kill()
+            (broker.root / "journal.db-wal").unlink()
+            shutil.copy(earlier, broker.root)
+            with self.assertRaisesRegex(StartFailed, r"offsets 1 to 2 of stream .*accept-loss"):
+                await broker.start()
+
     async def test_an_orderly_stop_leaves_every_database_whole_in_its_file(self):
         async with Broker(stream("r", A), registry={}) as broker:
             await broker.publish("r", rows(1, 3))
