@@ -45,6 +45,22 @@ class Authorities(Case):
             file.write_bytes(trusted)
             await self.publishes(broker)
 
+    async def test_a_store_gets_the_rows_once_the_profile_that_names_it_can_be_read(self):
+        # The one that goes second keeps requests on this machine.
+        first, second = self.home / "credentials", self.home / "config"
+        second.write_text("[default]\nendpoint_url = http://127.0.0.1:1\n")
+        first.write_text(f"[default]\nendpoint_url = {self.store.endpoint}\n")
+        env = s3_env() | {"AWS_SHARED_CREDENTIALS_FILE": str(first), "AWS_CONFIG_FILE": str(second)}
+        with Served(stream=f'published = "s3://tables/{self._testMethodName}"', env=env) as broker:
+            broker.kill()
+            # As when there is no descriptor to read it with.
+            aside = first.rename(self.home / "aside")
+            first.symlink_to(first.name)
+            broker.start()
+            until(lambda: "cannot read" in broker.log(), "nothing is asked for")
+            aside.replace(first)
+            await self.publishes(broker)
+
     async def test_a_host_without_authorities_reaches_a_store_without_tls(self):
         with self.served(self.store.endpoint, b"") as broker:
             await self.publishes(broker)

@@ -2,7 +2,11 @@
 
 use std::collections::HashMap;
 use std::fmt;
+use std::io::ErrorKind::{IsADirectory, NotADirectory, NotFound, PermissionDenied};
 use std::path::PathBuf;
+
+use super::error::StoreError;
+use super::uri::local_uri;
 
 /// Environment variables by name, and how files are read. A value of its own, so that tests bring their own.
 pub(super) struct Ambient {
@@ -39,23 +43,31 @@ impl Ambient {
     }
 
     /// The section `name` of the credentials file and of the config file, the former going first.
-    pub(super) fn profile(&self, name: &str) -> Profile {
+    pub(super) fn profile(&self, name: &str) -> Result<Profile, StoreError> {
         let home = self.variable("HOME").map(PathBuf::from).unwrap_or_default();
         let place = |variable: &str, usual: &str| {
             self.variable(variable).map_or_else(|| home.join(".aws").join(usual), PathBuf::from)
         };
-        let config = self.read(&place("AWS_CONFIG_FILE", "config"));
+        let config = self.read(&place("AWS_CONFIG_FILE", "config"))?;
         let heading = if name == "default" { name.to_owned() } else { format!("profile {name}") };
         let mut profile = section(&config, &heading);
-        profile.extend(section(&self.read(&place("AWS_SHARED_CREDENTIALS_FILE", "credentials")), name));
-        profile
+        profile.extend(section(&self.read(&place("AWS_SHARED_CREDENTIALS_FILE", "credentials"))?, name));
+        Ok(profile)
     }
 
-    fn read(&self, path: &PathBuf) -> String {
-        if self.of_process {
-            return std::fs::read_to_string(path).unwrap_or_default();
+    fn read(&self, path: &PathBuf) -> Result<String, StoreError> {
+        if !self.of_process {
+            return Ok(self.files.get(path).cloned().unwrap_or_default());
         }
-        self.files.get(path).cloned().unwrap_or_default()
+        match std::fs::read(path) {
+            Ok(text) => Ok(String::from_utf8_lossy(&text).into_owned()),
+            // A service often has no home, or that of another user.
+            Err(error) if matches!(error.kind(), NotFound | NotADirectory | IsADirectory | PermissionDenied) => {
+                Ok(String::new())
+            }
+            // A client that is made without the file would keep the wrong region or endpoint.
+            Err(error) => Err(StoreError::Unavailable { action: "read", uri: local_uri(path), why: error.to_string() }),
+        }
     }
 }
 
@@ -96,13 +108,13 @@ mod tests {
                 ("/home/u/.aws/credentials", "# c\n[p]\naws_access_key_id = AK\nAWS_secret_access_key=S=K\n"),
             ],
         );
-        let profile = ambient.profile("p");
+        let profile = ambient.profile("p").expect("read");
         assert_eq!(profile.get("region").map(String::as_str), Some("eu-central-1"));
         assert_eq!(profile.get("aws_access_key_id").map(String::as_str), Some("AK"));
         assert_eq!(profile.get("aws_secret_access_key").map(String::as_str), Some("S=K"));
         assert_eq!(profile.get("a"), None);
-        assert_eq!(ambient.profile("default").get("region").map(String::as_str), Some("eu-west-1"));
-        assert!(ambient.profile("other").is_empty());
+        assert_eq!(ambient.profile("default").expect("read").get("region").map(String::as_str), Some("eu-west-1"));
+        assert!(ambient.profile("other").expect("read").is_empty());
         assert_eq!(ambient.variable("AWS_REGION"), None);
     }
 }

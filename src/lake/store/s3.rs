@@ -85,7 +85,7 @@ struct Settled {
 fn settle(config: &S3Config, ambient: &Ambient) -> Result<Settled, StoreError> {
     let variable = |name: &str| ambient.variable(name).map(str::to_owned);
     let profile_name = config.profile.clone().or_else(|| variable("AWS_PROFILE"));
-    let profile = ambient.profile(profile_name.as_deref().unwrap_or("default"));
+    let profile = ambient.profile(profile_name.as_deref().unwrap_or("default"))?;
     let of_profile = |key: &str| profile.get(key).cloned();
     let keys = match (&config.access_key_id, &config.secret_access_key) {
         (Some(id), Some(key)) => Some((id.clone(), key.clone(), config.session_token.clone())),
@@ -174,7 +174,7 @@ impl S3Config {
     /// Looks at what these settings and the surroundings of this process come to. No request is made.
     ///
     /// # Errors
-    /// [`StoreError::Config`], as every request would end.
+    /// [`StoreError::Config`], or [`StoreError::Unavailable`] for the file of a profile, as every request would end.
     pub fn check(&self) -> Result<(), StoreError> {
         let endpoint = settle(self, &Ambient::of_process())?.endpoint;
         endpoint.map_or(Ok(()), |it| check_endpoint(&it, self.allow_http).map(drop))
