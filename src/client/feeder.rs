@@ -19,6 +19,10 @@ use super::publisher::Publisher;
 use super::window::{Outcome, Refused, Window};
 use crate::wire::Run;
 
+/// The number of all runs that begin with the first row. They have the same rows under the same numbers, so each may go on where
+/// another has ended; one that continues has other rows.
+const FROM_FIRST_ROW: u64 = u64::MAX;
+
 /// What to publish to, and how.
 #[derive(Debug, Clone)]
 pub struct Feed {
@@ -91,7 +95,7 @@ struct Feeder<'f, F> {
     window: Window,
     backoff: Backoff,
     begun: bool,
-    /// Tells this run from others under the same publisher id.
+    /// Tells this run from those with other rows under the same publisher id.
     run_id: u64,
     /// Of the stream that rows are numbered for.
     stream_id: Option<String>,
@@ -126,7 +130,7 @@ where
         window,
         backoff,
         begun: false,
-        run_id: seed().max(1),
+        run_id: if feed.continued { seed().max(1) } else { FROM_FIRST_ROW },
         stream_id: feed.stream_id.clone(),
         idle_since: None,
         ended: false,
@@ -171,8 +175,7 @@ where
 
     async fn connect(&mut self) -> Result<Publisher, ClientError> {
         let Feed { address, options, publisher, .. } = self.feed;
-        // Another run that begins with the first row has the same rows under the same numbers; one that continues has others.
-        let run = self.feed.continued.then_some(Run { id: self.run_id, is_back: self.begun });
+        let run = publisher.is_some().then_some(Run { id: self.run_id, is_back: self.begun });
         let options = Options { run, ..options.clone() };
         let publisher = Publisher::open(address, &options, publisher.as_deref()).await?;
         if let Some(found) = publisher.mark().and(publisher.greeting().stream_id.as_ref())

@@ -149,6 +149,16 @@ class Publish(Commands):
                 await self.command("publish", self.broker.uri("r"), *how, given=lines(count))
                 is_over = True
                 self.assertRegex(await self.end(process, 3), f"{why}.*after 0 rows of this input")
+        # Nor does who begins with the first row, unless the other has done so, too.
+        header = b"streamcast-run:"
+        for how, more, code in (("--publisher", "q"), ("--continue",), 3), (("--publisher", "s"), (), 0):
+            is_greeted = is_over = False
+            async with proxy(self.broker, meddle) as uri:
+                process = await self.begin("publish", uri, self.input, *how, "--linger", 60_000)
+                await told(process, "trying again")
+                await self.command("publish", self.broker.uri("r"), *how, *more, given=lines(3))
+                is_over = True
+                self.assertEqual("only the newest may" in await self.end(process, code), code == 3)
 
     async def test_the_time_for_attempts_begins_anew_whenever_rows_are_settled(self):
         """It is shorter than one pause, so that no two failures in a row are got over."""
