@@ -12,7 +12,7 @@ use crate::disk::{remove_for_good, sync_directory, unless_gone};
 use crate::journal::{Deleted, Journal};
 use crate::lake::LakeError;
 use crate::lake::catalog::Catalog;
-use crate::lake::documents::{Documents, vacate};
+use crate::lake::documents::{Documents, below, vacate};
 use crate::lake::life::check_own_directory;
 use crate::lake::mover::{Lake, MoverError};
 use crate::lake::store::{Store, StoreConfig};
@@ -71,6 +71,17 @@ pub fn clear_name(journal: &Journal, name: &str) -> Result<(), BrokerError> {
 pub(super) fn unfinished(journal: &Journal, name: &str) -> Result<Vec<Deleted>, BrokerError> {
     let deletions = journal.recorded()?.deleted.into_iter();
     Ok(deletions.filter(|deleted| deleted.name == name && deleted.purged_us.is_none()).collect())
+}
+
+/// Whether a deleted stream whose directory is out of the way may still have tables below `published`. Its documents go after them.
+pub(super) fn may_have_place(root: &Path, deleted: &Deleted, published: &str) -> bool {
+    let (trash, place) = (trash(root, deleted), below(published, &deleted.name));
+    deleted.purged_us.is_none()
+        && match Documents::sound_at_home(&trash, &deleted.name) {
+            Ok(Some(document)) => document.tables().any(|(prefix, _)| prefix == place),
+            Ok(None) => trash.join(&deleted.name).exists(),
+            Err(_) => true,
+        }
 }
 
 /// [`clear_the_way`] for every name, before streams are served.

@@ -261,13 +261,13 @@ impl Streams {
         if self.find(&declared.name).is_some() {
             return Err(BrokerError::Served { name: declared.name.clone() });
         }
-        if declared.published.is_some() {
-            let name = declared.name.clone();
-            if self.errand(move |office| office.is_deleting(&name))?? {
+        let is_new = declared.durable && self.clear_the_way(&declared.name)?;
+        if let Some(published) = &declared.published {
+            let (deletions, _) = self.holders_of(&declared.name)?;
+            if deletions.iter().any(|deleted| remains::may_have_place(&self.root, deleted, published)) {
                 return Err(BrokerError::Deleting { name: declared.name.clone() });
             }
         }
-        let is_new = declared.durable && self.clear_the_way(&declared.name)?;
         if is_new {
             check_new(&self.root, &declared.name, declared.published.as_deref())?;
         }

@@ -1,6 +1,6 @@
 //! What changes about a stream besides its rows: its validator, and that it is no more (docs/batches.md).
 
-use rusqlite::{Connection, OptionalExtension as _, Transaction, params};
+use rusqlite::{Connection, Transaction, params};
 
 use super::error::JournalError;
 use super::evict::STEP;
@@ -91,16 +91,6 @@ impl Office<'_> {
     pub fn deletions_of(&self, name: &str) -> Result<Vec<Deleted>, JournalError> {
         let fail = |source| JournalError::Sql { action: "read deletions", path: self.path.to_owned(), source };
         deleted(self.connection, Some(name)).map_err(fail)
-    }
-
-    /// Whether something of a deleted stream of this name is left.
-    ///
-    /// # Errors
-    /// When SQLite refuses.
-    pub fn is_deleting(&self, name: &str) -> Result<bool, JournalError> {
-        let fail = |source| JournalError::Sql { action: "read deletions", path: self.path.to_owned(), source };
-        let sql = "SELECT 1 FROM deleted WHERE name = ?1 AND purged_us IS NULL LIMIT 1";
-        Ok(self.connection.query_row(sql, [name], |_| Ok(())).optional().map_err(fail)?.is_some())
     }
 
     /// Deletes some rows and receipts of a deleted stream; true while there are more.

@@ -10,7 +10,7 @@ from contextlib import closing
 
 from broker import A, PATIENCE_S, Broker, StartFailed, http, row, stream
 from test_commands import Commands, declare, lines
-from test_places import WIDER, ids, publishing, schema_file
+from test_places import WIDER, ids, publishing, schema_file, unmounted
 
 GUARD = {f"registry.history_guards.r.{key}": value for key, value in (("stream_id", "x"), ("known_offset", 1), ("known_row.id", 0))}
 
@@ -222,6 +222,18 @@ class Declared(Commands):
             headers = {"If-Match": f'"{view["revision"]}"', "Idempotency-Key": "again", "Content-Type": "application/json"}
             answer = await http(broker.port, "PUT", "/control/v1/streams/r", headers=headers, body=json.dumps(view["definition"]).encode())
             self.assertIn("immutable_storage", answer.text)
+
+    async def test_a_deletion_that_cannot_end_keeps_the_name_from_its_own_place_alone(self):
+        async with publishing() as broker:
+            await broker.stop()
+            broker.config["streams"] = []
+            broker.adapter.settings |= {"registry.profiles.far.revision": "1", "registry.profiles.far.published": f"file://{broker.home}/new"}
+            with unmounted(broker):
+                await broker.start()
+                gone = json.loads((await http(broker.port, "DELETE", "/v1/streams/r")).text)
+                await self.remote(broker, "create", "r", "--schema", schema_file(broker, A), "--profile", "far")
+                self.assertEqual(await broker.publish("r", row(0)), [{"ok": [1]}])
+                self.assertIn('"deleting"', (await http(broker.port, "GET", f"/v1/streams/{gone['id']}")).text)
 
     async def test_a_stream_that_has_come_back_from_a_backup_is_not_said_to_be_deleted(self):
         async with Broker(registry={}) as broker:
