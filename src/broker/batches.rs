@@ -106,7 +106,10 @@ impl Directory for Streams {
             return Err(ApiError::new(
                 409,
                 "stream_is_configured",
-                format!("the stream {name:?} is declared in the broker's configuration, which decides about it"),
+                format!(
+                    "the stream {name:?} is declared in the broker's configuration, which decides about it; take it out \
+                     of there and start the broker again, then it can be deleted"
+                ),
             ));
         }
         if self.config().guards(name) {
@@ -127,7 +130,8 @@ impl Directory for Streams {
                 409,
                 "stream_is_declared",
                 format!(
-                    "the stream {name:?} is declared through the control API; retire it there, or erase its entries"
+                    "the stream {name:?} is declared through the control API; retire it there, or erase its entries. To \
+                     delete it, stop the broker and `undeclare` it first"
                 ),
             ));
         }

@@ -138,7 +138,8 @@ pub enum LakeError {
     },
     /// The tables are elsewhere.
     #[error(
-        "stream {stream:?} is declared to publish to {declared}, but its tables are at {recorded}, where they stay for its life"
+        "stream {stream:?} is declared to publish to {declared}, but its tables are at {recorded}, where they stay for its life; declare \
+         that place again, or see \"Beginning anew\" in docs/operations.md"
     )]
     Elsewhere {
         /// The stream.

@@ -194,7 +194,7 @@ class Declared(Commands):
             broker.adapter.settings = {"stop_timeout_s": 60}
             await broker.start()
             self.assertEqual((await http(broker.port, "POST", "/v1/streams", body=b'{"name":"s"}')).code, 409)
-            self.assertIn("stream_is_declared", (await http(broker.port, "DELETE", "/v1/streams/r")).text)
+            self.assertRegex((await http(broker.port, "DELETE", "/v1/streams/r")).text, "stream_is_declared.*`undeclare`")
             await broker.stop()
             broker.config["streams"] = [stream("r", WIDER, migrate=True)]
             with self.assertRaisesRegex(StartFailed, "remote migrate"):

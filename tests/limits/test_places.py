@@ -485,7 +485,7 @@ class Refused(Case):
                 with self.assertRaisesRegex(StartFailed, 'stream "second" is declared with schema'):
                     await broker.start()
             broker.config["streams"] = [stream("new", A), stream("first", A, published=f"file://{broker.home}/tables")]
-            with self.assertRaisesRegex(StartFailed, "where they stay for its life"):
+            with self.assertRaisesRegex(StartFailed, "where they stay for its life; .*Beginning anew"):
                 await broker.start()
             broker.config["streams"] = [*before, stream("new", WIDER)]
             await broker.start()
