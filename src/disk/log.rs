@@ -37,20 +37,29 @@ fn beside(database: &Path, ending: &str) -> PathBuf {
 /// Refuses to make a database beside a log that has been written to: SQLite would delete that, with the last commits of the one that
 /// is missing.
 pub(super) fn check_not_missing(database: &Path) -> rusqlite::Result<()> {
-    let (log, mut magic) = (log_of(database), [0; 4]);
+    let log = log_of(database);
     let is_there = database.metadata().map_or_else(|error| error.kind() != io::ErrorKind::NotFound, |it| it.len() > 0);
-    if is_there
-        || !log.is_file()
-        || File::open(&log).and_then(|log| log.read_exact_at(&mut magic, 0)).is_err()
-        || magic == [0; 4]
-    {
+    if is_there {
         return Ok(());
     }
-    let why = format!(
-        "it is missing or empty, and its write-ahead log is there; put it back. Only if it is lost, delete {}",
-        log.display()
-    );
+    let why = match is_written(&log) {
+        Ok(false) => return Ok(()),
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::UnexpectedEof) => return Ok(()),
+        Ok(true) => format!(
+            "it is missing or empty, and its write-ahead log is there; put it back. Only if it is lost, delete {}",
+            log.display()
+        ),
+        Err(error) => format!("it is missing or empty; cannot read {}: {error}", log.display()),
+    };
     Err(rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_CANTOPEN), Some(why)))
+}
+
+fn is_written(log: &Path) -> io::Result<bool> {
+    let mut magic = [0; 4];
+    if log.metadata()?.is_file() {
+        File::open(log)?.read_exact_at(&mut magic, 0)?;
+    }
+    Ok(magic != [0; 4])
 }
 
 /// [Hands over](hand_over) a database with its log, to which SQLite gives the owner that the file had when the log was made.

@@ -34,6 +34,12 @@ def until(condition, what: str, patience: float = PATIENCE) -> None:
         time.sleep(0.1)
 
 
+def failing(path, call: str = "statx", error: str = "EIO") -> list:
+    """Goes before a command, in which that call then fails for `path`. Empty where nothing can be traced."""
+    prefix = ["strace", "-D", "-f", "--seccomp-bpf", "-o", os.devnull, "-P", path, "-e", f"trace={call}", "-e", f"inject={call}:error={error}"]
+    return prefix if shutil.which("strace") and subprocess.run([*prefix, "true"], capture_output=True).returncode == 0 else []
+
+
 class Served:
     """`with Served() as broker:`; `lake` is an inline table, `stream` more keys of the stream."""
 

@@ -1,0 +1,23 @@
+"""What the disk does not tell of is not taken for missing."""
+
+import unittest
+
+from order import can_trace
+from served import Served, failing
+
+
+@unittest.skipUnless(can_trace(), "needs strace")
+class Unseen(unittest.TestCase):
+    def test_the_log_of_a_database_that_is_missing(self):
+        with Served("flush_every_s = 0") as broker:
+            broker.publish_to("t", 3)
+            broker.kill()
+            (broker.root / "journal.db").unlink()
+            log = broker.root / "journal.db-wal"
+            with self.assertRaisesRegex(AssertionError, "cannot read .*journal.db-wal"):
+                broker.start(failing(log, "openat", "EMFILE"))
+            self.assertTrue(log.stat().st_size)
+
+
+if __name__ == "__main__":
+    unittest.main()
