@@ -124,8 +124,10 @@ impl std::fmt::Display for Lost {
 pub(super) fn lost(root: &Path, streams: &[StreamRecord]) -> Result<Vec<Lost>, JournalError> {
     let path = root.join(ENDS_FILE);
     let fail = |source| JournalError::Io { action: "read", path: path.clone(), source };
-    if !path.is_file() {
-        return Ok(Vec::new());
+    match path.metadata() {
+        Ok(found) if found.is_file() => {}
+        Err(error) if error.kind() != ErrorKind::NotFound => return Err(fail(error)),
+        _ => return Ok(Vec::new()),
     }
     let file = File::open(&path).map_err(fail)?;
     let mut lost = Vec::new();

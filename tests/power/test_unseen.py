@@ -18,6 +18,11 @@ class Unseen(unittest.TestCase):
                 broker.start(failing(log, "openat", "EMFILE"))
             self.assertTrue(log.stat().st_size)
 
+    def test_the_ends_of_the_streams(self):
+        with Served() as broker:
+            broker.stop()
+            self.assertRaisesRegex(AssertionError, "cannot read .*journal.ends", broker.start, failing(broker.root / "journal.ends"))
+
 
 if __name__ == "__main__":
     unittest.main()
