@@ -23,6 +23,14 @@ class Unseen(unittest.TestCase):
             broker.stop()
             self.assertRaisesRegex(AssertionError, "cannot read .*journal.ends", broker.start, failing(broker.root / "journal.ends"))
 
+    def test_a_file_of_a_log(self):
+        """A purge goes by the same listing as the sweep of a start."""
+        with Served() as broker:
+            broker.publish_to("t", 3)
+            broker.stop()
+            (broker.table() / "data/sealed/stray.parquet").touch()
+            self.assertRaisesRegex(AssertionError, "cannot look at .*stray.parquet", broker.start, failing("stray.parquet"))
+
 
 if __name__ == "__main__":
     unittest.main()

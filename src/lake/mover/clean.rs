@@ -352,8 +352,12 @@ pub(super) fn list(directory: &Path) -> Result<Vec<(PathBuf, Duration)>, MoverEr
     let mut files = Vec::new();
     for entry in entries {
         let entry = entry.map_err(fail)?;
-        // One that is gone by now is nobody's.
-        let Ok(metadata) = entry.metadata() else { continue };
+        let metadata = match entry.metadata() {
+            Ok(metadata) => metadata,
+            // One that is gone by now is nobody's.
+            Err(error) if error.kind() == ErrorKind::NotFound => continue,
+            Err(source) => return Err(MoverError::Io { action: "look at", path: entry.path(), source }),
+        };
         if metadata.is_file() {
             let age = metadata.modified().ok().and_then(|changed| now.duration_since(changed).ok());
             files.push((entry.path(), age.unwrap_or_default()));
