@@ -4,6 +4,7 @@ import unittest
 
 from order import can_trace
 from served import Served, failing
+from test_older import call
 
 
 @unittest.skipUnless(can_trace(), "needs strace")
@@ -30,6 +31,16 @@ class Unseen(unittest.TestCase):
             broker.stop()
             (broker.table() / "data/sealed/stray.parquet").touch()
             self.assertRaisesRegex(AssertionError, "cannot look at .*stray.parquet", broker.start, failing("stray.parquet"))
+
+    def test_files_in_the_way_of_a_new_stream(self):
+        with Served() as broker:
+            broker.stop()
+            theirs = broker.root / "backup/backup-v2024/notes/mine"
+            theirs.parent.mkdir(parents=True)
+            theirs.write_text("mine")
+            broker.start(failing(theirs.parent, "openat", "EMFILE"))
+            self.assertEqual(call(broker, "POST", "/v1/streams", {"name": "backup"}), 503)
+            self.assertEqual(call(broker, "DELETE", "/v1/streams/backup", None), 404)
 
 
 if __name__ == "__main__":

@@ -274,7 +274,7 @@ pub fn check_new(root: &Path, stream: &str, published: Option<&str>) -> Result<(
     let prefix = published.map_or_else(|| default_prefix(root, stream, stream), |prefix| Ok(below(prefix, stream)))?;
     check_prefix(&prefix)?;
     let has_documents = || matches!(Documents::read_home(root, stream), Ok(Some(_)));
-    let Some(path) = in_the_way(root, stream).filter(|_| !has_documents()) else { return Ok(()) };
+    let Some(path) = in_the_way(root, stream)?.filter(|_| !has_documents()) else { return Ok(()) };
     check_no_table(stream, &prefix)?;
     Err(LakeError::Occupied { stream: stream.to_owned(), path })
 }
@@ -333,8 +333,9 @@ fn check_no_table(stream: &str, published: &str) -> Result<(), LakeError> {
         return Err(LakeError::Taken { stream: stream.to_owned(), published: published.to_owned() });
     }
     let table = local_path(&below(published, stream));
-    let found = table.and_then(|table| ["data", "metadata"].iter().find_map(|part| any_file(&table.join(part))));
-    found.map_or(Ok(()), |path| Err(LakeError::Occupied { stream: stream.to_owned(), path }))
+    let found =
+        table.and_then(|table| ["data", "metadata"].iter().find_map(|part| any_file(&table.join(part)).transpose()));
+    found.transpose()?.map_or(Ok(()), |path| Err(LakeError::Occupied { stream: stream.to_owned(), path }))
 }
 
 fn make_for_tables(path: &Path) -> Result<(), LakeError> {

@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 use super::files::{MANIFEST, TEMPORARY, VERSION, VERSIONS};
 use super::model::log_number;
 use crate::disk::{hand_over, make_directory, sync_directory, unless_gone};
+use crate::lake::error::LakeError;
+use crate::lake::store::absent;
 
 /// A copy of the documents while it is made, and when it is complete. No stream is called like them.
 const PARTIAL: &str = ".partial";
@@ -91,15 +93,26 @@ pub fn vacate(root: &Path, stream: &str, trash: &Path) -> io::Result<()> {
 }
 
 /// A file that a new stream would take for part of a log of its own.
-pub(in crate::lake) fn in_the_way(root: &Path, stream: &str) -> Option<PathBuf> {
-    entries(root, stream).ok()?.into_iter().filter(|(kind, _)| *kind == Kind::Log).find_map(|(_, log)| any_file(&log))
+pub(in crate::lake) fn in_the_way(root: &Path, stream: &str) -> Result<Option<PathBuf>, LakeError> {
+    let found = seen(&root.join(stream), entries(root, stream))?.unwrap_or_default();
+    found.into_iter().filter(|(kind, _)| *kind == Kind::Log).find_map(|(_, log)| any_file(&log).transpose()).transpose()
 }
 
 /// A file that is `path` or below it, and is not empty as a lock is. No link is followed.
-pub(super) fn any_file(path: &Path) -> Option<PathBuf> {
-    match path.symlink_metadata().ok()? {
-        found if found.is_dir() => path.read_dir().ok()?.flatten().find_map(|entry| any_file(&entry.path())),
-        found => (found.len() > 0).then(|| path.to_owned()),
+pub(super) fn any_file(path: &Path) -> Result<Option<PathBuf>, LakeError> {
+    let Some(found) = seen(path, path.symlink_metadata())? else { return Ok(None) };
+    if !found.is_dir() {
+        return Ok((found.len() > 0).then(|| path.to_owned()));
+    }
+    let below = seen(path, path.read_dir().and_then(Iterator::collect::<io::Result<Vec<_>>>))?.unwrap_or_default();
+    below.into_iter().find_map(|entry| any_file(&entry.path()).transpose()).transpose()
+}
+
+/// What was `found` at `path`, if anything. What may not be looked at, `lost+found` say, cannot be deleted either.
+fn seen<T>(path: &Path, found: io::Result<T>) -> Result<Option<T>, LakeError> {
+    match found {
+        Err(error) if absent(&error) || error.kind() == ErrorKind::PermissionDenied => Ok(None),
+        found => found.map(Some).map_err(|source| LakeError::Io { action: "look at", path: path.to_owned(), source }),
     }
 }
 

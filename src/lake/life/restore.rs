@@ -319,7 +319,7 @@ fn check_vacant(
     }
     let is_begun = catalog.logs_of(stream, &found.stream_id).next().is_some();
     let has_tables = found.tables().any(|(prefix, _)| lies_in(prefix, root, stream));
-    match in_the_way(root, stream).filter(|_| !is_begun && !has_tables) {
+    match in_the_way(root, stream)?.filter(|_| !is_begun && !has_tables) {
         Some(path) => Err(LakeError::Occupied { stream: stream.to_owned(), path }.into()),
         None => Ok(()),
     }
