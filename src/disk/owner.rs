@@ -78,6 +78,14 @@ pub fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
+/// Whether something is at `path`, or the disk does not tell: for whoever would do harm by taking it for missing. What may not be
+/// looked for is somebody else's.
+#[must_use]
+pub fn may_exist(path: &Path) -> bool {
+    let missing = [ErrorKind::NotFound, ErrorKind::NotADirectory, ErrorKind::PermissionDenied];
+    !path.metadata().is_err_and(|error| missing.contains(&error.kind()))
+}
+
 /// Whether a directory is there and has nothing, as a mount point without its disk.
 #[must_use]
 pub fn is_empty_directory(path: &Path) -> bool {

@@ -6,7 +6,7 @@ import unittest
 from contextlib import closing
 
 import s3
-from served import PATIENCE, Served, offsets_of, until
+from served import PATIENCE, Served, failing, offsets_of, until
 from test_copies import document
 from test_mover import Case, s3_env, s3_head
 from test_older import OLDER, backed_up, call, command, put_back
@@ -68,6 +68,8 @@ class FoundOlder(Case):
                 proxy.fail("deny")
                 with self.assertRaisesRegex(AssertionError, "cannot be asked now"):
                     broker.start()
+                # Also when the disk does not tell whether that is noted.
+                self.assertRaises(AssertionError, broker.start, failing(broker.root / "t/t.behind"))
                 proxy.heal()
                 shutil.copytree(broker.home / "later", broker.root, dirs_exist_ok=True)
                 broker.start()

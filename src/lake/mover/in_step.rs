@@ -14,6 +14,7 @@ use super::clean::{list, recorded_here, remove};
 use super::error::MoverError;
 use super::shared::{Shared, blocking};
 use super::stream::Moved;
+use crate::disk::may_exist;
 use crate::journal::{self, StreamRecord};
 use crate::lake::LakeError;
 use crate::lake::boxed::boxed;
@@ -265,7 +266,7 @@ pub(super) async fn check_table_first(
     record: &StreamRecord,
 ) -> Result<(), MoverError> {
     let note = note_of(&shared.root, &stream.name, &stream.log_name);
-    let was_found = note.exists();
+    let was_found = may_exist(&note);
     let may_be_copied = stream.may_be_copied || was_found;
     let outcome = if stream.is_local() {
         if may_be_copied && let Err(StoreError::Away { directory }) = shared.store.check_there(&stream.location) {
