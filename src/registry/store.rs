@@ -9,7 +9,7 @@ use rusqlite::{Connection, OptionalExtension as _, Row, Transaction, params};
 use super::definition::Definition;
 use super::error::RegistryError;
 use super::record::{Desired, Kind, Operation, Record, Status};
-use crate::disk::{checkpoint_within, hand_over_database, open_database, sync_log, write_log_again};
+use crate::disk::{checkpoint_within, hand_over_database, may_exist, open_database, sync_log, write_log_again};
 use crate::schema::json::{self, Json};
 
 /// The registry's file below the data root.
@@ -337,7 +337,7 @@ fn format_of(connection: &Connection, path: &Path) -> Result<i32, RegistryError>
 
 /// The registry of a data root for a command, if there is one.
 fn open_for_command(path: &Path) -> Result<Option<Connection>, RegistryError> {
-    if !path.exists() {
+    if !may_exist(path) {
         return Ok(None);
     }
     let connection = connect(path)?;

@@ -1,9 +1,10 @@
 """What the disk does not tell of is not taken for missing."""
 
+import subprocess
 import unittest
 
 from order import can_trace
-from served import Served, failing
+from served import BINARY, PATIENCE, Served, failing
 from test_older import call
 
 
@@ -41,6 +42,15 @@ class Unseen(unittest.TestCase):
             broker.start(failing(theirs.parent, "openat", "EMFILE"))
             self.assertEqual(call(broker, "POST", "/v1/streams", {"name": "backup"}), 503)
             self.assertEqual(call(broker, "DELETE", "/v1/streams/backup", None), 404)
+
+    def test_the_registry(self):
+        with Served(head="[registry]") as broker:
+            self.assertEqual(broker.remote("create", "s", "--schema", broker.id_schema()), 0)
+            broker.stop()
+            (broker.home / "wider").write_text('{"properties":{"id":{"type":"integer"},"x":{"type":["string","null"]}},"required":["id"]}')
+            migrate = BINARY, "migrate", "s", "--schema", broker.home / "wider", "--root", broker.root
+            done = subprocess.run([*failing(broker.root / "registry.db"), *migrate], capture_output=True, text=True, timeout=PATIENCE)
+            self.assertIn("is declared over the control API", done.stderr)
 
 
 if __name__ == "__main__":
