@@ -4,7 +4,7 @@ import subprocess
 import unittest
 
 from order import can_trace
-from served import BINARY, PATIENCE, Served, failing
+from served import BINARY, PATIENCE, Served, failing, until
 from test_older import call
 
 
@@ -51,6 +51,21 @@ class Unseen(unittest.TestCase):
             migrate = BINARY, "migrate", "s", "--schema", broker.home / "wider", "--root", broker.root
             done = subprocess.run([*failing(broker.root / "registry.db"), *migrate], capture_output=True, text=True, timeout=PATIENCE)
             self.assertIn("is declared over the control API", done.stderr)
+
+    def test_the_table_of_a_deleted_stream(self):
+        with Served() as broker:
+            broker.stop()
+            declared, tables = broker.config.read_text(), broker.root / "u/tables"
+            broker.config.write_text(declared.replace('"t"', '"u"') + f'published = "file://{tables}"')
+            broker.start()
+            broker.publish_to("u", 3)
+            broker.stop()
+            files = list(tables.rglob("*.parquet"))
+            self.assertTrue(files)
+            broker.config.write_text(declared)
+            broker.start(failing(tables / "u"))
+            self.assertEqual(call(broker, "DELETE", "/v1/streams/u", None), 202)
+            until(lambda: not any(file.exists() for file in files), "its rows are there")
 
 
 if __name__ == "__main__":

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use super::error::LifeError;
 use super::finish::mark;
+use crate::disk::may_exist;
 use crate::lake::documents::{Document, Documents, below, lies_in, lies_in_log, local_path, log_number};
 use crate::lake::steps::step;
 use crate::lake::store::{Store, absent, local_uri};
@@ -80,7 +81,7 @@ pub async fn delete_published(store: &Store, gone: &Gone<'_>) -> Result<(), Life
     let (mut own, mut is_whole) = (Vec::new(), true);
     for (prefix, log) in document.tables() {
         // What was among its logs has gone with them, and another stream may be there by now.
-        let is_missing = || local_path(prefix).is_some_and(|path| !path.exists());
+        let is_missing = || local_path(prefix).is_some_and(|path| !may_exist(&path));
         let moved = lies_in_log(&format!("{prefix}/{log}"), gone.root, gone.stream)
             || lies_in(prefix, gone.root, gone.stream) && is_missing();
         if moved || has_lost_directory || document.is_anothers(prefix, gone.root) {
