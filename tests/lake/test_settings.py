@@ -53,7 +53,11 @@ class Settings(Case):
             broker.config.write_text(declared.replace('"integer"', '"string"'))
             self.assertIn("declared", restore().stderr)
             broker.config.write_text(declared)
-            (broker.root / "t/t/buffer.db").write_text("no database")
+            buffer = broker.root / "t/t/buffer.db"
+            buffer.symlink_to(buffer.name)
+            self.assertIn("cannot be asked for rows that are not published", restore().stderr)
+            buffer.unlink()
+            buffer.write_text("no database")
             self.assertIn("cannot be asked for rows that are not published", restore().stderr)
             self.assertEqual(restore("--ignore-replica").returncode, 0)
 

@@ -6,7 +6,7 @@ use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
 
 use super::error::LifeError;
 use super::restore::Wanted;
-use crate::disk::log_of;
+use crate::disk::{log_of, may_exist};
 use crate::journal::is_locked;
 
 /// Refuses a stream whose directory `home` is such a server's, while that runs or has rows from `published_end` on.
@@ -16,7 +16,7 @@ pub(super) fn check_buffer(home: &Path, log: &str, published_end: i64, wanted: &
         return Err(LifeError::Alive { stream, root: home.parent().unwrap_or(home).to_owned() });
     }
     let path = home.join(log).join("buffer.db");
-    if wanted.ignore_replica || !path.exists() {
+    if wanted.ignore_replica || !may_exist(&path) {
         return Ok(());
     }
     let why = match last_offset(&path) {
@@ -30,7 +30,7 @@ pub(super) fn check_buffer(home: &Path, log: &str, published_end: i64, wanted: &
 /// The highest offset that was ever given out, whether its row is still in there or in a file by now.
 fn last_offset(buffer: &Path) -> rusqlite::Result<Option<i64>> {
     // Where there is no log SQLite would make one, in a directory that may not be ours to write.
-    let options = if log_of(buffer).exists() { "" } else { "?immutable=1" };
+    let options = if may_exist(&log_of(buffer)) { "" } else { "?immutable=1" };
     let path = buffer.to_string_lossy().replace('%', "%25").replace('?', "%3f").replace('#', "%23");
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_URI;
     let connection = Connection::open_with_flags(format!("file://{path}{options}"), flags)?;
