@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use super::exit::Exit;
 use crate::config::Config;
+use crate::disk::may_exist;
 use crate::journal::JOURNAL_FILE;
 
 /// The configuration that is read when none is named.
@@ -48,9 +49,9 @@ impl PlaceArgs {
     }
 }
 
-/// The configuration file: the named one, or the usual one if there is one.
+/// The configuration file: the named one, or the usual one if there is one. A link to nothing is one: its disk may be away.
 pub fn chosen_file(named: Option<PathBuf>) -> Option<PathBuf> {
-    named.or_else(|| Some(PathBuf::from(DEFAULT_FILE)).filter(|path| path.exists()))
+    named.or_else(|| Some(PathBuf::from(DEFAULT_FILE)).filter(|path| path.is_symlink() || may_exist(path)))
 }
 
 /// Refuses a data root that there is not.

@@ -52,6 +52,10 @@ class Settings(Case):
             declared = broker.config.read_text()
             broker.config.write_text(declared.replace('"integer"', '"string"'))
             self.assertIn("declared", restore().stderr)
+            broker.config.unlink()
+            broker.config.symlink_to("unmounted/streamcast.toml")
+            self.assertIn("cannot be read", restore().stderr)
+            broker.config.unlink()
             broker.config.write_text(declared)
             buffer = broker.root / "t/t/buffer.db"
             buffer.symlink_to(buffer.name)
