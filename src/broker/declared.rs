@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::build::{as_recorded, check_name, compile, spec};
 use super::error::BrokerError;
-use super::remains::unfinished;
+use super::remains::{takes_along, unfinished};
 use crate::config::{Config, StreamConfig};
 use crate::journal::{Journal, StreamRecord, StreamSpec};
 use crate::lake::LakeError;
@@ -68,6 +68,11 @@ pub(super) fn admit<'c>(
             Some(record) => journal.check(&StreamSpec { exactly_once: record.exactly_once, ..spec })?,
             None => {
                 journal.check(&spec)?;
+                if let Some(published) = published
+                    && unfinished(journal, name)?.iter().any(|deleted| takes_along(root, deleted, published))
+                {
+                    return Err(BrokerError::Deleting { name: name.clone() });
+                }
                 let declared = Declared { published, bucket: Some(Arc::new(store.clone())), ..Declared::default() };
                 match prepare_new(root, name, &declared) {
                     Err(LakeError::Taken { .. } | LakeError::Claimed { .. })

@@ -12,7 +12,7 @@ use crate::disk::{remove_for_good, sync_directory, unless_gone};
 use crate::journal::{Deleted, Journal};
 use crate::lake::LakeError;
 use crate::lake::catalog::Catalog;
-use crate::lake::documents::{Documents, below, vacate};
+use crate::lake::documents::{Document, Documents, below, vacate};
 use crate::lake::life::check_own_directory;
 use crate::lake::mover::{Lake, MoverError};
 use crate::lake::store::{Store, StoreConfig};
@@ -78,10 +78,26 @@ pub(super) fn may_have_place(root: &Path, deleted: &Deleted, published: &str) ->
     let (trash, place) = (trash(root, deleted), below(published, &deleted.name));
     deleted.purged_us.is_none()
         && match Documents::sound_at_home(&trash, &deleted.name) {
-            Ok(Some(document)) => document.tables().any(|(prefix, _)| prefix == place),
+            Ok(Some(document)) => {
+                document.tables().any(|(prefix, _)| prefix == place) || encloses(&document, published)
+            }
             Ok(None) => trash.join(&deleted.name).exists(),
             Err(_) => true,
         }
+}
+
+/// Whether its deletion is known to take the table of the next stream of its name below `published` along, whatever is there now.
+pub(super) fn takes_along(root: &Path, deleted: &Deleted, published: &str) -> bool {
+    let found = Documents::sound_at_home(&trash(root, deleted), &deleted.name);
+    found.ok().flatten().is_some_and(|document| encloses(&document, published))
+}
+
+/// Whether that table would be in a directory of a table of `document`, which is deleted with all that is in it. For a stream called
+/// `data` it is enough that the one place is `PREFIX` and the other `PREFIX/data`.
+fn encloses(document: &Document, published: &str) -> bool {
+    let next = Path::new(published).join(&document.stream).join(&document.stream);
+    let is_in = |table: PathBuf| ["data", "metadata"].iter().any(|part| next.starts_with(table.join(part)));
+    document.tables().any(|(prefix, log)| is_in(Path::new(prefix).join(log)))
 }
 
 /// [`clear_the_way`] for every name, before streams are served.

@@ -235,6 +235,29 @@ class Declared(Commands):
                 self.assertEqual(await broker.publish("r", row(0)), [{"ok": [1]}])
                 self.assertIn('"deleting"', (await http(broker.port, "GET", f"/v1/streams/{gone['id']}")).text)
 
+    async def test_no_table_is_begun_where_a_deletion_that_goes_on_would_take_it_along(self):
+        broker = Broker(stream("data", A))
+        [declared] = broker.config["streams"]
+        declared["published"] = f"file://{broker.home}/tables"
+        # Its table would be the directory `data` of the old one.
+        within = f"{declared['published']}/data"
+        async with broker:
+            await broker.stop()
+            broker.config["streams"] = []
+            broker.adapter.settings |= {"registry.profiles.within.revision": "1", "registry.profiles.within.published": within}
+            # Without its directory, the deletion cannot end.
+            (broker.home / "tables/data").rename(broker.home / "away")
+            await broker.start()
+            await http(broker.port, "DELETE", "/v1/streams/data")
+            await broker.stop()
+            broker.config["streams"] = [declared | {"published": within}]
+            with self.assertRaisesRegex(StartFailed, "that was deleted are still where"):
+                await broker.start()
+            broker.config["streams"] = []
+            await broker.start()
+            await self.remote(broker, "create", "data", "--schema", schema_file(broker, A), "--profile", "within", code=3)
+            self.assertFalse((broker.home / "tables/data").exists())
+
     async def test_a_stream_that_has_come_back_from_a_backup_is_not_said_to_be_deleted(self):
         async with Broker(registry={}) as broker:
             made = await http(broker.port, "POST", "/v1/streams", body=json.dumps({"name": "r", "schema": A}).encode())
