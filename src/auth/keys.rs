@@ -164,7 +164,7 @@ impl KeyFile {
     /// # Errors
     /// As [`KeyFile::load`].
     pub fn load_or_new(path: &Path) -> Result<Self, AuthError> {
-        if path.exists() { Self::load(path) } else { Ok(Self::default()) }
+        if matches!(path.try_exists(), Ok(false)) { Ok(Self::default()) } else { Self::load(path) }
     }
 
     /// Writes the file so that a reader sees the old or the new one. Who may read it stays as it was; a new one is for its owner

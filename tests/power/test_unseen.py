@@ -1,7 +1,9 @@
 """What the disk does not tell of is not taken for missing."""
 
 import subprocess
+import tempfile
 import unittest
+from pathlib import Path
 
 from order import can_trace
 from served import BINARY, PATIENCE, Served, failing, until
@@ -42,6 +44,13 @@ class Unseen(unittest.TestCase):
             broker.start(failing(theirs.parent, "openat", "EMFILE"))
             self.assertEqual(call(broker, "POST", "/v1/streams", {"name": "backup"}), 503)
             self.assertEqual(call(broker, "DELETE", "/v1/streams/backup", None), 404)
+
+    def test_the_file_of_keys(self):
+        keys = Path(self.enterContext(tempfile.TemporaryDirectory())) / "keys.json"
+        add = BINARY, "keys", "add", "--file", keys
+        subprocess.run([*add, "first"], capture_output=True, timeout=PATIENCE, check=True)
+        subprocess.run([*failing(keys), *add, "second"], capture_output=True, timeout=PATIENCE)
+        self.assertIn('"first"', keys.read_text())
 
     def test_the_registry(self):
         with Served(head="[registry]") as broker:
