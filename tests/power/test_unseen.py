@@ -76,6 +76,33 @@ class Unseen(unittest.TestCase):
             self.assertEqual(call(broker, "DELETE", "/v1/streams/u", None), 202)
             until(lambda: not any(file.exists() for file in files), "its rows are there")
 
+    def test_the_claim_of_another_stream_to_the_place_of_a_deleted_one(self):
+        with Served() as broker:
+            broker.stop()
+            declared, tables = broker.config.read_text(), broker.home / "tables"
+            with_u = declared.replace('"t"', '"u"') + f'published = "file://{tables}"'
+            broker.config.write_text(with_u)
+            broker.start()
+            broker.stop()
+            broker.config.write_text(declared)
+            # Its deletion comes no further than to be recorded.
+            (broker.root / ".deleted").touch()
+            broker.start()
+            self.assertEqual(call(broker, "DELETE", "/v1/streams/u", None), 202)
+            broker.kill()
+            (broker.root / ".deleted").unlink()
+            tables.rename(broker.home / "given up")
+            broker.config.write_text(with_u.replace('root = "root"', 'root = "other"'))
+            broker.start()
+            broker.publish_to("u", 3)
+            broker.stop()
+            theirs = tables / "u/u/metadata/version-hint.text"
+            self.assertTrue(theirs.exists())
+            broker.config.write_text(declared)
+            broker.start(failing(tables / "u/.claim", "read", "EIO:when=1"))
+            until(lambda: ".claim: Input/output" in broker.log() or not theirs.exists(), "nothing comes of it")
+            self.assertTrue(theirs.exists())
+
 
 if __name__ == "__main__":
     unittest.main()

@@ -134,10 +134,13 @@ impl Document {
         self.bucket_prefix().is_some() || self.directory_to_claim(root).is_some()
     }
 
-    /// Whether another stream has claimed it.
-    pub(in crate::lake) fn has_lost_directory(&self, root: &Path) -> bool {
+    /// Whether another stream has claimed it. Fails where the claim cannot be read.
+    pub(in crate::lake) fn has_lost_directory(&self, root: &Path) -> Result<bool, LakeError> {
         let check = |directory: PathBuf| check_claim(&directory, &self.stream, Some(&self.stream_id));
-        matches!(self.directory_to_claim(root).map(check), Some(Err(LakeError::Claimed { .. })))
+        match self.directory_to_claim(root).map(check) {
+            Some(Err(error @ LakeError::Io { .. })) => Err(error),
+            checked => Ok(matches!(checked, Some(Err(LakeError::Claimed { .. })))),
+        }
     }
 
     /// Whether the directory of its tables has a claim that makes no sense. Fails where that cannot be read.

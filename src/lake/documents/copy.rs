@@ -65,7 +65,8 @@ impl Documents {
     /// The copy of `ours`, unless there is none or it makes no sense.
     async fn own_copy(&self, ours: &Document) -> Result<Option<Current>, LakeError> {
         let replaced = || LakeError::Replaced { location: ours.live_log.table() };
-        if ours.has_lost_directory(&self.root) {
+        // Without the claim the copy may still tell.
+        if matches!(ours.has_lost_directory(&self.root), Ok(true)) {
             return Err(replaced());
         }
         match self.copy_of(ours).await {

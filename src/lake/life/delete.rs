@@ -77,7 +77,7 @@ pub async fn delete_published(store: &Store, gone: &Gone<'_>) -> Result<(), Life
     }
     document.require_directory(store);
     let _claim = document.lock_claim(gone.root).await?;
-    let has_lost_directory = document.has_lost_directory(gone.root);
+    let has_lost_directory = document.has_lost_directory(gone.root)?;
     let (mut own, mut is_whole) = (Vec::new(), true);
     for (prefix, log) in document.tables() {
         // What was among its logs has gone with them, and another stream may be there by now.

@@ -38,7 +38,7 @@ pub(super) async fn find(grounds: Grounds<'_>, wanted: &Wanted<'_>) -> Result<Or
     };
     let copy = unless_damaged(documents.copy_of(&named.document).await)?.filter(|copy| copy.source != named.source);
     let is_anothers = copy.as_ref().is_some_and(|copy| copy.document.stream_id != named.document.stream_id);
-    if is_anothers || named.document.has_lost_directory(grounds.root) {
+    if is_anothers || named.document.has_lost_directory(grounds.root)? {
         let published = named.document.live_log.published.unwrap_or_default();
         return Err(LifeError::Succeeded { stream: wanted.stream.to_owned(), published });
     }
