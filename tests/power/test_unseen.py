@@ -103,6 +103,15 @@ class Unseen(unittest.TestCase):
             until(lambda: ".claim: Input/output" in broker.log() or not theirs.exists(), "nothing comes of it")
             self.assertTrue(theirs.exists())
 
+    def test_the_table_of_a_data_root_that_was_moved(self):
+        with Served() as broker:
+            broker.publish_to("t", 3)
+            broker.stop()
+            hint = broker.table().relative_to(broker.root) / "metadata/version-hint.text"
+            moved = broker.root.rename(broker.home / "moved")
+            broker.config.write_text(broker.config.read_text().replace('root = "root"', 'root = "moved"'))
+            self.assertRaisesRegex(AssertionError, "move it back", broker.start, failing(moved / hint))
+
 
 if __name__ == "__main__":
     unittest.main()
