@@ -193,7 +193,8 @@ class Untold(Case):
             (table / "data/compacted").unlink()
             aside = documents.rename(broker.home / "aside")
             (broker.root / "t/t.metadata.json").unlink()
-            broker.start()
+            # A table that cannot be looked for is not one that was deleted.
+            broker.start(served.failing(table))
             until(lambda: "do not tell of its log" in broker.log() or is_purged(broker), "nothing comes of the erasure")
             self.assertFalse(is_purged(broker))
             with contextlib.closing(Api(broker.port)) as api:

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use super::error::MoverError;
 use super::shared::Shared;
 use super::stream::{LakeStream, Moved};
+use crate::disk::may_exist;
 use crate::lake::catalog::{NewFile, Tier};
 use crate::lake::documents::{Document, Documents, SealedLog, local_path};
 use crate::lake::life;
@@ -71,7 +72,7 @@ fn untold(shared: &Shared, stream: &Moved, document: &Document) -> Option<MoverE
     let log = shared.catalog.logs_of(&stream.name, &stream.stream_id).find(|log| {
         !log.files.is_empty()
             && document.tables().all(|(_, name)| name != log.name)
-            && local_path(&log.location).is_none_or(|table| table.exists())
+            && local_path(&log.location).is_none_or(|table| may_exist(&table))
     })?;
     let (name, table) = (&log.name, &log.location);
     Some(MoverError::documents(format!(
