@@ -174,6 +174,8 @@ class FailedSyncs(Traced):
         versions, retain = self.root / "r/r.metadata", self.on_stream("retain", "--max-age", "1h")
         self.told(*self.failing(versions, 2), *retain)
         self.assertIn(f"<{versions}>", self.synced(*retain))
+        unseen = "strace", "-f", "-P", versions, "-e", "trace=statx,fsync", "-e", "inject=statx:error=EIO:when=1"
+        self.assertIn("fsync(", self.told(*unseen, *retain, code=0))
 
     def test_keys_that_are_changed_are_told(self):
         self.assertIn("SIGHUP", self.told(*self.failing(self.top), BINARY, "keys", "add", "somebody", "--file", self.top / "keys.json"))

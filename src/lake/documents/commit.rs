@@ -13,6 +13,7 @@ use super::copy::unless_damaged;
 use super::files::{self, Places};
 use super::model::Document;
 use super::remote::{Disk, Objects};
+use crate::disk::may_exist;
 use crate::lake::columns::read_manifest_parquet;
 use crate::lake::error::LakeError;
 use crate::lake::owner::Owner;
@@ -366,7 +367,7 @@ impl Documents {
     /// When the disk refuses.
     pub fn sync_home(&self) -> Result<(), LakeError> {
         let versions = PathBuf::from(self.shelf_at_home()?.places.versions);
-        if versions.is_dir() { files::sync_directory(&versions) } else { Ok(()) }
+        if may_exist(&versions) { files::sync_directory(&versions) } else { Ok(()) }
     }
 
     pub(super) fn shelf_at_home(&self) -> Result<Shelf<'static>, LakeError> {

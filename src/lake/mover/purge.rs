@@ -25,7 +25,7 @@ use super::seal::{delete_failed, view_numbers};
 use super::shared::{Shared, blocking};
 use super::source::source_of;
 use super::stream::Moved;
-use crate::disk::{sync_directory, unless_gone};
+use crate::disk::{may_exist, sync_directory, unless_gone};
 use crate::journal::RowReader;
 use crate::lake::catalog::{Intent, SealedFile, Tier};
 use crate::lake::columns::omit;
@@ -375,7 +375,7 @@ fn tell_strays(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {
 
 /// Makes it last that files are missing in `directories`: whoever deleted them may have been killed before the sync.
 fn sync_directories(directories: HashSet<PathBuf>) -> Result<(), MoverError> {
-    for path in directories.into_iter().filter(|path| path.is_dir()) {
+    for path in directories.into_iter().filter(|path| may_exist(path)) {
         unless_gone(sync_directory(&path)).map_err(|source| MoverError::Io { action: "sync", path, source })?;
     }
     Ok(())
