@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use super::error::BrokerError;
 use crate::config::Config;
-use crate::disk::{remove_for_good, sync_directory, unless_gone};
+use crate::disk::{may_exist, remove_for_good, sync_directory, unless_gone};
 use crate::journal::{Deleted, Journal};
 use crate::lake::LakeError;
 use crate::lake::catalog::Catalog;
@@ -162,7 +162,7 @@ pub(super) fn move_away<'a>(
         return Ok(());
     };
     let failed = |source| LakeError::Io { action: "move away", path: root.join(name), source };
-    if root.join(name).is_dir() {
+    if may_exist(&root.join(name)) && !root.join(name).is_file() {
         // Another data root may have restored the stream since its deletion began. Not every caller has a lake, and no bucket is asked.
         block_on(check_own_directory(&Store::new(StoreConfig::default()), root, name)).map_err(failed)??;
     }

@@ -76,6 +76,24 @@ class Unseen(unittest.TestCase):
             self.assertEqual(call(broker, "DELETE", "/v1/streams/u", None), 202)
             until(lambda: not any(file.exists() for file in files), "its rows are there")
 
+    def test_the_directory_of_a_deleted_stream_that_was_restored_meanwhile(self):
+        with Served() as broker:
+            broker.publish_to("t", 3)
+            broker.stop()
+            broker.config.write_text(broker.config.read_text().replace('"t"', '"u"'))
+            # Its deletion comes no further than to be recorded.
+            (broker.root / ".deleted").touch()
+            broker.start()
+            self.assertEqual(call(broker, "DELETE", "/v1/streams/t", None), 202)
+            broker.kill()
+            (broker.root / ".deleted").unlink()
+            restore = BINARY, "restore", "t", "--published", f"file://{broker.root}", "--root", broker.home / "heir"
+            subprocess.run(restore, capture_output=True, timeout=PATIENCE, check=True)
+            table = broker.root / "t/t/published/t"
+            self.assertTrue(table.exists())
+            broker.start(failing(broker.root / "t"))
+            self.assertTrue(table.exists(), "the table of the other data root")
+
     def test_the_claim_of_another_stream_to_the_place_of_a_deleted_one(self):
         with Served() as broker:
             broker.stop()
