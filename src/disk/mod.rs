@@ -11,7 +11,7 @@ mod room;
 pub use index::open_database;
 pub use log::{Unsynced, checkpoint_within, hand_over_database, index_of, log_of, sync_log, write_log_again};
 pub use owner::{
-    hand_over, is_empty_directory, is_missing_or_empty, make_directory, make_directory_below, may_exist, no_link,
-    remove_for_good, sync_directory, unless_gone,
+    hand_over, is_empty_directory, is_missing_or_empty, is_out_of_sight, make_directory, make_directory_below,
+    may_exist, no_link, remove_for_good, sync_directory, unless_gone,
 };
 pub(crate) use room::what_it_lacks;

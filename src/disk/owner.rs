@@ -78,12 +78,16 @@ pub fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
-/// Whether something is at `path`, or the disk does not tell: for whoever would do harm by taking it for missing. What may not be
-/// looked for is somebody else's.
+/// Whether `error` says that nothing is there, or nothing that may be looked for, which is somebody else's then.
+#[must_use]
+pub fn is_out_of_sight(error: &io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::PermissionDenied)
+}
+
+/// Whether something is at `path`, or the disk does not tell: for whoever would do harm by taking it for missing.
 #[must_use]
 pub fn may_exist(path: &Path) -> bool {
-    let missing = [ErrorKind::NotFound, ErrorKind::NotADirectory, ErrorKind::PermissionDenied];
-    !path.metadata().is_err_and(|error| missing.contains(&error.kind()))
+    !path.metadata().is_err_and(|error| is_out_of_sight(&error))
 }
 
 /// Whether a directory is there and has nothing, as a mount point without its disk.

@@ -8,9 +8,8 @@ use std::path::{Path, PathBuf};
 
 use super::files::{MANIFEST, TEMPORARY, VERSION, VERSIONS};
 use super::model::log_number;
-use crate::disk::{hand_over, make_directory, sync_directory, unless_gone};
+use crate::disk::{hand_over, is_out_of_sight, make_directory, sync_directory, unless_gone};
 use crate::lake::error::LakeError;
-use crate::lake::store::absent;
 
 /// A copy of the documents while it is made, and when it is complete. No stream is called like them.
 const PARTIAL: &str = ".partial";
@@ -111,7 +110,7 @@ pub(super) fn any_file(path: &Path) -> Result<Option<PathBuf>, LakeError> {
 /// What was `found` at `path`, if anything. What may not be looked at, `lost+found` say, cannot be deleted either.
 fn seen<T>(path: &Path, found: io::Result<T>) -> Result<Option<T>, LakeError> {
     match found {
-        Err(error) if absent(&error) || error.kind() == ErrorKind::PermissionDenied => Ok(None),
+        Err(error) if is_out_of_sight(&error) => Ok(None),
         found => found.map(Some).map_err(|source| LakeError::Io { action: "look at", path: path.to_owned(), source }),
     }
 }

@@ -1,7 +1,6 @@
 //! Whether the journal, the catalog and the table of a stream are of the same time. Whoever has put one of them back from a copy,
 //! or deleted it, is told before an offset is given out again or a file is taken for nobody's.
 
-use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering::Relaxed;
@@ -20,7 +19,7 @@ use crate::lake::LakeError;
 use crate::lake::boxed::boxed;
 use crate::lake::catalog::LogView;
 use crate::lake::documents::{Current, Documents, Standing, lies_in, note_of};
-use crate::lake::store::{StoreError, put_file_if_absent};
+use crate::lake::store::{StoreError, absent, put_file_if_absent};
 use crate::lake::table::{Table, TableError};
 
 /// How long the start of a data root that may be a copy waits for buckets, over all streams.
@@ -100,7 +99,7 @@ pub(super) fn noted_end(root: &Path, stream: &str, log: &str) -> Result<Option<i
     let path = note_of(root, stream, log);
     match std::fs::read(&path) {
         Ok(note) => Ok(String::from_utf8_lossy(&note).strip_suffix('\n').and_then(|end| end.parse().ok())),
-        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
+        Err(error) if absent(&error) => Ok(None),
         // Without the end the data root would pass for the original, and the note would be deleted.
         Err(source) => Err(MoverError::Io { action: "read", path, source }),
     }

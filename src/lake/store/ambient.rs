@@ -2,11 +2,12 @@
 
 use std::collections::HashMap;
 use std::fmt;
-use std::io::ErrorKind::{IsADirectory, NotADirectory, NotFound, PermissionDenied};
+use std::io::ErrorKind::IsADirectory;
 use std::path::PathBuf;
 
 use super::error::StoreError;
 use super::uri::local_uri;
+use crate::disk::is_out_of_sight;
 
 /// Environment variables by name, and how files are read. A value of its own, so that tests bring their own.
 pub(super) struct Ambient {
@@ -62,9 +63,7 @@ impl Ambient {
         match std::fs::read(path) {
             Ok(text) => Ok(String::from_utf8_lossy(&text).into_owned()),
             // A service often has no home, or that of another user.
-            Err(error) if matches!(error.kind(), NotFound | NotADirectory | IsADirectory | PermissionDenied) => {
-                Ok(String::new())
-            }
+            Err(error) if is_out_of_sight(&error) || error.kind() == IsADirectory => Ok(String::new()),
             // A client that is made without the file would keep the wrong region or endpoint.
             Err(error) => Err(StoreError::Unavailable { action: "read", uri: local_uri(path), why: error.to_string() }),
         }
