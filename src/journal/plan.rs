@@ -23,6 +23,14 @@ use crate::wire::publish::Seq;
 /// Stamps that are so far ahead of the clock are worth a warning: it was wrong, or is.
 const FAR_AHEAD_US: i64 = 300_000_000;
 
+/// The connection that holds a publisher id.
+pub(super) struct Holder {
+    pub token: u64,
+    /// When its claim was read, unless its peer had left by then.
+    pub since: Option<Instant>,
+    pub run: u64,
+}
+
 /// What the writer knows of one stream.
 pub(super) struct StreamState {
     pub id: u32,
@@ -38,8 +46,7 @@ pub(super) struct StreamState {
     pub told_ahead: bool,
     pub marks: Marks,
     pub tails: Tails,
-    /// Who holds a publisher id; when its claim was read, unless its peer had left by then; and its run.
-    pub claims: HashMap<ClaimRef, (u64, Option<Instant>, u64)>,
+    pub claims: HashMap<ClaimRef, Holder>,
     pub counters: Option<Arc<StreamCounters>>,
     pub insert_sql: String,
     /// Which validator inserts have to have passed (docs/batches.md); 0 before there was one.
@@ -88,12 +95,12 @@ impl StreamState {
 
     /// The connection that holds a publisher id.
     pub(super) fn holder(&self, publisher: &ClaimRef) -> Option<u64> {
-        self.claims.get(publisher).map(|(token, ..)| *token)
+        self.claims.get(publisher).map(|holder| holder.token)
     }
 
     /// The run that has had a publisher id last, if that is remembered. A holder is greeted only at the end of its turn.
     pub(super) fn last_run(&self, publisher: &ClaimRef) -> Option<u64> {
-        self.claims.get(publisher).map(|(.., run)| *run).or_else(|| self.marks.last_run(publisher))
+        self.claims.get(publisher).map(|holder| holder.run).or_else(|| self.marks.last_run(publisher))
     }
 
     /// Whether it has not been stopped since somebody found it in `service`. A stop waits for nobody for ever, and afterwards the

@@ -22,7 +22,7 @@ use super::insert::Desk;
 use super::job::{Append, ClaimRef, CommitSink, GroupCommit, Job};
 use super::lock::RootLock;
 use super::office::{Errand, Office};
-use super::plan::{Batch, OUT_OF_SERVICE, Plan, StreamState};
+use super::plan::{Batch, Holder, OUT_OF_SERVICE, Plan, StreamState};
 use super::reserve::Reserve;
 use super::sender::{Command, JobSender};
 use super::store::Store;
@@ -284,14 +284,13 @@ impl Worker {
                     let last_run = self.streams[index].last_run(&publisher);
                     let is_ousted = run.is_back && last_run.is_some_and(|last| last != run.id);
                     let held = &mut self.streams[index].claims;
-                    if is_ousted || held.get(&publisher).is_some_and(|(_, since, _)| has_left || *since > Some(read_at))
-                    {
+                    if is_ousted || held.get(&publisher).is_some_and(|it| has_left || it.since > Some(read_at)) {
                         self.sink.superseded(stream, token);
                         continue;
                     }
                     // One that has left keeps the name from nobody, however late it was read.
-                    let since = (!has_left).then_some(read_at);
-                    let older = held.insert(Arc::clone(&publisher), (token, since, run.id)).map(|(older, ..)| older);
+                    let holder = Holder { token, since: (!has_left).then_some(read_at), run: run.id };
+                    let older = held.insert(Arc::clone(&publisher), holder).map(|older| older.token);
                     claims.push((index, publisher, token, run.id, older.filter(|older| *older != token)));
                 }
                 Job::Release { stream, publisher, token } => {
