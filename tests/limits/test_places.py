@@ -192,6 +192,14 @@ class InTheRoot(Case):
         with self.assertRaisesRegex(StartFailed, "theirs.parquet is where it would keep its rows"):
             await broker.start()
 
+    async def test_nor_where_the_deletion_of_another_would_take_its_table_along(self):
+        broker = Broker(stream("r", A), stream("s", A))
+        self.addAsyncCleanup(broker.__aexit__)
+        # What the documents of `r` have as its place.
+        broker.config["streams"][1]["published"] = f"file://{broker.root}/r/r/published"
+        with self.assertRaisesRegex(StartFailed, "lies in the directory of another stream's log"):
+            await broker.start()
+
     async def test_rows_wait_in_the_journal_for_the_link_of_a_root_that_was_moved(self):
         for is_replaced, warning in (False, "or put the link back"), (True, "is another one now; put the link back"):
             broker = Broker(stream("r", A))

@@ -12,7 +12,7 @@ use super::commit::{Change, Current, Documents, Order};
 use super::files::at_home;
 use super::home::{any_file, in_the_way};
 use super::model::{Document, LiveLog, system_schema};
-use super::place::{check_neighbours, chosen_prefix, has_table, take_along_if_sure};
+use super::place::{check_neighbours, chosen_prefix, has_table, lies_in_anothers_log, take_along_if_sure};
 use super::remote::Objects;
 use super::uri::local_path;
 use crate::disk;
@@ -265,14 +265,18 @@ pub(super) fn new_default_prefix(root: &Path, stream: &str, log: &str) -> Result
     check_prefix(&local_uri(root)).map(|_| prefix).map_err(|_| LakeError::Root { root: root.to_owned(), why })
 }
 
-/// Refuses a place for the tables of a new stream that readers could not open, and a directory with something that would be deleted
-/// as the stream's own. Documents that are there are for others to tell of.
+/// Refuses a place for the tables of a new stream that readers could not open or that would be deleted as another's, and a directory
+/// with something that would be deleted as the stream's own. Documents that are there are for others to tell of.
 ///
 /// # Errors
 /// [`LakeError::Prefix`] or [`LakeError::Root`], with what is wrong; [`LakeError::Taken`] and [`LakeError::Occupied`].
 pub fn check_new(root: &Path, stream: &str, published: Option<&str>) -> Result<(), LakeError> {
     let prefix = published.map_or_else(|| default_prefix(root, stream, stream), |prefix| Ok(below(prefix, stream)))?;
     check_prefix(&prefix)?;
+    if published.is_some() && lies_in_anothers_log(&prefix, root, stream) {
+        let why = "lies in the directory of another stream's log, and would be deleted with that; publish elsewhere";
+        return Err(LakeError::Prefix { prefix, why });
+    }
     let has_documents = || matches!(Documents::read_home(root, stream), Ok(Some(_)));
     let Some(path) = in_the_way(root, stream)?.filter(|_| !has_documents()) else { return Ok(()) };
     check_no_table(stream, &prefix)?;
@@ -306,7 +310,7 @@ pub fn prepare_new(root: &Path, stream: &str, declared: &Declared<'_>) -> Result
 /// Refuses for the tables of a new stream a directory that is another stream's, or another data root's. A bucket is not asked.
 ///
 /// # Errors
-/// [`LakeError::Taken`], [`LakeError::Claimed`], [`LakeError::Occupied`], and when `published` lies in the directory of a stream.
+/// [`LakeError::Taken`], [`LakeError::Claimed`], [`LakeError::Occupied`], and when its disk is not mounted.
 pub fn check_unused(root: &Path, stream: &str, published: &str) -> Result<(), LakeError> {
     let Some(directory) = local_path(published) else { return Ok(()) };
     check_neighbours(root, &directory)?;

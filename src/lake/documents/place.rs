@@ -228,5 +228,16 @@ pub(in crate::lake) fn lies_in_log(location: &str, root: &Path, stream: &str) ->
     logs.any(|log| lies_in(location, root, &format!("{stream}/{log}")))
 }
 
+/// Whether the prefix `published` is where any data root keeps a log of a stream, or would, other than `root` of `stream`.
+pub(super) fn lies_in_anothers_log(published: &str, root: &Path, stream: &str) -> bool {
+    let is_anothers = |log: &Path| -> Option<bool> {
+        let home = log.parent()?;
+        let (its_root, its_stream) = (home.parent()?, home.file_name()?.to_str()?);
+        log_number(its_stream, log.file_name()?.to_str()?)?;
+        Some(its_root.join(JOURNAL_FILE).exists() && !(its_stream == stream && is_same(its_root, root)))
+    };
+    local_path(published).is_some_and(|path| path.ancestors().any(|log| is_anothers(log) == Some(true)))
+}
+
 #[cfg(test)]
 mod tests;
