@@ -12,7 +12,7 @@ use crate::disk::{may_exist, remove_for_good, sync_directory, unless_gone};
 use crate::journal::{Deleted, Journal};
 use crate::lake::LakeError;
 use crate::lake::catalog::Catalog;
-use crate::lake::documents::{Document, Documents, below, vacate};
+use crate::lake::documents::{Document, Documents, TABLE_PARTS, below, vacate};
 use crate::lake::life::check_own_directory;
 use crate::lake::mover::{Lake, MoverError};
 use crate::lake::store::{Store, StoreConfig};
@@ -96,7 +96,7 @@ pub(super) fn takes_along(root: &Path, deleted: &Deleted, published: &str) -> bo
 /// `data` it is enough that the one place is `PREFIX` and the other `PREFIX/data`.
 fn encloses(document: &Document, published: &str) -> bool {
     let next = Path::new(published).join(&document.stream).join(&document.stream);
-    let is_in = |table: PathBuf| ["data", "metadata"].iter().any(|part| next.starts_with(table.join(part)));
+    let is_in = |table: PathBuf| TABLE_PARTS.iter().any(|part| next.starts_with(table.join(part)));
     document.tables().any(|(prefix, log)| is_in(Path::new(prefix).join(log)))
 }
 

@@ -200,6 +200,19 @@ class InTheRoot(Case):
         with self.assertRaisesRegex(StartFailed, "lies in the directory of another stream's log"):
             await broker.start()
 
+    async def test_nor_in_the_table_of_another_or_around_one(self):
+        # The table of `data` below `tables/data` is the directory `data` of the one below `tables`.
+        places = {"data": ("tables", "tables/data"), "metadata": ("tables/metadata", "tables")}
+        first = Broker(*(stream(name, A) for name in places))
+        for declared, (at, _) in zip(first.config["streams"], places.values()):
+            declared["published"] = f"file://{first.home}/{at}"
+        async with first:
+            for name, (_, at) in places.items():
+                second = Broker(stream(name, A) | {"published": f"file://{first.home}/{at}"})
+                self.addAsyncCleanup(second.__aexit__)
+                with self.subTest(name), self.assertRaisesRegex(StartFailed, "has the directory of its tables"):
+                    await second.start()
+
     async def test_rows_wait_in_the_journal_for_the_link_of_a_root_that_was_moved(self):
         for is_replaced, warning in (False, "or put the link back"), (True, "is another one now; put the link back"):
             broker = Broker(stream("r", A))

@@ -27,6 +27,9 @@ use crate::stream::record::StreamRecord;
 /// How long the bucket of a stream that the data root knows nothing of may take to answer all that is asked.
 const BUCKET_PATIENCE: Duration = Duration::from_secs(20);
 
+/// The directories of a table, in which everything counts as its own.
+pub const TABLE_PARTS: [&str; 2] = ["data", "metadata"];
+
 /// What is known of a stream besides its record in the journal.
 #[derive(Debug, Clone, Default)]
 pub struct Declared<'a> {
@@ -122,6 +125,9 @@ async fn ensure_there(root: &Path, stream: &StreamRecord, declared: &Declared<'_
         let mut document = first_document(root, stream, declared)?;
         if stream.end_offset == stream.first_offset {
             check_no_table(&stream.name, document.live_log.published.as_deref().unwrap_or_default())?;
+            if let Some(published) = declared.published {
+                check_not_nested(&documents, &stream.name, published).await?;
+            }
         } else if let Some(directory) = document.chosen_directory()
             && declared.table == Some(document.live_log.table())
             && !directory.starts_with(root)
@@ -269,13 +275,18 @@ pub(super) fn new_default_prefix(root: &Path, stream: &str, log: &str) -> Result
 /// with something that would be deleted as the stream's own. Documents that are there are for others to tell of.
 ///
 /// # Errors
-/// [`LakeError::Prefix`] or [`LakeError::Root`], with what is wrong; [`LakeError::Taken`] and [`LakeError::Occupied`].
+/// [`LakeError::Prefix`] or [`LakeError::Root`], with what is wrong; [`LakeError::Taken`], [`LakeError::Claimed`] and
+/// [`LakeError::Occupied`].
 pub fn check_new(root: &Path, stream: &str, published: Option<&str>) -> Result<(), LakeError> {
     let prefix = published.map_or_else(|| default_prefix(root, stream, stream), |prefix| Ok(below(prefix, stream)))?;
     check_prefix(&prefix)?;
     if published.is_some() && lies_in_anothers_log(&prefix, root, stream) {
         let why = "lies in the directory of another stream's log, and would be deleted with that; publish elsewhere";
         return Err(LakeError::Prefix { prefix, why });
+    }
+    let nested = published.map(|published| nested_places(stream, published)).unwrap_or_default();
+    for directory in nested.iter().filter_map(|place| local_path(place)) {
+        check_claim(&directory, stream, None)?;
     }
     let has_documents = || matches!(Documents::read_home(root, stream), Ok(Some(_)));
     let Some(path) = in_the_way(root, stream)?.filter(|_| !has_documents()) else { return Ok(()) };
@@ -303,8 +314,29 @@ pub fn prepare_new(root: &Path, stream: &str, declared: &Declared<'_>) -> Result
     let documents = Documents::new(root, stream, declared.bucket.clone());
     match wait(root, &prefix, BUCKET_PATIENCE, documents.current_below(&prefix))? {
         Some(_) => Err(LakeError::Taken { stream: stream.to_owned(), published: prefix }),
-        None => Ok(()),
+        None => wait(root, &prefix, BUCKET_PATIENCE, check_not_nested(&documents, stream, published)),
     }
+}
+
+/// The places of other streams of this name whose table would be a directory of the one below `published`, or have that one as a
+/// directory: the sweep of the outer one deletes the inner one. A stream called `data` at `PREFIX/data` is in one at `PREFIX`.
+fn nested_places(stream: &str, published: &str) -> Vec<String> {
+    if !TABLE_PARTS.contains(&stream) {
+        return Vec::new();
+    }
+    let published = published.trim_end_matches('/');
+    let outer = published.ends_with(&format!("/{stream}")).then(|| published.to_owned());
+    outer.into_iter().chain([below(&below(published, stream), stream)]).collect()
+}
+
+/// Refuses a new stream if one of its [`nested_places`] in a bucket has documents. The keys need not be good for these places.
+async fn check_not_nested(documents: &Documents, stream: &str, published: &str) -> Result<(), LakeError> {
+    for place in nested_places(stream, published) {
+        if is_in_bucket(&place) && matches!(documents.current_below(&place).await, Ok(Some(_))) {
+            return Err(LakeError::Taken { stream: stream.to_owned(), published: place });
+        }
+    }
+    Ok(())
 }
 
 /// Refuses for the tables of a new stream a directory that is another stream's, or another data root's. A bucket is not asked.
@@ -337,8 +369,7 @@ fn check_no_table(stream: &str, published: &str) -> Result<(), LakeError> {
         return Err(LakeError::Taken { stream: stream.to_owned(), published: published.to_owned() });
     }
     let table = local_path(&below(published, stream));
-    let found =
-        table.and_then(|table| ["data", "metadata"].iter().find_map(|part| any_file(&table.join(part)).transpose()));
+    let found = table.and_then(|table| TABLE_PARTS.iter().find_map(|part| any_file(&table.join(part)).transpose()));
     found.transpose()?.map_or(Ok(()), |path| Err(LakeError::Occupied { stream: stream.to_owned(), path }))
 }
 

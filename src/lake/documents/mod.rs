@@ -24,7 +24,7 @@ pub use commit::{Change, Current, Documents, Order};
 pub use copy::{Standing, unless_damaged};
 pub(crate) use ensure::check_same;
 pub(in crate::lake) use ensure::first_document;
-pub use ensure::{Declared, check_new, check_published, check_unused, ensure, prepare_new};
+pub use ensure::{Declared, TABLE_PARTS, check_new, check_published, check_unused, ensure, prepare_new};
 pub(crate) use ensure::{below, default_prefix};
 pub(in crate::lake) use files::at_home;
 pub use holes::Holes;

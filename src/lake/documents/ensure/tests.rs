@@ -407,3 +407,23 @@ async fn what_a_crash_left_half_written_goes_with_the_next_version() {
     documents.commit_at_home(document, Change::Keep, None).await.expect("written");
     assert_eq!(left.map(|path| path.exists()), [false, false, true]);
 }
+
+#[test]
+fn no_table_in_a_bucket_is_begun_in_another_or_around_one() {
+    for (name, first, second, is_nested) in [
+        ("data", "s3://b", "s3://b/data/", true),
+        ("metadata", "s3://b/pre/metadata", "s3://b/pre", true),
+        ("trades", "s3://b", "s3://b/trades", false),
+    ] {
+        let bucket: Arc<dyn Objects> = Arc::new(Bucket::default());
+        let at =
+            |prefix| Declared { published: Some(prefix), bucket: Some(Arc::clone(&bucket)), ..Declared::default() };
+        let [one, other] = [(); 2].map(|()| tempfile::tempdir().expect("a directory"));
+        ensure(one.path(), &record(name), &at(first)).expect("written");
+        let prepared = prepare_new(other.path(), name, &at(second));
+        let ensured = ensure(other.path(), &record(name), &at(second)).map(drop);
+        for outcome in [prepared, ensured] {
+            assert_eq!(matches!(outcome, Err(LakeError::Taken { .. })), is_nested, "{name}: {outcome:?}");
+        }
+    }
+}
