@@ -95,6 +95,37 @@ class Faults(Ended):
         until(lambda: is_purged(self.broker), "it is not purged")
         self.assertNotIn(1, self.ids())
 
+    def deletion_waits(self, *fault) -> None:
+        """The stream does not count as cleared while the fault lasts, and nothing is left of its table afterwards."""
+        self.broker.stop()
+        undeclare(self.broker)
+        self.broker.start()
+        self.proxy.fail(*fault)
+        self.assertEqual(call(self.broker, "DELETE", "/v1/streams/t", None), 202)
+        until(lambda: "cannot be cleared yet" in self.broker.log(), "it counts as cleared")
+        self.broker.kill()
+        self.proxy.heal()
+        self.broker.start()
+        until(lambda: not self.table(), "the table stays")
+
+    async def test_a_404_of_a_gateway_deletes_nothing(self):
+        self.deletion_waits("unrouted", "POST", r"\?delete")
+
+    async def test_a_404_of_a_gateway_brings_no_erased_row_back(self):
+        self.proxy.fail("deny", "PUT", "/data/")  # The file is not written anew.
+        self.assertEqual(self.erase(1), 200)
+        until(lambda: self.store.keys("tables", f"{self.place}/t/t.metadata/holes.json"), "the bucket is not told")
+        self.broker.kill()
+        self.proxy.heal()
+        shutil.rmtree(self.broker.root)
+        restore = "restore", "t", "--published", f"s3://tables/{self.place}"
+        self.proxy.fail("unrouted", "GET", "holes.json", times=1)
+        self.refused(self.broker, *restore, why="404 page not found")
+        self.done(self.broker, *restore)
+        self.broker.start()
+        with closing(Api(self.broker.port)) as api:
+            self.assertEqual([each["entry"]["id"] for each in api.read("t", offset=1).json["entries"]], [0, 2])
+
     async def test_a_finished_log_is_purged_of_what_a_killed_commit_has_left(self):
         self.migrate()
         self.broker.start()

@@ -17,6 +17,7 @@ What a fault does to a request that fits: `refuse` closes the connection before 
 SlowDown, `error` answers 500, `deny` 403, `lose` lets the server do it and then closes the connection without an answer, `stall`
 answers after `seconds`, `hold` keeps it from the server until `heal`, whether the client is still there or not, and `postpone` does so
 after it has answered 500. `mismatch` answers 412, `unknown` 501, `flip` changes a bit in the middle of the body. A deletion is a POST.
+`unrouted` is the 404 of a gateway.
 """
 
 import http.client
@@ -165,6 +166,8 @@ class Server:
 #: Faults that are answers. Clients try again after those from 500 on.
 REFUSALS = {"throttle": (503, "SlowDown"), "error": (500, "InternalError"), "deny": (403, "AccessDenied"),
             "mismatch": (412, "PreconditionFailed"), "unknown": (501, "NotImplemented")}
+#: What a gateway says while it has no store behind it.
+FOREIGN = {"unrouted": (404, b"404 page not found\n")}
 
 
 class FaultProxy:
@@ -249,6 +252,8 @@ class FaultProxy:
             status, code = REFUSALS[kind]
             answer = f"<?xml version=\"1.0\"?><Error><Code>{code}</Code><Message>told to</Message></Error>".encode()
             headers = [("content-type", "application/xml")]
+        elif kind in FOREIGN:
+            (status, answer), headers = FOREIGN[kind], []
         else:
             upstream = http.client.HTTPConnection(self.upstream.hostname, self.upstream.port, timeout=60)
             try:

@@ -27,7 +27,7 @@ pub(super) fn translate(error: &object_store::Error, attempt: Attempt, uri: &str
         _ if full.contains("NoSuchBucket") => StoreError::NoBucket { uri },
         // The last place where keys are looked for.
         _ if full.contains("/latest/api/token") => StoreError::NoKeys { uri, why },
-        Error::NotFound { .. } => StoreError::NotFound { uri },
+        Error::NotFound { .. } if is_of_missing_key(&full, attempt) => StoreError::NotFound { uri },
         // Answered with 400.
         _ if full.contains("<Code>ExpiredToken</Code>") => StoreError::Denied { uri, why },
         Error::PermissionDenied { .. } | Error::Unauthenticated { .. } => StoreError::Denied { uri, why },
@@ -46,6 +46,13 @@ pub(super) fn translate(error: &object_store::Error, attempt: Attempt, uri: &str
             StoreError::Unavailable { action, uri, why }
         }
     }
+}
+
+/// Whether a 404 is the store's word that the key is not there: a gateway that has no store behind it answers so to everything.
+/// The answer to a HEAD has no body to tell by.
+fn is_of_missing_key(text: &str, attempt: Attempt) -> bool {
+    text.contains("NoSuchKey")
+        || attempt == Attempt::Read && (text.contains("<Code>") || text.contains("Error performing HEAD "))
 }
 
 /// Whether the store answered that it does not know something that the request asks for.

@@ -431,10 +431,8 @@ impl Bucket {
 
     pub(super) async fn delete(&self, keys: Vec<String>) -> Result<(), StoreError> {
         if let [key] = keys.as_slice() {
-            return match self.shared.client.delete(&self.key(key)?).await {
-                Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
-                Err(error) => Err(self.fail(Attempt::Delete, key)(error)),
-            };
+            let Err(error) = self.shared.client.delete(&self.key(key)?).await else { return Ok(()) };
+            return absent_or::<()>(self.fail(Attempt::Delete, key)(error)).map(drop);
         }
         let locations = keys.iter().map(|key| self.key(key).map(Ok)).collect::<Result<VecDeque<_>, _>>()?;
         let mut deleted = self.shared.client.delete_stream(stream::iter(locations).boxed());
@@ -443,7 +441,7 @@ impl Bucket {
         for key in &keys {
             match deleted.next().await {
                 None => break,
-                Some(Ok(_) | Err(object_store::Error::NotFound { .. })) => {}
+                Some(Ok(_)) => {}
                 Some(Err(error)) => {
                     let goes_on = is_of_one_key(&error);
                     outcome = outcome.and(Err(self.fail(Attempt::Delete, key)(error)));
