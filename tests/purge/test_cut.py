@@ -111,6 +111,9 @@ class Faults(Ended):
     async def test_a_404_of_a_gateway_deletes_nothing(self):
         self.deletion_waits("unrouted", "POST", r"\?delete")
 
+    async def test_a_page_of_a_gateway_is_no_empty_listing(self):
+        self.deletion_waits("page", "GET", "list-type=2.*%2Fdata%2F")
+
     async def test_a_404_of_a_gateway_brings_no_erased_row_back(self):
         self.proxy.fail("deny", "PUT", "/data/")  # The file is not written anew.
         self.assertEqual(self.erase(1), 200)

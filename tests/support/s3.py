@@ -17,7 +17,7 @@ What a fault does to a request that fits: `refuse` closes the connection before 
 SlowDown, `error` answers 500, `deny` 403, `lose` lets the server do it and then closes the connection without an answer, `stall`
 answers after `seconds`, `hold` keeps it from the server until `heal`, whether the client is still there or not, and `postpone` does so
 after it has answered 500. `mismatch` answers 412, `unknown` 501, `flip` changes a bit in the middle of the body. A deletion is a POST.
-`unrouted` is the 404 of a gateway.
+`unrouted` is the 404 of a gateway, `page` its 200.
 """
 
 import http.client
@@ -167,7 +167,7 @@ class Server:
 REFUSALS = {"throttle": (503, "SlowDown"), "error": (500, "InternalError"), "deny": (403, "AccessDenied"),
             "mismatch": (412, "PreconditionFailed"), "unknown": (501, "NotImplemented")}
 #: What a gateway says while it has no store behind it.
-FOREIGN = {"unrouted": (404, b"404 page not found\n")}
+FOREIGN = {"unrouted": (404, b"404 page not found\n"), "page": (200, b"<html><body><h1>Back soon</h1></body></html>")}
 
 
 class FaultProxy:

@@ -56,9 +56,22 @@ impl HttpService for Turns {
                 HttpError::new(HttpErrorKind::Connect, io::Error::new(io::ErrorKind::TimedOut, why))
             })?;
             self.digests.add(&mut request).await.map_err(|why| HttpError::new_boxed(HttpErrorKind::Connect, why))?;
-            self.client.execute(request).await
+            let is_listing = request.uri().query().is_some_and(|query| query.contains("list-type=2"));
+            let response = self.client.execute(request).await?;
+            if is_listing && response.status().is_success() { only_listing(response).await } else { Ok(response) }
         })
     }
+}
+
+/// The client takes any XML for a listing without objects, also a gateway's page or an error that comes with 200.
+async fn only_listing(response: HttpResponse) -> Result<HttpResponse, HttpError> {
+    let (head, body) = response.into_parts();
+    let body = body.bytes().await?;
+    let text = String::from_utf8_lossy(&body);
+    if !text.contains("ListBucketResult") && !text.contains("IsTruncated>") {
+        return Err(HttpError::new(HttpErrorKind::Decode, io::Error::other("the answer is no listing of S3")));
+    }
+    Ok(HttpResponse::from_parts(head, body.into()))
 }
 
 /// Room for what is uploaded to one bucket.
