@@ -81,7 +81,7 @@ pub(super) fn may_have_place(root: &Path, deleted: &Deleted, published: &str) ->
             Ok(Some(document)) => {
                 document.tables().any(|(prefix, _)| prefix == place) || encloses(&document, published)
             }
-            Ok(None) => trash.join(&deleted.name).exists(),
+            Ok(None) => may_exist(&trash.join(&deleted.name)),
             Err(_) => true,
         }
 }

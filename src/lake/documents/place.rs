@@ -234,7 +234,7 @@ pub(super) fn lies_in_anothers_log(published: &str, root: &Path, stream: &str) -
         let home = log.parent()?;
         let (its_root, its_stream) = (home.parent()?, home.file_name()?.to_str()?);
         log_number(its_stream, log.file_name()?.to_str()?)?;
-        Some(its_root.join(JOURNAL_FILE).exists() && !(its_stream == stream && is_same(its_root, root)))
+        Some(may_exist(&its_root.join(JOURNAL_FILE)) && !(its_stream == stream && is_same(its_root, root)))
     };
     local_path(published).is_some_and(|path| path.ancestors().any(|log| is_anothers(log) == Some(true)))
 }
