@@ -312,10 +312,12 @@ pub fn prepare_new(root: &Path, stream: &str, declared: &Declared<'_>) -> Result
         return make_for_tables(&directory);
     }
     let documents = Documents::new(root, stream, declared.bucket.clone());
-    match wait(root, &prefix, BUCKET_PATIENCE, documents.current_below(&prefix))? {
-        Some(_) => Err(LakeError::Taken { stream: stream.to_owned(), published: prefix }),
-        None => wait(root, &prefix, BUCKET_PATIENCE, check_not_nested(&documents, stream, published)),
-    }
+    wait(root, &prefix, BUCKET_PATIENCE, async {
+        match documents.current_below(&prefix).await? {
+            Some(_) => Err(LakeError::Taken { stream: stream.to_owned(), published: prefix.clone() }),
+            None => check_not_nested(&documents, stream, published).await,
+        }
+    })
 }
 
 /// The places of other streams of this name whose table would be a directory of the one below `published`, or have that one as a
