@@ -8,7 +8,7 @@ use futures_util::future::{BoxFuture, FutureExt as _, ready};
 
 use super::files;
 use crate::lake::error::LakeError;
-use crate::lake::store::{Placed, Store};
+use crate::lake::store::{Object, Placed, Store};
 
 /// Whole files by name. A put replaces a file as a whole and lasts when it returns.
 pub trait Objects: Debug + Send + Sync {
@@ -84,16 +84,13 @@ impl Objects for Store {
 
     fn names<'a>(&'a self, directory: &'a str) -> BoxFuture<'a, Result<Vec<String>, LakeError>> {
         async move {
-            let mut listing = self.list(directory)?;
             let mut names = Vec::new();
-            loop {
-                let page = listing.next_page().await?;
-                if page.is_empty() {
-                    return Ok(names);
-                }
-                let below = page.iter().filter_map(|object| object.uri.strip_prefix(directory)?.strip_prefix('/'));
+            let note = |object: Object| {
+                let below = object.uri.strip_prefix(directory).and_then(|rest| rest.strip_prefix('/'));
                 names.extend(below.filter(|name| !name.is_empty() && !name.contains('/')).map(str::to_owned));
-            }
+            };
+            self.list(directory)?.for_each(note).await?;
+            Ok(names)
         }
         .boxed()
     }

@@ -73,14 +73,11 @@ const MAX_CONFIRMED: usize = 16;
 
 /// Those of the `files` of the table at `location` that are missing or of another size.
 async fn lost(store: &Store, location: &str, files: &[DataFile]) -> Result<Vec<DataFile>, StoreError> {
-    let (mut listing, mut listed) = (store.list(&format!("{location}/data"))?, BTreeMap::<String, u64>::new());
-    loop {
-        let page = listing.next_page().await?;
-        if page.is_empty() {
-            break;
-        }
-        listed.extend(page.into_iter().map(|object| (object.uri, object.size_bytes)));
-    }
+    let mut listed = BTreeMap::new();
+    store
+        .list(&format!("{location}/data"))?
+        .for_each(|object| _ = listed.insert(object.uri, object.size_bytes))
+        .await?;
     let mut lost = Vec::new();
     for file in files {
         // Another program may have put it elsewhere, or spell its directory in another way.

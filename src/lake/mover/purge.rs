@@ -436,11 +436,7 @@ async fn without_table(shared: &Shared, stream: &Moved) -> Result<Vec<String>, M
 
 /// The data files at the place of a table, whether or not there is one.
 pub(super) async fn data_files(shared: &Shared, location: &str) -> Result<Vec<String>, MoverError> {
-    let (mut listing, mut found) = (shared.store.list(&format!("{location}/data"))?, Vec::new());
-    while let page = listing.next_page().await?
-        && !page.is_empty()
-    {
-        found.extend(page.into_iter().map(|object| object.uri).filter(|uri| uri.ends_with(".parquet")));
-    }
+    let (listing, mut found) = (shared.store.list(&format!("{location}/data"))?, Vec::new());
+    listing.for_each(|object| found.extend(object.uri.ends_with(".parquet").then_some(object.uri))).await?;
     Ok(found)
 }

@@ -32,6 +32,19 @@ impl Listing {
         Self { from: From::S3(objects) }
     }
 
+    /// Shows every object to `each`.
+    ///
+    /// # Errors
+    /// When the store cannot be read.
+    pub async fn for_each(mut self, mut each: impl FnMut(Object)) -> Result<(), StoreError> {
+        while let page = self.next_page().await?
+            && !page.is_empty()
+        {
+            page.into_iter().for_each(&mut each);
+        }
+        Ok(())
+    }
+
     /// The next at most 1,000 objects; none after the last page.
     ///
     /// # Errors

@@ -45,16 +45,10 @@ impl Table {
         let mut needed: HashSet<String> = index.files.iter().map(|file| file.uri.to_string()).collect();
         needed.extend(index.manifests.iter().map(|manifest| manifest.manifest_path.clone()));
         needed.extend(list);
-        let mut found = Vec::new();
-        let mut listing = self.store.list(&self.location)?;
-        loop {
-            let page = listing.next_page().await?;
-            if page.is_empty() {
-                return Ok(found);
-            }
-            let uris = page.into_iter().map(|object| object.uri);
-            found.extend(uris.filter(|uri| manifests::may_tell_values(uri) && !needed.contains(uri)));
-        }
+        let is_superseded = |uri: &str| manifests::may_tell_values(uri) && !needed.contains(uri);
+        let (listing, mut found) = (self.store.list(&self.location)?, Vec::new());
+        listing.for_each(|object| found.extend(is_superseded(&object.uri).then_some(object.uri))).await?;
+        Ok(found)
     }
 }
 
