@@ -47,7 +47,7 @@ const ROOMS: &[Room] = &[
     room("logging", &["config", "telemetry"], &[]),
     room("config", &["schema", "stream", "wire"], &["cores"]),
     room("auth", &["runtime", "schema", "telemetry", "tls"], &["cores"]),
-    room("batches", &["journal", "lake", "schema", "session", "stream", "telemetry", "wire"], &["frame"]),
+    room("batches", &["journal", "lake", "runtime", "schema", "session", "stream", "telemetry", "wire"], &["frame"]),
     room(
         "http",
         &["auth", "batches", "registry", "schema", "telemetry", "tls", "wire"],

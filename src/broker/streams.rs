@@ -27,6 +27,7 @@ use crate::journal::{Deleted, Errand, Job, JobSender, Office, StreamRecord};
 use crate::lake::documents::{check_new, may_have_claimed};
 use crate::lake::mover::Lake;
 use crate::registry::Registry;
+use crate::runtime::Parcel;
 use crate::session::{Catalog, CatalogCell, Remote, ServedStream};
 use crate::telemetry::Telemetry;
 use crate::wire::row::row_of_frame;
@@ -462,10 +463,10 @@ impl Streams {
         let (answer, answered) = mpsc::sync_channel(1);
         let errand = Errand::new(move |office| {
             // Nobody waits any more after the time-out.
-            let _ = answer.send(work(office));
+            let _ = answer.send(Parcel::new(work(office)));
         });
         self.jobs.send(Job::Errand(errand)).map_err(|_| BrokerError::WriterGone)?;
-        answered.recv_timeout(patience).map_err(|_| BrokerError::WriterGone)
+        answered.recv_timeout(patience).map(Parcel::open).map_err(|_| BrokerError::WriterGone)
     }
 }
 

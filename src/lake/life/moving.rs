@@ -8,6 +8,7 @@ use super::error::LifeError;
 use super::estate::Moving;
 use crate::lake::documents::LiveLog;
 use crate::lake::mover::{Lake, LakeStream, MoverSettings};
+use crate::runtime::spawn_blocking;
 use crate::schema::Schema;
 use crate::stream::record::StreamRecord;
 use crate::telemetry::StreamCounters;
@@ -21,7 +22,7 @@ impl Moving for LakeMoving {
         let (lake, name) = (Arc::clone(&self.0), stream.to_owned());
         async move {
             // The lake's calls wait, so they need a thread that may.
-            match tokio::task::spawn_blocking(move || lake.confirm(&name).and_then(|()| lake.flush(&name))).await {
+            match spawn_blocking(move || lake.confirm(&name).and_then(|()| lake.flush(&name))).await {
                 Ok(flushed) => Ok(flushed.map(|_| ())?),
                 Err(error) => Err(LifeError::Moving { stream: stream.to_owned(), why: error.to_string() }),
             }

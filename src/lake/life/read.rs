@@ -7,6 +7,7 @@ use crate::lake::columns::{ColumnsError, Source};
 use crate::lake::documents::local_path;
 use crate::lake::store::Store;
 use crate::lake::{DataFile, remote};
+use crate::runtime::spawn_blocking;
 
 /// Has `read` done with a file on a thread that may wait.
 pub(super) async fn read_file<T: Send + 'static>(
@@ -18,7 +19,7 @@ pub(super) async fn read_file<T: Send + 'static>(
         Some(path) => Source::file(&path)?,
         None => remote::source(store, Handle::current(), &file.uri, file.size_bytes),
     };
-    let outcome = tokio::task::spawn_blocking(move || read(source)).await;
+    let outcome = spawn_blocking(move || read(source)).await;
     Ok(outcome.map_err(|error| LifeError::Moving { stream: file.uri.clone(), why: error.to_string() })??)
 }
 

@@ -478,7 +478,11 @@ impl Lake {
 
     /// Runs something on the lake's threads and waits for it.
     pub fn block_on<F: Future>(&self, future: F) -> F::Output {
-        self.runtime().block_on(boxed_local(future))
+        // Without a result the runtime's part is compiled once.
+        let (future, mut outcome) = (boxed_local(future), None);
+        self.runtime().block_on(boxed_local(async { outcome = Some(future.await) }));
+        // panics: the runtime returns when the future is through.
+        outcome.expect("a result")
     }
 
     fn runtime(&self) -> &Runtime {

@@ -16,6 +16,7 @@ use crate::journal::{Job, JobSender, RowReader};
 use crate::lake::catalog::{Catalog, LogId};
 use crate::lake::life::Grounds;
 use crate::lake::store::Store;
+use crate::runtime::spawn_blocking;
 use crate::telemetry::Telemetry;
 
 /// Connections for reading the journal that are kept open.
@@ -195,5 +196,5 @@ impl Shared {
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, MoverError> + Send + 'static,
 ) -> Result<T, MoverError> {
-    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| Err(MoverError::Broken(error.to_string())))
+    spawn_blocking(work).await.unwrap_or_else(|error| Err(MoverError::Broken(error.to_string())))
 }

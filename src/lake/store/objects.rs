@@ -18,6 +18,7 @@ use super::mounts::Required;
 use super::s3::Bucket;
 use super::uri::Place;
 use super::{local, s3};
+use crate::runtime::spawn_blocking;
 
 /// The largest object that is read as a whole, in bytes.
 pub(super) const MAX_WHOLE_BYTES: u64 = 512 << 20;
@@ -288,7 +289,7 @@ pub(super) async fn put_in_place(filled: local::Temporary, path: PathBuf) -> Res
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, StoreError> {
-    match tokio::task::spawn_blocking(work).await {
+    match spawn_blocking(work).await {
         Ok(done) => done,
         Err(error) => Err(StoreError::Unavailable {
             action: "work on",

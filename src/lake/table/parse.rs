@@ -4,13 +4,14 @@ use std::fmt::Display;
 
 use super::error::TableError;
 use crate::lake::guard::guarded;
+use crate::runtime::spawn_blocking;
 
 /// Has a thread for work that blocks `parse` the file at `uri`. If that fails or panics, the file is damaged.
 pub(super) async fn apart<T: Send + 'static, E: Display + 'static>(
     uri: &str,
     parse: impl FnOnce() -> Result<T, E> + Send + 'static,
 ) -> Result<T, TableError> {
-    let parsed = tokio::task::spawn_blocking(move || guarded(parse)).await;
+    let parsed = spawn_blocking(move || guarded(parse)).await;
     let parsed = parsed.unwrap_or_else(|error| Err(error.to_string()));
     parsed.map_err(|what| TableError::Damaged { uri: uri.to_owned(), what })
 }
