@@ -49,8 +49,7 @@ pub struct Args {
     #[arg(long, value_name = "ID")]
     publisher: Option<String>,
     /// With --publisher: the input goes on after the rows the broker has, instead of beginning with the first of them.
-    /// One run at a time: a newer one ends the older, which may instead lose rows unnoticed if the broker or the stream is
-    /// stopped before it is back
+    /// One run at a time: a newer one ends the older
     #[arg(long = "continue", requires = "publisher")]
     continued: bool,
     /// File that refused rows are added to, one JSON object a line with line, detail, row, stream, stream_id and publisher. With

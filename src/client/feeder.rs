@@ -175,7 +175,8 @@ where
 
     async fn connect(&mut self) -> Result<Publisher, ClientError> {
         let Feed { address, options, publisher, .. } = self.feed;
-        let run = publisher.is_some().then_some(Run { id: self.run_id, is_back: self.begun });
+        let after = self.begun.then_some(self.window.last_settled());
+        let run = publisher.is_some().then_some(Run { id: self.run_id, after });
         let options = Options { run, ..options.clone() };
         let publisher = Publisher::open(address, &options, publisher.as_deref()).await?;
         if let Some(found) = publisher.mark().and(publisher.greeting().stream_id.as_ref())
@@ -196,7 +197,7 @@ where
                     let _ = (self.report)(FeedEvent::Known(mark.last_seq));
                 }
             }
-            // Not every broker knows runs, and none across a restart.
+            // Not every broker knows runs.
             (Some(mark), true) if self.feed.continued && self.window.is_inside_batch(mark.last_seq) => {
                 return Err(ClientError::Mark(format!(
                     "the broker knows {} rows of this publisher, and no batch of this run ends there: somebody else publishes \

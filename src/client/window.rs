@@ -99,6 +99,12 @@ impl Window {
         self.settled = last_seq;
     }
 
+    /// The number of the last row that is known to be stored.
+    #[must_use]
+    pub fn last_settled(&self) -> u64 {
+        self.settled
+    }
+
     /// Whether another batch may be pushed.
     #[must_use]
     pub fn has_room(&self) -> bool {

@@ -37,7 +37,7 @@ pub enum Job {
         has_left: bool,
         /// When it was read, before that look. A holder that was read later stays as well: this one's shard was late.
         read_at: Instant,
-        /// The connection's run. One that is back after another has had the id is superseded, too.
+        /// The connection's run. One that is back when another holds the id, or has stored rows under it, is superseded, too.
         run: Run,
     },
     /// A connection gives its id back, if it still holds it. Not answered.

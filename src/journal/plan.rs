@@ -88,19 +88,17 @@ impl StreamState {
         }
     }
 
-    /// Whether `append` comes from the connection that holds its publisher id now, or from a plain one.
-    pub(super) fn admits(&self, append: &Append) -> bool {
-        append.claim.as_ref().is_none_or(|publisher| self.holder(publisher) == Some(append.token))
+    /// The run that `append` is of, if it comes from the connection that holds its publisher id now, or from a plain one.
+    pub(super) fn admit(&self, append: &Append) -> Option<u64> {
+        let Some(publisher) = &append.claim else { return Some(0) };
+        self.claims.get(publisher).filter(|holder| holder.token == append.token).map(|holder| holder.run)
     }
 
-    /// The connection that holds a publisher id.
-    pub(super) fn holder(&self, publisher: &ClaimRef) -> Option<u64> {
-        self.claims.get(publisher).map(|holder| holder.token)
-    }
-
-    /// The run that has had a publisher id last, if that is remembered. A holder is greeted only at the end of its turn.
-    pub(super) fn last_run(&self, publisher: &ClaimRef) -> Option<u64> {
-        self.claims.get(publisher).map(|holder| holder.run).or_else(|| self.marks.last_run(publisher))
+    /// Takes a publisher id from a connection, if that holds it.
+    pub(super) fn release(&mut self, publisher: &ClaimRef, token: u64) {
+        if self.claims.get(publisher).is_some_and(|holder| holder.token == token) {
+            self.claims.remove(publisher);
+        }
     }
 
     /// Whether it has not been stopped since somebody found it in `service`. A stop waits for nobody for ever, and afterwards the
@@ -252,10 +250,11 @@ impl Plan {
         stream: usize,
         state: &mut StreamState,
         append: Append,
+        run: u64,
         load: impl FnOnce(&str) -> Result<Mark, E>,
     ) {
         let token = append.token;
-        let fate = self.judge(stream, state, append, load);
+        let fate = self.judge(stream, state, append, run, load);
         self.fates.push((token, state.id, fate));
     }
 
@@ -279,6 +278,7 @@ impl Plan {
         stream: usize,
         state: &mut StreamState,
         append: Append,
+        run: u64,
         load: impl FnOnce(&str) -> Result<Mark, E>,
     ) -> Fate {
         let rows = append.rows.ends.len() as u32;
@@ -308,7 +308,7 @@ impl Plan {
             Ok(taken) => {
                 let first = taken.map(|(first, _)| first);
                 if let Some(first) = first {
-                    state.marks.advance(&publisher, count, first);
+                    state.marks.advance(&publisher, run, count, first);
                     if !self.marking.contains(&stream) {
                         self.marking.push(stream);
                     }

@@ -20,7 +20,7 @@ pub const JOURNAL_FILE: &str = "journal.db";
 const APPLICATION_ID: i32 = 0x7363_756a;
 
 /// The steps from an empty file to the current format; format `n` is what the first `n` steps make.
-const FORMATS: [&str; 6] = [
+const FORMATS: [&str; 7] = [
     "
     CREATE TABLE streams (
         id INTEGER PRIMARY KEY AUTOINCREMENT,
@@ -61,6 +61,9 @@ const FORMATS: [&str; 6] = [
     erase::TABLES,
     change::TABLES,
     CHECKSUMS,
+    "
+    ALTER TABLE marks ADD COLUMN run INTEGER NOT NULL DEFAULT 0;
+",
 ];
 
 /// Stands for the step that depends on which streams there are.

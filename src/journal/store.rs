@@ -92,10 +92,11 @@ impl Store {
     pub(super) fn read_mark(&self, stream: u32, publisher: &str) -> rusqlite::Result<Mark> {
         let mut statement = self
             .connection
-            .prepare_cached("SELECT last_seq, last_offset FROM marks WHERE stream = ?1 AND publisher = ?2")?;
+            .prepare_cached("SELECT last_seq, last_offset, run FROM marks WHERE stream = ?1 AND publisher = ?2")?;
         let mark = statement
             .query_row(params![stream, publisher], |row| {
-                Ok(Mark { last_seq: row.get::<_, i64>(0)? as u64, last_offset: Some(row.get(1)?) })
+                let (last_seq, run) = (row.get::<_, i64>(0)? as u64, row.get::<_, i64>(2)? as u64);
+                Ok(Mark { last_seq, last_offset: Some(row.get(1)?), run })
             })
             .optional()?;
         Ok(mark.unwrap_or_default())
@@ -217,11 +218,17 @@ impl Store {
         for stream in plan.marking() {
             let state = &streams[*stream];
             let mut statement = self.connection.prepare_cached(
-                "INSERT INTO marks (stream, publisher, last_seq, last_offset) VALUES (?1, ?2, ?3, ?4)
-                 ON CONFLICT DO UPDATE SET last_seq = excluded.last_seq, last_offset = excluded.last_offset",
+                "INSERT INTO marks (stream, publisher, last_seq, last_offset, run) VALUES (?1, ?2, ?3, ?4, ?5)
+                 ON CONFLICT DO UPDATE SET last_seq = ?3, last_offset = ?4, run = ?5",
             )?;
             for (publisher, mark) in state.marks.moving() {
-                statement.execute(params![state.id, publisher, mark.last_seq as i64, mark.last_offset])?;
+                statement.execute(params![
+                    state.id,
+                    publisher,
+                    mark.last_seq as i64,
+                    mark.last_offset,
+                    mark.run as i64
+                ])?;
             }
         }
         if !plan.receipts.is_empty() {

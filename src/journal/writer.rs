@@ -30,6 +30,7 @@ use super::thread::{WRITER_SLICE_NS, pin_to, prefer_latency};
 use crate::stream::offsets::CommitProof;
 use crate::stream::record::StreamRecord;
 use crate::telemetry::{Telemetry, now_us};
+use crate::wire::run::Run;
 
 mod collect;
 
@@ -266,7 +267,7 @@ impl Worker {
                     };
                     let weight = Weight::new(index, &append, self.streams[index].is_in(append.service));
                     // Whether the claim holds is a matter of the frame's place in the queue.
-                    let admitted = self.streams[index].admits(&append);
+                    let admitted = self.streams[index].admit(&append);
                     if self.streams[index].group_commit || self.streams[index].is_hurried {
                         weights.push(weight);
                         self.plan(&mut shared, index, append, admitted);
@@ -280,24 +281,21 @@ impl Worker {
                         self.sink.claim_failed(stream, token, OUT_OF_SERVICE.to_owned());
                         continue;
                     };
-                    // It has missed its 4409, and would take the other's rows for those whose replies it has lost.
-                    let last_run = self.streams[index].last_run(&publisher);
-                    let is_ousted = run.is_back && last_run.is_some_and(|last| last != run.id);
                     let held = &mut self.streams[index].claims;
-                    if is_ousted || held.get(&publisher).is_some_and(|it| has_left || it.since > Some(read_at)) {
+                    // One that is back and finds another run there has missed its 4409.
+                    let is_ousted = |it: &Holder| run.after.is_some() && it.run != run.id;
+                    if held.get(&publisher).is_some_and(|it| is_ousted(it) || has_left || it.since > Some(read_at)) {
                         self.sink.superseded(stream, token);
                         continue;
                     }
                     // One that has left keeps the name from nobody, however late it was read.
                     let holder = Holder { token, since: (!has_left).then_some(read_at), run: run.id };
                     let older = held.insert(Arc::clone(&publisher), holder).map(|older| older.token);
-                    claims.push((index, publisher, token, run.id, older.filter(|older| *older != token)));
+                    claims.push((index, publisher, token, run, older.filter(|older| *older != token)));
                 }
                 Job::Release { stream, publisher, token } => {
                     let Some(index) = self.index.get(&stream).copied() else { continue };
-                    if self.streams[index].holder(&publisher) == Some(token) {
-                        self.streams[index].claims.remove(&publisher);
-                    }
+                    self.streams[index].release(&publisher, token);
                 }
                 Job::Evict { stream, below } => {
                     self.evictions.ask(stream, below);
@@ -348,16 +346,16 @@ impl Worker {
         self.tend_log();
     }
 
-    fn plan(&mut self, plan: &mut Plan, index: usize, mut append: Append, admitted: bool) {
+    fn plan(&mut self, plan: &mut Plan, index: usize, mut append: Append, admitted: Option<u64>) {
         let state = &mut self.streams[index];
         if let Some(insert) = append.insert.take() {
             let (store, stream, now_us) = (&self.store, state.id, now_us());
             let find = |keyed: &_| store.find_receipt(stream, keyed, now_us);
             let has_room = insert.keyed.is_none() || store.has_room_for_receipt(plan.receipts.len(), now_us);
             plan.insert(index, state, (append, *insert), Desk { now_us, has_room, find });
-        } else if admitted {
+        } else if let Some(run) = admitted {
             let (store, stream) = (&self.store, state.id);
-            plan.add(index, state, append, |publisher| store.read_mark(stream, publisher));
+            plan.add(index, state, append, run, |publisher| store.read_mark(stream, publisher));
         } else {
             plan.lose(append.token, append.stream);
         }
@@ -453,7 +451,7 @@ impl Worker {
         (state.id, Arc::new(block), count, last_ts_us)
     }
 
-    fn answer_claim(&mut self, index: usize, publisher: ClaimRef, token: u64, run: u64, older: Option<u64>) {
+    fn answer_claim(&mut self, index: usize, publisher: ClaimRef, token: u64, run: Run, older: Option<u64>) {
         let state = &mut self.streams[index];
         if let Some(older) = older {
             self.sink.superseded(state.id, older);
@@ -472,7 +470,11 @@ impl Worker {
                 }
             },
         };
-        state.marks.greet(&publisher, run);
+        // It would take the other's rows for those whose replies it has lost. Only here does the mark cover all that was queued.
+        if mark.run != run.id && run.after.is_some_and(|after| after < mark.last_seq) {
+            state.release(&publisher, token);
+            return self.sink.superseded(state.id, token);
+        }
         self.sink.claimed(state.id, token, mark.last_seq, mark.last_offset);
     }
 

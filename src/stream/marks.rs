@@ -23,6 +23,8 @@ pub struct Mark {
     pub last_seq: u64,
     /// The offset of that row; `None` while `last_seq` is 0.
     pub last_offset: Option<i64>,
+    /// The run that has sent that row (wire.md section 5.7); 0 if it did not say.
+    pub run: u64,
 }
 
 /// What is to happen with one frame.
@@ -65,8 +67,6 @@ struct Entry {
     mark: Mark,
     ranges: VecDeque<Range>,
     used: u64,
-    /// The run that was greeted last. The table does not have it.
-    last_run: Option<u64>,
     tentative: Option<Tentative>,
 }
 
@@ -151,27 +151,11 @@ impl Marks {
         debug_assert!(!self.entries.contains_key(&publisher), "only an unknown publisher is admitted");
         self.uses += 1;
         self.by_use.insert(self.uses, Arc::clone(&publisher));
-        self.entries.insert(
-            publisher,
-            Entry { mark, ranges: VecDeque::new(), used: self.uses, last_run: None, tentative: None },
-        );
+        self.entries.insert(publisher, Entry { mark, ranges: VecDeque::new(), used: self.uses, tentative: None });
         // Those that move stay, and each newcomer would look at all of them. The end of the transaction makes up for it.
         if self.moving.is_empty() {
             self.forget_surplus();
         }
-    }
-
-    /// Notes that a connection of `run` is told the mark of `publisher`, which is in memory.
-    pub fn greet(&mut self, publisher: &str, run: u64) {
-        if let Some(entry) = self.entries.get_mut(publisher) {
-            entry.last_run = Some(run);
-        }
-    }
-
-    /// The run that was last told the mark of `publisher`, if that is remembered (wire.md section 5.7).
-    #[must_use]
-    pub fn last_run(&self, publisher: &str) -> Option<u64> {
-        self.entries.get(publisher)?.last_run
     }
 
     /// Judges a frame of `rows` rows that starts at `first_seq`, on top of what the open transaction has
@@ -189,10 +173,10 @@ impl Marks {
         Some(Verdict::Take { prior: entry.recall(first_seq, skip) })
     }
 
-    /// Moves the mark over `rows` rows that the open transaction appends at `first_offset`.
+    /// Moves the mark over `rows` rows of `run` that the open transaction appends at `first_offset`.
     ///
     /// The publisher must have been judged in this transaction, and `rows` be what the verdict left over.
-    pub fn advance(&mut self, publisher: &Arc<str>, rows: u32, first_offset: AssignedOffset) {
+    pub fn advance(&mut self, publisher: &Arc<str>, run: u64, rows: u32, first_offset: AssignedOffset) {
         debug_assert!(rows > 0, "a frame without new rows moves no mark");
         let Some(entry) = self.entries.get_mut(publisher) else {
             debug_assert!(false, "the publisher was judged in this transaction");
@@ -208,6 +192,7 @@ impl Marks {
         tentative.mark = Mark {
             last_seq: tentative.mark.last_seq + u64::from(rows),
             last_offset: Some(first_offset.get() + i64::from(rows) - 1),
+            run,
         };
     }
 

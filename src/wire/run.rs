@@ -3,16 +3,16 @@
 /// Its name.
 pub const RUN_HEADER: &str = "streamcast-run";
 
-/// What follows the number once the run has been greeted.
-const AGAIN: &str = " again";
+/// What stands between the two numbers once the run has been greeted.
+const AFTER: &str = " after ";
 
 /// The run that a connection belongs to. The default stands for all that do not say.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Run {
     /// The same in all its connections, and not 0.
     pub id: u64,
-    /// Whether it has been greeted before.
-    pub is_back: bool,
+    /// If it has been greeted before: the number of the last row that it knows to be stored.
+    pub after: Option<u64>,
 }
 
 impl Run {
@@ -20,13 +20,16 @@ impl Run {
     #[must_use]
     pub fn parse(value: &[u8]) -> Option<Self> {
         let value = std::str::from_utf8(value).ok()?;
-        let back = value.strip_suffix(AGAIN);
-        Some(Self { id: back.unwrap_or(value).parse().ok().filter(|id| *id != 0)?, is_back: back.is_some() })
+        let (id, after) = match value.split_once(AFTER) {
+            Some((id, after)) => (id, Some(after.parse().ok()?)),
+            None => (value, None),
+        };
+        Some(Self { id: id.parse().ok().filter(|id| *id != 0)?, after })
     }
 
     /// The value of the header.
     #[must_use]
     pub fn header(self) -> String {
-        format!("{}{}", self.id, if self.is_back { AGAIN } else { "" })
+        self.after.map_or_else(|| self.id.to_string(), |after| format!("{}{AFTER}{after}", self.id))
     }
 }

@@ -140,13 +140,14 @@ class Publish(Commands):
             data = data.replace(b"streamcast-run:", header)
             return data if is_answer or is_over or not is_greeted else None
 
-        # As many rows as a batch has only the broker can tell apart. If it does not know runs, another count still tells.
+        # As many rows as a batch has only the broker can tell apart, also after a restart. If it does not know runs, another count still tells.
         for header, count, why in (b"streamcast-run:", 100, "only the newest may"), (b"x:", 3, "somebody else publishes"):
             is_greeted = is_over = False
             async with proxy(self.broker, meddle) as uri:
                 process = await self.begin("publish", uri, self.input, *how)
                 await told(process, "trying again")
                 await self.command("publish", self.broker.uri("r"), *how, given=lines(count))
+                await self.broker.restart(kill=True)
                 is_over = True
                 self.assertRegex(await self.end(process, 3), f"{why}.*after 0 rows of this input")
         # Nor does who begins with the first row, unless the other has done so, too.

@@ -401,10 +401,18 @@ class LateWriter(Late):
 
             await (await claim("1")).recv()
             with held(broker, "sc-writer"):
-                newer, older, _ = await claim("2"), await claim("1 again"), await broker.attach("r", "?publish")
+                newer, older, _ = await claim("2"), await claim("1 after 0"), await broker.attach("r", "?publish")
             self.assertIn("last_seq", await newer.recv())
             with self.assertRaisesRegex(ConnectionClosed, "4409"):
                 await older.recv()
+            # Afterwards the journal tells. A row is in the way of neither the run that has sent it nor one that knows of it.
+            await newer.send(f"[1,{row(1)}]")
+            await newer.recv()
+            for run in "2 after 0", "3 after 1":
+                await broker.restart(kill=True)
+                with self.assertRaisesRegex(ConnectionClosed, "4409"):
+                    await (await claim("1 after 0")).recv()
+                self.assertIn('"last_seq":1', await (await claim(run)).recv())
 
     async def test_a_publisher_whose_frames_were_not_stored_is_told_so_whatever_else_ends_it(self):
         for last in frame(CLOSE, (1000).to_bytes(2, "big")), frame(TEXT, b" " * 201):

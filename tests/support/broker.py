@@ -15,7 +15,7 @@ import subprocess
 import sys
 import tempfile
 import unittest
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 from typing import Callable
 
@@ -183,12 +183,15 @@ async def proxy(broker: Broker, meddle):
     """An address of `r`. `meddle(bytes, is_answer)` gives what is passed on, or None to cut the connection."""
 
     async def carry(reader, writer, is_answer):
-        while (data := await reader.read(1 << 16)) and (data := meddle(data, is_answer)) is not None:
-            writer.write(data)
-        writer.close()
+        with closing(writer):
+            while (data := await reader.read(1 << 16)) and (data := meddle(data, is_answer)) is not None:
+                writer.write(data)
 
     async def connect(reader, writer):
-        answers, requests = await asyncio.open_connection("127.0.0.1", broker.port)
+        try:
+            answers, requests = await asyncio.open_connection("127.0.0.1", broker.port)
+        except OSError:
+            return writer.close()
         await asyncio.gather(carry(reader, requests, False), carry(answers, writer, True), return_exceptions=True)
 
     server = await asyncio.start_server(connect, "127.0.0.1", 0)

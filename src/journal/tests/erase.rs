@@ -190,7 +190,7 @@ fn batches_keep_their_size_and_their_damage_when_they_are_purged() {
     publish(&rig, &mut next, &[2; 10]);
     rig.stop();
     let file = Connection::open(dir.path().join(JOURNAL_FILE)).expect("opens");
-    file.execute_batch("ALTER TABLE batches_1 DROP checksum; PRAGMA user_version = 5")
+    file.execute_batch("ALTER TABLE batches_1 DROP checksum; ALTER TABLE marks DROP run; PRAGMA user_version = 5")
         .expect("as an earlier version left it");
     let rig = Rig::start(dir.path(), &[spec("a")]);
     publish(&rig, &mut next, &[2; 10]);

@@ -232,7 +232,8 @@ fn a_journal_without_checksums_is_read_and_gets_them() {
         rig.stop();
         let file = rusqlite::Connection::open(dir.path().join(crate::journal::JOURNAL_FILE)).expect("opens");
         assert_eq!(file.query_row("SELECT count(checksum) FROM batches_1", [], |row| row.get(0)), Ok(1));
-        let back = "ALTER TABLE batches_1 DROP checksum; ALTER TABLE batches_2 DROP checksum; PRAGMA user_version = 5";
+        let back = "ALTER TABLE batches_1 DROP checksum; ALTER TABLE batches_2 DROP checksum;
+                    ALTER TABLE marks DROP run; PRAGMA user_version = 5";
         file.execute_batch(back).expect("as an earlier version left it");
     }
 }

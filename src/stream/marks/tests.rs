@@ -32,6 +32,8 @@ impl Model {
         self.ranges.last().map_or(Mark::default(), |(first, rows, offset)| Mark {
             last_seq: first + u64::from(*rows) - 1,
             last_offset: Some(offset + i64::from(*rows) - 1),
+            // Each range is of a run of its own.
+            run: *first,
         })
     }
 
@@ -79,7 +81,7 @@ impl Rig {
                 let new = rows - prior.len() as u32;
                 if new > 0 {
                     let offset = self.end.assign(new).expect("room");
-                    self.marks.advance(publisher, new, offset);
+                    self.marks.advance(publisher, expected, new, offset);
                     model.ranges.push((expected, new, offset.get()));
                 }
             }
@@ -180,7 +182,7 @@ fn sixty_four_ranges_are_remembered_and_the_mark_always() {
 #[test]
 fn a_number_beyond_sixty_four_bits_is_a_gap() {
     let mut marks = Marks::default();
-    marks.admit("p".into(), Mark { last_seq: 4, last_offset: Some(9) });
+    marks.admit("p".into(), Mark { last_seq: 4, last_offset: Some(9), run: 0 });
     let huge = Seq::Huge("18446744073709551616".to_owned());
     assert_eq!(marks.judge("p", &huge, 1), Some(Verdict::Gap { expected: 5 }));
     assert_eq!(marks.judge("p", &Seq::Small(u64::MAX), 1), Some(Verdict::Gap { expected: 5 }));
