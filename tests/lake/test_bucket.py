@@ -86,6 +86,19 @@ class Failing(Case):
             (local,) = broker.root.glob("t/t/data/sealed/*.parquet")
             self.assertTrue(self.store.client().get_object(Bucket="tables", Key=key)["Body"].read() == local.read_bytes(), "it is damaged")
 
+    async def test_a_directory_bucket_is_sent_no_md5(self):
+        bucket = "fast--use1-az4--x-s3"
+        # For such a name boto3 would ask for a session, which this server does not know.
+        client = self.store.client()
+        client.meta.events.register("before-sign", lambda request, **_: setattr(request, "url", f"{self.store.endpoint}/{bucket}"))
+        client.create_bucket(Bucket="renamed")
+        # As S3 Express One Zone answers.
+        self.proxy.fail("unknown", method="PUT", header="content-md5")
+        with Served(EAGER, s3_head(self.proxy.endpoint), f'published = "s3://{bucket}"', s3_env()) as broker:
+            await broker.publish(0, 3)
+            await broker.comes_to("published", 4)
+            self.assertEqual(self.proxy.struck, [])
+
     async def test_no_copy_is_let_go_of_while_a_manifest_is_empty(self):
         lake = "seal_every_s = 0.05, publish_every_s = 0.1, clean_every_s = 0.1, target_seal_rows = 1, local_max_bytes = 20000"
         with Served(lake, s3_head(self.proxy.endpoint), 'published = "s3://tables/cut"', s3_env()) as broker:

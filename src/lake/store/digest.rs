@@ -13,6 +13,12 @@ use object_store::CredentialProvider;
 use object_store::aws::{AmazonS3, AwsAuthorizer, AwsCredential};
 use object_store::client::{HttpRequest, HttpResponseBody};
 
+/// The directory buckets of AWS (S3 Express One Zone) answer 501 to the header. These endings are reserved for them and their access
+/// points.
+pub(super) fn takes_digests(bucket: &str) -> bool {
+    !bucket.ends_with("--x-s3") && !bucket.ends_with("--xa-s3")
+}
+
 /// Adds `Content-MD5` to the uploads of one client.
 #[derive(Debug)]
 pub(super) struct Digests {
@@ -26,7 +32,7 @@ impl Digests {
         Arc::new(Self { region: region.to_owned(), keys: OnceLock::new() })
     }
 
-    /// The client is built after its connections.
+    /// The client is built after its connections. Without this nothing is added.
     pub fn sign_like(&self, client: &AmazonS3) {
         self.keys.get_or_init(|| Arc::downgrade(client.credentials()));
     }

@@ -19,7 +19,7 @@ use tokio::task::{JoinError, JoinSet};
 
 use super::ambient::{Ambient, Profile};
 use super::config::{S3Config, Secret};
-use super::digest::Digests;
+use super::digest::{Digests, takes_digests};
 use super::error::StoreError;
 use super::listing::Listing;
 use super::local::{self, Temporary};
@@ -225,7 +225,9 @@ pub(super) fn connect(name: &str, config: &S3Config, ambient: &Ambient) -> Resul
         let uri = uri::of_key(name, "");
         StoreError::Config { why: translate(&error, Attempt::Read, &uri, &secrets).to_string() }
     })?;
-    digests.sign_like(&client);
+    if takes_digests(name) {
+        digests.sign_like(&client);
+    }
     Ok(Bucket {
         shared: Arc::new(Shared {
             client,
