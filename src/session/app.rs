@@ -407,13 +407,7 @@ impl App for SessionApp {
             Violation::NotUtf8 => CloseReason::InvalidUtf8,
             Violation::Unfinished => CloseReason::Unfinished,
             Violation::TooBig { size_bytes } => match engine.session(id) {
-                Some(Session::Publisher(publisher)) => CloseReason::TooBig {
-                    size: size_bytes,
-                    limit: u64::from(
-                        publisher.stream.settings.max_message_bytes.min(self.catalog.bounds.transport_max_bytes),
-                    ),
-                    stream: publisher.stream.name.clone(),
-                },
+                Some(Session::Publisher(publisher)) => self.too_big(&publisher.stream, size_bytes),
                 _ => CloseReason::FrameTooLarge,
             },
         };

@@ -155,10 +155,6 @@ impl SessionApp {
         if publisher.is_some() && !(stream.settings.exactly_once && stream.durable()) {
             return Err(CloseReason::ExactlyOnceUnavailable);
         }
-        engine.limit_messages(
-            id,
-            stream.settings.max_message_bytes.min(self.catalog.bounds.transport_max_bytes) as usize,
-        );
         stream.counters.publishers.fetch_add(1, Relaxed);
         let publisher: Option<Arc<str>> = publisher.map(Into::into);
         let session = Publisher {
@@ -223,6 +219,11 @@ impl SessionApp {
         if session.ending.is_some() {
             return;
         }
+        // Judged when it is whole: until the last fragment its size is not known. The ceiling bounds what is kept so long.
+        if payload.len() > session.stream.settings.max_message_bytes as usize {
+            let reason = self.too_big(&session.stream, payload.len() as u64);
+            return self.end_publisher(engine, id, reason);
+        }
         // A shard that is far behind reads its sockets long before the message that says so.
         if session.stream.counters.is_leaving.load(Relaxed) {
             return self.end_publisher(engine, id, CloseReason::StreamStopping);
@@ -260,6 +261,12 @@ impl SessionApp {
                 self.after_replies(engine, id);
             }
         }
+    }
+
+    /// What a publisher is told of a message that is over the limit of its stream, or over the ceiling.
+    pub(super) fn too_big(&self, stream: &ServedStream, size_bytes: u64) -> CloseReason {
+        let limit_bytes = stream.settings.max_message_bytes.min(self.catalog.bounds.transport_max_bytes);
+        CloseReason::TooBig { size: size_bytes, limit: u64::from(limit_bytes), stream: stream.name.clone() }
     }
 
     /// Takes the room for a frame, if the publisher's window has a place and the queue has room. For that it is lined up otherwise.

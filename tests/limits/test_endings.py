@@ -72,7 +72,7 @@ class Endings(Late):
             self.assertLess(len(offsets), 8192)
 
     async def test_who_is_not_understood_after_our_close_sees_the_connection_end(self):
-        async with Broker(stream("r", A, exactly_once=True, max_message_bytes=200)) as broker:
+        async with Broker(stream("r", A, exactly_once=True), transport_max_bytes=200) as broker:
             former = await Conn.open(broker.port, "/r?publish&publisher=p")
             await former.recv()
             await broker.attach("r", "?publish&publisher=p")
@@ -82,7 +82,7 @@ class Endings(Late):
             self.assertEqual(await comes_to(broker, "superseded", lambda _: True), 0, "not by a time-out")
 
     async def test_who_is_not_understood_and_has_ended_its_half_gets_its_answers(self):
-        async with Broker(stream("r", A, durable=False, max_message_bytes=200), args=TWO_CORES) as broker:
+        async with Broker(stream("r", A, durable=False), transport_max_bytes=200, args=TWO_CORES) as broker:
             publisher = await Conn.open(broker.port, "/r?publish")
             await publisher.recv()
             with held(broker, "shard-0"):
