@@ -114,6 +114,15 @@ class Faults(Ended):
     async def test_a_page_of_a_gateway_is_no_empty_listing(self):
         self.deletion_waits("page", "GET", "list-type=2.*%2Fdata%2F")
 
+    async def test_a_page_of_a_gateway_is_no_object(self):
+        self.broker.stop()
+        self.proxy.fail("page")
+        before = len(self.broker.log())
+        self.broker.start()
+        until(lambda: "purging failed" in self.broker.log()[before:], "nothing fails")
+        self.assertNotRegex(self.broker.log(), "was deleted by|is damaged")
+        self.assertIn("no object of S3", self.broker.log())
+
     async def test_a_404_of_a_gateway_brings_no_erased_row_back(self):
         self.proxy.fail("deny", "PUT", "/data/")  # The file is not written anew.
         self.assertEqual(self.erase(1), 200)

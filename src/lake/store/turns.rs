@@ -57,8 +57,14 @@ impl HttpService for Turns {
             })?;
             self.digests.add(&mut request).await.map_err(|why| HttpError::new_boxed(HttpErrorKind::Connect, why))?;
             let is_listing = request.uri().query().is_some_and(|query| query.contains("list-type=2"));
+            // Requests for keys are not signed.
+            let is_read = request.method().is_safe() && request.headers().contains_key("x-amz-content-sha256");
             let response = self.client.execute(request).await?;
-            if is_listing && response.status().is_success() { only_listing(response).await } else { Ok(response) }
+            match response.status().as_u16() {
+                200..=299 if is_listing => only_listing(response).await,
+                200 if is_read => only_object(response),
+                _ => Ok(response),
+            }
         })
     }
 }
@@ -72,6 +78,15 @@ async fn only_listing(response: HttpResponse) -> Result<HttpResponse, HttpError>
         return Err(HttpError::new(HttpErrorKind::Decode, io::Error::other("the answer is no listing of S3")));
     }
     Ok(HttpResponse::from_parts(head, body.into()))
+}
+
+/// The client takes a gateway's page for the object that was asked for, which would then be there, and damaged.
+fn only_object(response: HttpResponse) -> Result<HttpResponse, HttpError> {
+    if !response.headers().contains_key("etag") && !response.headers().contains_key("last-modified") {
+        let why = "the answer is no object of S3: it has neither ETag nor Last-Modified";
+        return Err(HttpError::new(HttpErrorKind::Decode, io::Error::other(why)));
+    }
+    Ok(response)
 }
 
 /// Room for what is uploaded to one bucket.
