@@ -123,6 +123,15 @@ class Faults(Ended):
         self.assertNotRegex(self.broker.log(), "was deleted by|is damaged")
         self.assertIn("no object of S3", self.broker.log())
 
+    async def test_a_404_to_a_head_leaves_nothing_of_a_deleted_table(self):
+        self.broker.stop()
+        undeclare(self.broker)
+        self.broker.start()
+        self.proxy.fail("unrouted", "HEAD", r"/t/t/metadata/.*\.json")
+        self.assertEqual(call(self.broker, "DELETE", "/v1/streams/t", None), 202)
+        until(lambda: not self.store.keys("tables", f"{self.place}/t/t.metadata"), "the documents, which go last, stay")
+        self.assertEqual(list(self.table()), [])
+
     async def test_a_404_of_a_gateway_brings_no_erased_row_back(self):
         self.proxy.fail("deny", "PUT", "/data/")  # The file is not written anew.
         self.assertEqual(self.erase(1), 200)

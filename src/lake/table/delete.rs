@@ -54,8 +54,11 @@ pub async fn delete_all(store: &Store, location: &str, dry_run: bool) -> Result<
             count(&mut deletion, &object);
             if !dry_run {
                 step("part of a table is deleted");
-                store.delete(&uri).await?;
             }
+        }
+        // Also what seems to be missing: the 404 to a HEAD may be a gateway's, and a hint that stays keeps the next table out.
+        if !dry_run {
+            store.delete(&uri).await?;
         }
     }
     if !dry_run {
