@@ -132,6 +132,17 @@ class Faults(Ended):
         until(lambda: not self.store.keys("tables", f"{self.place}/t/t.metadata"), "the documents, which go last, stay")
         self.assertEqual(list(self.table()), [])
 
+    async def test_keys_that_may_not_delete_keep_no_file_from_being_written_anew(self):
+        self.proxy.fail("deny", "PUT", "/data/")
+        self.assertEqual(self.erase(1), 200)
+        until(lambda: self.proxy.struck, "no attempt fails")
+        self.broker.kill()
+        self.proxy.heal()
+        self.proxy.fail("deny", "POST", r"\?delete")
+        self.broker.start()
+        until(lambda: self.ids().count(0) == 2, "the file is not written anew")
+        self.assertFalse(is_purged(self.broker))
+
     async def test_a_404_of_a_gateway_brings_no_erased_row_back(self):
         self.proxy.fail("deny", "PUT", "/data/")  # The file is not written anew.
         self.assertEqual(self.erase(1), 200)

@@ -105,7 +105,13 @@ async fn settle(shared: &Arc<Shared>, stream: &Arc<Moved>, intent: &Intent) -> R
             tracing::info!(stream = stream.name, file = file.uri, "a merge that was interrupted is completed");
             return Ok(true);
         }
-        shared.store.delete(&file.uri).await?;
+        match shared.store.delete(&file.uri).await {
+            // Keys that may not delete would keep all merges and purges waiting, and each attempt would add a version.
+            Err(error) if table.is_some() && !stream.is_local() => {
+                tracing::warn!(stream = stream.name, %error, "a file that the table does not name is left to the sweep");
+            }
+            deleted => deleted?,
+        }
     }
     let recorded = stream.view(&shared.catalog)?.files.iter().any(|file| file.path.as_ref() == Some(&intent.path));
     if !recorded {
