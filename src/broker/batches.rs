@@ -55,8 +55,9 @@ impl Directory for Streams {
         let taken = || ApiError::new(409, "stream_exists", format!("there is a stream {name:?} already"));
         // Whoever deletes a stream of this name frees it first.
         let _claim = self.claim_for_request(name)?;
-        // Of a name that the registry has, only the registry brings a stream back after a start.
-        let is_declared = self.is_managed(name) || tables::unheeded(self.config(), name).is_some();
+        // Of a name that the registry has, only the registry brings a stream back after a start. One that cannot be read is in
+        // the way only of what cannot be undone.
+        let is_declared = self.is_managed(name) || matches!(tables::unheeded(self.config(), name), Ok(Some(_)));
         let is_held = Streams::catalog(self).holds(name) && !self.unfinished().contains_key(name);
         if is_declared || Streams::catalog(self).find(name).is_some() || is_held {
             return Err(taken());
@@ -124,7 +125,8 @@ impl Directory for Streams {
         };
         let _claim = self.claim_of(stream)?;
         let is_bound = |record: Record| record.stream_id == stream.stream_id;
-        if self.is_managed(name) || tables::unheeded(self.config(), name).is_some_and(is_bound) {
+        let unheeded = tables::unheeded(self.config(), name).map_err(|error| failed(&BrokerError::from(error)))?;
+        if self.is_managed(name) || unheeded.is_some_and(is_bound) {
             // Its declaration would stay, bound to a stream that is no more, and no other one could have the name.
             return Err(ApiError::new(
                 409,

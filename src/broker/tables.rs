@@ -14,7 +14,7 @@ use crate::lake::documents::{self, Declared, Documents, Objects};
 use crate::lake::life::{Chosen, GivenUp, LifeError, Migrated, Outstanding, Root};
 use crate::lake::mover::{Lake, LakeSettings, LakeStream, MoverSettings};
 use crate::lake::store::{S3Config, StoreConfig};
-use crate::registry::{self, REGISTRY_FILE, Record};
+use crate::registry::{self, REGISTRY_FILE, Record, RegistryError};
 use crate::schema::Schema;
 use crate::telemetry::StreamCounters;
 
@@ -111,7 +111,7 @@ pub(super) fn migrate_declared(config: &Config) -> Result<(), BrokerError> {
                 );
                 return Err(Refusal { setting: Setting::stream(&declared.name, "migrate"), message }.into());
             }
-            Outstanding::NewLog if unheeded(config, &declared.name).is_some() => {
+            Outstanding::NewLog if unheeded(config, &declared.name)?.is_some() => {
                 let message = format!(
                     "{:?} is declared over the control API, and its declaration would not know of a migration; start with [registry], \
                      and use `streamcast-uring remote migrate`",
@@ -148,9 +148,9 @@ pub(super) fn migrate_declared(config: &Config) -> Result<(), BrokerError> {
     Ok(())
 }
 
-/// The declaration of a stream in a registry that the configuration passes over, and that can be read.
-pub(super) fn unheeded(config: &Config, stream: &str) -> Option<Record> {
-    config.registry.is_none().then(|| registry::declared(&config.root, stream).ok()?)?
+/// The declaration of a stream in a registry that the configuration passes over.
+pub(super) fn unheeded(config: &Config, stream: &str) -> Result<Option<Record>, RegistryError> {
+    if config.registry.is_some() { Ok(None) } else { registry::declared(&config.root, stream) }
 }
 
 /// Opens the data root at `root` for work on streams that are not served, with what `config` chooses for them.

@@ -195,8 +195,16 @@ class Declared(Commands):
             await broker.start()
             self.assertEqual((await http(broker.port, "POST", "/v1/streams", body=b'{"name":"s"}')).code, 409)
             self.assertRegex((await http(broker.port, "DELETE", "/v1/streams/r")).text, "stream_is_declared.*`undeclare`")
+            registry = broker.root / "registry.db"
+            sound = registry.read_bytes()
+            registry.write_bytes(b"x" * len(sound))
+            self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/r")).code, 503)
+            self.assertEqual((await http(broker.port, "POST", "/v1/streams", body=b'{"name":"u"}')).code, 201)
             await broker.stop()
             broker.config["streams"] = [stream("r", WIDER, migrate=True)]
+            with self.assertRaisesRegex(StartFailed, "is not a registry"):
+                await broker.start()
+            registry.write_bytes(sound)
             with self.assertRaisesRegex(StartFailed, "remote migrate"):
                 await broker.start()
 
