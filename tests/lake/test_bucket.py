@@ -128,6 +128,12 @@ class Failing(Case):
             told = command(broker, "retire", "t")
             self.assertEqual(told.returncode, 0, told.stderr)
             self.assertRegex(told.stderr, f"missing or cut.*{key}.* files=1 rows=3")
+            # The table is no new stream's, also without its documents.
+            for key in self.store.keys("tables", "lost/t/t."):
+                self.store.client().delete_object(Bucket="tables", Key=key)
+            shutil.rmtree(broker.root)
+            self.assertRaisesRegex(AssertionError, "there is a table of another one", broker.start)
+            self.assertEqual(self.store.keys("tables", "lost/t/t."), [])
 
     async def test_a_catalog_from_before_a_merge_does_not_cost_the_merged_file(self):
         lake = "seal_every_s = 0.05, publish_every_s = 0.1, compact_every_s = 3600, compact_min_files = 3, target_seal_rows = 1"

@@ -394,7 +394,7 @@ impl Documents {
         Ok((&Disk, prefix.strip_prefix("file://").unwrap_or(prefix)))
     }
 
-    fn bucket(&self) -> Result<&dyn Objects, LakeError> {
+    pub(super) fn bucket(&self) -> Result<&dyn Objects, LakeError> {
         self.bucket.as_deref().ok_or_else(|| LakeError::NoStore { stream: self.stream.clone() })
     }
 }

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::claim::check_claim;
 use super::commit::{Change, Current, Documents, Order};
-use super::files::at_home;
+use super::files::{HINT, at_home};
 use super::home::{any_file, in_the_way};
 use super::model::{Document, LiveLog, system_schema};
 use super::place::{check_neighbours, chosen_prefix, has_table, lies_in_anothers_log, take_along_if_sure};
@@ -126,7 +126,7 @@ async fn ensure_there(root: &Path, stream: &StreamRecord, declared: &Declared<'_
         if stream.end_offset == stream.first_offset {
             check_no_table(&stream.name, document.live_log.published.as_deref().unwrap_or_default())?;
             if let Some(published) = declared.published {
-                check_not_nested(&documents, &stream.name, published).await?;
+                check_bucket_unused(&documents, &stream.name, published).await?;
             }
         } else if let Some(directory) = document.chosen_directory()
             && declared.table == Some(document.live_log.table())
@@ -315,7 +315,7 @@ pub fn prepare_new(root: &Path, stream: &str, declared: &Declared<'_>) -> Result
     wait(root, &prefix, BUCKET_PATIENCE, async {
         match documents.current_below(&prefix).await? {
             Some(_) => Err(LakeError::Taken { stream: stream.to_owned(), published: prefix.clone() }),
-            None => check_not_nested(&documents, stream, published).await,
+            None => check_bucket_unused(&documents, stream, published).await,
         }
     })
 }
@@ -331,8 +331,14 @@ fn nested_places(stream: &str, published: &str) -> Vec<String> {
     outer.into_iter().chain([below(&below(published, stream), stream)]).collect()
 }
 
-/// Refuses a new stream if one of its [`nested_places`] in a bucket has documents. The keys need not be good for these places.
-async fn check_not_nested(documents: &Documents, stream: &str, published: &str) -> Result<(), LakeError> {
+/// Refuses a new stream that has found no documents in its bucket if a table is there all the same, or if one of its [`nested_places`]
+/// has documents. The keys need not be good for these places.
+async fn check_bucket_unused(documents: &Documents, stream: &str, published: &str) -> Result<(), LakeError> {
+    let prefix = below(published, stream);
+    let hint = format!("{prefix}/{stream}/metadata/{HINT}");
+    if is_in_bucket(&prefix) && matches!(documents.bucket()?.get(&hint).await, Ok(Some(_))) {
+        return Err(LakeError::Taken { stream: stream.to_owned(), published: prefix });
+    }
     for place in nested_places(stream, published) {
         if is_in_bucket(&place) && matches!(documents.current_below(&place).await, Ok(Some(_))) {
             return Err(LakeError::Taken { stream: stream.to_owned(), published: place });
@@ -364,8 +370,8 @@ pub fn check_published(document: &Document, declared: Option<&str>) -> Result<()
     }
 }
 
-/// In a bucket the documents tell whose a table is. On disk a table may have none beside it, and is no new stream's all the same; nor
-/// is a file in its place, which the sweep would delete.
+/// A table on disk may have no documents beside it, and is no new stream's all the same; nor is a file in its place, which the sweep
+/// would delete.
 fn check_no_table(stream: &str, published: &str) -> Result<(), LakeError> {
     if published.starts_with("file://") && has_table(published, stream) {
         return Err(LakeError::Taken { stream: stream.to_owned(), published: published.to_owned() });
