@@ -84,8 +84,20 @@ fn clear(index: &File) -> io::Result<()> {
 /// # Errors
 /// When SQLite refuses.
 pub fn open_database(path: &Path) -> rusqlite::Result<Connection> {
+    open_with(path, OpenFlags::default())
+}
+
+/// As [`open_database`], but none is made.
+///
+/// # Errors
+/// As there, and when it is missing.
+pub fn open_existing_database(path: &Path) -> rusqlite::Result<Connection> {
+    open_with(path, OpenFlags::default().difference(OpenFlags::SQLITE_OPEN_CREATE))
+}
+
+fn open_with(path: &Path, flags: OpenFlags) -> rusqlite::Result<Connection> {
     static REGISTERED: OnceLock<Option<&CStr>> = OnceLock::new();
-    layer::connect(path, OpenFlags::default(), *REGISTERED.get_or_init(|| layer::register(c"streamcast-index", opened)))
+    layer::connect(path, flags, *REGISTERED.get_or_init(|| layer::register(c"streamcast-index", opened)))
 }
 
 /// Has a main file synced through this module.

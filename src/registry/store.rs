@@ -9,7 +9,9 @@ use rusqlite::{Connection, OptionalExtension as _, Row, Transaction, params};
 use super::definition::Definition;
 use super::error::RegistryError;
 use super::record::{Desired, Kind, Operation, Record, Status};
-use crate::disk::{checkpoint_within, hand_over_database, may_exist, open_database, sync_log, write_log_again};
+use crate::disk::{
+    checkpoint_within, hand_over_database, may_exist, open_database, open_existing_database, sync_log, write_log_again,
+};
 use crate::schema::json::{self, Json};
 
 /// The registry's file below the data root.
@@ -98,7 +100,7 @@ impl Store {
     /// When SQLite refuses, the file is something else, belongs to another broker or is damaged.
     pub fn open(root: &Path, broker_id: &str) -> Result<(Self, Loaded), RegistryError> {
         let path = root.join(REGISTRY_FILE);
-        let mut store = Self { connection: connect(&path)?, path };
+        let mut store = Self { connection: connect(&path, open_database)?, path };
         hand_over_database(&store.path);
         store.prepare(broker_id)?;
         let loaded = store.load()?;
@@ -296,9 +298,9 @@ impl Store {
     }
 }
 
-fn connect(path: &Path) -> Result<Connection, RegistryError> {
+fn connect(path: &Path, open: fn(&Path) -> rusqlite::Result<Connection>) -> Result<Connection, RegistryError> {
     let fail = |source| RegistryError::Sql { action: "open the database", path: path.to_owned(), source };
-    let connection = open_database(path).map_err(fail)?;
+    let connection = open(path).map_err(fail)?;
     connection.busy_timeout(Duration::from_secs(2)).map_err(fail)?;
     Ok(connection)
 }
@@ -340,7 +342,7 @@ fn open_for_command(path: &Path) -> Result<Option<Connection>, RegistryError> {
     if !may_exist(path) {
         return Ok(None);
     }
-    let connection = connect(path)?;
+    let connection = connect(path, open_existing_database)?;
     if format_of(&connection, path)? == 0 {
         return Ok(None);
     }

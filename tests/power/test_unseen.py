@@ -60,6 +60,11 @@ class Unseen(unittest.TestCase):
             migrate = BINARY, "migrate", "s", "--schema", broker.home / "wider", "--root", broker.root
             done = subprocess.run([*failing(broker.root / "registry.db"), *migrate], capture_output=True, text=True, timeout=PATIENCE)
             self.assertIn("is declared over the control API", done.stderr)
+            for file in broker.root.glob("registry.db*"):
+                file.unlink()
+            undeclare = BINARY, "undeclare", "s", "--root", broker.root
+            done = subprocess.run([*failing(broker.root / "registry.db"), *undeclare], capture_output=True, timeout=PATIENCE)
+            self.assertEqual((list(broker.root.glob("registry.db*")), done.returncode), ([], 4))
 
     def test_the_table_of_a_deleted_stream(self):
         with Served() as broker:
