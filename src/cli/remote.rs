@@ -67,6 +67,12 @@ enum Verb {
         /// Let publishers name themselves and number their rows
         #[arg(long)]
         exactly_once: bool,
+        /// Let replays read the published table when rows have left the broker's machine
+        #[arg(long)]
+        replay_published: bool,
+        /// Most rows a replay may reach back, or `unbounded` [default: 100000]
+        #[arg(long, value_name = "ROWS", value_parser = replay_bound)]
+        max_replay: Option<Value>,
         /// Take up a stream that is there already. Where there is none it fails, and the name takes nothing else until, on the
         /// stopped broker's root, `create` has made the stream or `undeclare` has freed the name
         #[arg(long)]
@@ -152,14 +158,28 @@ impl Session {
                 let answer = self.read(&path(&name)).await?;
                 say(&format!("{:#}", answer.body))
             }
-            Verb::Create { name, schema, profile, sort_by, exactly_once, open_existing, stopped } => {
-                let declaration = json!({
+            Verb::Create {
+                name,
+                schema,
+                profile,
+                sort_by,
+                exactly_once,
+                replay_published,
+                max_replay,
+                open_existing,
+                stopped,
+            } => {
+                let mut declaration = json!({
                     "schema": schema_of(&schema)?,
                     "storage_profile": profile,
                     "sort_by": sort_by,
                     "exactly_once": exactly_once,
+                    "replay_published": replay_published,
                     "initialization": if open_existing { "open_existing" } else { "create_if_absent" },
                 });
+                if let Some(rows) = max_replay {
+                    declaration["max_replay"] = rows;
+                }
                 // It cannot be asked to serve before it is declared.
                 let wait = if self.wait.is_zero() && !stopped { DECLARATION_WAIT } else { self.wait };
                 let declaring = Self { control: self.control.clone(), wait };
@@ -368,6 +388,14 @@ fn hint(code: &str) -> &'static str {
         }
         "unbound_stream" => "; it has never been served, so there is nothing to end",
         _ => "",
+    }
+}
+
+/// `--max-replay` as a declaration has it.
+fn replay_bound(text: &str) -> Result<Value, &'static str> {
+    match text {
+        "unbounded" => Ok(Value::Null),
+        _ => text.parse::<u64>().map(Value::from).map_err(|_| "give a whole number of rows, or `unbounded`"),
     }
 }
 

@@ -140,6 +140,19 @@ class Declared(Commands):
             for words in ("migrate", "g", "--schema", schema_file(broker, WIDER)), ("retire", "g"), ("undeclare", "g"):
                 self.assertIn("is guarded", await self.offline(broker, *words, code=2))
 
+    async def test_the_command_declares_what_a_guard_asks_for(self):
+        async with Broker(registry={}) as broker:
+            made = await http(broker.port, "POST", "/v1/streams", body=json.dumps({"name": "r", "schema": A}).encode())
+            self.assertEqual(made.code, 201)
+            self.assertEqual(await broker.publish("r", row(0)), [{"ok": [1]}])
+            await broker.stop()
+            stream_id = json.loads((broker.root / "r/r.metadata.json").read_text())["stream_id"]
+            broker.adapter.settings = GUARD | {"registry.history_guards.r.stream_id": stream_id, "registry.history_guards.r.known_row.price": 0.5}
+            await broker.start()
+            whole = "--open-existing", "--exactly-once", "--replay-published", "--max-replay", "unbounded"
+            await self.remote(broker, "create", "r", "--schema", schema_file(broker, A), *whole)
+            self.assertEqual(await ids(broker), [0])
+
     async def test_a_guarded_name_is_not_given_to_a_new_stream_and_a_start_migrates_none(self):
         guards = {f"registry.history_guards.{name}.{key}": value for name in ("g", "r")
                   for key, value in (("stream_id", "x"), ("known_offset", 1), ("known_row.id", 0))}
