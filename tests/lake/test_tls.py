@@ -61,8 +61,11 @@ class Authorities(Case):
             aside.replace(first)
             await self.publishes(broker)
 
-    async def test_a_host_without_authorities_reaches_a_store_without_tls(self):
-        with self.served(self.store.endpoint, b"") as broker:
+    async def test_a_host_without_authorities_or_readable_profiles_reaches_a_store_without_tls(self):
+        broker, loop = self.served(self.store.endpoint, b""), self.home / "loop"
+        loop.symlink_to(loop.name)
+        broker.env["AWS_CONFIG_FILE"] = str(loop)
+        with broker:
             await self.publishes(broker)
 
     async def test_a_store_that_is_not_trusted_gets_nothing(self):

@@ -84,23 +84,28 @@ struct Settled {
 
 fn settle(config: &S3Config, ambient: &Ambient) -> Result<Settled, StoreError> {
     let variable = |name: &str| ambient.variable(name).map(str::to_owned);
-    let profile_name = config.profile.clone().or_else(|| variable("AWS_PROFILE"));
-    let profile = ambient.profile(profile_name.as_deref().unwrap_or("default"))?;
+    let endpoint =
+        config.endpoint.clone().or_else(|| variable("AWS_ENDPOINT_URL_S3")).or_else(|| variable("AWS_ENDPOINT_URL"));
+    let region = config.region.clone().or_else(|| variable("AWS_REGION")).or_else(|| variable("AWS_DEFAULT_REGION"));
+    let of_environment = || {
+        let (id, key) = (variable("AWS_ACCESS_KEY_ID")?, variable("AWS_SECRET_ACCESS_KEY")?);
+        Some((Secret::new(id), Secret::new(key), variable("AWS_SESSION_TOKEN").map(Secret::new)))
+    };
+    // Files that have nothing to add need not be readable.
+    let profile = if endpoint.is_some() && region.is_some() && config.profile.is_none() && of_environment().is_some() {
+        Profile::new()
+    } else {
+        ambient.profile(config.profile.as_deref().or_else(|| ambient.variable("AWS_PROFILE")).unwrap_or("default"))?
+    };
     let of_profile = |key: &str| profile.get(key).cloned();
     let keys = match (&config.access_key_id, &config.secret_access_key) {
         (Some(id), Some(key)) => Some((id.clone(), key.clone(), config.session_token.clone())),
-        (None, None) => {
-            let of_environment = || {
-                let (id, key) = (variable("AWS_ACCESS_KEY_ID")?, variable("AWS_SECRET_ACCESS_KEY")?);
-                Some((Secret::new(id), Secret::new(key), variable("AWS_SESSION_TOKEN").map(Secret::new)))
-            };
-            match &config.profile {
-                Some(name) => Some(keys_of(&profile).ok_or_else(|| StoreError::Config {
-                    why: format!("the AWS profile {name:?} has no aws_access_key_id and aws_secret_access_key"),
-                })?),
-                None => of_environment().or_else(|| keys_of(&profile)),
-            }
-        }
+        (None, None) => match &config.profile {
+            Some(name) => Some(keys_of(&profile).ok_or_else(|| StoreError::Config {
+                why: format!("the AWS profile {name:?} has no aws_access_key_id and aws_secret_access_key"),
+            })?),
+            None => of_environment().or_else(|| keys_of(&profile)),
+        },
         _ => {
             return Err(StoreError::Config {
                 why: "access_key_id and secret_access_key are given together or not at all".to_owned(),
@@ -108,19 +113,8 @@ fn settle(config: &S3Config, ambient: &Ambient) -> Result<Settled, StoreError> {
         }
     };
     let settled = Settled {
-        endpoint: config
-            .endpoint
-            .clone()
-            .or_else(|| variable("AWS_ENDPOINT_URL_S3"))
-            .or_else(|| variable("AWS_ENDPOINT_URL"))
-            .or_else(|| of_profile("endpoint_url")),
-        region: config
-            .region
-            .clone()
-            .or_else(|| variable("AWS_REGION"))
-            .or_else(|| variable("AWS_DEFAULT_REGION"))
-            .or_else(|| of_profile("region"))
-            .unwrap_or_else(|| "us-east-1".to_owned()),
+        endpoint: endpoint.or_else(|| of_profile("endpoint_url")),
+        region: region.or_else(|| of_profile("region")).unwrap_or_else(|| "us-east-1".to_owned()),
         keys,
     };
     let refuse = |why: String| Err(StoreError::Config { why });
