@@ -102,7 +102,7 @@ impl Broker {
                 unsealed_rows,
                 unpublished_rows,
                 error,
-                "rows are not in the table yet; they are safe in the data root"
+                "rows are not in the table yet; they are left in the data root for the next start"
             );
         }
     }
