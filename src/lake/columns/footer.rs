@@ -6,11 +6,13 @@ use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parquet::arrow::arrow_reader::{ArrowReaderMetadata, ArrowReaderOptions};
 use parquet::errors::{ParquetError, Result};
 use parquet::file::FOOTER_SIZE;
-use parquet::file::metadata::{FooterTail, KeyValue, ParquetMetaData, ParquetMetaDataReader};
+use parquet::file::metadata::{FooterTail, KeyValue, ParquetMetaDataReader};
 use parquet::file::reader::ChunkReader as _;
 
 use super::checksum::DIGITS;
@@ -38,18 +40,18 @@ pub(super) fn sum_up(file: &File) -> io::Result<()> {
 }
 
 /// Reads a footer. That of another writer passes as it is, and so does one without a checksum. May panic if it is damaged.
-pub(super) fn read(source: &Source) -> Result<ParquetMetaData, String> {
+///
+/// Columns have the types that Parquet gives them: dictionaries and views of the writer would only have to be undone.
+pub(super) fn read(source: &Source) -> Result<ArrowReaderMetadata, String> {
     let (_, footer) = bytes_of(source).map_err(|error| error.to_string())?;
     if digits_in(&footer).is_some_and(|digits| sum(&footer, &digits).as_bytes() != &footer[digits]) {
         return Err("it is damaged: its footer does not have the checksum that it was written with".to_owned());
     }
     thrift::check(&footer)?;
-    ParquetMetaDataReader::decode_metadata(&footer).map_err(|error| error.to_string())
-}
-
-/// Whether the library can be left to read the footer of a file by itself.
-pub(super) fn check(source: &Source) -> Result<(), String> {
-    thrift::check(&bytes_of(source).map_err(|error| error.to_string())?.1)
+    let options = ArrowReaderOptions::new().with_skip_arrow_metadata(true);
+    ParquetMetaDataReader::decode_metadata(&footer)
+        .and_then(|metadata| ArrowReaderMetadata::try_new(Arc::new(metadata), options))
+        .map_err(|error| error.to_string())
 }
 
 /// Where the footer begins, and its bytes without the length and the mark that end the file.

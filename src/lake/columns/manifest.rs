@@ -13,7 +13,7 @@ use arrow::datatypes::{
 };
 use bytes::Bytes;
 use parquet::arrow::ArrowWriter;
-use parquet::arrow::arrow_reader::{ArrowReaderOptions, ParquetRecordBatchReaderBuilder};
+use parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
 use parquet::basic::Compression;
 use parquet::file::properties::WriterProperties;
 
@@ -49,10 +49,8 @@ pub fn write_manifest_parquet(logs: &[LogStatistics]) -> Result<Vec<u8>, Columns
 /// [`ColumnsError::File`] if it is damaged, or no manifest.
 pub fn read_manifest_parquet(name: &str, bytes: Bytes) -> Result<Vec<LogStatistics>, ColumnsError> {
     guarded(|| {
-        footer::check(&Source::memory(name, bytes.clone()))?;
-        let options = ArrowReaderOptions::new().with_skip_arrow_metadata(true);
-        let builder = ParquetRecordBatchReaderBuilder::try_new_with_options(bytes, options);
-        let builder = builder.map_err(|error| error.to_string())?;
+        let metadata = footer::read(&Source::memory(name, bytes.clone()))?;
+        let builder = ParquetRecordBatchReaderBuilder::new_with_metadata(bytes, metadata);
         let schema = builder.schema().clone();
         let batches = builder.build().map_err(|error| error.to_string())?.collect::<Result<Vec<_>, _>>();
         let batches = batches.map_err(|error| error.to_string())?;

@@ -7,8 +7,7 @@ use arrow::datatypes::{DataType, Int64Type, Schema};
 use arrow::error::ArrowError;
 use parquet::arrow::ProjectionMask;
 use parquet::arrow::arrow_reader::{
-    ArrowReaderMetadata, ArrowReaderOptions, ParquetRecordBatchReader, ParquetRecordBatchReaderBuilder, RowSelection,
-    RowSelector,
+    ArrowReaderMetadata, ParquetRecordBatchReader, ParquetRecordBatchReaderBuilder, RowSelection, RowSelector,
 };
 use parquet::file::metadata::ParquetMetaData;
 use streamcast_shards::manner::give_way;
@@ -65,10 +64,7 @@ const PROBE_ROWS: usize = 4 << 10;
 impl Opened {
     /// Reads the footer. May panic if the file is damaged.
     pub fn open(source: Source, layout: &Layout) -> Result<Self, String> {
-        // What the writer noted of its own types is of no interest: values become those of the layout.
-        let options = ArrowReaderOptions::new().with_skip_arrow_metadata(true);
-        let metadata = ArrowReaderMetadata::try_new(Arc::new(footer::read(&source)?), options)
-            .map_err(|error| error.to_string())?;
+        let metadata = footer::read(&source)?;
         let schema = metadata.schema();
         for name in [OFFSET_COLUMN, STAMP_COLUMN] {
             match schema.field_with_name(name).map(|field| field.data_type().clone()) {

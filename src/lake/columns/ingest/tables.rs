@@ -9,7 +9,7 @@ use arrow::datatypes::Schema;
 use arrow::error::ArrowError;
 use arrow::ipc::reader::{FileReader, StreamReader};
 use bytes::Bytes;
-use parquet::arrow::arrow_reader::{ArrowReaderOptions, ParquetRecordBatchReaderBuilder};
+use parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
 use parquet::errors::Result as ParquetResult;
 use parquet::file::reader::{ChunkReader, Length};
 
@@ -33,10 +33,8 @@ pub(super) fn parquet(
         source: source::Source::open_file(file.file).map_err(OpenError::damaged)?,
         bytes_read: file.bytes_read,
     };
-    footer::check(&pages.source).map_err(OpenError::Damaged)?;
-    // The types as Parquet has them: dictionaries and views of the writer would only have to be undone.
-    let options = ArrowReaderOptions::new().with_skip_arrow_metadata(true);
-    let builder = ParquetRecordBatchReaderBuilder::try_new_with_options(pages, options).map_err(OpenError::damaged)?;
+    let metadata = footer::read(&pages.source).map_err(OpenError::Damaged)?;
+    let builder = ParquetRecordBatchReaderBuilder::new_with_metadata(pages, metadata);
     let checker = checker(&names(builder.schema()))?;
     let groups = builder.metadata().row_groups();
     let rows = groups.iter().map(|group| u64::try_from(group.num_rows()).unwrap_or(0)).sum::<u64>();
