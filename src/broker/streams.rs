@@ -262,12 +262,12 @@ impl Streams {
         if self.find(&declared.name).is_some() {
             return Err(BrokerError::Served { name: declared.name.clone() });
         }
-        let is_new = declared.durable && self.clear_the_way(&declared.name)?;
-        if let Some(published) = &declared.published {
-            let (deletions, _) = self.holders_of(&declared.name)?;
-            if deletions.iter().any(|deleted| remains::may_have_place(&self.root, deleted, published)) {
-                return Err(BrokerError::Deleting { name: declared.name.clone() });
-            }
+        let (deletions, is_new) =
+            if declared.durable { self.clear_the_way(&declared.name)? } else { (Vec::new(), false) };
+        if let Some(published) = &declared.published
+            && deletions.iter().any(|deleted| remains::may_have_place(&self.root, deleted, published))
+        {
+            return Err(BrokerError::Deleting { name: declared.name.clone() });
         }
         if is_new {
             check_new(&self.root, &declared.name, declared.published.as_deref())?;
@@ -342,11 +342,12 @@ impl Streams {
         Ok(())
     }
 
-    /// Takes what deleted streams called `name` may have left out of the way of the next one. Returns whether the name is free.
-    pub(super) fn clear_the_way(&self, name: &str) -> Result<bool, BrokerError> {
+    /// Takes what deleted streams called `name` may have left out of the way of the next one. Returns them, and whether the name
+    /// is free.
+    pub(super) fn clear_the_way(&self, name: &str) -> Result<(Vec<Deleted>, bool), BrokerError> {
         let (deletions, is_recorded) = self.holders_of(name)?;
         remains::clear_the_way(&self.root, self.lake.catalog(), &deletions, is_recorded)?;
-        Ok(!is_recorded)
+        Ok((deletions, !is_recorded))
     }
 
     /// The deleted streams called `name`, and whether one of that name is recorded.
