@@ -26,9 +26,10 @@ use crate::auth::{Action, Pass, Resource, without_ticket};
 use crate::tls::Handshaken;
 use crate::wire;
 
-/// Whether a request asks for a WebSocket, well-formed or not.
+/// Whether a request asks for a WebSocket, well-formed or not. `Upgrade` counts only where `Connection` names it (RFC 9110
+/// section 7.8).
 pub fn asks_for_websocket<B>(request: &Request<B>) -> bool {
-    has_token(request.headers(), UPGRADE, "websocket")
+    has_token(request.headers(), UPGRADE, "websocket") && has_token(request.headers(), CONNECTION, "upgrade")
 }
 
 /// Answers a request for a WebSocket (RFC 6455 section 4.2): 101 and the connection goes back to where it
@@ -111,9 +112,6 @@ fn judge(method: &Method, version: Version, headers: &HeaderMap) -> Result<Heade
     }
     if version != Version::HTTP_11 {
         return Err(Refusal::Malformed("a websocket needs HTTP/1.1"));
-    }
-    if !has_token(headers, CONNECTION, "upgrade") {
-        return Err(Refusal::Malformed("the field connection does not say upgrade"));
     }
     // RFC 6455 section 11.3: each comes once.
     if [SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION].into_iter().any(|name| headers.get_all(name).iter().nth(1).is_some())
@@ -226,7 +224,6 @@ mod tests {
             ("sec-websocket-key", Some("dGhlIHNhbXBsZSBub25jZS0tLS0="), 400),
             ("sec-websocket-version", None, 400),
             ("sec-websocket-version", Some("8"), 426),
-            ("connection", Some("keep-alive"), 400),
         ] {
             let request = request(Method::GET, (name, value));
             assert!(asks_for_websocket(&request));
@@ -254,5 +251,6 @@ mod tests {
     #[test]
     fn another_protocol_is_no_websocket() {
         assert!(!asks_for_websocket(&request(Method::GET, ("upgrade", Some("h2c")))));
+        assert!(!asks_for_websocket(&request(Method::GET, ("connection", Some("keep-alive")))));
     }
 }
