@@ -12,8 +12,8 @@ use super::filter::{Filter, FilterError};
 use super::index::{self, Member, RowIndex};
 use super::json::{Json, push_f64, push_string};
 
-/// Terms of a filter.
-const MAX_TERMS: usize = 256;
+/// Terms of a filter: more than fit the 8 KiB that the Python server takes for a target.
+const MAX_TERMS: usize = 2_048;
 
 /// Up to so many terms are each searched for among the keys of a row. Of more, each key of the row is looked up among the terms:
 /// `null` holds for every key that a row does not have, so that the work would otherwise grow with the filter and not with the row.

@@ -64,7 +64,7 @@ class Proportions(Case):
 
     async def test_filters_have_a_size(self):
         async with Broker(stream("r", None, durable=False)) as broker:
-            for most, where in (256, lambda count: dict.fromkeys(range(count))), (64, lambda count: {"n": [1e300] * count}):
+            for most, where in (2048, lambda count: dict.fromkeys(range(count))), (64, lambda count: {"n": [1e300] * count}):
                 await broker.attach("r", "?where=" + urllib.parse.quote(json.dumps(where(most))))
                 with self.assertRaisesRegex(Closed, f"4400.*{most}"):
                     await broker.attach("r", "?where=" + urllib.parse.quote(json.dumps(where(most + 1))))
