@@ -97,7 +97,11 @@ pub(super) async fn json_body(request: Request<Body>, max_bytes: usize) -> Resul
         return Err(Fault::BodyTooLarge);
     }
     match read_all(request.into_body(), max_bytes).await {
-        Ok(body) => json::parse_unique(&body).map_err(|_| Fault::InvalidJson),
+        Ok(body) => {
+            // Some programs write a byte order mark first, and the Python server takes it.
+            let text = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&body[..]);
+            json::parse_unique(text).map_err(|_| Fault::InvalidJson)
+        }
         Err(error) if error.downcast_ref::<LengthLimitError>().is_some() => Err(Fault::BodyTooLarge),
         // The peer broke off in the middle, or its chunks are none.
         Err(_) => Err(Fault::InvalidJson),
