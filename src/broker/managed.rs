@@ -292,6 +292,8 @@ fn changed_order<'t>(present: &Definition, target: &'t Definition) -> Option<&'t
 /// A managed stream as the broker declares streams.
 fn declared(stream: &Serve) -> StreamConfig {
     let definition = &stream.definition;
+    // The bounds in bytes are reached long before.
+    let count = |limit: i64| u32::try_from(limit).unwrap_or(u32::MAX);
     StreamConfig {
         exactly_once: Some(definition.exactly_once),
         group_commit: definition.group_commit,
@@ -300,9 +302,9 @@ fn declared(stream: &Serve) -> StreamConfig {
         published: stream.profile.published.clone(),
         replay_published: definition.replay_published,
         limits: Limits {
-            max_backlog_frames: definition.limits.max_backlog,
-            max_inbound_rows: definition.limits.max_inbound,
-            max_in_flight_frames: definition.limits.max_in_flight,
+            max_backlog_frames: count(definition.limits.max_backlog),
+            max_inbound_rows: count(definition.limits.max_inbound),
+            max_in_flight_frames: count(definition.limits.max_in_flight),
             max_message_bytes: Some(definition.limits.max_message_bytes),
         },
         ..StreamConfig::new(stream.name.clone(), Some(definition.schema_value()))

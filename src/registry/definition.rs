@@ -28,15 +28,15 @@ impl Initialization {
     }
 }
 
-/// The bounds of a managed stream.
+/// The bounds of a managed stream, as they were declared: 1 at least.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DefinitionLimits {
     /// Frames a subscriber may be behind.
-    pub max_backlog: u32,
+    pub max_backlog: i64,
     /// Rows of all publishers that may wait for the writer.
-    pub max_inbound: u32,
+    pub max_inbound: i64,
     /// Replies one publisher may be owed.
-    pub max_in_flight: u32,
+    pub max_in_flight: i64,
     /// The largest publish frame, in bytes.
     pub max_message_bytes: u32,
 }
@@ -101,9 +101,9 @@ impl Definition {
             ("max_backlog", self.limits.max_backlog),
             ("max_inbound", self.limits.max_inbound),
             ("max_in_flight", self.limits.max_in_flight),
-            ("max_message_bytes", self.limits.max_message_bytes),
+            ("max_message_bytes", i64::from(self.limits.max_message_bytes)),
         ];
-        let limits = limits.map(|(key, value)| (key.to_owned(), Json::Int(i64::from(value))));
+        let limits = limits.map(|(key, value)| (key.to_owned(), Json::Int(value)));
         object([
             ("schema", self.schema.clone()),
             ("sort_by", names(&self.sort_by)),
@@ -232,12 +232,14 @@ impl Reader<'_> {
         let Json::Object(members) = found else { return None };
         for (key, value) in members {
             let Json::Int(value) = value else { return None };
-            let value = u32::try_from(*value).ok().filter(|value| *value >= 1)?;
+            let value = Some(*value).filter(|value| *value >= 1)?;
             match key.as_str() {
                 "max_backlog" => limits.max_backlog = value,
                 "max_inbound" => limits.max_inbound = value,
                 "max_in_flight" => limits.max_in_flight = value,
-                "max_message_bytes" if value <= ceiling => limits.max_message_bytes = value,
+                "max_message_bytes" => {
+                    limits.max_message_bytes = u32::try_from(value).ok().filter(|bytes| *bytes <= ceiling)?;
+                }
                 _ => return None,
             }
         }

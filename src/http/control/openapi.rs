@@ -68,14 +68,14 @@ pub struct Declaration {
 #[expect(dead_code, reason = "only its shape is of use")]
 pub struct Limits {
     /// Frames a subscriber may be behind.
-    #[schema(required = false, default = 8_192, minimum = 1, maximum = 4_294_967_295_u32)]
-    max_backlog: u32,
+    #[schema(required = false, default = 8_192, minimum = 1)]
+    max_backlog: i64,
     /// Rows of all publishers that may wait for the writer.
-    #[schema(required = false, default = 65_536, minimum = 1, maximum = 4_294_967_295_u32)]
-    max_inbound: u32,
+    #[schema(required = false, default = 65_536, minimum = 1)]
+    max_inbound: i64,
     /// Replies one publisher may be owed.
-    #[schema(required = false, default = 64, minimum = 1, maximum = 4_294_967_295_u32)]
-    max_in_flight: u32,
+    #[schema(required = false, default = 64, minimum = 1)]
+    max_in_flight: i64,
     /// Bytes of a publish frame; at most, and unless given, the ceiling of the transport.
     #[schema(required = false, minimum = 1, maximum = 1_048_576_u32)]
     max_message_bytes: u32,
