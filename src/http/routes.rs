@@ -142,10 +142,10 @@ impl App {
     fn is_open<B>(&self, request: &Request<B>) -> bool {
         let shows_nothing = || !request.headers().contains_key(AUTHORIZATION) && request.uri().query().is_none();
         match request.uri().path() {
+            // Its path is the name of a stream, whatever it is to HTTP.
+            _ if upgrade::asks_for_websocket(request) => false,
             "/healthz" | "/readyz" => true,
-            _ if upgrade::asks_for_websocket(request) || !matches!(*request.method(), Method::GET | Method::HEAD) => {
-                false
-            }
+            _ if !matches!(*request.method(), Method::GET | Method::HEAD) => false,
             "/" => self.settings.console && request.uri().query().is_none(),
             ACCESS_PATH => shows_nothing(),
             _ => false,
