@@ -144,7 +144,7 @@ impl Root {
 
     /// Publishes all rows of a stream, so that the hole behind them, up to `end`, is not counted as rows that wait.
     fn publish_through(&mut self, stream: &str, end: i64) -> Result<(), LifeError> {
-        self.flush(stream, false)?;
+        self.publish_all(stream)?;
         self.lake.catalog().leave_out(self.lake.view(stream)?.id, end)?;
         Ok(())
     }
@@ -294,17 +294,24 @@ impl Root {
     /// # Errors
     /// When the stream is not there, is retired, which has moved its rows, or rows cannot be moved.
     pub fn flush(&mut self, stream: &str, evict: bool) -> Result<Published, LifeError> {
-        let (record, current) = self.add(stream)?;
-        if current.document.retirement.is_some() {
-            return Err(LifeError::NothingToFlush { stream: stream.to_owned() });
-        }
-        self.lake.recall(stream)?;
-        self.empty_journal(&record)?;
+        self.publish_all(stream)?;
+        // Whoever asks for this is about to read the table, also of a log without rows.
+        self.lake.make_table(stream)?;
         if evict {
             self.lake.evict(stream)?;
         }
         let log = self.lake.view(stream)?;
         Ok(Published { rows: log.rows(), end: log.published_end })
+    }
+
+    /// Publishes what the table of a stream lacks.
+    fn publish_all(&mut self, stream: &str) -> Result<(), LifeError> {
+        let (record, current) = self.add(stream)?;
+        if current.document.retirement.is_some() {
+            return Err(LifeError::NothingToFlush { stream: stream.to_owned() });
+        }
+        self.lake.recall(stream)?;
+        self.empty_journal(&record)
     }
 
     /// Moves what the journal has of a stream into its table, and completes the documents beside that.

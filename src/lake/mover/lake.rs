@@ -347,6 +347,22 @@ impl Lake {
         self.block_on(publish::publish(&self.shared, &stream))
     }
 
+    /// Makes the table of a stream's current log, if [`Lake::recall`] has found none and nothing was published since.
+    ///
+    /// # Errors
+    /// As [`Lake::flush`].
+    pub fn make_table(&self, stream: &str) -> Result<(), MoverError> {
+        let stream = self.shared.named(stream)?;
+        self.block_on(async {
+            let mut slot = stream.table.lock().await;
+            if slot.is_none() {
+                in_step::check_place(&self.shared, &stream).await?;
+                publish::open(&self.shared, &stream, &mut slot).await?;
+            }
+            Ok(())
+        })
+    }
+
     /// Merges files until nothing is left to merge.
     ///
     /// # Errors
