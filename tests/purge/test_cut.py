@@ -143,6 +143,25 @@ class Faults(Ended):
         until(lambda: self.ids().count(0) == 2, "the file is not written anew")
         self.assertFalse(is_purged(self.broker))
 
+    async def test_a_purge_waits_for_an_upload_that_has_come_late_and_cannot_be_deleted(self):
+        await self.broker.publish(3, 3)
+        await self.broker.comes_to("published", 7)
+        self.broker.stop()
+        self.reconfigure("compact_min_files = 50", "compact_min_files = 2, compact_every_s = 0.1")
+        self.proxy.fail("postpone", "PUT", "/data/compacted/", times=1)
+        self.proxy.fail("deny", "PUT", "/data/compacted/", times=1)
+        self.broker.start()
+        until(lambda: "merging failed" in self.broker.log(), "no merge fails")
+        self.assertEqual(self.erase(1), 200)
+        condemned = self.broker.root / "lake.db", "SELECT uri FROM condemned"
+        until(lambda: query(*condemned), "nothing is condemned")
+        self.broker.kill()
+        self.proxy.heal()
+        until(lambda: self.proxy.late, "the upload does not arrive")
+        self.proxy.fail("deny", "POST", r"\?delete")
+        self.broker.start()
+        until(lambda: (f"s3:/{self.proxy.struck[0][2]}",) in query(*condemned), "the purge does not wait for it")
+
     async def test_a_404_of_a_gateway_brings_no_erased_row_back(self):
         self.proxy.fail("deny", "PUT", "/data/")  # The file is not written anew.
         self.assertEqual(self.erase(1), 200)
