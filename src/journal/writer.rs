@@ -27,6 +27,7 @@ use super::reserve::Reserve;
 use super::sender::{Command, JobSender};
 use super::store::Store;
 use super::thread::{WRITER_SLICE_NS, pin_to, prefer_latency};
+use crate::stream::marks::Mark;
 use crate::stream::offsets::CommitProof;
 use crate::stream::record::StreamRecord;
 use crate::telemetry::{Telemetry, now_us};
@@ -183,6 +184,11 @@ struct Worker {
     shared: Arc<SharedCore>,
 }
 
+/// Whether a run that is back would take another's rows for those whose replies it has lost.
+fn is_overtaken(run: Run, mark: Mark) -> bool {
+    mark.run != run.id && run.after.is_some_and(|after| after < mark.last_seq)
+}
+
 impl Worker {
     fn run(mut self) {
         let mut stopping = false;
@@ -281,6 +287,11 @@ impl Worker {
                         self.sink.claim_failed(stream, token, OUT_OF_SERVICE.to_owned());
                         continue;
                     };
+                    // Until it is answered it would hold the name, and keep out the run whose rows these are.
+                    if run.after.is_some() && self.mark(index, &publisher).is_ok_and(|mark| is_overtaken(run, mark)) {
+                        self.sink.superseded(stream, token);
+                        continue;
+                    }
                     let held = &mut self.streams[index].claims;
                     // One that is back and finds another run there has missed its 4409.
                     let is_ousted = |it: &Holder| run.after.is_some() && it.run != run.id;
@@ -451,27 +462,33 @@ impl Worker {
         (state.id, Arc::new(block), count, last_ts_us)
     }
 
+    /// The settled mark of a publisher.
+    fn mark(&mut self, index: usize, publisher: &ClaimRef) -> rusqlite::Result<Mark> {
+        let state = &mut self.streams[index];
+        if let Some(mark) = state.marks.settled(publisher) {
+            return Ok(mark);
+        }
+        let mark = self.store.read_mark(state.id, publisher)?;
+        state.marks.admit(Arc::clone(publisher), mark);
+        Ok(mark)
+    }
+
     fn answer_claim(&mut self, index: usize, publisher: ClaimRef, token: u64, run: Run, older: Option<u64>) {
+        let mark = self.mark(index, &publisher);
         let state = &mut self.streams[index];
         if let Some(older) = older {
             self.sink.superseded(state.id, older);
         }
-        let mark = match state.marks.settled(&publisher) {
-            Some(mark) => mark,
-            None => match self.store.read_mark(state.id, &publisher) {
-                Ok(mark) => {
-                    state.marks.admit(Arc::clone(&publisher), mark);
-                    mark
-                }
-                Err(error) => {
-                    tracing::error!(%error, stream = state.name, "a publisher's mark cannot be read");
-                    self.sink.claim_failed(state.id, token, error.to_string());
-                    return;
-                }
-            },
+        let mark = match mark {
+            Ok(mark) => mark,
+            Err(error) => {
+                tracing::error!(%error, stream = state.name, "a publisher's mark cannot be read");
+                self.sink.claim_failed(state.id, token, error.to_string());
+                return;
+            }
         };
-        // It would take the other's rows for those whose replies it has lost. Only here does the mark cover all that was queued.
-        if mark.run != run.id && run.after.is_some_and(|after| after < mark.last_seq) {
+        // Only here does the mark cover all that was queued.
+        if is_overtaken(run, mark) {
             state.release(&publisher, token);
             return self.sink.superseded(state.id, token);
         }

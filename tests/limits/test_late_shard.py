@@ -413,6 +413,13 @@ class LateWriter(Late):
                 with self.assertRaisesRegex(ConnectionClosed, "4409"):
                     await (await claim("1 after 0")).recv()
                 self.assertIn('"last_seq":1', await (await claim(run)).recv())
+            # Nor is the run that is going to be refused, if both are back at once.
+            await broker.restart(kill=True)
+            with held(broker, "sc-writer"):
+                older, newer, _ = await claim("1 after 0"), await claim("2 after 0"), await broker.attach("r", "?publish")
+            with self.assertRaisesRegex(ConnectionClosed, "4409"):
+                await older.recv()
+            self.assertIn('"last_seq":1', await newer.recv())
 
     async def test_a_publisher_whose_frames_were_not_stored_is_told_so_whatever_else_ends_it(self):
         for last in frame(CLOSE, (1000).to_bytes(2, "big")), frame(TEXT, b" " * 201):
