@@ -52,6 +52,7 @@ mod thread;
 mod together;
 mod transaction;
 mod turns;
+mod waiting;
 mod writer;
 
 pub use adopt::Adopted;

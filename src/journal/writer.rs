@@ -27,6 +27,7 @@ use super::reserve::Reserve;
 use super::sender::{Command, JobSender};
 use super::store::Store;
 use super::thread::{WRITER_SLICE_NS, pin_to, prefer_latency};
+use super::waiting::Waiting;
 use crate::stream::marks::Mark;
 use crate::stream::offsets::CommitProof;
 use crate::stream::record::StreamRecord;
@@ -90,6 +91,7 @@ impl Writer {
             is_closed: false,
             evictions,
             gathering,
+            waiting: Waiting::default(),
             awake,
             everyone_waits: false,
             shared: Arc::clone(&shared),
@@ -177,6 +179,7 @@ struct Worker {
     is_closed: bool,
     evictions: Evictions,
     gathering: Gathering,
+    waiting: Waiting,
     awake: Awake,
     /// Whether nothing came while the last transaction was on its way.
     everyone_waits: bool,
@@ -236,7 +239,7 @@ impl Worker {
             }
             self.shared.rests();
             let lull = self.evictions.lull();
-            let command = match self.queue.recv_timeout(lull.unwrap_or(IDLE)) {
+            let command = match self.waiting.receive(&self.queue, Instant::now() + lull.unwrap_or(IDLE), &self.shared) {
                 Ok(command) => command,
                 Err(RecvTimeoutError::Disconnected) => return None,
                 Err(RecvTimeoutError::Timeout) if lull.is_some() => {

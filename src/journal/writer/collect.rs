@@ -43,7 +43,7 @@ impl Worker {
     fn next_returning(&mut self, frames: usize) -> Option<Next> {
         loop {
             let until = self.gathering.until(frames, Instant::now())?;
-            let command = self.queue.recv_deadline(until).ok()?;
+            let command = self.waiting.receive(&self.queue, until, &self.shared).ok()?;
             if let Some(next) = self.unpack(command) {
                 return Some(next);
             }
