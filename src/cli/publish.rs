@@ -49,7 +49,8 @@ pub struct Args {
     #[arg(long, value_name = "ID")]
     publisher: Option<String>,
     /// With --publisher: the input goes on after the rows the broker has, instead of beginning with the first of them.
-    /// One run at a time: a newer one ends the older
+    /// One run at a time: a newer one ends the older. Where runs cannot be told apart (the Python server, a proxy that drops
+    /// headers), the older may lose rows and not know
     #[arg(long = "continue", requires = "publisher")]
     continued: bool,
     /// File that refused rows are added to, one JSON object a line with line, detail, row, stream, stream_id and publisher. With
