@@ -177,12 +177,13 @@ pub(super) async fn highest(
     location: &str,
     counts: impl Fn(&Object) -> bool,
 ) -> Result<Option<String>, TableError> {
-    let (mut listing, mut highest) = (store.list(&names::metadata_directory(location))?, None);
-    while let page = listing.next_page().await?
-        && !page.is_empty()
-    {
-        let stems = page.iter().filter(|object| counts(object)).filter_map(|object| names::stem_of(&object.uri));
-        highest = highest.max(stems.map(|stem| (names::number(stem), stem.to_owned())).max());
-    }
+    let mut highest = None;
+    let listing = store.list(&names::metadata_directory(location))?;
+    listing
+        .for_each(|object| {
+            let stem = names::stem_of(&object.uri).filter(|_| counts(&object));
+            highest = highest.take().max(stem.map(|stem| (names::number(stem), stem.to_owned())));
+        })
+        .await?;
     Ok(highest.map(|(_, stem)| stem))
 }
