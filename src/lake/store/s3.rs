@@ -87,12 +87,10 @@ fn settle(config: &S3Config, ambient: &Ambient) -> Result<Settled, StoreError> {
     let endpoint =
         config.endpoint.clone().or_else(|| variable("AWS_ENDPOINT_URL_S3")).or_else(|| variable("AWS_ENDPOINT_URL"));
     let region = config.region.clone().or_else(|| variable("AWS_REGION")).or_else(|| variable("AWS_DEFAULT_REGION"));
-    let of_environment = || {
-        let (id, key) = (variable("AWS_ACCESS_KEY_ID")?, variable("AWS_SECRET_ACCESS_KEY")?);
-        Some((Secret::new(id), Secret::new(key), variable("AWS_SESSION_TOKEN").map(Secret::new)))
-    };
+    let of_environment = (variable("AWS_ACCESS_KEY_ID").zip(variable("AWS_SECRET_ACCESS_KEY")))
+        .map(|(id, key)| (Secret::new(id), Secret::new(key), variable("AWS_SESSION_TOKEN").map(Secret::new)));
     // Files that have nothing to add need not be readable.
-    let profile = if endpoint.is_some() && region.is_some() && config.profile.is_none() && of_environment().is_some() {
+    let profile = if endpoint.is_some() && region.is_some() && config.profile.is_none() && of_environment.is_some() {
         Profile::new()
     } else {
         ambient.profile(config.profile.as_deref().or_else(|| ambient.variable("AWS_PROFILE")).unwrap_or("default"))?
@@ -104,7 +102,7 @@ fn settle(config: &S3Config, ambient: &Ambient) -> Result<Settled, StoreError> {
             Some(name) => Some(keys_of(&profile).ok_or_else(|| StoreError::Config {
                 why: format!("the AWS profile {name:?} has no aws_access_key_id and aws_secret_access_key"),
             })?),
-            None => of_environment().or_else(|| keys_of(&profile)),
+            None => of_environment.or_else(|| keys_of(&profile)),
         },
         _ => {
             return Err(StoreError::Config {
