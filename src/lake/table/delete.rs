@@ -52,12 +52,10 @@ pub async fn delete_all(store: &Store, location: &str, dry_run: bool) -> Result<
     for uri in [hint, last, lock] {
         if let Some(object) = store.head(&uri).await? {
             count(&mut deletion, &object);
-            if !dry_run {
-                step("part of a table is deleted");
-            }
         }
         // Also what seems to be missing: the 404 to a HEAD may be a gateway's, and a hint that stays keeps the next table out.
         if !dry_run {
+            step("part of a table is deleted");
             store.delete(&uri).await?;
         }
     }
