@@ -9,10 +9,10 @@ use serde_json::Value;
 
 use super::claim::check_claim;
 use super::commit::{Change, Current, Documents, Order};
-use super::files::{HINT, at_home};
+use super::files::at_home;
 use super::home::{any_file, in_the_way};
 use super::model::{Document, LiveLog, system_schema};
-use super::place::{check_neighbours, chosen_prefix, has_table, lies_in_anothers_log, take_along_if_sure};
+use super::place::{TABLE_HINT, check_neighbours, chosen_prefix, has_table, lies_in_anothers_log, take_along_if_sure};
 use super::remote::Objects;
 use super::uri::local_path;
 use crate::disk;
@@ -335,7 +335,7 @@ fn nested_places(stream: &str, published: &str) -> Vec<String> {
 /// has documents. The keys need not be good for these places.
 async fn check_bucket_unused(documents: &Documents, stream: &str, published: &str) -> Result<(), LakeError> {
     let prefix = below(published, stream);
-    let hint = format!("{prefix}/{stream}/metadata/{HINT}");
+    let hint = format!("{prefix}/{stream}/{TABLE_HINT}");
     if is_in_bucket(&prefix) && matches!(documents.bucket()?.get(&hint).await, Ok(Some(_))) {
         return Err(LakeError::Taken { stream: stream.to_owned(), published: prefix });
     }

@@ -13,7 +13,7 @@ use crate::lake::error::LakeError;
 use crate::lake::store::{Store, check_mounted, is_same};
 
 /// The file of a table by which it is known to be there.
-const HINT: &str = "metadata/version-hint.text";
+pub(super) const TABLE_HINT: &str = "metadata/version-hint.text";
 
 impl Documents {
     /// Makes sure that the data root `root`, whose documents these are, may write the stream that `current` describes, and
@@ -159,7 +159,7 @@ fn take_along(document: &mut Document, root: &Path) -> Result<bool, LakeError> {
     {
         let default = default_prefix(root, &stream, &live.name)?;
         let gone = |log: &SealedLog| log.published.as_deref().is_none_or(|prefix| !has_table(prefix, &log.name));
-        let may_be_here = local_path(&default).is_none_or(|path| may_exist(&path.join(&live.name).join(HINT)));
+        let may_be_here = local_path(&default).is_none_or(|path| may_exist(&path.join(&live.name).join(TABLE_HINT)));
         if may_be_here || document.sealed_logs.iter().any(gone) {
             return Err(LakeError::Moved { stream, was: other, is: root.to_owned() });
         }
@@ -185,7 +185,7 @@ pub(super) fn check_neighbours(root: &Path, prefix: &Path) -> Result<(), LakeErr
 
 /// Whether there is a table of `log` below the local prefix `published`. What is in a bucket does not move.
 pub(in crate::lake) fn has_table(published: &str, log: &str) -> bool {
-    local_path(published).is_none_or(|path| path.join(log).join(HINT).exists())
+    local_path(published).is_none_or(|path| path.join(log).join(TABLE_HINT).exists())
 }
 
 /// The data root that has the prefix `published` among its own directories, as [`default_prefix`] makes it.
