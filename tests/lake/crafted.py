@@ -30,10 +30,20 @@ def avro(kind, block: bytes = b"", count: int = 1, codec: bytes = b"null") -> by
     return container({b"avro.schema": json.dumps(schema).encode(), b"avro.codec": codec} | table, [(count, block)])
 
 
+def hidden_count(field: dict, value: bytes) -> bytes:
+    """Of a `field` the library takes one byte more than its `value`, and so finds a count behind the end of an array."""
+    fields = [{"name": "g"} | field, {"name": "h", "type": {"type": "array", "items": "long"}}]
+    return avro({"type": "record", "name": "s", "fields": fields}, value + long(0) + long(1 << 29))
+
+
 def avro_files() -> list[tuple[str, bytes]]:
     """Each with why it is refused."""
     with_default = {"name": "g", "type": {"type": "array", "items": "long"}, "default": [1]}
+    uuid = {"type": {"type": "fixed", "name": "x", "size": 16}, "logicalType": "uuid"}
+    duration = {"type": {"type": "fixed", "name": "x", "size": 11}, "logicalType": "duration"}
     return [
+        ("its schema is not like", hidden_count(uuid, long(16) + bytes(15))),
+        ("its schema is not like", hidden_count({"type": duration}, bytes(11))),
         ("its schema is not like", avro("r")),
         ("its schema is not like", avro({"type": "record", "name": "s", "fields": [with_default]}, long(0))),
         ("it has less than it announces", avro({"type": "array", "items": "long"}, long(1 << 29))),

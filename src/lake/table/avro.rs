@@ -113,6 +113,7 @@ impl Shape {
         let kind = match schema {
             Value::String(name) => return Self::primitive(name),
             Value::Array(variants) => return variants.iter().map(inner).collect::<Option<_>>().map(Self::Union),
+            _ if changes_width(schema) => return None,
             _ => schema.get("type")?,
         };
         // Beside other logical types the library takes even `array` for a name. For each alias it copies the type.
@@ -129,6 +130,7 @@ impl Shape {
                     // The library fills each part of a default with the defaults of its own fields: they multiply.
                     Some(Value::Array(parts)) if !parts.is_empty() => None,
                     Some(Value::Object(parts)) if !parts.is_empty() => None,
+                    _ if changes_width(field) => None,
                     _ => Some((field.get("name")?.as_str()?.len(), inner(field.get("type")?)?)),
                 };
                 schema.get("fields")?.as_array()?.iter().map(field).collect::<Option<_>>().map(Self::Record)
@@ -166,6 +168,11 @@ impl Shape {
             }),
         }
     }
+}
+
+/// Under these logical types, be they of a field or around a type, the library takes other bytes than a `fixed` has.
+fn changes_width(schema: &Value) -> bool {
+    schema.get("logicalType").is_some_and(|it| it == "uuid" || it == "duration")
 }
 
 /// What is left to read.
