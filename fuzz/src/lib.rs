@@ -3,6 +3,7 @@
 
 pub mod auth;
 pub mod batches;
+pub mod lake;
 #[path = "../../src/schema/mod.rs"]
 pub mod schema;
 /// Of the room `tls`, what a policy is read with.

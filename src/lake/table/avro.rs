@@ -3,20 +3,18 @@
 //! That follows types which contain themselves, makes room for any count and unpacks any block. A stack that overflows and memory that
 //! is refused are no panics: they end the process. So the file is gone through once here, and nothing is kept of it.
 
-use std::borrow::Cow;
-use std::io::Read as _;
+use std::fmt::Display;
 
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use crate::schema::json;
 
+use super::codecs::unpack;
+
 /// The schema of a manifest has some 4 KiB and five levels.
 const MAX_SCHEMA_BYTES: usize = 64 << 10;
 const MAX_DEPTH: usize = 16;
-
-/// Of one block when it is unpacked. Most writers end theirs at 64 KiB.
-const MAX_BLOCK_BYTES: usize = 64 << 20;
 
 /// What the values of a file may take in memory, and how much more for each of its bytes. No manifest that is not packed needs that.
 const ROOM_BYTES: usize = 512 << 20;
@@ -34,7 +32,7 @@ const STRANGE: &str = "its schema is not like that of a manifest";
 type Checked<T = ()> = Result<T, &'static str>;
 
 /// Has the library `parse` a file, if it can be given it.
-pub(super) fn read<T>(file: &[u8], parse: impl FnOnce(&[u8]) -> iceberg::Result<T>) -> Result<T, String> {
+pub(super) fn read<T, E: Display>(file: &[u8], parse: impl FnOnce(&[u8]) -> Result<T, E>) -> Result<T, String> {
     check(file).map_err(str::to_owned)?;
     parse(file).map_err(|error| error.to_string())
 }
@@ -74,25 +72,6 @@ fn check(file: &[u8]) -> Checked {
 fn spend(room: &mut usize, bytes: usize) -> Checked {
     *room = room.checked_sub(bytes).ok_or("it would take too much memory")?;
     Ok(())
-}
-
-fn unpack<'a>(codec: &[u8], block: &'a [u8]) -> Checked<Cow<'a, [u8]>> {
-    let unpacked = match codec {
-        b"null" => return Ok(Cow::Borrowed(block)),
-        b"deflate" => miniz_oxide::inflate::decompress_to_vec_with_limit(block, MAX_BLOCK_BYTES).ok(),
-        // A checksum follows.
-        b"snappy" => block.split_last_chunk::<4>().and_then(|(packed, _)| {
-            snap::raw::decompress_len(packed).ok().filter(|length| *length <= MAX_BLOCK_BYTES)?;
-            snap::raw::Decoder::new().decompress_vec(packed).ok()
-        }),
-        b"zstandard" => zstd::Decoder::new(block).ok().and_then(|decoder| {
-            let mut bytes = Vec::new();
-            let length = decoder.take(MAX_BLOCK_BYTES as u64 + 1).read_to_end(&mut bytes).ok()?;
-            (length <= MAX_BLOCK_BYTES).then_some(bytes)
-        }),
-        _ => return Err("it is packed in a way that is not known"),
-    };
-    unpacked.map(Cow::Owned).ok_or("one of its blocks cannot be unpacked, or is too large")
 }
 
 /// How the values of a type lie in a block.
@@ -212,24 +191,6 @@ impl<'a> Input<'a> {
                 self.number()?;
             }
             (0..count.unsigned_abs()).try_for_each(|_| item(self))?;
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn blocks_of_every_codec_are_unpacked_up_to_their_limit() {
-        let snappy =
-            |bytes: &[u8]| [snap::raw::Encoder::new().compress_vec(bytes).expect("packed"), vec![0; 4]].concat();
-        let zstandard = |bytes: &[u8]| zstd::encode_all(bytes, 1).expect("packed");
-        for (bytes, fits) in [(b"some values".to_vec(), true), (vec![0; MAX_BLOCK_BYTES + 1], false)] {
-            for (codec, block) in [("snappy", snappy(&bytes)), ("zstandard", zstandard(&bytes))] {
-                let unpacked = unpack(codec.as_bytes(), &block).ok();
-                assert_eq!(unpacked.map(|unpacked| *unpacked == *bytes), fits.then_some(true), "{codec}");
-            }
         }
     }
 }

@@ -2,6 +2,7 @@
 
 mod append;
 mod avro;
+mod codecs;
 mod commit;
 mod delete;
 mod document;

@@ -1,0 +1,44 @@
+//! How the blocks of an Avro file are packed. Apart from its check, which is fuzzed without these libraries.
+
+use std::borrow::Cow;
+use std::io::Read as _;
+
+/// Of one block when it is unpacked. Most writers end theirs at 64 KiB.
+const MAX_BLOCK_BYTES: usize = 64 << 20;
+
+pub(super) fn unpack<'a>(codec: &[u8], block: &'a [u8]) -> Result<Cow<'a, [u8]>, &'static str> {
+    let unpacked = match codec {
+        b"null" => return Ok(Cow::Borrowed(block)),
+        b"deflate" => miniz_oxide::inflate::decompress_to_vec_with_limit(block, MAX_BLOCK_BYTES).ok(),
+        // A checksum follows.
+        b"snappy" => block.split_last_chunk::<4>().and_then(|(packed, _)| {
+            snap::raw::decompress_len(packed).ok().filter(|length| *length <= MAX_BLOCK_BYTES)?;
+            snap::raw::Decoder::new().decompress_vec(packed).ok()
+        }),
+        b"zstandard" => zstd::Decoder::new(block).ok().and_then(|decoder| {
+            let mut bytes = Vec::new();
+            let length = decoder.take(MAX_BLOCK_BYTES as u64 + 1).read_to_end(&mut bytes).ok()?;
+            (length <= MAX_BLOCK_BYTES).then_some(bytes)
+        }),
+        _ => return Err("it is packed in a way that is not known"),
+    };
+    unpacked.map(Cow::Owned).ok_or("one of its blocks cannot be unpacked, or is too large")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn blocks_of_every_codec_are_unpacked_up_to_their_limit() {
+        let snappy =
+            |bytes: &[u8]| [snap::raw::Encoder::new().compress_vec(bytes).expect("packed"), vec![0; 4]].concat();
+        let zstandard = |bytes: &[u8]| zstd::encode_all(bytes, 1).expect("packed");
+        for (bytes, fits) in [(b"some values".to_vec(), true), (vec![0; MAX_BLOCK_BYTES + 1], false)] {
+            for (codec, block) in [("snappy", snappy(&bytes)), ("zstandard", zstandard(&bytes))] {
+                let unpacked = unpack(codec.as_bytes(), &block).ok();
+                assert_eq!(unpacked.map(|unpacked| *unpacked == *bytes), fits.then_some(true), "{codec}");
+            }
+        }
+    }
+}
