@@ -66,6 +66,9 @@ const FORMATS: [&str; 7] = [
 ",
 ];
 
+/// From this format on the streams and their ends are read as in the current one.
+const FIRST_READABLE: i32 = 2;
+
 /// Stands for the step that depends on which streams there are.
 const CHECKSUMS: &str = "a column in each table of batches";
 
@@ -83,23 +86,26 @@ pub(super) fn create_batches(stream: u32) -> String {
     )
 }
 
-/// Opens the journal for writing and brings it to the current format. What a crash left in its log stays there, also when the
-/// connection is closed, until [`settle`].
+/// Opens the journal for writing. What a crash left in its log stays there, also when the connection is closed, until [`settle`]. So
+/// does an earlier format: a commit to an older copy that is refused would stay in the log, and damage the file that is put back.
 pub(super) fn open_writer(path: &Path, settings: &JournalSettings) -> Result<Connection, JournalError> {
     let fail = |action| move |source| JournalError::Sql { action, path: path.to_owned(), source };
     let connection = connect_writer(path, OpenFlags::default()).map_err(fail("open the file"))?;
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).map_err(fail("open the file"))?;
-    check_owner(&connection, path)?;
+    let version = check_owner(&connection, path)?;
     configure_writer(&connection, settings).map_err(fail("choose settings"))?;
     let unsynced =
         |Unsynced { log, source }| JournalError::Io { action: "sync the write-ahead log", path: log, source };
     write_log_again(&connection, path).map_err(unsynced)?;
-    upgrade(&connection, path)?;
+    if version < FIRST_READABLE {
+        upgrade(&connection, path)?;
+    }
     Ok(connection)
 }
 
-/// Makes ready for commits a journal that was opened and found good: if possible its log is empty then.
+/// Makes ready for commits a journal that was opened and found good: it has the current format then, and if possible an empty log.
 pub(super) fn settle(connection: &Connection, path: &Path, settings: &JournalSettings) -> Result<(), JournalError> {
+    upgrade(connection, path)?;
     let fail = |source| JournalError::Sql { action: "choose settings", path: path.to_owned(), source };
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, false).map_err(fail)?;
     if let Err(error) = empty_log(connection, path, settings) {
@@ -170,7 +176,8 @@ pub(super) fn open_checkpointer(path: &Path) -> rusqlite::Result<Connection> {
     Ok(connection)
 }
 
-fn check_owner(connection: &Connection, path: &Path) -> Result<(), JournalError> {
+/// The format of a file that is ours, or empty.
+fn check_owner(connection: &Connection, path: &Path) -> Result<i32, JournalError> {
     let fail = |source| JournalError::Sql { action: "read the format", path: path.to_owned(), source };
     let number = |pragma| connection.pragma_query_value(None, pragma, |row| row.get::<_, i32>(0)).map_err(fail);
     let (found, version) = (number("application_id")?, number("user_version")?);
@@ -180,7 +187,7 @@ fn check_owner(connection: &Connection, path: &Path) -> Result<(), JournalError>
     let empty =
         connection.query_row("SELECT 1 FROM sqlite_schema LIMIT 1", [], |_| Ok(())).optional().map_err(fail)?.is_none();
     if found == APPLICATION_ID || (empty && version == 0) {
-        Ok(())
+        Ok(version)
     } else {
         Err(JournalError::Foreign { path: path.to_owned(), found })
     }

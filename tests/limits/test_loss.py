@@ -72,6 +72,8 @@ class Loss(Case):
             await broker.publish("whole", row(1))
             await broker.stop()
             earlier = shutil.copy(broker.root / "journal.db", broker.home)
+            with closing(sqlite3.connect(earlier)) as journal:
+                journal.executescript("ALTER TABLE marks DROP run; PRAGMA user_version = 6")
             # These get into a file, and the next are in the journal alone.
             await broker.start()
             await broker.publish("r", rows(4, 2))
@@ -84,6 +86,8 @@ class Loss(Case):
 
             with self.assertRaisesRegex(StartFailed, r"offsets 4 to 9 of stream .*accept-loss"):
                 await broker.start()
+            # Not even its format is raised: that commit would be laid over the right file, if that were put back.
+            self.assertEqual([log.name for log in broker.root.glob("journal.db-wal") if log.stat().st_size], [])
             self.assertEqual(broker.tool("accept-loss"), f"r: offsets 6 to 9 are given up; the next row gets {10 + FENCE}\n")
             self.assertEqual(broker.tool("accept-loss"), "no stream that the journal knows has lost rows\n")
 
