@@ -176,7 +176,9 @@ class Failing(Case):
             await broker.publish(1, 1)
             refused = lambda: sum(kind == "deny" for kind, *_ in self.proxy.struck)  # noqa: E731
             await asyncio.to_thread(until, refused, "nothing expires")
+            before = len(self.proxy.seen)
             await asyncio.sleep(5)
+            self.assertEqual([path for _, path in self.proxy.seen[before:] if "%2Fdata%2F" in path], [], "it is swept")
             # An expiry of a second, and nine of rest.
             self.assertLessEqual(refused(), 1 + (time.monotonic() - began) // 10)
             self.assertEqual(broker.metrics()["streamcast_stream_table_failing"], 1)

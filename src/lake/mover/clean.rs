@@ -91,9 +91,13 @@ const RESTS: u32 = 9;
 /// The kind of work that fails during such a rest.
 const EXPIRING: &str = "expiry";
 
+fn is_resting(stream: &Moved) -> bool {
+    stream.expiry_rests_until().is_some_and(|until| Instant::now() < until)
+}
+
 /// Lets go of states of the table that were superseded too long ago. False if that rests.
 pub(super) async fn expire(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<bool, MoverError> {
-    if stream.expiry_rests_until().is_some_and(|until| Instant::now() < until) {
+    if is_resting(stream) {
         return Ok(false);
     }
     let view = stream.view(&shared.catalog)?;
@@ -198,6 +202,10 @@ pub(super) async fn sweep_all(
 ) -> Result<(Swept, Vec<PathBuf>), MoverError> {
     let _rewriting = stream.rewriting.lock().await;
     let here = sweep_here(shared, stream, SAFETY_AGE, dry_run).await?;
+    if is_resting(stream) {
+        // It reads as much as an expiry, and one orphan that cannot be deleted would have it do so every few seconds.
+        return Ok((Swept::default(), here));
+    }
     let swept = sweep(shared, stream, dry_run).await?;
     stream.sweep_due.store(swept.more, Relaxed);
     Ok((swept, here))
