@@ -154,13 +154,16 @@ class Faults(Ended):
         until(lambda: "merging failed" in self.broker.log(), "no merge fails")
         self.assertEqual(self.erase(1), 200)
         condemned = self.broker.root / "lake.db", "SELECT uri FROM condemned"
-        until(lambda: query(*condemned), "nothing is condemned")
+        late = self.proxy.struck[0][2]
+        names = lambda: {uri.split("/")[-1] for (uri,) in query(*condemned)}  # noqa: E731
+        until(lambda: names() == {late.split("/")[-1]}, "the purge does not come to wait for that file alone")
         self.broker.kill()
         self.proxy.heal()
         until(lambda: self.proxy.late, "the upload does not arrive")
         self.proxy.fail("deny", "POST", r"\?delete")
         self.broker.start()
-        until(lambda: (f"s3:/{self.proxy.struck[0][2]}",) in query(*condemned), "the purge does not wait for it")
+        until(lambda: "a file that was left over is deleted" in self.broker.log(), "the copy stays")
+        self.assertIn((f"s3:/{late}",), query(*condemned))
 
     async def test_a_404_of_a_gateway_brings_no_erased_row_back(self):
         self.proxy.fail("deny", "PUT", "/data/")  # The file is not written anew.

@@ -55,19 +55,6 @@ impl Catalog {
         })
     }
 
-    /// Has the erasures that wait for condemned files of a log, if any do, wait for `uri` as well.
-    ///
-    /// # Errors
-    /// When SQLite refuses.
-    pub fn condemn_too(&self, log: LogId, uri: &str) -> Result<(), CatalogError> {
-        let sql = "INSERT OR IGNORE INTO condemned (log, uri, marker)
-                   SELECT log, ?2, marker FROM condemned WHERE log = ?1 ORDER BY marker LIMIT 1";
-        self.lock().write("note a file with erased rows", |transaction| {
-            transaction.execute(sql, params![log.0, uri])?;
-            Ok(())
-        })
-    }
-
     /// The condemned files of a log that are not known to be deleted.
     ///
     /// # Errors

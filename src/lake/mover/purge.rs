@@ -419,6 +419,8 @@ async fn lying_about(
             Ok(paths)
         });
         found.extend(here.await?.into_iter().filter(|uri| uri.ends_with(".parquet")));
+        // The upload of a merge that has failed may yet arrive. Nobody settles it while the table is held.
+        found.extend(left(shared, stream)?.into_iter().filter_map(|intent| Some(intent.file?.uri)));
     }
     Ok(Some(found))
 }

@@ -109,8 +109,6 @@ async fn settle(shared: &Arc<Shared>, stream: &Arc<Moved>, intent: &Intent) -> R
             // Keys that may not delete would keep all merges and purges waiting, and each attempt would add a version.
             Err(error) if table.is_some() && !stream.is_local() => {
                 tracing::warn!(stream = stream.name, %error, "a file that the table does not name is left to the sweep");
-                // It may have arrived after a purge had looked. That waits for the copy here, which goes now.
-                shared.catalog.condemn_too(stream.log, &file.uri)?;
             }
             deleted => deleted?,
         }
