@@ -122,11 +122,18 @@ class Bucket(unittest.TestCase):
 
     def test_a_hint_that_arrives_after_the_next_one_sets_nothing_back(self) -> None:
         self.create()
+        # A gateway that answers so to any write for a while tells nothing about conditions.
+        self.proxy.fail("unknown", method="PUT", path="version-hint")
+        first = self.file(1, 10)
+        self.assertIn("error", self.committer.ask("append", files=[first]))
+        self.proxy.heal()
+        self.committer.do("append", files=[first])
         self.proxy.fail("postpone", method="PUT", path="version-hint", times=1)
-        for start in (1, 10):
+        for start in (10, 19):
             self.committer.do("append", files=[self.file(start, start + 9)])
         self.deliver()
-        self.check(1, 19)
+        self.assertEqual([412], self.proxy.late)
+        self.check(1, 28)
 
     def test_a_hint_that_arrives_after_a_deletion_does_not_keep_the_place(self) -> None:
         self.create()

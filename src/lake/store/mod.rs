@@ -4,6 +4,7 @@ mod ambient;
 mod config;
 mod digest;
 mod error;
+mod if_match;
 mod listing;
 mod local;
 mod mounts;

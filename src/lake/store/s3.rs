@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Instant;
 
 use bytes::Bytes;
 use futures_util::stream::{self, StreamExt as _};
@@ -21,6 +22,7 @@ use super::ambient::{Ambient, Profile};
 use super::config::{S3Config, Secret};
 use super::digest::{Digests, takes_digests};
 use super::error::StoreError;
+use super::if_match::IfMatch;
 use super::listing::Listing;
 use super::local::{self, Temporary};
 use super::objects::{MAX_WHOLE_BYTES, Object, Placed, blocking};
@@ -67,8 +69,7 @@ struct Shared {
     is_denied: AtomicBool,
     trust: Trust,
     conditional_put: bool,
-    /// Whether writes over an object name the one that they are meant for: until the store shows that it cannot have that.
-    if_match: AtomicBool,
+    if_match: IfMatch,
     part_bytes: usize,
     max_parts_in_flight: usize,
     uploads: Uploads,
@@ -229,7 +230,7 @@ pub(super) fn connect(name: &str, config: &S3Config, ambient: &Ambient) -> Resul
             is_denied: AtomicBool::new(false),
             trust,
             conditional_put: config.conditional_put,
-            if_match: AtomicBool::new(config.conditional_put),
+            if_match: IfMatch::default(),
             part_bytes: config.part_bytes.max(5 << 20),
             max_parts_in_flight: config.max_parts_in_flight.max(1),
             uploads: Uploads::new(config.request_timeout),
@@ -348,7 +349,10 @@ impl Bucket {
             })
         };
         let (mut refused, mut resends) = (None, 0);
-        while self.shared.if_match.load(Relaxed) {
+        let is_conditional = || self.shared.conditional_put && self.shared.if_match.is_sent(Instant::now());
+        // A write that only outlasts the time without the condition has been refused nothing.
+        let was_conditional = is_conditional();
+        while is_conditional() {
             let mode = match self.shared.client.head(&location).await {
                 // Some stores refuse the very tag that they give.
                 Ok(there) if there.e_tag.is_none() || there.e_tag == refused => break,
@@ -377,16 +381,15 @@ impl Bucket {
             }
             resends += 1;
         }
-        if self.shared.if_match.swap(false, Relaxed) {
-            tracing::warn!(
-                bucket = self.shared.name,
-                "the store does not take If-Match: a write that reaches it late can set a table back"
-            );
+        if let Some(placed) = outdone().await? {
+            return Ok(placed);
         }
-        match outdone().await? {
-            Some(placed) => Ok(placed),
-            None => self.put(key, bytes).await.map(|()| Placed::Ours),
+        self.put(key, bytes).await?;
+        // Only now is it known that the condition was refused, and not every write.
+        if was_conditional {
+            self.shared.if_match.leave_out(&self.shared.name, Instant::now());
         }
+        Ok(Placed::Ours)
     }
 
     pub(super) async fn put_if_absent(&self, key: &str, bytes: Bytes) -> Result<Placed, StoreError> {
