@@ -66,6 +66,9 @@ pub fn main() -> ExitCode {
     if !app.command.as_ref().is_none_or(takes_signals) {
         super::common::end_by_signals();
     }
+    if !matches!(app.command, None | Some(Command::Serve(_) | Command::Demo(_))) {
+        super::common::end_for_want_of_threads();
+    }
     let exit = match app.command {
         None => serve::run(app.serve),
         Some(Command::Serve(args)) => serve::run(args),

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::exit::Exit;
+use crate::broker::BrokerError;
 use crate::client::{Options, Trust};
 use crate::config::{self, Config, Log, LogLevel};
 use crate::logging::{self, LogForm, LoggingError};
@@ -268,6 +269,20 @@ pub fn end_by_signals() {
             let _ = unsafe { signal_hook_registry::register(signal, move || libc::_exit(128 + signal)) };
         }
     }
+}
+
+/// Makes an error of the panic with which tokio meets a limit on threads, and ends the process by it. Not for a broker, which goes on.
+pub fn end_for_want_of_threads() {
+    let usual = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        match panic.payload_as_str().and_then(|text| text.strip_prefix("OS can't spawn worker thread: ")) {
+            Some(why) => {
+                let exit = Exit::Failed.because(BrokerError::Thread(io::Error::other(why)));
+                std::process::exit(exit.code().into());
+            }
+            None => usual(panic),
+        }
+    }));
 }
 
 fn core_number(text: &str) -> Result<usize, String> {

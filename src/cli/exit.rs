@@ -1,6 +1,7 @@
 //! How a command ends: one table of exit codes for all of them, and errors on standard error.
 
 use std::fmt::Display;
+use std::io;
 use std::process::ExitCode;
 
 use super::tell::note;
@@ -53,6 +54,15 @@ impl Exit {
         self
     }
 
+    /// Tells why a command has not got its threads or its reactor.
+    #[must_use]
+    pub fn unstarted(error: io::Error) -> Self {
+        match error.kind() {
+            io::ErrorKind::WouldBlock => Self::Failed.because(BrokerError::Thread(error)),
+            _ => Self::Failed.because(error),
+        }
+    }
+
     /// Tells why a configuration is refused, with the place.
     #[must_use]
     pub fn config(error: &ConfigError) -> Self {
@@ -74,7 +84,7 @@ impl Exit {
     pub fn broker(error: &BrokerError, placed: Option<&ConfigError>) -> Self {
         let exit = match error {
             // Its threads may serve until the process ends, which no reader of this is to put off.
-            _ if !crate::logging::has_room(&std::io::stderr()) => return Self::Failed,
+            _ if !crate::logging::has_room(&io::stderr()) => return Self::Failed,
             BrokerError::Refused(_)
             | BrokerError::Cores(_)
             | BrokerError::TooManyShards { .. }

@@ -88,7 +88,7 @@ pub fn run(args: Args) -> Exit {
     };
     let asked = match asked() {
         Ok(asked) => asked,
-        Err(error) => return Exit::Failed.because(error),
+        Err(error) => return Exit::unstarted(error),
     };
     let mut bar = Bar::new(args.quiet);
     let mut loaded = None;

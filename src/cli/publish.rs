@@ -119,7 +119,7 @@ pub fn run(args: Args) -> Exit {
     let started = runtime().and_then(|runtime| Ok((runtime, read_lines(input)?)));
     let (runtime, lines) = match started {
         Ok(started) => started,
-        Err(error) => return Exit::Failed.because(error),
+        Err(error) => return Exit::unstarted(error),
     };
     let mut batches = Batches::new(lines, limits, std::mem::take(&mut aside.before));
     let mut progress = Progress::new(args.quiet);

@@ -107,7 +107,7 @@ pub fn run(args: Args) -> Exit {
     let started = runtime().and_then(|runtime| Ok((runtime, Output::start(cursor)?)));
     let (runtime, output) = match started {
         Ok(started) => started,
-        Err(error) => return Exit::Failed.because(error),
+        Err(error) => return Exit::unstarted(error),
     };
     let (result, written) = run_to_end(runtime, async {
         let mut signals = Signals::listen();

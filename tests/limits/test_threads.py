@@ -97,6 +97,19 @@ class Threads(Case):
         self.assertEqual((await http(broker.port, "POST", "/v1/streams", body=b'{"name":"other"}')).code, 201)
         await broker.stop()
         self.assertNotIn("panick", broker.log_path.read_text())
+        # Commands tell the same. A host's name takes a thread to look up.
+        for most, *words in (
+            (1, "publish", "ws://localhost:1/r"),
+            (2, "subscribe", "ws://localhost:1/r"),
+            (1, "remote", "--broker", "http://localhost:1", "streams"),
+            (1, "show", "r", "--root", broker.root),
+            (2, "flush", "r", "--root", broker.root),
+        ):
+            with self.subTest(words[0]):
+                line = ["prlimit", f"--nproc={most}", *ALONE, ADAPTER.program(), *words]
+                ended = subprocess.run(line, input="", capture_output=True, text=True, timeout=PATIENCE_S)
+                self.assertRegex(ended.stderr, r"\Aerror: a thread cannot start: .*raise the limit on processes.*\n\Z")
+                self.assertEqual(ended.returncode, 1)
 
     async def test_what_is_refused_for_want_of_a_thread_is_not_done_later_and_holds_nobody_up(self):
         async with bound(registry={}) as broker:
