@@ -87,5 +87,12 @@ def nested_parquet(depth: int) -> bytes:
     return parquet(depth + 1, group * depth + leaf)
 
 
+def long_paths_parquet(name_bytes: int, leaves: int) -> bytes:
+    """Many columns in a group with a long name, which is in the path of each."""
+    root, leaf = b"\x48\x01r\x15\x02\x00", b"\x15\x04\x25\x00\x18\x02id\x00"
+    group = b"\x35\x00\x18" + varint(name_bytes) + b"g" * name_bytes + b"\x15" + long(leaves) + b"\x00"
+    return parquet(leaves + 2, root + group + leaf * leaves)
+
+
 def parquet_files() -> list[bytes]:
-    return [nested_parquet(100_000), parquet((1 << 31) - 1, b"")]
+    return [nested_parquet(100_000), parquet((1 << 31) - 1, b""), long_paths_parquet(100_000, 1_000)]

@@ -14,6 +14,11 @@ const MAX_SCHEMA_DEPTH: usize = 2 * MAX_NESTING + 2;
 /// Of structs and lists in the footer itself. Those that are known come to eight.
 const MAX_DEPTH: usize = 32;
 
+/// The library gives each column a copy of all names on its path. These may take so much, and [`PATHS_PER_BYTE`] for each byte of
+/// the footer: one with rows spells them out itself, with one byte beside each name where a `String` has 24.
+const FREE_PATH_BYTES: u64 = 64 << 20;
+const PATHS_PER_BYTE: u64 = 32;
+
 #[derive(Clone, Copy)]
 enum Kind {
     Flag,
@@ -24,6 +29,8 @@ enum Kind {
     List(&'static Kind),
     /// Its fields, from number 1 on.
     Struct(&'static [Kind]),
+    /// The name of an element of the schema.
+    Name,
     /// The number of children of an element of the schema.
     Children,
     /// The library passes it over as what the file says that it is.
@@ -37,7 +44,8 @@ const LOGICAL_TYPE: Kind = Struct(&[
     EMPTY, EMPTY, EMPTY, EMPTY, Struct(&[Number; 2]), EMPTY, TIME, TIME, Kind::Unknown, Struct(&[Byte, Flag]),
     EMPTY, EMPTY, EMPTY, EMPTY, EMPTY, Struct(&[Byte]), Struct(&[Text]), Struct(&[Text, Number]),
 ]);
-const ELEMENT: &[Kind] = &[Number, Number, Number, Text, Kind::Children, Number, Number, Number, Number, LOGICAL_TYPE];
+const ELEMENT: &[Kind] =
+    &[Number, Number, Number, Kind::Name, Kind::Children, Number, Number, Number, Number, LOGICAL_TYPE];
 const KEYS: Kind = List(&Struct(&[Text; 2]));
 const NUMBERS: Kind = List(&Number);
 const STATISTICS: Kind = Struct(&[Text, Text, Number, Number, Text, Text, Flag, Flag]);
@@ -57,7 +65,8 @@ const FILE: &[Kind] = &[Number, List(&Struct(ELEMENT)), Number, List(&GROUP), KE
 
 /// Whether the library can be given `footer`. What else is wrong with it is for the library to say.
 pub(super) fn check(footer: &[u8]) -> Result<(), String> {
-    let mut walk = Walk { rest: footer, children: None, missing: Vec::new() };
+    let path_room = FREE_PATH_BYTES + PATHS_PER_BYTE * footer.len() as u64;
+    let mut walk = Walk { rest: footer, children: None, name_bytes: 0, open: Vec::new(), path_room };
     walk.fields(FILE, 0).ok_or_else(|| "it is damaged: its footer is malformed, or nested too deeply".to_owned())
 }
 
@@ -65,8 +74,18 @@ struct Walk<'a> {
     rest: &'a [u8],
     /// What the element of the schema that is being read has said.
     children: Option<u64>,
-    /// How many children are still to come of each group that is open.
-    missing: Vec<u64>,
+    name_bytes: u64,
+    /// The groups of the schema that it is in.
+    open: Vec<Group>,
+    /// Bytes that are left for the paths of columns.
+    path_room: u64,
+}
+
+struct Group {
+    /// How many children are still to come.
+    missing: u64,
+    /// What the names take, down to its own.
+    path_bytes: u64,
 }
 
 impl Walk<'_> {
@@ -123,6 +142,10 @@ impl Walk<'_> {
             }
             (7, Double | Kind::Unknown) => self.skip(8),
             (8, Text | Kind::Unknown) => self.number().and_then(|length| self.skip(length)),
+            (8, Kind::Name) => {
+                self.name_bytes = self.number()?;
+                self.skip(self.name_bytes)
+            }
             (9, List(item)) => self.list(*item, depth),
             (9, Kind::Unknown) => self.list(kind, depth),
             (12, Struct(known)) => self.fields(known, depth),
@@ -145,18 +168,23 @@ impl Walk<'_> {
                 self.place_element()?;
             }
         }
-        (!is_schema || self.missing.iter().all(|missing| *missing == 0)).then_some(())
+        (!is_schema || self.open.iter().all(|group| group.missing == 0)).then_some(())
     }
 
     /// Elements come depth first.
     fn place_element(&mut self) -> Option<()> {
-        while self.missing.last() == Some(&0) {
-            self.missing.pop();
+        while self.open.last().is_some_and(|group| group.missing == 0) {
+            self.open.pop();
         }
-        if let Some(missing) = self.missing.last_mut() {
-            *missing -= 1;
+        let mut path_bytes = std::mem::take(&mut self.name_bytes) + size_of::<String>() as u64;
+        if let Some(group) = self.open.last_mut() {
+            group.missing -= 1;
+            path_bytes += group.path_bytes;
         }
-        self.missing.extend(self.children.take());
-        (self.missing.len() <= MAX_SCHEMA_DEPTH).then_some(())
+        match self.children.take() {
+            None | Some(0) => self.path_room = self.path_room.checked_sub(path_bytes)?,
+            Some(missing) => self.open.push(Group { missing, path_bytes }),
+        }
+        (self.open.len() <= MAX_SCHEMA_DEPTH).then_some(())
     }
 }
