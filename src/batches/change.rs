@@ -142,7 +142,7 @@ impl Service {
             let _ = done.send(());
         };
         let (directory, served) = (self.directory(), Arc::clone(&stream.served));
-        match self.changing(move || directory.delete(&served, Box::new(recorded))).await {
+        match self.deleting(move || directory.delete(&served, Box::new(recorded))).await {
             Ok(deleted) => {
                 tokio::spawn(self.clear(deleted));
                 Ok(())

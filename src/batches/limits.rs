@@ -73,8 +73,11 @@ pub const MAX_PARSING: usize = 4;
 /// How many of them one stream's validator may have: it can keep each for seconds.
 pub const MAX_VALIDATING: usize = MAX_PARSING / 2;
 
-/// Streams that are created or deleted at once; the others wait.
+/// Streams that are created at once; the others wait.
 pub const MAX_CHANGING: usize = 4;
+
+/// Streams that are deleted at once; the others wait.
+pub const MAX_DELETING: usize = 4;
 
 /// Requests that work in a bucket at once; the others of that kind wait.
 pub const MAX_IN_BUCKETS: usize = 4;

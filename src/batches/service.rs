@@ -14,7 +14,8 @@ use super::directory::Directory;
 use super::error::ApiError;
 use super::helper::with_helper;
 use super::limits::{
-    INLINE_BODY_BYTES, MAX_CHANGING, MAX_CLEARING, MAX_IN_BUCKETS, MAX_PARSING, MAX_VALIDATING, MAX_WAITING_INSERTS,
+    INLINE_BODY_BYTES, MAX_CHANGING, MAX_CLEARING, MAX_DELETING, MAX_IN_BUCKETS, MAX_PARSING, MAX_VALIDATING,
+    MAX_WAITING_INSERTS,
 };
 use super::name;
 use super::purge::Purges;
@@ -155,6 +156,7 @@ pub struct Service {
     /// Slow validators of all streams together leave one of those to others.
     pub(super) validating: Arc<Semaphore>,
     changing: Arc<Semaphore>,
+    deleting: Arc<Semaphore>,
     in_buckets: Arc<Semaphore>,
     clearing: Arc<Semaphore>,
     /// The one errand that may be queued to write.
@@ -192,6 +194,7 @@ impl Service {
             parsing: Arc::new(Semaphore::new(MAX_PARSING)),
             validating: Arc::new(Semaphore::new(MAX_PARSING - 1)),
             changing: Arc::new(Semaphore::new(MAX_CHANGING)),
+            deleting: Arc::new(Semaphore::new(MAX_DELETING)),
             in_buckets: Arc::new(Semaphore::new(MAX_IN_BUCKETS)),
             clearing: Arc::new(Semaphore::new(MAX_CLEARING)),
             writing: Arc::new(Semaphore::new(1)),
@@ -367,6 +370,14 @@ impl Service {
         work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
     ) -> Result<T, ApiError> {
         Self::one_of(&self.changing, work).await
+    }
+
+    /// The same for deletions. After its answer each waits for the lake's last step on its stream, and creations need not wait with it.
+    pub(super) async fn deleting<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
+    ) -> Result<T, ApiError> {
+        Self::one_of(&self.deleting, work).await
     }
 
     /// The same for work on the tables and documents of a stream: a bucket that does not answer holds up no stream without one.
