@@ -110,7 +110,7 @@ impl Service {
 
     /// The parser of expressions recurses, so it runs where there is a stack for it.
     async fn compile(&self, source: String) -> Result<Validator, ApiError> {
-        self.apart(move || Validator::accept(&source)).await
+        self.compiling(move || Validator::accept(&source)).await
     }
 
     /// Deletes a stream: out of service at once, its storage later.

@@ -73,6 +73,9 @@ pub const MAX_PARSING: usize = 4;
 /// How many of them one stream's validator may have: it can keep each for seconds.
 pub const MAX_VALIDATING: usize = MAX_PARSING / 2;
 
+/// Validators that are compiled at once; the others wait.
+pub const MAX_COMPILING: usize = 4;
+
 /// Streams that are created at once; the others wait.
 pub const MAX_CHANGING: usize = 4;
 

@@ -14,8 +14,8 @@ use super::directory::Directory;
 use super::error::ApiError;
 use super::helper::with_helper;
 use super::limits::{
-    INLINE_BODY_BYTES, MAX_CHANGING, MAX_CLEARING, MAX_DELETING, MAX_IN_BUCKETS, MAX_PARSING, MAX_VALIDATING,
-    MAX_WAITING_INSERTS,
+    INLINE_BODY_BYTES, MAX_CHANGING, MAX_CLEARING, MAX_COMPILING, MAX_DELETING, MAX_IN_BUCKETS, MAX_PARSING,
+    MAX_VALIDATING, MAX_WAITING_INSERTS,
 };
 use super::name;
 use super::purge::Purges;
@@ -155,6 +155,7 @@ pub struct Service {
     parsing: Arc<Semaphore>,
     /// Slow validators of all streams together leave one of those to others.
     pub(super) validating: Arc<Semaphore>,
+    compiling: Arc<Semaphore>,
     changing: Arc<Semaphore>,
     deleting: Arc<Semaphore>,
     in_buckets: Arc<Semaphore>,
@@ -193,6 +194,7 @@ impl Service {
             waiting_inserts: Arc::new(Semaphore::new(MAX_WAITING_INSERTS)),
             parsing: Arc::new(Semaphore::new(MAX_PARSING)),
             validating: Arc::new(Semaphore::new(MAX_PARSING - 1)),
+            compiling: Arc::new(Semaphore::new(MAX_COMPILING)),
             changing: Arc::new(Semaphore::new(MAX_CHANGING)),
             deleting: Arc::new(Semaphore::new(MAX_DELETING)),
             in_buckets: Arc::new(Semaphore::new(MAX_IN_BUCKETS)),
@@ -362,6 +364,14 @@ impl Service {
         work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
     ) -> Result<T, ApiError> {
         Self::one_of(&self.parsing, work).await
+    }
+
+    /// The same for compiling a validator. That may take seconds: a few bytes can ask for the other case of every letter there is.
+    pub(super) async fn compiling<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
+    ) -> Result<T, ApiError> {
+        Self::one_of(&self.compiling, work).await
     }
 
     /// The same for changes of streams, which wait for the disk and for one another and not for bodies.

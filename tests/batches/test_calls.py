@@ -313,6 +313,18 @@ class Calls(ApiCase):
             time.sleep(0.05)
         self.assertEqual(select.select(slow, [], [], 0)[0], [], "none of them had to end first")
 
+    async def test_validators_that_are_slow_to_compile_keep_no_large_batch_waiting(self):
+        # For each of these classes the other case of every letter is looked up: many seconds in all.
+        body = json.dumps({"validator": "entry.t.matches(r'(?i)" + r"[\Wa]" * 800 + "')"}).encode()
+        self.api.create("slow")
+        self.api.create("other")
+        slow = [self.enterContext(socket.create_connection(("127.0.0.1", self.broker.port))) for _ in range(4)]
+        for peer in slow:
+            peer.sendall(b"PATCH /v1/streams/slow HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
+        for _ in range(3):
+            self.assertEqual(self.api.insert("other", [{"t": "x" * 100_000}]).status, 200)
+        self.assertEqual(select.select(slow, [], [], 0)[0], [], "none of them had to end first")
+
     async def test_who_waits_too_long_for_a_validator_is_told_in_time(self):
         self.api.create("slow", validator="entry.l.all(a, entry.l.all(b, a <= b))")
         body = json.dumps({"entries": [{"l": [0] * 500}] * 1_000}).encode()
