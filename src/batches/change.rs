@@ -55,7 +55,8 @@ impl Service {
                 FirstValidator { source, recorded: Box::new(recorded) }
             });
             let name = owned.clone();
-            let served = match service.changing(move || directory.create(&owned, schema.as_ref(), validator)).await? {
+            let create = move || directory.create(&owned, schema.as_ref(), validator);
+            let served = match service.changing.run(create).await? {
                 Created::Served(served) => served,
                 Created::Half(error) => {
                     tokio::spawn(async move {
@@ -110,7 +111,7 @@ impl Service {
 
     /// The parser of expressions recurses, so it runs where there is a stack for it.
     async fn compile(&self, source: String) -> Result<Validator, ApiError> {
-        self.compiling(move || Validator::accept(&source)).await
+        self.compiling.run(move || Validator::accept(&source)).await
     }
 
     /// Deletes a stream: out of service at once, its storage later.
@@ -142,7 +143,7 @@ impl Service {
             let _ = done.send(());
         };
         let (directory, served) = (self.directory(), Arc::clone(&stream.served));
-        match self.deleting(move || directory.delete(&served, Box::new(recorded))).await {
+        match self.deleting.run(move || directory.delete(&served, Box::new(recorded))).await {
             Ok(deleted) => {
                 tokio::spawn(self.clear(deleted));
                 Ok(())
@@ -171,7 +172,7 @@ impl Service {
         let _vital = self.telemetry.vitals.of("the task that serves a stream again");
         loop {
             let (directory, owned) = (self.directory(), name.clone());
-            let outcome = self.changing(move || directory.serve_again(&owned)).await;
+            let outcome = self.changing.run(move || directory.serve_again(&owned)).await;
             self.note_served(&name, outcome.is_ok());
             let Err(error) = outcome else { return };
             tracing::warn!(%error, stream = name, "a recorded stream cannot be served yet");
@@ -236,7 +237,7 @@ impl Service {
         };
         // Whatever the journal has said: on a full disk it needs the room of the files.
         let (directory, owned) = (self.directory(), deleted.clone());
-        self.clearing(move || directory.clear(&owned)).await?;
+        self.clearing.run(move || directory.clear(&owned)).await?;
         purged?;
         self.scrub_away().await?;
         let stream_id = deleted.stream_id.clone();

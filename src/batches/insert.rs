@@ -159,7 +159,7 @@ impl Service {
         let Some(source) = &check.source else { return Ok(None) };
         let compile = || {
             let (source, stream) = (source.clone(), stream.served.name.clone());
-            self.compiling(move || {
+            self.compiling.run(move || {
                 Ok(Validator::compile(&source).map(Arc::new).map_err(|error| {
                     tracing::error!(%error, stream, "a recorded validator does not compile any more");
                     error.message

@@ -12,7 +12,7 @@ use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, oneshot};
 use super::answers::Answers;
 use super::directory::Directory;
 use super::error::ApiError;
-use super::helper::with_helper;
+use super::helper::{Helpers, ended_by_panic};
 use super::limits::{
     INLINE_BODY_BYTES, MAX_CHANGING, MAX_CLEARING, MAX_COMPILING, MAX_DELETING, MAX_IN_BUCKETS, MAX_PARSING,
     MAX_VALIDATING, MAX_WAITING_INSERTS,
@@ -152,14 +152,18 @@ pub struct Service {
     /// Room for long filters of readers.
     pub(super) filter_room: Room,
     pub(super) waiting_inserts: Arc<Semaphore>,
-    parsing: Arc<Semaphore>,
+    parsing: Helpers,
     /// Slow validators of all streams together leave one of those to others.
     pub(super) validating: Arc<Semaphore>,
-    compiling: Arc<Semaphore>,
-    changing: Arc<Semaphore>,
-    deleting: Arc<Semaphore>,
-    in_buckets: Arc<Semaphore>,
-    clearing: Arc<Semaphore>,
+    /// A validator may take seconds: a few bytes can ask for the other case of every letter there is.
+    pub(super) compiling: Helpers,
+    /// Changes of streams wait for the disk and for one another, and not for bodies.
+    pub(super) changing: Helpers,
+    /// After its answer a deletion waits for the lake's last step on its stream, and creations need not wait with it.
+    pub(super) deleting: Helpers,
+    in_buckets: Helpers,
+    /// What deleted streams have left may be where nobody can be reached.
+    pub(super) clearing: Helpers,
     /// The one errand that may be queued to write.
     writing: Arc<Semaphore>,
     pub(super) reads: Reads,
@@ -192,13 +196,13 @@ impl Service {
             answer_room: Room::new(room_bytes),
             filter_room: Room::new(room_bytes),
             waiting_inserts: Arc::new(Semaphore::new(MAX_WAITING_INSERTS)),
-            parsing: Arc::new(Semaphore::new(MAX_PARSING)),
+            parsing: Helpers::new(MAX_PARSING),
             validating: Arc::new(Semaphore::new(MAX_PARSING - 1)),
-            compiling: Arc::new(Semaphore::new(MAX_COMPILING)),
-            changing: Arc::new(Semaphore::new(MAX_CHANGING)),
-            deleting: Arc::new(Semaphore::new(MAX_DELETING)),
-            in_buckets: Arc::new(Semaphore::new(MAX_IN_BUCKETS)),
-            clearing: Arc::new(Semaphore::new(MAX_CLEARING)),
+            compiling: Helpers::new(MAX_COMPILING),
+            changing: Helpers::new(MAX_CHANGING),
+            deleting: Helpers::new(MAX_DELETING),
+            in_buckets: Helpers::new(MAX_IN_BUCKETS),
+            clearing: Helpers::new(MAX_CLEARING),
             writing: Arc::new(Semaphore::new(1)),
             reads: Reads::default(),
             pace: Pace::default(),
@@ -363,31 +367,7 @@ impl Service {
         &self,
         work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
     ) -> Result<T, ApiError> {
-        Self::one_of(&self.parsing, work).await
-    }
-
-    /// The same for compiling a validator. That may take seconds: a few bytes can ask for the other case of every letter there is.
-    pub(super) async fn compiling<T: Send + 'static>(
-        &self,
-        work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
-    ) -> Result<T, ApiError> {
-        Self::one_of(&self.compiling, work).await
-    }
-
-    /// The same for changes of streams, which wait for the disk and for one another and not for bodies.
-    pub(super) async fn changing<T: Send + 'static>(
-        &self,
-        work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
-    ) -> Result<T, ApiError> {
-        Self::one_of(&self.changing, work).await
-    }
-
-    /// The same for deletions. After its answer each waits for the lake's last step on its stream, and creations need not wait with it.
-    pub(super) async fn deleting<T: Send + 'static>(
-        &self,
-        work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
-    ) -> Result<T, ApiError> {
-        Self::one_of(&self.deleting, work).await
+        self.parsing.run(work).await
     }
 
     /// The same for work on the tables and documents of a stream: a bucket that does not answer holds up no stream without one.
@@ -396,30 +376,8 @@ impl Service {
         stream: &Stream,
         work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
     ) -> Result<T, ApiError> {
-        Self::one_of(if stream.is_local() { &self.changing } else { &self.in_buckets }, work).await
-    }
-
-    /// The same for what deleted streams have left, which may be where nobody can be reached.
-    pub(super) async fn clearing<T: Send + 'static>(
-        &self,
-        work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
-    ) -> Result<T, ApiError> {
-        Self::one_of(&self.clearing, work).await
-    }
-
-    async fn one_of<T: Send + 'static>(
-        room: &Arc<Semaphore>,
-        work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
-    ) -> Result<T, ApiError> {
-        let permit = Arc::clone(room).acquire_owned().await;
-        let Ok(permit) = permit else { return Err(ApiError::unavailable("the broker stops")) };
-        let work = move || {
-            // Held until it is done, even if nobody waits for it any more.
-            let _permit = permit;
-            work()
-        };
-        let helper = with_helper(work).ok_or_else(|| ApiError::unavailable("the system gives the broker no thread"))?;
-        helper.await.unwrap_or_else(|error| Err(ended_by_panic(&error)))
+        let helpers = if stream.is_local() { &self.changing } else { &self.in_buckets };
+        helpers.run(work).await
     }
 
     /// Carries `work` to its end even if whoever asked for it goes away: what is on disk has to be known here, too.
@@ -467,10 +425,4 @@ impl Service {
     pub(super) fn directory(&self) -> Arc<dyn Directory> {
         Arc::clone(&self.directory)
     }
-}
-
-/// 500: work that ended by a panic.
-fn ended_by_panic(error: &tokio::task::JoinError) -> ApiError {
-    tracing::error!(%error, "a request ended by a panic");
-    ApiError::new(500, "internal", "an error of the broker's own; see its log")
 }
