@@ -82,8 +82,8 @@ pub const MAX_CHANGING: usize = 4;
 /// Streams that are deleted at once; the others wait.
 pub const MAX_DELETING: usize = 4;
 
-/// Requests that work in a bucket at once; the others of that kind wait.
-pub const MAX_IN_BUCKETS: usize = 4;
+/// Requests that work on tables and documents in buckets at once, and as many on disks; the others of that kind wait.
+pub const MAX_IN_STORES: usize = 4;
 
 /// Deleted streams whose files and tables are taken away at once; the others wait.
 pub const MAX_CLEARING: usize = 4;

@@ -14,7 +14,7 @@ use super::directory::Directory;
 use super::error::ApiError;
 use super::helper::{Helpers, ended_by_panic};
 use super::limits::{
-    INLINE_BODY_BYTES, MAX_CHANGING, MAX_CLEARING, MAX_COMPILING, MAX_DELETING, MAX_IN_BUCKETS, MAX_PARSING,
+    INLINE_BODY_BYTES, MAX_CHANGING, MAX_CLEARING, MAX_COMPILING, MAX_DELETING, MAX_IN_STORES, MAX_PARSING,
     MAX_VALIDATING, MAX_WAITING_INSERTS,
 };
 use super::name;
@@ -161,6 +161,8 @@ pub struct Service {
     pub(super) changing: Helpers,
     /// After its answer a deletion waits for the lake's last step on its stream, and creations need not wait with it.
     pub(super) deleting: Helpers,
+    /// An erasure may search earlier logs for minutes, and a directory for tables may hang.
+    on_disks: Helpers,
     in_buckets: Helpers,
     /// What deleted streams have left may be where nobody can be reached.
     pub(super) clearing: Helpers,
@@ -201,7 +203,8 @@ impl Service {
             compiling: Helpers::new(MAX_COMPILING),
             changing: Helpers::new(MAX_CHANGING),
             deleting: Helpers::new(MAX_DELETING),
-            in_buckets: Helpers::new(MAX_IN_BUCKETS),
+            on_disks: Helpers::new(MAX_IN_STORES),
+            in_buckets: Helpers::new(MAX_IN_STORES),
             clearing: Helpers::new(MAX_CLEARING),
             writing: Arc::new(Semaphore::new(1)),
             reads: Reads::default(),
@@ -376,7 +379,7 @@ impl Service {
         stream: &Stream,
         work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
     ) -> Result<T, ApiError> {
-        let helpers = if stream.is_local() { &self.changing } else { &self.in_buckets };
+        let helpers = if stream.is_local() { &self.on_disks } else { &self.in_buckets };
         helpers.run(work).await
     }
 
