@@ -10,7 +10,7 @@ use sha2::{Digest as _, Sha256};
 use super::body::{broken, members, read, read_key};
 use super::error::ApiError;
 use super::follow::Follower;
-use super::limits::{MAX_ERASED, MAX_PAGE_ROWS};
+use super::limits::{INLINE_BODY_BYTES, MAX_ERASED, MAX_PAGE_ROWS};
 use super::read::Wanted;
 use super::render;
 use super::scan::Scanner;
@@ -107,7 +107,10 @@ impl Service {
     ) -> Result<Marker, ApiError> {
         self.directory().check_unguarded(&stream.served.name)?;
         let (of, text) = (Arc::clone(stream), body.clone());
-        let ErasureBody { key, erasure } = match self.apart(move || ErasureBody::read(&of, &text)).await {
+        let parse = move || ErasureBody::read(&of, &text);
+        let is_long = body.len() > INLINE_BODY_BYTES;
+        let parsed = if is_long { self.long_erasures.run(parse).await } else { self.apart(parse).await };
+        let ErasureBody { key, erasure } = match parsed {
             Ok(read) => read,
             Err(refusal) => return self.erased_before(stream, body, refusal).await,
         };

@@ -73,6 +73,9 @@ pub const MAX_PARSING: usize = 4;
 /// How many of them one stream's validator may have: it can keep each for seconds.
 pub const MAX_VALIDATING: usize = MAX_PARSING / 2;
 
+/// Bodies of erasures above [`INLINE_BODY_BYTES`] that are read at once; the others wait.
+pub const MAX_LONG_ERASURES: usize = 2;
+
 /// Validators that are compiled at once; the others wait.
 pub const MAX_COMPILING: usize = 4;
 

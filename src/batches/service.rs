@@ -14,8 +14,8 @@ use super::directory::Directory;
 use super::error::ApiError;
 use super::helper::{Helpers, ended_by_panic};
 use super::limits::{
-    INLINE_BODY_BYTES, MAX_CHANGING, MAX_CLEARING, MAX_COMPILING, MAX_DELETING, MAX_IN_STORES, MAX_PARSING,
-    MAX_VALIDATING, MAX_WAITING_INSERTS,
+    INLINE_BODY_BYTES, MAX_CHANGING, MAX_CLEARING, MAX_COMPILING, MAX_DELETING, MAX_IN_STORES, MAX_LONG_ERASURES,
+    MAX_PARSING, MAX_VALIDATING, MAX_WAITING_INSERTS,
 };
 use super::name;
 use super::purge::Purges;
@@ -155,6 +155,8 @@ pub struct Service {
     parsing: Helpers,
     /// Slow validators of all streams together leave one of those to others.
     pub(super) validating: Arc<Semaphore>,
+    /// A filter with millions of numbers takes seconds to read.
+    pub(super) long_erasures: Helpers,
     /// A validator may take seconds: a few bytes can ask for the other case of every letter there is.
     pub(super) compiling: Helpers,
     /// Changes of streams wait for the disk and for one another, and not for bodies.
@@ -200,6 +202,7 @@ impl Service {
             waiting_inserts: Arc::new(Semaphore::new(MAX_WAITING_INSERTS)),
             parsing: Helpers::new(MAX_PARSING),
             validating: Arc::new(Semaphore::new(MAX_PARSING - 1)),
+            long_erasures: Helpers::new(MAX_LONG_ERASURES),
             compiling: Helpers::new(MAX_COMPILING),
             changing: Helpers::new(MAX_CHANGING),
             deleting: Helpers::new(MAX_DELETING),

@@ -325,6 +325,18 @@ class Calls(ApiCase):
             self.assertEqual(self.api.insert("other", [{"t": "x" * 100_000}]).status, 200)
         self.assertEqual(select.select(slow, [], [], 0)[0], [], "none of them had to end first")
 
+    async def test_erasures_with_long_filters_keep_no_large_batch_waiting(self):
+        # Each is answered as soon as its filter is read: what follows that is refused.
+        body = b'{"where":{"n":[%s1]},"unknown":1}' % (b"1," * 500_000)
+        self.api.create("slow")
+        self.api.create("other")
+        slow = [self.enterContext(socket.create_connection(("127.0.0.1", self.broker.port))) for _ in range(20)]
+        for peer in slow:
+            peer.sendall(b"POST /v1/streams/slow/erasures HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
+        for _ in range(3):
+            self.assertEqual(self.api.insert("other", [{"t": "x" * 100_000}]).status, 200)
+        self.assertLess(len(select.select(slow, [], [], 0)[0]), 16, "all that were before it had to begin first")
+
     async def test_who_waits_too_long_for_a_validator_is_told_in_time(self):
         self.api.create("slow", validator="entry.l.all(a, entry.l.all(b, a <= b))")
         body = json.dumps({"entries": [{"l": [0] * 500}] * 1_000}).encode()
