@@ -9,11 +9,12 @@
 //! later sync fails, the system may have dropped these pages. SQLite would go on behind them, in this process or in any other that has
 //! the database open, and then give the log up. So a failed sync sets the number back to none.
 
-use std::ffi::{CStr, c_char, c_int};
+use std::ffi::{CStr, OsStr, c_char, c_int};
 use std::fs::File;
 use std::io;
 use std::mem::ManuallyDrop;
 use std::os::fd::FromRawFd as _;
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
@@ -22,6 +23,7 @@ use std::sync::{Once, OnceLock};
 use rusqlite::{Connection, OpenFlags, ffi};
 
 use super::layer::{self, Kind};
+use super::owner::no_link;
 
 /// The index grows by regions of this size (sqlite.org/walformat.html).
 pub(crate) const REGION_BYTES: i32 = 32 << 10;
@@ -66,10 +68,18 @@ unsafe extern "C" fn truncate(descriptor: c_int, length: libc::off_t) -> c_int {
     clear(&index).map_or(-1, |()| 0)
 }
 
-/// As `unlink`, but an index stays.
+/// As `unlink`, but an index stays, and so does a log, emptied. A backup has one then, which replaces what a crash has left where it is
+/// put back: SQLite would write that into the older file. `SQLITE_FCNTL_PERSIST_WAL` would empty the log that is open, and not one
+/// that somebody has put in its place.
 unsafe extern "C" fn unlink(path: *const c_char) -> c_int {
-    // SAFETY: SQLite gives a C string, which is passed on as it came.
-    unsafe { if CStr::from_ptr(path).to_bytes().ends_with(b"-shm") { 0 } else { libc::unlink(path) } }
+    // SAFETY: SQLite gives a C string.
+    let name = unsafe { CStr::from_ptr(path) }.to_bytes();
+    let empty = || no_link().write(true).truncate(true).open(OsStr::from_bytes(name));
+    if name.ends_with(b"-shm") || (name.ends_with(b"-wal") && empty().is_ok()) {
+        return 0;
+    }
+    // SAFETY: it is passed on as it came.
+    unsafe { libc::unlink(path) }
 }
 
 /// A new index gets its first region, without the holes that SQLite would leave where blocks are smaller than pages of memory.

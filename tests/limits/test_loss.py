@@ -129,6 +129,17 @@ class Loss(Case):
             await broker.stop()
             self.assertEqual([log.name for log in broker.root.glob("*-wal") if log.stat().st_size], [])
 
+            # A backup of it gets nothing from the logs that a crash has left where it is put back.
+            backup = shutil.copytree(broker.root, broker.home / "backup")
+            await broker.start()
+            await broker.publish("r", rows(4, 3))
+            remote(broker, "create", "n", "--schema", schema_file(broker, A))
+            broker.kill()
+            shutil.copytree(backup, broker.root, dirs_exist_ok=True)
+            self.assertEqual([log.name for log in broker.root.glob("*-wal") if log.stat().st_size], [])
+            await broker.start()
+            self.assertEqual(await kept(broker), [(1, 1), (2, 2), (3, 3)])
+
     async def test_a_log_that_is_deleted_under_a_broker_is_saved_by_a_stop(self):
         for name in "journal.db-wal", "lake.db-wal", "registry.db-wal":
             with self.subTest(name):

@@ -75,6 +75,8 @@ class Unwritable(Case):
         with small_disk(64) as disk:
             async with Broker(stream("r", A), root=disk / "root") as broker:
                 await broker.stop()
+                # Empty, it has been kept for the next start; `sqlite3` would have deleted it.
+                (broker.root / "journal.db-wal").unlink()
                 with without_inodes(disk), self.assertRaisesRegex(StartFailed, "inode"):
                     await broker.start()
 

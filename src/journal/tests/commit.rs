@@ -201,7 +201,8 @@ fn stopping_commits_and_answers_what_is_queued() {
     let answered: usize =
         events.try_iter().map(|event| if let Event::Commit(commit) = event { commit.outcomes.len() } else { 0 }).sum();
     assert_eq!(answered, 501);
-    assert!(!dir.path().join("journal.db-wal").exists(), "a clean stop leaves no write-ahead log");
+    let log = dir.path().join("journal.db-wal").metadata().expect("it is there");
+    assert_eq!(log.len(), 0, "a clean stop leaves an empty write-ahead log");
     let journal = open(dir.path(), settings()).expect("opens again");
     assert_eq!(journal.streams()[0].end_offset, 20_501);
 }
