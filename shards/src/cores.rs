@@ -260,8 +260,7 @@ impl Distance {
 pub fn stand_back(distance: Distance) {
     // A thread inherits niceness: the first that comes here has that of the process.
     static OF_THE_PROCESS: OnceLock<libc::c_int> = OnceLock::new();
-    // SAFETY: the call touches no memory; 0 is the calling thread.
-    let given = *OF_THE_PROCESS.get_or_init(|| unsafe { libc::getpriority(libc::PRIO_PROCESS, 0) });
+    let given = *OF_THE_PROCESS.get_or_init(niceness);
     // SAFETY: an all-zero sched_attr is valid.
     let mut attributes: libc::sched_attr = unsafe { std::mem::zeroed() };
     attributes.size = size_of::<libc::sched_attr>() as u32;
@@ -276,6 +275,51 @@ pub fn stand_back(distance: Distance) {
         tracing::debug!(%error, "a background thread does not stand back");
     }
     manner::take_breaks();
+}
+
+/// While this is kept, the thread that made it has nine times its weight. A thread that wakes gets its core at once only if it has not
+/// just had more than its share, and one that sleeps for microseconds between its pieces of work often has.
+#[derive(Debug)]
+pub struct Ahead {
+    usual: libc::c_int,
+    meanwhile: libc::c_int,
+}
+
+impl Ahead {
+    /// Changes nothing where the system does not allow it (`CAP_SYS_NICE`, `RLIMIT_NICE`), or the thread was told to be nice.
+    /// To be dropped by the same thread.
+    #[must_use]
+    pub fn step() -> Self {
+        let usual = niceness();
+        if usual <= 0 {
+            set_niceness(usual - STEPS_AHEAD);
+        }
+        Self { usual, meanwhile: niceness() }
+    }
+}
+
+impl Drop for Ahead {
+    fn drop(&mut self) {
+        // What an operator has set since then stays.
+        if niceness() == self.meanwhile {
+            set_niceness(self.usual);
+        }
+    }
+}
+
+/// With five, publishers that wait get 3 to 8 % less through beside a busy program.
+const STEPS_AHEAD: libc::c_int = 10;
+
+/// Of the calling thread.
+fn niceness() -> libc::c_int {
+    // SAFETY: the call touches no memory; 0 is the calling thread.
+    unsafe { libc::getpriority(libc::PRIO_PROCESS, 0) }
+}
+
+/// A refusal is no reason not to work.
+fn set_niceness(niceness: libc::c_int) {
+    // SAFETY: the call touches no memory; 0 is the calling thread.
+    unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, niceness) };
 }
 
 /// Gives the calling thread only the time that nobody else on its core wants; false if the kernel refused.
@@ -424,6 +468,28 @@ mod tests {
             assert_eq!((known, attributes.sched_policy), (0, libc::SCHED_BATCH as u32));
             // Kernels before 6.12 know no slices of a thread's own.
             assert!([0, BACKGROUND_SLICE_NS].contains(&attributes.sched_runtime), "{}", attributes.sched_runtime);
+        })
+        .join()
+        .unwrap();
+    }
+
+    #[test]
+    fn a_thread_is_ahead_only_meanwhile_and_not_if_it_is_to_be_nice() {
+        std::thread::spawn(|| {
+            let usual = niceness();
+            set_niceness(usual - STEPS_AHEAD);
+            let allowed = if usual <= 0 { niceness() } else { usual };
+            set_niceness(usual);
+            let ahead = Ahead::step();
+            assert_eq!(niceness(), allowed);
+            drop(ahead);
+            assert_eq!(niceness(), usual);
+            let ahead = Ahead::step();
+            set_niceness(LEAST_NICENESS);
+            drop(ahead);
+            assert_eq!(niceness(), LEAST_NICENESS, "as after `renice`");
+            let _ahead = Ahead::step();
+            assert_eq!(niceness(), LEAST_NICENESS);
         })
         .join()
         .unwrap();

@@ -117,8 +117,14 @@ impl Broker {
             counters.core_plus_one.store(*core as u64 + 1, Relaxed);
         }
         let (max_group_rows, keep_awake) = (config.group_rows, awake::keeps_awake(config, Path::new("/")));
-        let checkpoint_cores = plan.background.clone();
-        let settings = JournalSettings { max_group_rows, keep_awake, checkpoint_cores, ..JournalSettings::default() };
+        let (has_own_core, checkpoint_cores) = (!plan.shards.contains(&plan.writer), plan.background.clone());
+        let settings = JournalSettings {
+            max_group_rows,
+            keep_awake,
+            has_own_core,
+            checkpoint_cores,
+            ..JournalSettings::default()
+        };
         tables::migrate_declared(config)?;
         let mut journal = journal::open(&config.root, settings)?;
         let root = journal.root().to_owned();

@@ -5,11 +5,16 @@
 //! clock ticks, and the kernel counts every yield as time that the writer has had, so that the end of a sync no longer gets the core
 //! either: such publishers lose up to a half. So the writer yields only while it gets the core back. The channel's own
 //! `recv` always yields.
+//!
+//! Beside such a stranger the writer is also refused the core when it wakes, in one round of eighteen and until the next tick. So it
+//! steps [`Ahead`] for the same time, unless a shard has that core, too: there it would cost 4 %.
 
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, RecvTimeoutError, Select};
 use streamcast_shards::SharedCore;
+
+use super::thread::Ahead;
 
 /// Before the writer sleeps; 5 to 20 µs on a core that nobody else wants.
 const YIELDS: usize = 16;
@@ -32,9 +37,15 @@ pub(super) struct Waiting {
     /// When the last loss will be forgiven.
     forgiven_at: Option<Instant>,
     abstains_until: Option<Instant>,
+    has_own_core: bool,
+    ahead: Option<Ahead>,
 }
 
 impl Waiting {
+    pub(super) fn new(has_own_core: bool) -> Self {
+        Self { has_own_core, ..Self::default() }
+    }
+
     /// As [`Receiver::recv_deadline`]. `core` tells of a shard that sends on the same core, which is no stranger.
     pub(super) fn receive<T>(
         &mut self,
@@ -53,6 +64,11 @@ impl Waiting {
             if core.batches() == batches {
                 self.yielded(began, now);
             }
+        }
+        if self.yields(now) {
+            self.ahead = None;
+        } else if self.has_own_core {
+            self.ahead.get_or_insert_with(Ahead::step);
         }
         if let Ok(next) = queue.try_recv() {
             return Ok(next);
@@ -106,9 +122,22 @@ mod tests {
     }
 
     #[test]
+    fn a_writer_with_a_core_of_its_own_is_ahead_while_it_abstains() {
+        let (_sender, queue) = crossbeam_channel::unbounded::<()>();
+        for has_own_core in [false, true] {
+            let mut waiting = Waiting::new(has_own_core);
+            for (abstains_for, is_ahead) in [(100 * ABSTAIN, has_own_core), (Duration::ZERO, false)] {
+                waiting.abstains_until = Some(Instant::now() + abstains_for);
+                assert!(waiting.receive(&queue, Instant::now(), &SharedCore::default()).is_err());
+                assert_eq!(waiting.ahead.is_some(), is_ahead);
+            }
+        }
+    }
+
+    #[test]
     fn a_job_the_deadline_and_the_last_sender_end_the_wait() {
         for abstains_until in [None, Some(Instant::now() + 100 * ABSTAIN)] {
-            let (mut waiting, core) = (Waiting { forgiven_at: None, abstains_until }, SharedCore::default());
+            let (mut waiting, core) = (Waiting { abstains_until, ..Waiting::default() }, SharedCore::default());
             let (sender, queue) = crossbeam_channel::unbounded();
             let mut receive = |patience| waiting.receive(&queue, Instant::now() + patience, &core);
             assert_eq!(receive(LOST), Err(RecvTimeoutError::Timeout));

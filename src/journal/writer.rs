@@ -75,6 +75,7 @@ impl Writer {
         let backlog = VecDeque::new();
         let (evictions, gathering) = (Evictions::default(), Gathering::default());
         let awake = Awake::start(core.filter(|_| store.settings.keep_awake), Arc::clone(&shared));
+        let waiting = Waiting::new(store.settings.has_own_core);
         let worker = Worker {
             store,
             checkpointer,
@@ -91,7 +92,7 @@ impl Writer {
             is_closed: false,
             evictions,
             gathering,
-            waiting: Waiting::default(),
+            waiting,
             awake,
             everyone_waits: false,
             shared: Arc::clone(&shared),

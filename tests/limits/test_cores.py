@@ -2,11 +2,13 @@
 
 import json
 import os
+import subprocess
 import tempfile
+import time
 import unittest
 from pathlib import Path
 
-from broker import A, Broker, rows, stream
+from broker import A, PATIENCE_S, Broker, rows, stream
 from harness.server import OWN_ADAPTER, Adapter, Server
 from test_backlog import WIDE, Stalled
 from test_causes import comes_to
@@ -53,6 +55,20 @@ class Cores(Commands):
                     self.assertEqual(os.sched_getaffinity(server.process.pid), {second})
                 finally:
                     server.kill()
+
+    @unittest.skipIf(len(ALLOWED) < 2, "needs two cores")
+    async def test_the_writer_steps_ahead_of_a_busy_program_on_its_core(self):
+        if os.nice(0) != 0 or subprocess.run(["nice", "-n", "-10", "nice"], capture_output=True).stdout != b"-10\n":
+            self.skipTest("needs the right to a niceness of -10")
+        first, second = ALLOWED[:2]
+        # In the broker's session: niceness counts only within a group of the scheduler, and a session may be one.
+        beside = ["sh", "-c", f'taskset -c {second} sh -c "while kill -0 $$; do :; done" & exec "$@"', "sh"]
+        async with Broker(stream("r", A), prefix=beside, args=["--cores", f"{first},{second}"]) as broker:
+            await broker.publish("r", rows(0, 1))
+            writer, deadline = thread_of(broker, "sc-writer"), time.monotonic() + PATIENCE_S
+            while os.getpriority(os.PRIO_PROCESS, writer) != -10:
+                self.assertLess(time.monotonic(), deadline, "it stays where it is")
+                await broker.publish("r", rows(0, 1))
 
     async def test_a_subscriber_that_is_behind_shows_in_the_lag_of_its_shard(self):
         async with Broker(stream("r", A, max_backlog=100_000), args=["--cores", ALLOWED[0]]) as broker:
