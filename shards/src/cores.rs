@@ -324,10 +324,15 @@ fn set_niceness(niceness: libc::c_int) {
 
 /// Gives the calling thread only the time that nobody else on its core wants; false if the kernel refused.
 pub fn only_when_idle() -> bool {
+    ask_for_slices(IDLE_SLICE_NS);
     let parameters = libc::sched_param { sched_priority: 0 };
     // SAFETY: the call reads `parameters`; 0 is the calling thread.
     unsafe { libc::sched_setscheduler(0, libc::SCHED_IDLE, &raw const parameters) == 0 }
 }
+
+/// The policy counts only within a group of the scheduler. A program of another group interrupts when it wakes only if its own
+/// slice is the shorter one, and the usual is up to 3 ms.
+const IDLE_SLICE_NS: u64 = 10_000_000;
 
 /// The kernel knows no lower priority.
 const LEAST_NICENESS: libc::c_int = 19;
@@ -336,27 +341,29 @@ const LEAST_NICENESS: libc::c_int = 19;
 /// its way would wait, too.
 const BACKGROUND_SLICE_NS: u64 = 300_000;
 
-/// Asks the scheduler for time slices of `slice_ns` in return for getting the processor soon after waking, even
-/// when others compute on the same core. The calling thread gets no larger share by it.
+/// Asks the scheduler for time slices of `slice_ns`. Short ones get the calling thread the processor soon after waking, even
+/// when others compute on the same core. It gets no larger share by them.
 ///
 /// Kernels before 6.12 do not know this and a thread with a real-time policy does not need it: both stay as
 /// they are.
-pub fn prefer_latency(slice_ns: u64) {
+pub fn ask_for_slices(slice_ns: u64) {
+    let Some(mut attributes) = scheduling().filter(|it| it.sched_policy == libc::SCHED_OTHER as u32) else { return };
+    attributes.sched_runtime = slice_ns;
+    // SAFETY: `attributes` is what the kernel gave for this thread, but for the slice.
+    if unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) } != 0 {
+        let error = io::Error::last_os_error();
+        tracing::debug!(%error, "the scheduler grants no time slices of that length");
+    }
+}
+
+/// How the calling thread is scheduled, if the kernel tells.
+fn scheduling() -> Option<libc::sched_attr> {
     // SAFETY: an all-zero sched_attr is valid; the kernel fills it in.
     let mut attributes: libc::sched_attr = unsafe { std::mem::zeroed() };
     let size = size_of::<libc::sched_attr>() as u32;
     // SAFETY: `attributes` is writable and `size` is its size; 0 is the calling thread.
     let known = unsafe { libc::syscall(libc::SYS_sched_getattr, 0, &raw mut attributes, size, 0) } == 0;
-    if !known || attributes.sched_policy != libc::SCHED_OTHER as u32 {
-        return;
-    }
-    attributes.size = size;
-    attributes.sched_runtime = slice_ns;
-    // SAFETY: `attributes` is what the kernel gave for this thread, but for the slice.
-    if unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) } != 0 {
-        let error = io::Error::last_os_error();
-        tracing::debug!(%error, "the scheduler grants no short time slices");
-    }
+    known.then_some(libc::sched_attr { size, ..attributes })
 }
 
 #[cfg(test)]
@@ -460,17 +467,20 @@ mod tests {
     fn what_stands_back_leaves_the_core_soon() {
         std::thread::spawn(|| {
             stand_back(Distance::Near);
-            // SAFETY: an all-zero sched_attr is valid; the kernel fills it in.
-            let mut attributes: libc::sched_attr = unsafe { std::mem::zeroed() };
-            let size = size_of::<libc::sched_attr>() as u32;
-            // SAFETY: `attributes` is writable and `size` is its size; 0 is the calling thread.
-            let known = unsafe { libc::syscall(libc::SYS_sched_getattr, 0, &raw mut attributes, size, 0) };
-            assert_eq!((known, attributes.sched_policy), (0, libc::SCHED_BATCH as u32));
+            let attributes = scheduling().unwrap();
+            assert_eq!(attributes.sched_policy, libc::SCHED_BATCH as u32);
             // Kernels before 6.12 know no slices of a thread's own.
             assert!([0, BACKGROUND_SLICE_NS].contains(&attributes.sched_runtime), "{}", attributes.sched_runtime);
         })
         .join()
         .unwrap();
+    }
+
+    #[test]
+    fn what_has_the_idle_time_has_long_slices() {
+        let attributes = std::thread::spawn(|| only_when_idle().then(scheduling)).join().unwrap().flatten().unwrap();
+        assert_eq!(attributes.sched_policy, libc::SCHED_IDLE as u32);
+        assert!([0, IDLE_SLICE_NS].contains(&attributes.sched_runtime), "{}", attributes.sched_runtime);
     }
 
     #[test]

@@ -98,7 +98,7 @@ pub fn spawn<A: App>(
             let error = io::Error::last_os_error();
             return Err(io::Error::other(format!("a shard cannot be pinned to core {}: {error}", setup.core)));
         }
-        crate::cores::prefer_latency(SLICE_NS);
+        crate::cores::ask_for_slices(SLICE_NS);
         executor.run(async { Shard::new(setup, make).map_err(explained)?.run() })
     })
 }

@@ -21,7 +21,7 @@ use super::by_pieces;
 use super::error::JournalError;
 use super::settings::JournalSettings;
 use super::sql;
-use super::thread::{CHECKPOINT_SLICE_NS, pin_to, prefer_latency};
+use super::thread::{CHECKPOINT_SLICE_NS, ask_for_slices, pin_to};
 use crate::disk::emptied::end_if_emptied;
 use crate::disk::{index, layer};
 
@@ -174,7 +174,7 @@ impl Checkpointer {
                 let (cores, path) = (cores.to_vec(), path.to_owned());
                 move || {
                     pin_to(&cores);
-                    prefer_latency(CHECKPOINT_SLICE_NS);
+                    ask_for_slices(CHECKPOINT_SLICE_NS);
                     by_pieces::take_breaks_unless(Arc::clone(&shared.awaited));
                     run(connection, &path, &requests, &finished, &shared);
                 }

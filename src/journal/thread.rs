@@ -1,6 +1,6 @@
 //! Where a thread runs and how soon it gets there.
 
-pub(super) use streamcast_shards::cores::{Ahead, only_when_idle, pin_to, prefer_latency};
+pub(super) use streamcast_shards::cores::{Ahead, ask_for_slices, only_when_idle, pin_to};
 
 /// The time slice that the writer asks for; the kernel gives 0.1 ms at least.
 pub(super) const WRITER_SLICE_NS: u64 = 100_000;
@@ -33,7 +33,7 @@ mod tests {
             assert_eq!(allowed(), before);
             let last = *before.last().expect("somewhere");
             pin_to(&[last]);
-            prefer_latency(WRITER_SLICE_NS);
+            ask_for_slices(WRITER_SLICE_NS);
             assert_eq!(allowed(), [last]);
         })
         .join()

@@ -26,7 +26,7 @@ use super::plan::{Batch, Holder, OUT_OF_SERVICE, Plan, StreamState};
 use super::reserve::Reserve;
 use super::sender::{Command, JobSender};
 use super::store::Store;
-use super::thread::{WRITER_SLICE_NS, pin_to, prefer_latency};
+use super::thread::{WRITER_SLICE_NS, ask_for_slices, pin_to};
 use super::waiting::Waiting;
 use crate::stream::marks::Mark;
 use crate::stream::offsets::CommitProof;
@@ -102,7 +102,7 @@ impl Writer {
             .name(name.clone())
             .spawn(move || {
                 pin_to(core.as_slice());
-                prefer_latency(WRITER_SLICE_NS);
+                ask_for_slices(WRITER_SLICE_NS);
                 worker.run();
                 // The root is given up only after the database is closed.
                 drop(lock);
