@@ -299,15 +299,28 @@ class Calls(ApiCase):
             self.assertEqual((await apart(self.api.create, name, validator="entry.n > 0")).status, 201)
         self.assertEqual(await asyncio.gather(*trying), [0, 0, 0])
 
+    def under_way(self, count: int, call: bytes, body: bytes) -> list[socket.socket]:
+        """Makes a call on so many connections, and reads no answer."""
+        peers = [self.enterContext(socket.create_connection(("127.0.0.1", self.broker.port))) for _ in range(count)]
+        for peer in peers:
+            peer.sendall(b"%s HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%s" % (call, len(body), body))
+        return peers
+
+    def large_batches_beside(self, count: int, call: bytes, body: bytes) -> list[socket.socket]:
+        """The same for the stream `slow`, while another takes batches that need a thread."""
+        self.api.create("slow")
+        self.api.create("other")
+        slow = self.under_way(count, call, body)
+        for _ in range(3):
+            self.assertEqual(self.api.insert("other", [{"t": "x" * 100_000}]).status, 200)
+        return slow
+
     async def test_a_slow_validator_keeps_no_other_stream_waiting(self):
         for name in ("slow", "other"):
             self.api.create(name, validator="entry.l.all(a, entry.l.all(b, a <= b))")
         # Each of them is checked for all of its ten seconds.
         body = json.dumps({"entries": [{"l": [0] * 500}] * 1_000}).encode()
-        slow = [socket.create_connection(("127.0.0.1", self.broker.port)) for _ in range(6)]
-        for peer in slow:
-            self.addCleanup(peer.close)
-            peer.sendall(b"POST /v1/streams/slow/entries HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
+        slow = self.under_way(6, b"POST /v1/streams/slow/entries", body)
         for _ in range(10):
             self.assertEqual(self.api.insert("other", [{"l": [0]}]).status, 200)
             time.sleep(0.05)
@@ -316,25 +329,13 @@ class Calls(ApiCase):
     async def test_validators_that_are_slow_to_compile_keep_no_large_batch_waiting(self):
         # For each of these classes the other case of every letter is looked up: many seconds in all.
         body = json.dumps({"validator": "entry.t.matches(r'(?i)" + r"[\Wa]" * 800 + "')"}).encode()
-        self.api.create("slow")
-        self.api.create("other")
-        slow = [self.enterContext(socket.create_connection(("127.0.0.1", self.broker.port))) for _ in range(4)]
-        for peer in slow:
-            peer.sendall(b"PATCH /v1/streams/slow HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
-        for _ in range(3):
-            self.assertEqual(self.api.insert("other", [{"t": "x" * 100_000}]).status, 200)
+        slow = self.large_batches_beside(4, b"PATCH /v1/streams/slow", body)
         self.assertEqual(select.select(slow, [], [], 0)[0], [], "none of them had to end first")
 
     async def test_erasures_with_long_filters_keep_no_large_batch_waiting(self):
         # Each is answered as soon as its filter is read: what follows that is refused.
         body = b'{"where":{"n":[%s1]},"unknown":1}' % (b"1," * 500_000)
-        self.api.create("slow")
-        self.api.create("other")
-        slow = [self.enterContext(socket.create_connection(("127.0.0.1", self.broker.port))) for _ in range(20)]
-        for peer in slow:
-            peer.sendall(b"POST /v1/streams/slow/erasures HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
-        for _ in range(3):
-            self.assertEqual(self.api.insert("other", [{"t": "x" * 100_000}]).status, 200)
+        slow = self.large_batches_beside(20, b"POST /v1/streams/slow/erasures", body)
         self.assertLess(len(select.select(slow, [], [], 0)[0]), 16, "all that were before it had to begin first")
 
     async def test_who_waits_too_long_for_a_validator_is_told_in_time(self):
