@@ -339,57 +339,60 @@ impl Bucket {
 
     /// With `was`, only in the place of these bytes.
     pub(super) async fn replace(&self, key: &str, was: Option<&[u8]>, bytes: Bytes) -> Result<Placed, StoreError> {
-        let location = self.key(key)?;
-        let outdone = async || {
-            let Some(was) = was else { return Ok(None) };
-            Ok::<_, StoreError>(match self.get(key).await? {
-                Some(there) if there == was => None,
-                Some(there) if there == bytes => Some(Placed::Ours),
-                _ => Some(Placed::Taken),
-            })
-        };
-        let (mut refused, mut resends) = (None, 0);
-        let is_conditional = || self.shared.conditional_put && self.shared.if_match.is_sent(Instant::now());
-        // A write that only outlasts the time without the condition has been refused nothing.
-        let was_conditional = is_conditional();
-        while is_conditional() {
+        let is_conditional = self.shared.conditional_put && self.shared.if_match.is_sent(Instant::now());
+        if is_conditional && let Some(placed) = self.put_if_match(key, was, &bytes).await? {
+            return Ok(placed);
+        }
+        if let Some(placed) = self.outdone(key, was, &bytes).await? {
+            return Ok(placed);
+        }
+        self.put(key, bytes).await?;
+        // Only now is it known that the condition was refused, and not every write.
+        if is_conditional {
+            self.shared.if_match.leave_out(&self.shared.name, Instant::now());
+        }
+        Ok(Placed::Ours)
+    }
+
+    /// Whose the object is, if it no longer is what it `was`.
+    async fn outdone(&self, key: &str, was: Option<&[u8]>, ours: &Bytes) -> Result<Option<Placed>, StoreError> {
+        let Some(was) = was else { return Ok(None) };
+        Ok(match self.get(key).await? {
+            Some(there) if there == was => None,
+            Some(there) if there == ours => Some(Placed::Ours),
+            _ => Some(Placed::Taken),
+        })
+    }
+
+    /// None if the store will not have the condition.
+    async fn put_if_match(&self, key: &str, was: Option<&[u8]>, bytes: &Bytes) -> Result<Option<Placed>, StoreError> {
+        let (location, mut refused) = (self.key(key)?, None);
+        for _ in 0..=MAX_RESENDS {
             let mode = match self.shared.client.head(&location).await {
                 // Some stores refuse the very tag that they give.
-                Ok(there) if there.e_tag.is_none() || there.e_tag == refused => break,
+                Ok(there) if there.e_tag.is_none() || there.e_tag == refused => return Ok(None),
                 Ok(there) => PutMode::Update(UpdateVersion { e_tag: there.e_tag, version: None }),
                 Err(object_store::Error::NotFound { .. }) => PutMode::Create,
                 Err(error) => return Err(self.fail(Attempt::Read, key)(error)),
             };
             // After the tag was asked for: a later change is the store's to notice.
-            if let Some(placed) = outdone().await? {
-                return Ok(placed);
+            if let Some(placed) = self.outdone(key, was, bytes).await? {
+                return Ok(Some(placed));
             }
             let sent = self.shared.client.put_opts(&location, bytes.clone().into(), mode.clone().into()).await;
             refused = match (sent, mode) {
-                (Ok(_), _) => return Ok(Placed::Ours),
+                (Ok(_), _) => return Ok(Some(Placed::Ours)),
                 (Err(object_store::Error::Precondition { .. }), PutMode::Update(meant)) => meant.e_tag,
                 (Err(object_store::Error::AlreadyExists { .. } | object_store::Error::Precondition { .. }), _) => None,
-                (Err(error), _) if is_not_implemented(&error) => break,
+                (Err(error), _) if is_not_implemented(&error) => return Ok(None),
                 (Err(error), _) => return Err(self.fail(Attempt::Write, key)(error)),
             };
             // An earlier attempt of this very write may have come first.
             if self.get(key).await?.is_some_and(|there| there == bytes) {
-                return Ok(Placed::Ours);
+                return Ok(Some(Placed::Ours));
             }
-            if resends == MAX_RESENDS {
-                return Err(StoreError::Ambiguous { uri: self.uri(key), why: "others keep writing it".to_owned() });
-            }
-            resends += 1;
         }
-        if let Some(placed) = outdone().await? {
-            return Ok(placed);
-        }
-        self.put(key, bytes).await?;
-        // Only now is it known that the condition was refused, and not every write.
-        if was_conditional {
-            self.shared.if_match.leave_out(&self.shared.name, Instant::now());
-        }
-        Ok(Placed::Ours)
+        Err(StoreError::Ambiguous { uri: self.uri(key), why: "others keep writing it".to_owned() })
     }
 
     pub(super) async fn put_if_absent(&self, key: &str, bytes: Bytes) -> Result<Placed, StoreError> {
