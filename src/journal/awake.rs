@@ -3,8 +3,8 @@
 //! A core with nothing to do goes to sleep, and waking it for the end of a sync, or for the next row, takes longer than
 //! all that is done with a small row: some 30 µs a sync in a virtual machine, where sleeping and waking leave it, and on
 //! hardware as long as the sleep was deep. So while it pays, a thread of the lowest priority there is has the core's idle
-//! time: it does nothing, gives way to everybody at once, and ends soon after the transactions do, or when a shard that sends
-//! on this core gives way and it gets the core by that.
+//! time: it does nothing, gives way at once to everybody in its group of the scheduler (other groups: docs/tuning.md), and ends
+//! soon after the transactions do, or when a shard that sends on this core gives way and it gets the core by that.
 //!
 //! It pays while transactions come faster than [`DENSE`] and publishers wait for them before they send more: nobody has
 //! more than one frame in this one, or nothing came while the last one was on its way. Rows that come by the clock, and those
