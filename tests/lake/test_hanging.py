@@ -1,10 +1,10 @@
 """A directory for tables that does not answer."""
 
 import shutil
-import socket
 import subprocess
 import tempfile
 from contextlib import closing, contextmanager
+from http.client import HTTPConnection
 from pathlib import Path
 
 from api import Api
@@ -45,12 +45,10 @@ class Hanging(Case):
         far = Path(self.enterContext(tempfile.TemporaryDirectory()))
         there = f'published = "file://{far}"\n'
         others = "".join(f'[[stream]]\nname = "{name}"\ndurable = true\n{there}' for name in "uvw")
-        body = '{"maxAgeS": 9999}'
         with Served(stream=there + others) as broker, closing(Api(broker.port)) as api:
             with self.hanging(broker, *(far / name for name in "tuvw")) as until_asked:
                 for name in "tuvw":
-                    peer = self.enterContext(socket.create_connection(("127.0.0.1", broker.port)))
-                    head = f"PUT /v1/streams/{name}/retention HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}"
-                    peer.sendall(f"{head}\r\n\r\n{body}".encode())
+                    peer = self.enterContext(closing(HTTPConnection("127.0.0.1", broker.port)))
+                    peer.request("PUT", f"/v1/streams/{name}/retention", '{"maxAgeS": 9999}')
                 until_asked()
                 self.assertEqual(api.create("e").status, 201)
