@@ -80,6 +80,17 @@ class Unwritable(Case):
                 with without_inodes(disk), self.assertRaisesRegex(StartFailed, "inode"):
                     await broker.start()
 
+    async def test_a_journal_that_may_not_be_written_is_not_served(self):
+        async with Broker(stream("r", A), prefix=[] if os.getuid() else ["setpriv", "--bounding-set=-dac_override"]) as broker:
+            await broker.stop()
+            for name in "journal.db-shm", "journal.db-wal", "journal.db":
+                (broker.root / name).chmod(0o444)
+                with self.assertRaisesRegex(StartFailed, f"cannot write .*/{name}: Permission denied"):
+                    await broker.start()
+                (broker.root / name).chmod(0o644)
+            await broker.start()
+            self.assertEqual(await broker.publish("r", rows(1, 1)), [{"ok": [1]}])
+
     async def test_a_control_call_that_the_disk_refuses_may_be_repeated(self):
         with small_disk(64) as disk:
             async with Broker(root=disk / "root", registry={}) as broker:
