@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 
 use super::fault::power;
 use super::support::{Event, Rig, block_texts, settings, spec, texts};
-use crate::journal::{JournalSettings, Outcome, StreamSpec};
+use crate::journal::{JournalSettings, Outcome, StreamSpec, open};
 
 const ROOT: &str = "JOURNAL_CRASH_ROOT";
 const ROUNDS: u64 = 12;
@@ -201,5 +201,24 @@ fn cut_the_power(wal_reserve_bytes: u64) {
         after.stop();
     }
     assert!(rig.telemetry.writer.checkpoints_total.load(std::sync::atomic::Ordering::Relaxed) > 3);
+    rig.stop();
+
+    // The stop has emptied the log without a sync: it may come back, but not over a later commit.
+    let log_after_cut = |keeps: bool, ends: [i64; 2]| {
+        let copy = tempfile::tempdir().expect("a directory");
+        disk.cut(copy.path(), || keeps);
+        let log_bytes = copy.path().join("journal.db-wal").metadata().expect("it is there").len();
+        let journal = open(copy.path(), small.clone()).expect("opens");
+        let found: Vec<i64> = journal.streams().iter().map(|stream| stream.end_offset).collect();
+        assert_eq!(found, ends, "what was not synced is kept: {keeps}");
+        log_bytes
+    };
+    let log = dir.path().join("journal.db-wal").metadata().expect("it is there");
+    assert_eq!(log_after_cut(true, ends), log.len(), "the emptying is followed");
+    log_after_cut(false, ends);
+    let rig = Rig::start_with(dir.path(), &specs(), small.clone());
+    rig.append(1, 1, 1, &["{}"]);
+    rig.outcomes(1);
+    log_after_cut(false, [ends[0] + 1, ends[1]]);
     rig.stop();
 }

@@ -180,6 +180,20 @@ extern "C" fn ftruncate(fd: libc::c_int, length: i64) -> libc::c_int {
     ftruncate64(fd, length)
 }
 
+/// A log is emptied by opening it. The C library's function is variadic, which Linux calls no differently.
+#[unsafe(no_mangle)]
+unsafe extern "C" fn open64(path: *const libc::c_char, flags: libc::c_int, mode: libc::mode_t) -> libc::c_int {
+    // SAFETY: the caller vouches for the text, as for the C library's function. The mode counts only where one was given.
+    let fd = unsafe { libc::openat(libc::AT_FDCWD, path, flags, mode) };
+    if fd >= 0
+        && flags & libc::O_TRUNC != 0
+        && let Some(path) = path_of(fd)
+    {
+        power::truncated(&path, 0);
+    }
+    fd
+}
+
 #[unsafe(no_mangle)]
 unsafe extern "C" fn unlink(path: *const libc::c_char) -> libc::c_int {
     // SAFETY: the caller vouches for the text, as for the C library's function.
