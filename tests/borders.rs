@@ -68,7 +68,7 @@ const PLACES: &[(&str, &[&str])] = &[
     ("axum", &["src/http/"]),
     ("hyper", &["src/http/", "src/client/"]),
     ("hyper_util", &["src/http/", "src/client/"]),
-    ("http_body_util", &["src/http/", "src/client/"]),
+    ("http_body_util", &["src/http/", "src/client/", "src/lake/store/"]),
     ("tower", &["src/http/"]),
     ("prometheus", &["src/http/"]),
     ("utoipa", &["src/http/"]),

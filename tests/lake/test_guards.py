@@ -7,9 +7,11 @@ from contextlib import closing
 from pathlib import Path
 
 import crafted
+import s3
 from api import Api
 from served import Served
 from test_copies import BucketPlaces, document
+from test_mover import s3_env, s3_head
 from test_older import OLDER, Ended, backed_up, call, command, delete, put_back, undeclare
 
 HINT = "t.metadata/version-hint.text"
@@ -278,3 +280,12 @@ class InBucket(BucketPlaces, Anywhere, Guards):
 
     def files(self) -> list[str]:
         return sorted(self.store.keys("tables", f"{self.prefix}/"))
+
+
+class Answers(Guards):
+    async def test_an_answer_of_a_bucket_is_not_believed_how_long_it_is(self):
+        with s3.FaultProxy("http://127.0.0.1:1") as proxy:
+            proxy.fail("boast")
+            broker = Served(head=s3_head(proxy.endpoint), env=s3_env())
+            self.addCleanup(broker.__exit__, None)
+            self.refused(broker, "restore", "t", "--published", "s3://tables/p", why="the answer has over 8 MiB")

@@ -17,7 +17,7 @@ What a fault does to a request that fits: `refuse` closes the connection before 
 SlowDown, `error` answers 500, `deny` 403, `lose` lets the server do it and then closes the connection without an answer, `stall`
 answers after `seconds`, `hold` keeps it from the server until `heal`, whether the client is still there or not, and `postpone` does so
 after it has answered 500. `mismatch` answers 412, `unknown` 501, `flip` changes a bit in the middle of the body. A deletion is a POST.
-`unrouted` is the 404 of a gateway, `page` its 200.
+`unrouted` is the 404 of a gateway, `page` its 200. `boast` is a 403 that announces a petabyte and ends after 9 MiB.
 """
 
 import http.client
@@ -241,6 +241,10 @@ class FaultProxy:
             request.connection.close()
             return
         body = request.rfile.read(int(request.headers.get("content-length", 0)))
+        if kind == "boast":
+            request.close_connection = True
+            self._answer(request, 403, [("content-length", str(1 << 50))], bytes(9 << 20))
+            return
         if kind == "flip":
             body = bytearray(body)
             body[len(body) // 2] ^= 1

@@ -11,14 +11,17 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use http_body_util::{BodyExt as _, Limited};
 use object_store::ClientOptions;
 use object_store::client::{
-    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService, ReqwestConnector,
+    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody, HttpService,
+    ReqwestConnector,
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
 use super::digest::Digests;
+use super::objects::MAX_WHOLE_BYTES;
 
 /// Requests to one bucket that are sent and not answered yet, at most.
 pub(super) const MAX_REQUESTS: usize = 64;
@@ -26,6 +29,12 @@ pub(super) const MAX_REQUESTS: usize = 64;
 /// What the uploads to a bucket have on its way, in MiB. After an outage every stream has files that wait: all at once, their parts
 /// would fill the memory, and run out of time on a link that takes them one after another.
 pub(super) const UPLOADS_MIB: usize = 48;
+
+/// The longest page of a listing: some stores give 10,000 keys in one.
+const MAX_LISTING_BYTES: usize = 64 << 20;
+
+/// The longest answer that is neither a listing nor an object: an error, or what became of 1,000 keys that were to be deleted.
+const MAX_ANSWER_BYTES: usize = 8 << 20;
 
 /// Makes clients whose requests wait for their turn so long at most, and get their digest then.
 #[derive(Debug)]
@@ -61,12 +70,26 @@ impl HttpService for Turns {
             let is_read = request.method().is_safe() && request.headers().contains_key("x-amz-content-sha256");
             let response = self.client.execute(request).await?;
             match response.status().as_u16() {
-                200..=299 if is_listing => only_listing(response).await,
-                200 if is_read => only_object(response),
-                _ => Ok(response),
+                200..=299 if is_listing => only_listing(at_most(MAX_LISTING_BYTES, response)).await,
+                200 if is_read => only_object(at_most(MAX_WHOLE_BYTES as usize, response)),
+                206 if is_read => Ok(at_most(MAX_WHOLE_BYTES as usize, response)),
+                _ => Ok(at_most(MAX_ANSWER_BYTES, response)),
             }
         })
     }
+}
+
+/// The client makes room for as much as an answer announces, and keeps all that comes.
+fn at_most(max_bytes: usize, response: HttpResponse) -> HttpResponse {
+    response.map(|body| {
+        HttpResponseBody::new(Limited::new(body, max_bytes).map_err(move |error| match error.downcast::<HttpError>() {
+            Ok(error) => *error,
+            Err(_) => {
+                let why = format!("the answer has over {} MiB", max_bytes >> 20);
+                HttpError::new(HttpErrorKind::Decode, io::Error::other(why))
+            }
+        }))
+    })
 }
 
 /// The client takes any XML for a listing without objects, also a gateway's page or an error that comes with 200.
