@@ -20,9 +20,9 @@ TABLE = pa.table({"i": range(3000), "s": ["a"] * 3000})
 CATEGORIES = TABLE.set_column(1, "s", TABLE["s"].dictionary_encode())
 
 
-def as_stream(table: pa.Table) -> bytes:
+def as_stream(table: pa.Table, new=pa.ipc.new_stream) -> bytes:
     out = io.BytesIO()
-    with pa.ipc.new_stream(out, table.schema) as writer:
+    with new(out, table.schema) as writer:
         writer.write_table(table)
     return out.getvalue()
 
@@ -63,6 +63,13 @@ class Sources(unittest.TestCase):
         for table in (TABLE, CATEGORIES):
             self.loads(PLAIN, as_stream(table), TABLE)
             self.is_refused(PLAIN, as_stream(table[:1000]) + as_stream(table[1000:]), "behind the end of its stream")
+
+    def test_a_batch_with_dictionaries_is_not_believed_how_long_it_is(self):
+        length = list(pa.ipc.MessageReader.open_stream(as_stream(CATEGORIES)))[-1].body.size
+        sound, flipped = (number.to_bytes(8, "little") for number in (length, length | 1 << 50))
+        for new, words in (pa.ipc.new_stream, "ends inside of the message"), (pa.ipc.new_file, "footer is damaged"):
+            with self.subTest(words):
+                self.is_refused(PLAIN, as_stream(CATEGORIES, new).replace(sound, flipped), words)
 
     def test_what_lists_that_are_null_hide_does_not_count(self):
         properties = {"l": {"type": ["array", "null"], "items": {"type": "number"}}}

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use arrow::array::{ArrayData, RecordBatch, make_array};
 use arrow::buffer::{BooleanBuffer, Buffer, MutableBuffer, NullBuffer};
 use arrow::datatypes::{DataType, SchemaRef};
-use arrow::ipc::{CompressionType, MessageHeader, convert, root_as_footer, root_as_message};
+use arrow::ipc::{Block, CompressionType, MessageHeader, convert, root_as_footer, root_as_message};
 
 use super::packed::Packed;
 use super::source::{CHUNK_BYTES, CHUNK_ROWS, Counted};
@@ -25,7 +25,7 @@ const MAX_MESSAGE_BYTES: u64 = 64 << 20;
 const LENGTH_BYTES: u64 = 8;
 
 /// Why a stream is refused that has bytes behind its end: their rows would be left out unnoticed.
-pub(super) const GOES_ON: &str = "it goes on behind the end of its stream; load each stream from a file of its own";
+const GOES_ON: &str = "it goes on behind the end of its stream; load each stream from a file of its own";
 
 /// Reads pieces of the batches of a file or stream, one after the other.
 pub(super) struct Pieces {
@@ -79,9 +79,7 @@ struct Message {
 impl Pieces {
     /// Opens a file, or a stream; none if it has types or an age for which pieces are not worth the trouble.
     pub fn open(file: &Counted, is_file: bool) -> Result<Option<Self>, String> {
-        let handle = file.file.try_clone().map_err(|error| error.to_string())?;
-        let length = handle.metadata().map_err(|error| error.to_string())?.len();
-        let bytes = Bytes { file: Arc::new(handle), bytes_read: Arc::clone(&file.bytes_read), length };
+        let bytes = Bytes::of(&file.file, Arc::clone(&file.bytes_read))?;
         let opened = if is_file { open_file(&bytes)? } else { open_stream(&bytes)? };
         let Some((schema, messages)) = opened else { return Ok(None) };
         if !schema.fields().iter().all(|field| is_sliced(field.data_type())) {
@@ -137,6 +135,19 @@ impl Iterator for Pieces {
     }
 }
 
+/// How many bytes of a stream are whole messages, and what is wrong behind them. The library makes room for whatever one announces.
+pub(super) fn whole_messages(file: &File) -> Result<(u64, Option<String>), String> {
+    let bytes = Bytes::of(file, Arc::default())?;
+    let mut at = 0;
+    loop {
+        match bytes.message(at) {
+            Ok(Some(message)) => at = message.body + message.body_length,
+            Ok(None) => return Ok((bytes.length, None)),
+            Err(why) => return Ok((at, Some(why))),
+        }
+    }
+}
+
 type Opened = Result<Option<(SchemaRef, Messages)>, String>;
 
 fn open_file(bytes: &Bytes) -> Opened {
@@ -150,6 +161,12 @@ fn open_file(bytes: &Bytes) -> Opened {
     let start = tail_at.checked_sub(length).ok_or_else(damaged)?;
     let footer = bytes.read(start, length)?;
     let footer = root_as_footer(&footer).map_err(|error| error.to_string())?;
+    // The library makes room for whatever a block announces.
+    let announced =
+        |block: &Block| block.bodyLength().unsigned_abs() + u64::from(block.metaDataLength().unsigned_abs());
+    if footer.dictionaries().into_iter().chain(footer.recordBatches()).flatten().any(|block| announced(block) > start) {
+        return Err(damaged());
+    }
     if footer.dictionaries().is_some_and(|dictionaries| !dictionaries.is_empty()) {
         return Ok(None);
     }
@@ -183,6 +200,12 @@ fn is_sliced(data_type: &DataType) -> bool {
 }
 
 impl Bytes {
+    fn of(file: &File, bytes_read: Arc<AtomicU64>) -> Result<Self, String> {
+        let file = file.try_clone().map_err(|error| error.to_string())?;
+        let length = file.metadata().map_err(|error| error.to_string())?.len();
+        Ok(Self { file: Arc::new(file), bytes_read, length })
+    }
+
     /// Bytes of the file, all of them.
     fn read(&self, start: u64, length: u64) -> Result<Buffer, String> {
         if start.checked_add(length).is_none_or(|end| end > self.length) {

@@ -1,7 +1,7 @@
 //! Sources that have Arrow types: Parquet, and both kinds of Arrow IPC.
 
 use std::collections::VecDeque;
-use std::io::{BufRead as _, BufReader};
+use std::io::{BufReader, Read as _};
 use std::sync::atomic::Ordering;
 
 use arrow::array::RecordBatch;
@@ -16,7 +16,7 @@ use parquet::file::reader::{ChunkReader, Length};
 use super::super::merge::batch_bytes;
 use super::super::{footer, plan, source};
 use super::check::Checker;
-use super::ipc::{GOES_ON, Pieces};
+use super::ipc::{Pieces, whole_messages};
 use super::source::{CHUNK_BYTES, CHUNK_ROWS, Counted, OpenError, ReadRows, Refused, Rows};
 
 /// Rows that are decoded at a time where nobody knows how long their texts are.
@@ -63,15 +63,10 @@ pub(super) fn arrow(
         let checker = checker(&names(&reader.schema()))?;
         return Ok(Box::new(Tables::new(reader, checker)));
     }
-    let mut reader = StreamReader::try_new(BufReader::new(file), None).map_err(OpenError::damaged)?;
+    let (length, wrong) = whole_messages(&file.file).map_err(OpenError::Damaged)?;
+    let reader = StreamReader::try_new(BufReader::new(file.take(length)), None).map_err(OpenError::damaged)?;
     let checker = checker(&names(&reader.schema()))?;
-    let batches = std::iter::from_fn(move || {
-        reader.next().or_else(|| match reader.get_mut().fill_buf() {
-            Ok([]) => None,
-            Ok(_) => Some(Err(ArrowError::IpcError(GOES_ON.to_owned()))),
-            Err(error) => Some(Err(error.into())),
-        })
-    });
+    let batches = reader.chain(wrong.map(|why| Err(ArrowError::IpcError(why))));
     Ok(Box::new(Tables::new(batches, checker)))
 }
 
