@@ -4,6 +4,7 @@
 import io
 import json
 import os
+import struct
 import subprocess
 import sys
 import tempfile
@@ -25,6 +26,16 @@ def as_stream(table: pa.Table, new=pa.ipc.new_stream) -> bytes:
     with new(out, table.schema) as writer:
         writer.write_table(table)
     return out.getvalue()
+
+
+def one_column_many_times(count: int, name: bytes) -> bytes:
+    """A stream whose schema has one field, and names it again and again."""
+    message = struct.pack("<I5H2xiIHBx", 16, 10, 12, 8, 10, 4, 12, 16, 4, 1)
+    schema = struct.pack(f"<4HiII{count}I", 8, 8, 0, 4, 8, 4, count, *range(4 * count + 12, 12, -4))
+    field = struct.pack("<6HiIIB3x2HiI", 12, 16, 4, 0, 12, 8, 12, 20, 12, 5, 4, 4, 4, len(name)) + name + b"\0"
+    head = message + schema + field
+    head += bytes(-len(head) % 8)
+    return struct.pack("<iI", -1, len(head)) + head
 
 
 def ingest(properties: dict, source: bytes, *options: str) -> tuple[subprocess.CompletedProcess, list[dict]]:
@@ -70,6 +81,10 @@ class Sources(unittest.TestCase):
         for new, words in (pa.ipc.new_stream, "ends inside of the message"), (pa.ipc.new_file, "footer is damaged"):
             with self.subTest(words):
                 self.is_refused(PLAIN, as_stream(CATEGORIES, new).replace(sound, flipped), words)
+
+    def test_a_small_schema_does_not_become_a_huge_one(self):
+        self.is_refused(PLAIN, one_column_many_times(1, b"n"), 'has no column "n"')
+        self.is_refused(PLAIN, one_column_many_times(200, b"n" * 100_000), "size too large")
 
     def test_what_lists_that_are_null_hide_does_not_count(self):
         properties = {"l": {"type": ["array", "null"], "items": {"type": "number"}}}

@@ -112,9 +112,14 @@ fn schema_of_message(bytes: &[u8]) -> Result<ArrowSchema, String> {
     if u32::from_le_bytes(*length) as usize > message.len() {
         return Err("it is shorter than it says".to_owned());
     }
-    let options = VerifierOptions { max_depth: 128, ..VerifierOptions::default() };
+    let options = VerifierOptions { max_depth: 128, ..in_proportion(message) };
     let message = root_as_message_with_opts(&options, message).map_err(|error| error.to_string())?;
     Ok(convert::fb_to_schema(message.header_as_schema().ok_or("it is no schema")?))
+}
+
+/// Parts of a flatbuffer may be named any number of times, and a schema gets a copy for each: of 2 GiB, if it were for the library.
+pub(super) fn in_proportion(flatbuffer: &[u8]) -> VerifierOptions {
+    VerifierOptions { max_apparent_size: (16 << 20) + 8 * flatbuffer.len(), ..VerifierOptions::default() }
 }
 
 fn recorded(why: String) -> ColumnsError {

@@ -10,8 +10,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use arrow::array::{ArrayData, RecordBatch, make_array};
 use arrow::buffer::{BooleanBuffer, Buffer, MutableBuffer, NullBuffer};
 use arrow::datatypes::{DataType, SchemaRef};
-use arrow::ipc::{Block, CompressionType, MessageHeader, convert, root_as_footer, root_as_message};
+use arrow::ipc::{
+    Block, CompressionType, MessageHeader, convert, root_as_footer_with_opts, root_as_message,
+    root_as_message_with_opts,
+};
 
+use super::super::describe::in_proportion;
 use super::packed::Packed;
 use super::source::{CHUNK_BYTES, CHUNK_ROWS, Counted};
 
@@ -160,7 +164,7 @@ fn open_file(bytes: &Bytes) -> Opened {
     let length = u64::from(u32::from_le_bytes([tail[0], tail[1], tail[2], tail[3]]));
     let start = tail_at.checked_sub(length).ok_or_else(damaged)?;
     let footer = bytes.read(start, length)?;
-    let footer = root_as_footer(&footer).map_err(|error| error.to_string())?;
+    let footer = root_as_footer_with_opts(&in_proportion(&footer), &footer).map_err(|error| error.to_string())?;
     // The library makes room for whatever a block announces.
     let announced =
         |block: &Block| block.bodyLength().unsigned_abs() + u64::from(block.metaDataLength().unsigned_abs());
@@ -234,7 +238,7 @@ impl Bytes {
             return Err(format!("the message at byte {at} is too long"));
         }
         let head = self.read(at + 8, length)?.to_vec();
-        let root = root_as_message(&head).map_err(|error| error.to_string())?;
+        let root = root_as_message_with_opts(&in_proportion(&head), &head).map_err(|error| error.to_string())?;
         let body_length = u64::try_from(root.bodyLength()).map_err(|error| error.to_string())?;
         let body = at + 8 + length;
         if body.checked_add(body_length).is_none_or(|end| end > self.length) {
