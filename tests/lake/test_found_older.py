@@ -1,5 +1,6 @@
 """A data root that was found to be an older copy stays one, though it has given out as many offsets as it lacked."""
 
+import re
 import shutil
 import sqlite3
 import unittest
@@ -9,7 +10,7 @@ import s3
 from served import PATIENCE, Served, failing, offsets_of, until
 from test_copies import document
 from test_mover import Case, s3_env, s3_head
-from test_older import OLDER, backed_up, call, command, put_back
+from test_older import OLDER, backed_up, call, command, killed_at, put_back, ways_to_end
 
 
 def end(broker: Served) -> None:
@@ -129,6 +130,32 @@ class FoundOlder(Case):
                 broker.start()
                 broker.stop()
                 self.assertNotIn("retention", document(broker))
+
+
+class CopiedOver(Case):
+    """A backup is copied over a data root that has its tables in it."""
+
+    async def test_it_is_refused_after_a_migration_and_a_restore_finds_the_later_log(self):
+        # Only the mark on the old table tells, or only the new table.
+        for step, later in (None, 0), ("document committed", 2):
+            with self.subTest(step), Served() as broker:
+                broker.config.write_text(re.sub("schema = .*", "durable = true", broker.config.read_text()))
+                await backed_up(broker)
+                migrate = ways_to_end(broker)["migrate"]
+                if step:
+                    killed_at(broker, step, *migrate)
+                    broker.start()
+                    await broker.publish(3, later)
+                    broker.stop()
+                else:
+                    # The version that this leaves is not to be taken for a migration.
+                    killed_at(broker, "document: version written", *migrate)
+                    self.assertEqual(command(broker, *migrate).returncode, 0)
+                shutil.copytree(broker.home / "backup", broker.root, dirs_exist_ok=True)
+                self.assertRaisesRegex(AssertionError, OLDER, broker.start)
+                self.assertIn(OLDER, command(broker, *migrate).stderr)
+                done = command(broker, "restore", "t", "--published", f"file://{broker.root}", root=broker.home / "new")
+                self.assertIn(f"t-v2 has {later} rows", done.stdout, done)
 
 
 class Former(Case):

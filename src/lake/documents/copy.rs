@@ -7,6 +7,7 @@ use super::claim::{claimants_copy, copy_in};
 use super::commit::{Current, Documents, check_owner};
 use super::files;
 use super::model::Document;
+use super::place::has_table;
 use crate::lake::error::LakeError;
 
 /// What the place of a stream's tables says about the document of a data root.
@@ -99,6 +100,37 @@ impl Documents {
         } else {
             Standing::Current
         })
+    }
+
+    /// Whether a later log has followed `log`, which takes rows by the current document of the data root. For tables on disk without a
+    /// copy: a backup that is copied over the data root sets the hint back, and leaves the later versions. A crash before the hint leaves
+    /// one, too, so it counts only with what comes after the hint: that the table of `log` `is_marked`, or the table of a later log.
+    ///
+    /// # Errors
+    /// When the data root cannot be read.
+    pub async fn has_gone_on_at_home(&self, log: &str, is_marked: bool) -> Result<bool, LakeError> {
+        let home = self.shelf_at_home()?;
+        let Some(ours) = unless_damaged(home.current(&self.stream).await)? else { return Ok(false) };
+        let here = &ours.document;
+        if here.retirement.is_some() || here.live_log.name != log {
+            return Ok(false);
+        }
+        let mut later = home.names().await?;
+        // Also of the same number: this start has written a version if that of the backup lacked the stamp of its first row.
+        let lowest = Some(ours.number().unwrap_or(0));
+        later.retain(|name| files::version_number(name) >= lowest && ours.version.as_ref() != Some(name));
+        for name in later {
+            let Some(bytes) = home.beside(&name).await? else { continue };
+            let Ok(there) = Document::parse(&String::from_utf8_lossy(&bytes)) else { continue };
+            if there.stream_id == here.stream_id
+                && there.owner == here.owner
+                && here.is_older_than(&there.live_log.name)
+                && (is_marked || there.tables().any(|(prefix, log)| here.is_older_than(log) && has_table(prefix, log)))
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Whether `copy` was written after the document `own` of a data root. Either may have been put back from a backup.

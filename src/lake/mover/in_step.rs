@@ -158,6 +158,7 @@ pub(super) async fn compare(shared: &Shared, stream: &Moved, table: Option<&Tabl
         return if is_backup { Err(MoverError::Restored { location, at: owner.at }) } else { Ok(()) };
     }
     table.map_or(Ok(()), |table| check_table(shared, stream, table))?;
+    compare_versions(shared, stream, table).await?;
     compare_documents(shared, stream).await?;
     let (root, name, log) = (&shared.root, &stream.name, &stream.log_name);
     if note_of(root, name, log).exists() && (table.is_some() || noted_end(root, name, log)?.is_none()) {
@@ -168,6 +169,19 @@ pub(super) async fn compare(shared: &Shared, stream: &Moved, table: Option<&Tabl
     stream.note_compared();
     if stream.may_be_copied {
         journal::note_original_in_service(&shared.root, stream.id);
+    }
+    Ok(())
+}
+
+/// Where the documents have no copy, their later versions tell of a migration, if a backup was copied over the data root.
+async fn compare_versions(shared: &Shared, stream: &Moved, table: Option<&Table>) -> Result<(), MoverError> {
+    if stream.has_copy {
+        return Ok(());
+    }
+    let documents = shared.grounds().documents(&stream.name);
+    let is_marked = table.is_some_and(|table| table.retired().is_some());
+    if documents.has_gone_on_at_home(&stream.log_name, is_marked).await.map_err(MoverError::documents)? {
+        return Err(MoverError::Ended { location: stream.location.clone() });
     }
     Ok(())
 }
