@@ -158,6 +158,23 @@ class CopiedOver(Case):
                 self.assertIn(f"t-v2 has {later} rows", done.stdout, done)
 
 
+class Exchanged(Case):
+    async def test_a_file_that_is_no_database_does_not_get_the_log_of_a_crash(self):
+        for name in "lake.db", "registry.db":
+            with self.subTest(name), Served("flush_every_s = 0", "[registry]") as broker:
+                # So that the log does not have the first page, by which the file is judged.
+                broker.stop()
+                broker.start()
+                self.assertEqual(broker.remote("create", "s", "--schema", broker.id_schema()), 0)
+                broker.kill()
+                log = broker.root / f"{name}-wal"
+                commits = log.read_bytes()
+                self.assertTrue(commits)
+                (broker.root / name).write_bytes(b"junk" * 10)
+                self.assertRaisesRegex(AssertionError, f"{name}.* (no|not a) database", broker.start)
+                self.assertTrue(log.read_bytes() == commits, "the log is not as the crash has left it")
+
+
 class Former(Case):
     async def test_nothing_fails_for_a_retired_stream_whose_table_another_data_root_has_taken(self):
         with Served() as broker:
