@@ -157,8 +157,10 @@ pub struct StreamCounters {
     pub started: (SystemTime, Instant),
     /// The offset the next row gets; -1 without a log.
     pub end_offset: AtomicI64,
-    /// The offset after the last row that is there, where erasures follow it up to the offset beside it.
+    /// The offset after the last row that is there, where holes follow it up to the offset beside it.
     erased_tail: (AtomicI64, AtomicI64),
+    /// Where the last gap ends, as a restore leaves one; 0 without any.
+    pub gap_end: AtomicI64,
     /// Subscribers attached now, over all shards.
     pub subscribers: AtomicI64,
     /// Publisher connections open now, over all shards.
@@ -304,6 +306,7 @@ impl StreamCounters {
             started: (SystemTime::now(), Instant::now()),
             end_offset: AtomicI64::new(end_offset.unwrap_or(-1)),
             erased_tail: (AtomicI64::new(-1), AtomicI64::new(-1)),
+            gap_end: AtomicI64::new(0),
             subscribers: AtomicI64::new(0),
             publishers: AtomicI64::new(0),
             last_send_us: AtomicI64::new(0),
@@ -317,7 +320,7 @@ impl StreamCounters {
         }
     }
 
-    /// Notes that the last row ends before `rows_end`, and that only what was erased follows, up to `end`.
+    /// Notes that the last row ends before `rows_end`, and that only what was erased or skipped follows, up to `end`.
     pub fn note_erased_tail(&self, rows_end: i64, end: i64) {
         self.erased_tail.0.store(rows_end, Release);
         self.erased_tail.1.store(end, Release);

@@ -86,19 +86,25 @@ pub(super) fn is_erased(connection: &Connection, stream: u32, offset: i64) -> ru
     Ok(statement.query_row(params![stream, offset], |row| row.get(0)).optional()?.unwrap_or(false))
 }
 
+/// Where the last hole ends that no erasure left; 0 without one.
+pub(super) fn gap_end(connection: &Connection, stream: u32) -> rusqlite::Result<i64> {
+    let sql = "SELECT coalesce(max(end_offset), 0) FROM skipped WHERE stream = ?1 AND marker IS NULL";
+    connection.query_row(sql, [stream], |row| row.get(0))
+}
+
 /// Holes in a row from which it is worth remembering where they begin.
 const LONG_TAIL_HOLES: usize = 64;
 
-/// Long stretches of erased offsets that a stream has ended with, ascending. Without them one that is used as a queue would go through
+/// Long stretches of holes that a stream has ended with, ascending. Without them one that is used as a queue would go through
 /// all its holes whenever it is emptied.
 #[derive(Default)]
 pub(super) struct Tails(Vec<Range<i64>>);
 
 impl Tails {
-    /// The offset after the last row of a stream that ends at `end`, if only erasures follow that row. `end` never falls.
+    /// The offset after the last row of a stream that ends at `end`. `end` never falls.
     pub(super) fn rows_end(&mut self, connection: &Connection, stream: u32, end: i64) -> rusqlite::Result<i64> {
         let mut statement = connection.prepare_cached(
-            "SELECT first_offset, iif(marker IS NULL, NULL, end_offset) FROM skipped
+            "SELECT first_offset, end_offset FROM skipped
              WHERE stream = ?1 AND first_offset >= ?2 AND first_offset < ?3 ORDER BY first_offset DESC",
         )?;
         let (mut start, mut passed) = (end, 0);
@@ -106,7 +112,7 @@ impl Tails {
             let known_end = self.0.last().map_or(i64::MIN, |known| known.end);
             let mut holes = statement.query(params![stream, known_end, start])?;
             while let Some(hole) = holes.next()?
-                && hole.get::<_, Option<i64>>(1)? == Some(start)
+                && hole.get::<_, i64>(1)? == start
             {
                 (start, passed) = (hole.get(0)?, passed + 1);
             }

@@ -131,7 +131,7 @@ impl Journal {
         self.streams.clone()
     }
 
-    /// The offset after the last row of a stream, if only erasures follow it, else its end.
+    /// The offset after the last row of a stream, or its end if that cannot be found out.
     #[must_use]
     pub fn rows_end(&self, stream: &StreamRecord) -> i64 {
         holes::Tails::default().rows_end(&self.connection, stream.id, stream.end_offset).unwrap_or(stream.end_offset)
@@ -356,5 +356,6 @@ pub(super) fn note_rows(
     counters.lake.evicted(first.unwrap_or(record.end_offset));
     let rows_end = holes::Tails::default().rows_end(connection, record.id, record.end_offset)?;
     counters.note_erased_tail(rows_end, record.end_offset);
+    counters.gap_end.store(holes::gap_end(connection, record.id)?, std::sync::atomic::Ordering::Relaxed);
     Ok(())
 }

@@ -248,8 +248,11 @@ impl SessionApp {
         let hub = &mut self.hubs[session.stream.index as usize];
         let frontier = hub.frontier;
         let replay = start.zip(frontier);
-        // Whoever counts on a row before the end is to get it: none follows where the last ones were erased.
-        let told = |end: i64| start.map_or(end, |start| session.stream.counters.rows_end(end).max(start));
+        // Whoever counts on a row before the end is to get it: none follows where the last ones were erased, nor behind a gap
+        // once the stream is retired.
+        let counters = &session.stream.counters;
+        let least = if session.stream.retired.is_some() { 0 } else { counters.gap_end.load(Relaxed) };
+        let told = |end: i64| start.map_or(end, |start| counters.rows_end(end).max(start).max(least));
         let greeting = Greeting {
             end_offset: frontier.map(told),
             replay: replay.map(|(start, end)| (start, told(end))),

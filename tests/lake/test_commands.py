@@ -11,7 +11,8 @@ import unittest
 from contextlib import closing
 from pathlib import Path
 
-from served import BINARY, Served
+import streamcast
+from served import BINARY, PATIENCE, Served
 from test_older import command
 
 
@@ -102,6 +103,31 @@ class Commands(unittest.TestCase):
             told = maintain()
             for part in ("files below offset 11 are deleted", "rows below offset 16 are cut off", "2500 files belonged to nothing"):
                 self.assertIn(part, told)
+
+    def test_a_stream_that_is_retired_right_after_its_restore_is_read_to_its_end(self):
+        async def ends(uri: str) -> tuple:
+            async with streamcast.connect(uri, offset=4) as subscription:
+                return subscription.info.end_offset, subscription.info.replay
+
+        async def latest(uri: str, metadata: Path) -> int:
+            opening = streamcast.Stream.snapshot(metadata.as_uri(), as_of_offset=streamcast.LATEST, broker=uri)
+            async with await asyncio.wait_for(opening, PATIENCE) as snapshot:
+                return snapshot.end_offset
+
+        with Served() as broker:
+            uri = f"ws://127.0.0.1:{broker.port}/t"
+            asyncio.run(broker.publish(0, 3))
+            broker.stop()
+            for database in broker.root.glob("*.db*"):
+                database.unlink()
+            call("restore", "t", "--published", broker.root.as_uri(), "--config", broker.config)
+            broker.start()
+            self.assertEqual(asyncio.run(ends(uri)), (4 + 2**40, (4, 4 + 2**40)))
+            broker.stop()
+            call("retire", "t", "--config", broker.config)
+            broker.start()
+            self.assertEqual(asyncio.run(ends(uri)), (4, (4, 4)))
+            self.assertEqual(asyncio.run(latest(uri, broker.root / "t/t.metadata.json")), 4)
 
     def test_a_dry_run_names_the_files_whose_time_is_up(self):
         with Served("maintain = false") as broker:

@@ -117,7 +117,7 @@ impl Root {
             if current.document.retirement.is_none()
                 && let Err(error) = self.publish_through(&lost.name, given_up.next_offset)
             {
-                tracing::warn!(%error, stream = lost.name, "rows are published when the stream is served; until a new one is, the hole counts as rows that wait");
+                tracing::warn!(%error, stream = lost.name, "rows are published when the stream is served");
             }
         }
         Ok(())
