@@ -186,3 +186,5 @@ class Failing(Case):
             # The rest has a standstill of the machine in it nine times.
             is_gone = lambda: not self.store.keys("tables", "kept/t/t/metadata/00000-")  # noqa: E731
             await asyncio.to_thread(until, is_gone, "old states stay", 5 * PATIENCE)
+            is_swept = lambda: any("%2Fdata%2F" in path for _, path in self.proxy.seen[before:])  # noqa: E731
+            await asyncio.to_thread(until, is_swept, "the sweep is not made up for")

@@ -91,7 +91,7 @@ const RESTS: u32 = 9;
 /// The kind of work that fails during such a rest.
 const EXPIRING: &str = "expiry";
 
-fn is_resting(stream: &Moved) -> bool {
+pub(super) fn is_resting(stream: &Moved) -> bool {
     stream.expiry_rests_until().is_some_and(|until| Instant::now() < until)
 }
 

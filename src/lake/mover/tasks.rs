@@ -89,6 +89,10 @@ pub(super) fn start(shared: &Arc<Shared>, stream: &Arc<Moved>, stop: &watch::Rec
     let cleaning = run(shared, stream, stop, "cleaning", every.clean_every, move |shared, stream, again| {
         let expire = is_due(&mut expired, expire_every) || again;
         let sweep = is_due(&mut swept, SWEEP_EVERY) || stream.sweep_due.load(Relaxed) || again;
+        if sweep && clean::is_resting(&stream) {
+            // It is left out now, and stays due.
+            swept = None;
+        }
         let asked = stream.retain_due.swap(false, Relaxed);
         // Retention that fails has a pace of its own.
         let was_left_out = again && !stream.counters.lake.is_failing(clean::CUTTING);
