@@ -23,6 +23,7 @@ use std::sync::{Once, OnceLock};
 use rusqlite::{Connection, OpenFlags, ffi};
 
 use super::layer::{self, Kind};
+use super::log::check_writable;
 use super::owner::no_link;
 
 /// The index grows by regions of this size (sqlite.org/walformat.html).
@@ -92,15 +93,19 @@ fn clear(index: &File) -> io::Result<()> {
 /// [`write_log_again`](super::write_log_again) first.
 ///
 /// # Errors
-/// When SQLite refuses.
+/// When SQLite refuses, or one of its files may not be written.
 pub fn open_database(path: &Path) -> rusqlite::Result<Connection> {
+    check_writable(path).map_err(|(file, error)| {
+        let why = format!("cannot write {}: {error}", file.display());
+        rusqlite::Error::SqliteFailure(ffi::Error::new(ffi::SQLITE_READONLY), Some(why))
+    })?;
     open_with(path, OpenFlags::default())
 }
 
-/// As [`open_database`], but none is made.
+/// As [`open_database`], but none is made, and one that may not be written is opened for reading.
 ///
 /// # Errors
-/// As there, and when it is missing.
+/// When SQLite refuses, or it is missing.
 pub fn open_existing_database(path: &Path) -> rusqlite::Result<Connection> {
     open_with(path, OpenFlags::default().difference(OpenFlags::SQLITE_OPEN_CREATE))
 }

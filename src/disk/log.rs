@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, Transaction, TransactionBehavior, ffi};
+use rustix::fs::{Access, AtFlags, CWD, accessat};
+use rustix::io::Errno;
 
 use super::owner::{hand_over, no_link};
 use super::unless_gone;
@@ -60,6 +62,18 @@ fn is_written(log: &Path) -> io::Result<bool> {
         File::open(log)?.read_exact_at(&mut magic, 0)?;
     }
     Ok(magic != [0; 4])
+}
+
+/// SQLite opens for reading what it may not write, without a word: only the commits would fail, all of them. The error has the file
+/// of the `database` that is so.
+pub(crate) fn check_writable(database: &Path) -> Result<(), (PathBuf, io::Error)> {
+    for path in [database.to_owned(), log_of(database), index_of(database)] {
+        // Not opened: closing it would drop SQLite's locks. Whatever else is wrong, SQLite tells.
+        if accessat(CWD, &path, Access::WRITE_OK, AtFlags::EACCESS) == Err(Errno::ACCESS) {
+            return Err((path, Errno::ACCESS.into()));
+        }
+    }
+    Ok(())
 }
 
 /// [Hands over](hand_over) a database with its log, to which SQLite gives the owner that the file had when the log was made.

@@ -5,15 +5,13 @@ use std::time::Duration;
 
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OpenFlags, OptionalExtension as _};
-use rustix::fs::{Access, AtFlags, CWD, accessat};
-use rustix::io::Errno;
 
 use super::error::JournalError;
 use super::settings::JournalSettings;
 use super::store::VOID;
 use super::{ahead, by_pieces, change, checksum, erase, receipts, reserve, together};
 use crate::disk::layer::connect;
-use crate::disk::{Unsynced, checkpoint_within, index_of, log_of, write_log_again};
+use crate::disk::{Unsynced, check_writable, checkpoint_within, log_of, write_log_again};
 
 /// The journal's file below the data root.
 pub const JOURNAL_FILE: &str = "journal.db";
@@ -92,7 +90,7 @@ pub(super) fn create_batches(stream: u32) -> String {
 /// does an earlier format: a commit to an older copy that is refused would stay in the log, and damage the file that is put back.
 pub(super) fn open_writer(path: &Path, settings: &JournalSettings) -> Result<Connection, JournalError> {
     let fail = |action| move |source| JournalError::Sql { action, path: path.to_owned(), source };
-    check_writable(path)?;
+    check_writable(path).map_err(|(path, source)| JournalError::Io { action: "write", path, source })?;
     let connection = connect_writer(path, OpenFlags::default()).map_err(fail("open the file"))?;
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).map_err(fail("open the file"))?;
     let version = check_owner(&connection, path)?;
@@ -104,17 +102,6 @@ pub(super) fn open_writer(path: &Path, settings: &JournalSettings) -> Result<Con
         upgrade(&connection, path)?;
     }
     Ok(connection)
-}
-
-/// SQLite opens for reading what it may not write, without a word: only the commits would fail, all of them.
-fn check_writable(journal: &Path) -> Result<(), JournalError> {
-    for path in [journal.to_owned(), log_of(journal), index_of(journal)] {
-        // Not opened: closing it would drop SQLite's locks. Whatever else is wrong, SQLite tells.
-        if accessat(CWD, &path, Access::WRITE_OK, AtFlags::EACCESS) == Err(Errno::ACCESS) {
-            return Err(JournalError::Io { action: "write", path, source: Errno::ACCESS.into() });
-        }
-    }
-    Ok(())
 }
 
 /// Makes ready for commits a journal that was opened and found good: it has the current format then, and if possible an empty log.

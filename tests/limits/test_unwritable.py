@@ -80,10 +80,10 @@ class Unwritable(Case):
                 with without_inodes(disk), self.assertRaisesRegex(StartFailed, "inode"):
                     await broker.start()
 
-    async def test_a_journal_that_may_not_be_written_is_not_served(self):
-        async with Broker(stream("r", A), prefix=[] if os.getuid() else ["setpriv", "--bounding-set=-dac_override"]) as broker:
+    async def test_a_database_that_may_not_be_written_is_not_served(self):
+        async with Broker(stream("r", A), registry={}, prefix=[] if os.getuid() else ["setpriv", "--bounding-set=-dac_override"]) as broker:
             await broker.stop()
-            for name in "journal.db-shm", "journal.db-wal", "journal.db":
+            for name in "registry.db", "lake.db-shm", "journal.db-shm", "journal.db-wal", "journal.db":
                 (broker.root / name).chmod(0o444)
                 with self.assertRaisesRegex(StartFailed, f"cannot write .*/{name}: Permission denied"):
                     await broker.start()
