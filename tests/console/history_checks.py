@@ -219,6 +219,20 @@ class History(checks.Page):
             expect(page.locator("#browse-table")).to_contain_text('{"user":9,"exact":9007199254740993}')
             self.picture(page, "browse-light")
 
+    def test_pages_go_back_over_holes_that_are_longer_than_a_page(self):
+        self.broker.call("POST", "/v1/streams", {"name": "sparse", "schema": COLUMNS})
+        kinds = ["gone"] * 150 + ["old"] * 3 + ["gone"] * 250 + ["new"] * 2 + ["gone"] * 150
+        self.broker.insert("sparse", [{"id": 0, "kind": kind} for kind in kinds])
+        self.broker.call("POST", "/v1/streams/sparse/erasures", {"where": {"kind": "gone"}})
+        with self.page() as page:
+            self.choose(page, "sparse")
+            self.status(page, "^2 rows, offsets 404 to 405, the newest$")
+            page.locator("#browse-previous").click()
+            self.status(page, "^3 rows, offsets 151 to 153$")
+            page.locator("#browse-previous").click()
+            expect(page.locator("#browse-previous")).to_be_disabled()
+            self.status(page, "^3 rows, offsets 151 to 153$")
+
     def test_rows_that_are_not_kept_are_named_with_a_way_on(self):
         with self.page(calm=False) as page:
             self.choose(page, "trimmed")

@@ -13,7 +13,7 @@ function batchRefusal({ status, body }) {
 /** What an offset without a row means, for a run of them. */
 function holeText(from, until) {
   const which = until - from === 1 ? `offset ${count(from)} holds` : `offsets ${count(from)} to ${count(until - 1)} hold`;
-  return `${which} no row: erased, or the mark of an erasure`;
+  return `${which} no row: erased, the mark of an erasure, or left out after a loss`;
 }
 
 class Browse {
@@ -90,12 +90,31 @@ class Browse {
     else this.load({ offset: Math.max(0, this.from - this.limit), before: this.from });
   }
 
-  fetchPage(start, limit) {
+  fetchPage(start, limit, where = this.where) {
     const query = new URLSearchParams({ limit });
     if (start.after) query.set("after", start.after);
     else if (start.offset > 0) query.set("offset", start.offset);
-    if (this.where !== null) query.set("where", this.where);
+    if (where !== null) query.set("where", where);
     return session.ask("GET", `${batchesPath(this.name)}/entries?${query}`, { exact: true });
+  }
+
+  /**
+   * The offset behind the last row before `end`, 0 if there is none; null if this turn is over. Rows are read forward only, and
+   * a restore leaves out 2^40 offsets: so it goes back in growing steps, and then halves.
+   */
+  async rowsEnd(end, turn) {
+    let found = 0;
+    for (let low = 0, high = end, step = 1; low < high; step *= 16) {
+      const offset = Math.max(Math.floor((low + high) / 2), high - step);
+      const answer = await this.fetchPage({ offset }, 1, null);
+      if (turn !== this.turn) return null;
+      const earliest = answer.body?.error?.details?.earliestOffset;
+      if (earliest > offset) low = earliest;
+      else if (answer.status !== 200) { this.refused(answer); return null; }
+      else if (answer.body.entries[0]?.offset < high) low = found = answer.body.entries[0].offset + 1;
+      else high = offset;
+    }
+    return found;
   }
 
   async load(start) {
@@ -113,6 +132,12 @@ class Browse {
     let { entries } = answer.body;
     if (start.before) entries = entries.filter((entry) => entry.offset < start.before);
     if (start.offset === 0 && this.where === null && answer.body.entries.length) this.first = answer.body.entries[0].offset;
+    if ((start.before || start.newest) && !entries.length) {
+      const end = await this.rowsEnd(start.offset, turn);
+      if (end === null) return;
+      if (end > 0) { this.load({ ...start, offset: Math.max(0, end - this.limit) }); return; }
+      this.first = Math.max(this.first, start.before ?? start.offset);
+    }
     if (start.before && !entries.length) { this.took(this.entries, this.from, this.next, answer.body.head); return; }
     const begins = start.offset > 0 ? start.offset : entries[0]?.offset ?? this.from ?? 0;
     const whole = start.before && entries.length < answer.body.entries.length;
@@ -142,6 +167,8 @@ class Browse {
       }
       found = [...piece, ...found];
       until = Math.min(until, from);
+      if (!piece.length) until = await this.rowsEnd(until, turn);
+      if (until === null) return;
     }
     if (stays && !found.length && until <= 1) {
       this.took(this.entries, this.from, this.next, head ?? this.head);
