@@ -159,7 +159,7 @@ pub struct StreamCounters {
     pub end_offset: AtomicI64,
     /// The offset after the last row that is there, where holes follow it up to the offset beside it.
     erased_tail: (AtomicI64, AtomicI64),
-    /// Where the last gap ends, as a restore leaves one; 0 without any.
+    /// Where the last hole ended when it came into service, if that is a gap, as a restore leaves one; else 0.
     pub gap_end: AtomicI64,
     /// Subscribers attached now, over all shards.
     pub subscribers: AtomicI64,

@@ -86,10 +86,11 @@ pub(super) fn is_erased(connection: &Connection, stream: u32, offset: i64) -> ru
     Ok(statement.query_row(params![stream, offset], |row| row.get(0)).optional()?.unwrap_or(false))
 }
 
-/// Where the last hole ends that no erasure left; 0 without one.
+/// Where the last hole ends, if no erasure left it; else 0.
 pub(super) fn gap_end(connection: &Connection, stream: u32) -> rusqlite::Result<i64> {
-    let sql = "SELECT coalesce(max(end_offset), 0) FROM skipped WHERE stream = ?1 AND marker IS NULL";
-    connection.query_row(sql, [stream], |row| row.get(0))
+    let sql =
+        "SELECT iif(marker IS NULL, end_offset, 0) FROM skipped WHERE stream = ?1 ORDER BY first_offset DESC LIMIT 1";
+    Ok(connection.query_row(sql, [stream], |row| row.get(0)).optional()?.unwrap_or(0))
 }
 
 /// Holes in a row from which it is worth remembering where they begin.

@@ -251,8 +251,11 @@ impl SessionApp {
         // Whoever counts on a row before the end is to get it: none follows where the last ones were erased, nor behind a gap
         // once the stream is retired.
         let counters = &session.stream.counters;
-        let least = if session.stream.retired.is_some() { 0 } else { counters.gap_end.load(Relaxed) };
-        let told = |end: i64| start.map_or(end, |start| counters.rows_end(end).max(start).max(least));
+        let gap_end = session.stream.retired.is_none().then(|| counters.gap_end.load(Relaxed));
+        let told = |end: i64| match start {
+            Some(start) if gap_end != Some(end) => counters.rows_end(end).max(start),
+            _ => end,
+        };
         let greeting = Greeting {
             end_offset: frontier.map(told),
             replay: replay.map(|(start, end)| (start, told(end))),

@@ -8,6 +8,7 @@ import sqlite3
 import subprocess
 import time
 import unittest
+import urllib.request
 from contextlib import closing
 from pathlib import Path
 
@@ -20,6 +21,20 @@ def call(*arguments: str | Path, fine: int = 0) -> str:
     done = subprocess.run([BINARY, *map(str, arguments)], capture_output=True, text=True, timeout=120)
     assert done.returncode == fine, f"{arguments}: {done.returncode}, {done.stderr}"
     return done.stdout
+
+
+def restore_three_rows(broker: Served) -> None:
+    asyncio.run(broker.publish(0, 3))
+    broker.stop()
+    for database in broker.root.glob("*.db*"):
+        database.unlink()
+    call("restore", "t", "--published", broker.root.as_uri(), "--config", broker.config)
+    broker.start()
+
+
+async def ends(uri: str, offset: int = 4) -> tuple:
+    async with streamcast.connect(uri, offset=offset) as subscription:
+        return subscription.info.end_offset, subscription.info.replay
 
 
 def on_a_terminal(*arguments: str | Path) -> str:
@@ -105,10 +120,6 @@ class Commands(unittest.TestCase):
                 self.assertIn(part, told)
 
     def test_a_stream_that_is_retired_right_after_its_restore_is_read_to_its_end(self):
-        async def ends(uri: str) -> tuple:
-            async with streamcast.connect(uri, offset=4) as subscription:
-                return subscription.info.end_offset, subscription.info.replay
-
         async def latest(uri: str, metadata: Path) -> int:
             opening = streamcast.Stream.snapshot(metadata.as_uri(), as_of_offset=streamcast.LATEST, broker=uri)
             async with await asyncio.wait_for(opening, PATIENCE) as snapshot:
@@ -116,18 +127,22 @@ class Commands(unittest.TestCase):
 
         with Served() as broker:
             uri = f"ws://127.0.0.1:{broker.port}/t"
-            asyncio.run(broker.publish(0, 3))
-            broker.stop()
-            for database in broker.root.glob("*.db*"):
-                database.unlink()
-            call("restore", "t", "--published", broker.root.as_uri(), "--config", broker.config)
-            broker.start()
+            restore_three_rows(broker)
             self.assertEqual(asyncio.run(ends(uri)), (4 + 2**40, (4, 4 + 2**40)))
             broker.stop()
             call("retire", "t", "--config", broker.config)
             broker.start()
             self.assertEqual(asyncio.run(ends(uri)), (4, (4, 4)))
             self.assertEqual(asyncio.run(latest(uri, broker.root / "t/t.metadata.json")), 4)
+
+    def test_a_replay_ends_before_a_gap_behind_which_all_rows_are_erased(self):
+        with Served() as broker:
+            restore_three_rows(broker)
+            asyncio.run(broker.publish(3, 1))
+            erasures = f"http://127.0.0.1:{broker.port}/v1/streams/t/erasures"
+            request = urllib.request.Request(erasures, b'{"where":{"id":3}}', {"Content-Type": "application/json"})
+            urllib.request.urlopen(request, timeout=PATIENCE).close()
+            self.assertEqual(asyncio.run(ends(f"ws://127.0.0.1:{broker.port}/t", 3)), (4, (3, 4)))
 
     def test_a_dry_run_names_the_files_whose_time_is_up(self):
         with Served("maintain = false") as broker:
