@@ -281,6 +281,18 @@ class InBucket(BucketPlaces, Anywhere, Guards):
     def files(self) -> list[str]:
         return sorted(self.store.keys("tables", f"{self.prefix}/"))
 
+    async def test_a_listing_that_does_not_come_to_its_end_fails(self):
+        with self.served() as former, s3.FaultProxy(self.store.endpoint) as proxy:
+            await former.publish(0, 3)
+            former.stop()
+            heir = self.other(former)
+            heir.config.write_text(heir.config.read_text().replace(self.store.endpoint, proxy.endpoint))
+            for fault, why in [("circle", "token has come twice")]:
+                with self.subTest(fault):
+                    proxy.heal()
+                    proxy.fail(fault, path="list-type=2")
+                    self.refused(heir, "restore", "t", "--published", self.place, why=why)
+
 
 class Answers(Guards):
     async def test_an_answer_of_a_bucket_is_not_believed_how_long_it_is(self):

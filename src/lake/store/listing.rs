@@ -1,10 +1,14 @@
 //! Going through objects page by page.
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::path::PathBuf;
 
-use futures_util::StreamExt as _;
-use futures_util::stream::BoxStream;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use object_store::ObjectMeta;
+use object_store::aws::AmazonS3;
+use object_store::list::{PaginatedListOptions, PaginatedListStore as _};
+use object_store::path::Path as Key;
 
 use super::error::StoreError;
 use super::local;
@@ -72,4 +76,27 @@ impl Listing {
             }
         }
     }
+}
+
+/// The objects of a bucket below a directory. The client's own listing follows for ever a store that goes round in circles, as one
+/// does behind a cache that leaves out the query.
+pub(super) fn below(client: AmazonS3, directory: Option<Key>) -> BoxStream<'static, object_store::Result<ObjectMeta>> {
+    let prefix = directory.filter(|key| *key != Key::default()).map(|key| format!("{key}/"));
+    let first = (Some(PaginatedListOptions::default()), HashSet::<String>::new());
+    let pages = stream::try_unfold(first, move |(next, mut tokens)| {
+        let (client, prefix) = (client.clone(), prefix.clone());
+        async move {
+            let Some(options) = next else { return Ok(None) };
+            let page = client.list_paginated(prefix.as_deref(), options).await?;
+            let page_token = page.page_token.filter(|token| !token.is_empty());
+            if page_token.clone().is_some_and(|token| !tokens.insert(token)) {
+                let source = "the listing has no end: a continuation token has come twice".into();
+                return Err(object_store::Error::Generic { store: "S3", source });
+            }
+            let next = page_token.is_some().then(|| PaginatedListOptions { page_token, ..Default::default() });
+            let objects = page.result.objects.into_iter().map(Ok::<_, object_store::Error>);
+            Ok(Some((stream::iter(objects), (next, tokens))))
+        }
+    });
+    pages.try_flatten().boxed()
 }

@@ -23,7 +23,7 @@ use super::config::{S3Config, Secret};
 use super::digest::{Digests, takes_digests};
 use super::error::StoreError;
 use super::if_match::IfMatch;
-use super::listing::Listing;
+use super::listing::{self, Listing};
 use super::local::{self, Temporary};
 use super::objects::{MAX_WHOLE_BYTES, Object, Placed, blocking};
 use super::reason::{Attempt, is_not_implemented, is_of_one_key, translate};
@@ -457,7 +457,7 @@ impl Bucket {
     pub(super) fn list(&self, prefix: &str) -> Result<Listing, StoreError> {
         let location = if prefix.is_empty() { None } else { Some(self.key(prefix)?) };
         let (this, prefix) = (self.clone(), prefix.to_owned());
-        let listed = self.shared.client.list(location.as_ref()).map(move |found| match found {
+        let listed = listing::below(self.shared.client.clone(), location).map(move |found| match found {
             Ok(meta) => Ok(Object {
                 uri: this.uri(meta.location.as_ref()),
                 size_bytes: meta.size,
@@ -465,7 +465,7 @@ impl Bucket {
             }),
             Err(error) => Err(this.fail(Attempt::List, &prefix)(error)),
         });
-        // Asked again after its end, the client's stream panics.
+        // It may be asked again after its end.
         Ok(Listing::s3(listed.fuse().boxed()))
     }
 
