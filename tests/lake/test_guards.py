@@ -287,7 +287,7 @@ class InBucket(BucketPlaces, Anywhere, Guards):
             former.stop()
             heir = self.other(former)
             heir.config.write_text(heir.config.read_text().replace(self.store.endpoint, proxy.endpoint))
-            for fault, why in [("circle", "token has come twice")]:
+            for fault, why in [("circle", "token has come twice"), ("dead_end", "without a continuation token")]:
                 with self.subTest(fault):
                     proxy.heal()
                     proxy.fail(fault, path="list-type=2")

@@ -18,7 +18,7 @@ SlowDown, `error` answers 500, `deny` 403, `lose` lets the server do it and then
 answers after `seconds`, `hold` keeps it from the server until `heal`, whether the client is still there or not, and `postpone` does so
 after it has answered 500. `mismatch` answers 412, `unknown` 501, `flip` changes a bit in the middle of the body. A deletion is a POST.
 `unrouted` is the 404 of a gateway, `page` its 200. `boast` is a 403 that announces a petabyte and ends after 9 MiB.
-`circle` is a page of a listing that leads to itself.
+`circle` is a page of a listing that leads to itself, `dead_end` one that is truncated and has no token.
 """
 
 import http.client
@@ -172,6 +172,7 @@ FOREIGN = {"unrouted": (404, b"404 page not found\n"), "page": (200, b"<html><bo
 #: Pages of a listing that do not lead to its end.
 TRUNCATED = b"<ListBucketResult><IsTruncated>true</IsTruncated>%s</ListBucketResult>"
 FOREIGN["circle"] = 200, TRUNCATED % b"<NextContinuationToken>x</NextContinuationToken>"
+FOREIGN["dead_end"] = 200, TRUNCATED % b"<NextMarker>x</NextMarker>"
 
 
 class FaultProxy:

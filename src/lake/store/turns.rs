@@ -100,6 +100,12 @@ async fn only_listing(response: HttpResponse) -> Result<HttpResponse, HttpError>
     if !text.contains("ListBucketResult") && !text.contains("IsTruncated>") {
         return Err(HttpError::new(HttpErrorKind::Decode, io::Error::other("the answer is no listing of S3")));
     }
+    // The client would take this page for the last one.
+    let has_token = text.split_once("<NextContinuationToken>").is_some_and(|(_, rest)| !rest.starts_with("</"));
+    if text.contains("<IsTruncated>true<") && !has_token {
+        let why = "the listing breaks off without a continuation token; the store has to know ListObjectsV2";
+        return Err(HttpError::new(HttpErrorKind::Decode, io::Error::other(why)));
+    }
     Ok(HttpResponse::from_parts(head, body.into()))
 }
 
