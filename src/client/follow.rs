@@ -191,8 +191,10 @@ impl Follower {
         };
         let Follow { address, options, filter, .. } = &self.follow;
         let is_too_old = matches!(refusal.kind, CloseKind::NotReplayable(NotReplayable::TooOld { .. }));
+        // At the end pages bring nothing, and the same refusal would follow without a pause.
+        let behind = self.next.filter(|next| Some(*next) < greeting.end_offset);
         let (true, Some(from), Some((end, id))) =
-            (is_too_old, self.next, greeting.end_offset.zip(greeting.stream_id.as_ref()))
+            (is_too_old, behind, greeting.end_offset.zip(greeting.stream_id.as_ref()))
         else {
             return Err(refusal.into());
         };

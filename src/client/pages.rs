@@ -13,6 +13,9 @@ use super::error::ClientError;
 use super::row::Row;
 use super::transport::Trust;
 
+/// So many pages in a row may end where they began. A broker gives one when it has stood still for seconds.
+const MAX_IDLE_PAGES: usize = 5;
+
 type Fetch = Pin<Box<dyn Future<Output = Result<(u16, Bytes), ClientError>> + Send>>;
 
 /// The rows of a stream from an offset on, up to its end.
@@ -28,6 +31,10 @@ pub(super) struct Pages {
     next: Option<String>,
     /// Offset behind the last row when reading began.
     end: u64,
+    /// The least offset that the next row may have.
+    least: u64,
+    /// How many of the last pages have ended where they began.
+    idle_pages: usize,
 }
 
 #[derive(Deserialize)]
@@ -56,6 +63,8 @@ impl Pages {
             rows: VecDeque::new(),
             next: Some(format!("offset={offset}")),
             end,
+            least: offset,
+            idle_pages: 0,
         }
     }
 
@@ -97,10 +106,23 @@ impl Pages {
         let page: Page<'_> = serde_json::from_slice(body)
             .map_err(|error| ClientError::Protocol(format!("no page of rows ({error})")))?;
         for Entry { offset, ts, entry } in &page.entries {
+            if *offset < self.least {
+                return Err(goes_round(&format!("offset {offset} came where {} was due", self.least)));
+            }
             self.rows.push_back(Row::parse(format!("[{offset},{ts},{}]", entry.get()).into())?);
+            self.least = offset + 1;
         }
         let is_last = page.cursor == page.head || page.entries.last().is_some_and(|last| last.offset + 1 >= self.end);
-        self.next = (!is_last).then(|| format!("after={}", page.cursor));
+        let next = (!is_last).then(|| format!("after={}", page.cursor));
+        self.idle_pages = if next == self.next { self.idle_pages + 1 } else { 0 };
+        if self.idle_pages > MAX_IDLE_PAGES {
+            return Err(goes_round("the cursor stays the same"));
+        }
+        self.next = next;
         Ok(())
     }
+}
+
+fn goes_round(how: &str) -> ClientError {
+    ClientError::Protocol(format!("pages of rows do not get on: {how} (is there a cache that leaves out the query?)"))
 }

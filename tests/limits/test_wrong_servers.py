@@ -1,0 +1,36 @@
+"""The commands against a server that is no broker, or a broken one: each ends, and says why."""
+
+import json
+from contextlib import asynccontextmanager
+
+from test_commands import Commands
+from websockets.asyncio.server import serve
+
+GREETING = {"streamcast": 4, "stream": "r", "end_offset": 9, "stream_id": "one"}
+
+
+@asynccontextmanager
+async def server(talk=None, page: dict | None = None):
+    """The address of one that has `talk` on a WebSocket, and answers all else with `page`."""
+
+    def answer(peer, request):
+        return None if "Upgrade" in request.headers else peer.respond(200, json.dumps(page))
+
+    async with serve(talk, "127.0.0.1", 0, process_request=answer) as listener:
+        yield f"127.0.0.1:{listener.sockets[0].getsockname()[1]}"
+
+
+async def too_old(peer):
+    if "offset=" in peer.request.path:
+        await peer.close(4416, '{"error":"not_replayable","why":"too_old"}')
+    else:
+        await peer.send(json.dumps(GREETING))
+
+
+class WrongServers(Commands):
+    async def test_pages_that_do_not_get_on_end_a_subscriber(self):
+        first = [{"offset": 1, "ts": 1, "entry": {}}]
+        for entries, head, why in (first, "z", "offset 1 came where 2"), ([], "z", "stays the same"), ([], "a", "rows back"):
+            with self.subTest(why):
+                async with server(too_old, {"entries": entries, "cursor": "a", "head": head}) as at:
+                    self.assertIn(why, await self.command("subscribe", f"ws://{at}/r", "--offset", 1, "--limit", 2, "-q", code=3))
