@@ -217,9 +217,11 @@ impl Session {
                 continue;
             }
             let page = accepted(answer)?.body;
-            lines.extend(page["streams"].as_array().into_iter().flatten().map(as_text));
-            match page["next_cursor"].as_str() {
-                Some(cursor) => next = format!("&cursor={cursor}"),
+            let streams = page["streams"].as_array().ok_or_else(|| foreign("its answer is no list of streams"))?;
+            lines.extend(streams.iter().map(as_text));
+            match page["next_cursor"].as_str().map(|cursor| format!("&cursor={cursor}")) {
+                Some(query) if query == next => return Err(foreign("a page of its streams leads to itself")),
+                Some(query) => next = query,
                 None => return lines.iter().try_for_each(|line| say(line)),
             }
         }
@@ -250,7 +252,8 @@ impl Session {
             return Err(Trouble::Refused(format!("the broker does not take this declaration: {}", invalid(body))));
         }
         let answer = accepted(answer)?;
-        let id = answer.body["operation_id"].as_str().unwrap_or_default().to_owned();
+        let id =
+            answer.body["operation_id"].as_str().ok_or_else(|| foreign("its answer names no operation"))?.to_owned();
         let revision = &answer.body["revision"];
         let began = Instant::now();
         let until = began + self.wait;
@@ -321,6 +324,11 @@ fn accepted(answer: ControlAnswer) -> Result<ControlAnswer, Trouble> {
             Err(Trouble::Refused(format!("the broker answered {status} {}{}", answer.code(), hint(answer.code()))))
         }
     }
+}
+
+/// An answer that agrees, and not as a broker does.
+fn foreign(why: &str) -> Trouble {
+    Trouble::Client(ClientError::Protocol(why.to_owned()))
 }
 
 /// What is wrong with a declaration: the broker only says that something is.

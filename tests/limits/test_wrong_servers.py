@@ -1,6 +1,8 @@
 """The commands against a server that is no broker, or a broken one: each ends, and says why."""
 
+import asyncio
 import json
+import re
 from contextlib import asynccontextmanager
 
 from test_commands import Commands
@@ -34,3 +36,18 @@ class WrongServers(Commands):
             with self.subTest(why):
                 async with server(too_old, {"entries": entries, "cursor": "a", "head": head}) as at:
                     self.assertIn(why, await self.command("subscribe", f"ws://{at}/r", "--offset", 1, "--limit", 2, "-q", code=3))
+
+    async def test_not_every_object_is_an_answer_of_the_control_api(self):
+        async def agree(reader, writer):
+            head = await reader.readuntil(b"\r\n\r\n")
+            await reader.readexactly(sum(map(int, re.findall(rb"content-length: (\d+)", head))))
+            writer.write(b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n" + page)
+            writer.close()
+
+        async with await asyncio.start_server(agree, "127.0.0.1") as listener:
+            url = f"http://127.0.0.1:{listener.sockets[0].getsockname()[1]}"
+            for page, words, why in ((b"{}", ["streams"], "no list of streams"),
+                                     (b"{}", ["stop", "r", "--wait", 0], "names no operation"),
+                                     (b'{"streams":[],"next_cursor":"a"}', ["streams"], "leads to itself")):
+                with self.subTest(why):
+                    self.assertIn(why, await self.command("remote", "--broker", url, *words, code=3))
