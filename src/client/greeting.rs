@@ -58,6 +58,10 @@ impl Greeting {
         }
         let greeting: Self = json::deserialize(frame)
             .map_err(|error| ClientError::Protocol(format!("the first frame is no greeting ({error})")))?;
+        // Rows are numbered on from there.
+        if let Some(mark) = greeting.publisher.as_ref().filter(|mark| i64::try_from(mark.last_seq).is_err()) {
+            return Err(ClientError::Protocol(format!("no row has the number {}", mark.last_seq)));
+        }
         match greeting.streamcast {
             4 | 5 => Ok(greeting),
             other => Err(ClientError::Protocol(format!("protocol version {other}; this client speaks 4 and 5"))),

@@ -27,6 +27,10 @@ impl Row {
         let text = frame.as_str();
         let (offset, ts, row): (Option<u64>, Option<i64>, &RawValue) =
             serde_json::from_str(text).map_err(|error| ClientError::Protocol(format!("no row frame ({error})")))?;
+        // The offset behind it has to be a number, too.
+        if let Some(offset) = offset.filter(|offset| i64::try_from(*offset).is_err()) {
+            return Err(ClientError::Protocol(format!("no row has the offset {offset}")));
+        }
         let row = row.get();
         if !row.starts_with('{') {
             return Err(ClientError::Protocol("a row that is no object".to_owned()));

@@ -51,3 +51,18 @@ class WrongServers(Commands):
                                      (b'{"streams":[],"next_cursor":"a"}', ["streams"], "leads to itself")):
                 with self.subTest(why):
                     self.assertIn(why, await self.command("remote", "--broker", url, *words, code=3))
+
+    async def test_numbers_that_nothing_can_follow_are_refused(self):
+        async def boast(peer):
+            if "publish" in peer.request.path:
+                await peer.send(json.dumps(GREETING | {"publisher": {"last_seq": 2**64 - 1}}))
+            else:
+                await peer.send(json.dumps(GREETING))
+                await peer.send(json.dumps([2**64 - 1, 1, {}]))
+            await peer.wait_closed()
+
+        async with server(boast) as at:
+            with self.subTest("mark"):
+                said = await self.command("publish", f"ws://{at}/r", "--publisher", "p", "--continue", given=b"{}\n", code=3)
+                self.assertIn("no row has the number", said)
+            self.assertIn("no row has the offset", await self.command("subscribe", f"ws://{at}/r", "--limit", 1, code=3))
