@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 use std::time::{Duration, Instant};
 
 use jsonwebtoken::DecodingKey;
-use jsonwebtoken::jwk::{Jwk, JwkSet, PublicKeyUse};
+use jsonwebtoken::jwk::{AlgorithmParameters, Jwk, JwkSet, PublicKeyUse};
 
 use super::file::{IssuerText, read};
 use crate::runtime::block_on;
@@ -170,7 +170,10 @@ fn verifier(key: &Jwk) -> Option<Verifier> {
     let signs = key.common.public_key_use.as_ref().is_none_or(|purpose| *purpose == PublicKeyUse::Signature);
     let algorithm = key.common.key_algorithm.map(|algorithm| algorithm.to_string());
     let id = key.common.key_id.clone();
-    DecodingKey::from_jwk(key).ok().filter(|_| signs).map(|key| Verifier { id, algorithm, key })
+    // The library panics at a shorter one, and the keys behind it would not be tried.
+    let is_ed = matches!(key.algorithm, AlgorithmParameters::OctetKeyPair(_));
+    let is_whole = |key: &DecodingKey| !is_ed || key.as_bytes().len() >= 32;
+    DecodingKey::from_jwk(key).ok().filter(|key| signs && is_whole(key)).map(|key| Verifier { id, algorithm, key })
 }
 
 /// Gets a key set over HTTP. Runs on a thread that may wait.

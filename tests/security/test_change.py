@@ -212,7 +212,9 @@ class Tokens(Guarded):
         cert, key = certificate(self.broker.home, "issuer")
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(cert, key)
-        keys = (self.broker.home / "jwks.json").read_bytes()
+        # One that is cut short is passed over.
+        short = b'[{"kty": "OKP", "crv": "Ed25519", "kid": "k", "x": "AAAA"}, '
+        keys = (self.broker.home / "jwks.json").read_bytes().replace(b"[", short)
 
         async def answer(reader, writer):
             await reader.readuntil(b"\r\n\r\n")
