@@ -82,6 +82,12 @@ class Sources(unittest.TestCase):
             with self.subTest(words):
                 self.is_refused(PLAIN, as_stream(CATEGORIES, new).replace(sound, flipped), words)
 
+    def test_a_batch_of_nulls_is_not_believed_any_number_of_rows(self):
+        properties, table = {"n": {"type": ["integer", "null"]}}, pa.table({"n": pa.nulls(3000)})
+        self.loads(properties, as_stream(table), table)
+        sound, claimed = (number.to_bytes(8, "little") for number in (3000, 1 << 60))
+        self.is_refused(properties, as_stream(table).replace(sound, claimed), "a batch of over")
+
     def test_a_small_schema_does_not_become_a_huge_one(self):
         self.is_refused(PLAIN, one_column_many_times(1, b"n"), 'has no column "n"')
         self.is_refused(PLAIN, one_column_many_times(200, b"n" * 100_000), "size too large")

@@ -22,6 +22,9 @@ use super::source::{CHUNK_BYTES, CHUNK_ROWS, Counted, OpenError, ReadRows, Refus
 /// Rows that are decoded at a time where nobody knows how long their texts are.
 const REPEATED_ROWS: u64 = 1024;
 
+/// Most rows of a batch that is read whole. Columns of the type null take no bytes, so nothing else bounds what one claims.
+const MAX_BATCH_ROWS: usize = u32::MAX as usize;
+
 type Opened = Result<Box<dyn ReadRows>, OpenError>;
 
 /// A Parquet file, and how many rows it has.
@@ -90,10 +93,12 @@ impl<R> Tables<R> {
 impl<R: Iterator<Item = Result<RecordBatch, ArrowError>> + Send> ReadRows for Tables<R> {
     fn next(&mut self) -> Rows {
         while self.pieces.is_empty() {
-            match self.batches.next() {
-                None => return Ok(None),
-                Some(batch) => self.pieces = pieces(&batch.map_err(|error| Refused::Damaged(reason(&error)))?),
+            let Some(batch) = self.batches.next() else { return Ok(None) };
+            let batch = batch.map_err(|error| Refused::Damaged(reason(&error)))?;
+            if batch.num_rows() > MAX_BATCH_ROWS {
+                return Err(Refused::Damaged(format!("it has a batch of over {MAX_BATCH_ROWS} rows")));
             }
+            self.pieces = pieces(&batch);
         }
         let Some(piece) = self.pieces.pop_front() else { return Ok(None) };
         Ok(Some((self.checker.columns(&piece)?, piece.num_rows())))
