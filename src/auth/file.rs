@@ -5,7 +5,8 @@ use std::io::Read;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-use argon2::PasswordHash;
+use argon2::password_hash::{self, Salt};
+use argon2::{Argon2, MIN_SALT_LEN, PasswordHash, Version};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
@@ -309,12 +310,8 @@ impl PolicyFile {
             }
             principal.grants.grants().map_err(named)?;
             for hash in principal.password.iter().flat_map(OneOrMore::texts) {
-                let sound = PasswordHash::new(hash).is_ok_and(|hash| hash.algorithm.as_str().starts_with("argon2"));
-                if !sound {
-                    return Err(named(
-                        "password is no argon2 hash; make one with `streamcast-uring keys password`".to_owned(),
-                    ));
-                }
+                check_hash(hash)
+                    .map_err(|why| named(format!("password {why}; make one with `streamcast-uring keys password`")))?;
             }
         }
         self.issuers
@@ -362,6 +359,22 @@ fn is_safe_url(url: &str) -> bool {
     }
     let authority = url.strip_prefix("http://").and_then(|rest| rest.split('/').next());
     authority.is_some_and(names_this_machine)
+}
+
+/// Whether passwords can be compared with a hash.
+fn check_hash(text: &str) -> Result<(), &'static str> {
+    /// The most that RFC 9106 recommends, in KiB. It is taken whoever asks, and memory that is not there ends the process.
+    const MAX_MEMORY_KIB: u32 = 2 << 20;
+    let is_salt = |salt: Salt<'_>| salt.decode_b64(&mut [0; Salt::MAX_LENGTH]).is_ok_and(|it| it.len() >= MIN_SALT_LEN);
+    let whole = PasswordHash::new(text).ok().filter(|hash| hash.hash.is_some() && hash.salt.is_some_and(is_salt));
+    let argon = whole.and_then(|hash| hasher_of(&hash).ok()).ok_or("is no argon2 hash")?;
+    if argon.params().m_cost() > MAX_MEMORY_KIB { Err("takes over 2 GiB of memory to check") } else { Ok(()) }
+}
+
+/// What hashes as this hash was made.
+pub(super) fn hasher_of(hash: &PasswordHash<'_>) -> Result<Argon2<'static>, password_hash::Error> {
+    let version = hash.version.map(Version::try_from).transpose()?.unwrap_or_default();
+    Ok(Argon2::new(hash.algorithm.try_into()?, version, hash.try_into()?))
 }
 
 #[cfg(test)]

@@ -7,12 +7,12 @@ use std::time::{Duration, Instant, SystemTime};
 
 use argon2::password_hash::rand_core::OsRng;
 use argon2::password_hash::{self, Output, Salt, SaltString};
-use argon2::{Argon2, Block, PasswordHash, PasswordHasher, Version};
+use argon2::{Argon2, Block, PasswordHash, PasswordHasher};
 
 use super::cache::Cache;
 use super::credential::Credential;
 use super::error::AuthError;
-use super::file::{Limits, OneOrMore, PolicyFile};
+use super::file::{Limits, OneOrMore, PolicyFile, hasher_of};
 use super::grants::Grants;
 use super::keys::{self, Key, KeyFile};
 use super::limiter::Pace;
@@ -308,8 +308,7 @@ fn hashed_like(other: &PasswordHash<'_>, password: &str) -> Result<Output, passw
     let (salt, known) = other.salt.zip(other.hash).ok_or(password_hash::Error::Password)?;
     let mut decoded = [0; Salt::MAX_LENGTH];
     let salt = salt.decode_b64(&mut decoded)?;
-    let version = other.version.map(Version::try_from).transpose()?.unwrap_or_default();
-    let argon = Argon2::new(other.algorithm.try_into()?, version, other.try_into()?);
+    let argon = hasher_of(other)?;
     let mut memory = Vec::with_capacity(MAPPED_BLOCKS);
     memory.resize(argon.params().block_count(), Block::new());
     Output::init_with(known.len(), |out| {

@@ -149,6 +149,10 @@ class Change(Guarded):
     async def test_a_policy_with_a_mistake_changes_nothing(self):
         self.rules.write_text("[[principal]]\nname = 7\n")
         await self.reload("the one from before stays")
+        whole = self.hash
+        for self.hash in whole.rsplit("$", 1)[0], whole.replace("t=2", "t=0"), whole.replace("m=19456", "m=4294967295"):
+            self.write_policy()
+            await self.reload("the one from before stays")
         self.assertEqual(await self.codes(upgrade("/r", basic())), [101])
 
     async def test_guessing_is_slowed_down(self):
