@@ -105,6 +105,28 @@ pub(super) fn build(
     Ok(Built { catalog: Catalog::new(bounds).with(streams).holding(&unserved), console, unserved })
 }
 
+/// Refuses what [`build`] is going to refuse when it settles the streams that have a place already, each with the columns that are
+/// recorded. Want of room is left to that.
+pub(super) fn settle_recorded(
+    config: &Config,
+    managed: &[String],
+    journal: &Journal,
+    lake: &Lake,
+) -> Result<(), BrokerError> {
+    let others = undeclared(config, managed, journal)?;
+    for declared in config.streams.iter().chain(&others).filter(|declared| !is_unplaced(journal, &declared.name)) {
+        let Some(record) = journal.record(&declared.name) else { continue };
+        let Some(schema) = compile(&as_recorded(record.clone())?, false)? else { continue };
+        let place = Place { config, declared, root: journal.root() };
+        if let Err(error) = place.settle(lake, record, &schema, &counters_of(declared, Some(record)))
+            && !error.is_out_of_room()
+        {
+            return Err(error);
+        }
+    }
+    Ok(())
+}
+
 /// Whether a stream has neither rows nor documents, so that settling it takes a place for its tables.
 fn is_unplaced(journal: &Journal, name: &str) -> bool {
     journal

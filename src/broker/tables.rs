@@ -125,12 +125,13 @@ pub(super) fn migrate_declared(config: &Config) -> Result<(), BrokerError> {
     }
     if begins_log {
         let (journal, lake) = (root.journal(), root.lake());
-        if config.registry.is_some() && journal.root().join(REGISTRY_FILE).exists() {
-            // It may refuse the start as well.
-            managed::open(config, journal.root())?;
-        }
+        let has_registry = config.registry.is_some() && journal.root().join(REGISTRY_FILE).exists();
+        // It may refuse the start as well.
+        let names = if has_registry { managed::open(config, journal.root())?.names() } else { Vec::new() };
         remains::clear_all_ways(config, lake, journal, &journal.recorded()?.deleted)?;
         admit_all(config, &[], journal, lake.store(), Migrations::Due)?;
+        // Any stream may tell that this is an older copy, which would end a log before rows that only the later data root has.
+        build::settle_recorded(config, &names, journal, lake)?;
     }
     for (declared, schema, outstanding) in due {
         match root.migrate(&declared.name, &schema, declared.order()) {

@@ -511,6 +511,28 @@ class Refused(Case):
             broker.config["streams"] = [*before, stream("new", WIDER)]
             await broker.start()
 
+    async def test_an_older_copy_that_is_refused_ends_no_log_of_the_later_data_root(self):
+        async with publishing() as broker:
+            await broker.stop()
+            quiet = broker.config["streams"][0] | {"name": "quiet"}
+            broker.config["streams"].insert(0, quiet)
+            await broker.start()
+            await broker.stop()
+            backup = shutil.copytree(broker.root, broker.home / "backup")
+            await broker.start()
+            await broker.publish("r", row(1))
+            await broker.stop()
+            broker.tool("flush", "r")
+            later = broker.root.rename(broker.home / "later")
+            backup.rename(broker.root)
+            broker.config["streams"][0] = quiet | stream("quiet", WIDER, migrate=True)
+            with self.assertRaisesRegex(StartFailed, "knows of offsets up to 1"):
+                await broker.start()
+            shutil.rmtree(broker.root)
+            later.rename(broker.root)
+            await broker.start()
+            self.assertEqual(await broker.publish("quiet", row(1)), [{"ok": [1]}])
+
     async def test_an_older_copy_that_is_refused_claims_nothing_for_a_new_stream(self):
         async with publishing() as broker:
             await broker.stop()
