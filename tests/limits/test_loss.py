@@ -66,6 +66,25 @@ class Loss(Case):
             await broker.start()
             await eventually(lambda: re.search("notes.* that the journal does not have", broker.log_path.read_text()), "the warning")
 
+    async def test_a_journal_of_an_earlier_stream_of_the_name_takes_no_files_from_the_later_one(self):
+        async with Broker(stream("r", A)) as broker:
+            broker.config["streams"] = [stream("r", WIDER, migrate=True)]
+            await broker.restart()
+            await broker.stop()
+            earlier = shutil.copy(broker.root / "journal.db", broker.home / "earlier")
+            shutil.rmtree(broker.root)
+            await broker.start()
+            await broker.publish("r", rows(1, 3))
+            await flushed(broker)
+            right = shutil.copy(broker.root / "journal.db", broker.home / "right")
+            shutil.copy(earlier, broker.root / "journal.db")
+            broker.config["streams"] = []
+            with self.assertRaisesRegex(StartFailed, "stream_id"):
+                await broker.start()
+            shutil.copy(right, broker.root / "journal.db")
+            await broker.start()
+            self.assertEqual(await kept(broker), [(1, 1), (2, 2), (3, 3)])
+
     async def test_offsets_of_lost_rows_are_not_given_out_again(self):
         async with Broker(stream("r", A), stream("whole", A)) as broker:
             await broker.publish("r", rows(1, 3))

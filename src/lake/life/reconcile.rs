@@ -128,7 +128,7 @@ pub fn follow_files(root: &Path, catalog: &Catalog, journal: &mut Journal) -> Re
 /// # Errors
 /// When documents cannot be read, or the catalog refuses for another reason than want of room.
 pub fn leave_finished(root: &Path, catalog: &Catalog, record: &StreamRecord) -> Result<(), LifeError> {
-    for log in catalog.logs(&record.name) {
+    for log in catalog.logs_of(&record.name, &record.stream_id) {
         let starts: Vec<i64> = log.files.iter().filter(|file| file.local).map(|file| file.start).collect();
         // A finished log is read from its table, and so is the last one of a retired stream.
         if !starts.is_empty() && (log.name != record.log || is_retired(root, record)?) {
