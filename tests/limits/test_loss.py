@@ -159,6 +159,11 @@ class Loss(Case):
             await broker.start()
             self.assertEqual(await kept(broker), [(1, 1), (2, 2), (3, 3)])
 
+            # Nor does a command leave commits that would be laid over a file that is put back.
+            await broker.stop()
+            broker.tool("migrate", "r", "--schema", schema_file(broker, WIDER))
+            self.assertEqual([log.name for log in broker.root.glob("*-wal") if log.stat().st_size], [])
+
     async def test_a_log_that_is_deleted_under_a_broker_is_saved_by_a_stop(self):
         for name in "journal.db-wal", "lake.db-wal", "registry.db-wal":
             with self.subTest(name):

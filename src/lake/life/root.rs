@@ -61,8 +61,9 @@ pub enum Outstanding {
 pub struct Root {
     pub(super) root: PathBuf,
     pub(super) lake: Arc<Lake>,
-    pub(super) journal: Journal,
     moving: LakeMoving,
+    /// Dropped after all that holds the lake: while that has a reader open, commits stay in the write-ahead log.
+    pub(super) journal: Journal,
     streams: BTreeMap<String, Chosen>,
     others: MoverSettings,
 }
@@ -99,7 +100,7 @@ impl Root {
         reconcile::reconcile(&root, &mut journal)?;
         let lake = Arc::new(Lake::open(&root, journal.path(), settings)?);
         let moving = LakeMoving(Arc::clone(&lake));
-        Ok(Self { root, lake, journal, moving, streams: BTreeMap::new(), others: MoverSettings::default() })
+        Ok(Self { root, lake, moving, journal, streams: BTreeMap::new(), others: MoverSettings::default() })
     }
 
     /// Goes on without what the journal has lost, one stream after the other, and tells of each. Doing it again changes nothing.
