@@ -241,6 +241,26 @@ class Loss(Case):
             await broker.start()
             self.assertEqual(await kept(broker), [(1, 1), (2, 2), (3, 3)])
 
+    async def test_a_start_without_the_catalog_takes_no_later_row_for_the_first(self):
+        async with Broker(stream("r", A)) as broker:
+            await broker.publish("r", row(1))
+            await flushed(broker)
+            versions = broker.root / "r/r.metadata"
+            unstamped = shutil.copytree(versions, broker.home / "versions")
+            await broker.start()
+            await broker.publish("r", row(2))
+            await broker.stop()
+            # As if both rows had come in the first run.
+            shutil.rmtree(versions)
+            unstamped.rename(versions)
+            right = (broker.root / "lake.db").rename(broker.home / "lake.db")
+            with self.assertRaisesRegex(StartFailed, "that lake.db does not know"):
+                await broker.start()
+            right.replace(broker.root / "lake.db")
+            await broker.start()
+            document = json.loads((broker.root / "r/r.metadata.json").read_text())
+            self.assertEqual(document["live_log"]["start_ts"], (await broker.log_of("r"))[0][1])
+
     async def test_a_deleted_log_is_saved_though_somebody_reads_or_the_stop_comes_first(self):
         for name, way in itertools.product(("journal.db", "lake.db", "registry.db"), ("read", "stopped")):
             with self.subTest(name, way=way):

@@ -215,11 +215,13 @@ impl Lake {
         }
         let read = |reader: &RowReader| {
             let mut first = None;
-            reader.rows(record.id, from, i64::MAX, |_, ts_us, _| {
-                first = Some(ts_us);
+            reader.rows(record.id, from, i64::MAX, |offset, ts_us, _| {
+                first = Some((offset, ts_us));
                 false
             })?;
-            Ok(first)
+            let Some((offset, ts_us)) = first else { return Ok(None) };
+            // Earlier rows may be in files that an older catalog does not know, and the document keeps the stamp for good.
+            Ok((reader.skipped_between(record.id, from, offset)? == offset.abs_diff(from)).then_some(ts_us))
         };
         self.shared.read(read).ok().flatten()
     }
