@@ -141,7 +141,8 @@ class Browse {
     if (start.before && !entries.length) { this.took(this.entries, this.from, this.next, answer.body.head); return; }
     const begins = start.offset > 0 ? start.offset : entries[0]?.offset ?? this.from ?? 0;
     const whole = start.before && entries.length < answer.body.entries.length;
-    this.took(entries, start.after ? entries[0]?.offset ?? this.from : begins, whole ? entries.at(-1)?.cursor ?? answer.body.cursor : answer.body.cursor, answer.body.head);
+    const behind = this.entries.length ? this.entries.at(-1).offset + 1 : this.from;
+    this.took(entries, start.after ? entries[0]?.offset ?? behind : begins, whole ? entries.at(-1)?.cursor ?? answer.body.cursor : answer.body.cursor, answer.body.head);
   }
 
   /** A filtered page that ends before `end`: looked for in steps, each further back. With `stays` the page is kept if there is none. */
