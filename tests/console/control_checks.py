@@ -74,6 +74,43 @@ class Control(checks.Page):
         self.address = broker.address
         return broker
 
+    def test_the_only_stream_is_followed_through_its_life(self):
+        broker = self.another_broker("[registry]\n")
+        broker.call("POST", "/v1/streams", {"name": "only", "schema": SCHEMA})
+        broker.insert("only", [{"id": 1, "note": "first"}] * 300)
+        samples = checks.Samples()
+        with self.page(calm=False, prepare=samples.watch) as page:
+            status = page.locator("#browse-status")
+            expect(status).to_contain_text("offsets 201 to 300")
+            self.rows(page, 100)
+            samples.held = True
+            # Other columns.
+            broker.stop()
+            broker.path("other.json").write_text(json.dumps({"properties": {"code": {"type": "string"}}, "required": ["code"]}))
+            broker.command("migrate", "only", "--schema", str(broker.path("other.json")), "--root", str(broker.path("root")))
+            broker.start()
+            expect(page.locator("#browse-table")).not_to_contain_text("first")
+            broker.insert("only", [{"code": "second"}])
+            expect(page.locator("#tail-table")).to_contain_text("second")
+            self.assertEqual([row["code"] for row in self.rows(page)], ["second"])
+            page.locator("#browse-first").click()
+            expect(page.locator("#browse-table")).to_contain_text("second")
+            page.locator("#publish-button").click()
+            expect(page.locator("#publish-replies")).to_contain_text("stored at offset")
+            # Made anew, while the samples still tell of the old one.
+            broker.call("DELETE", "/v1/streams/only")
+            broker.call("POST", "/v1/streams", {"name": "only"})
+            broker.insert("only", [{"of": "third"}])
+            expect(page.locator("#tail-table")).to_contain_text("third")
+            expect(status).to_have_text(re.compile("^(1 row, offsets 1 to 1|No row yet)"))
+            # Not there when it is asked for, and then there again.
+            page.route("**/entries?*", lambda route: route.fulfill(status=404), times=1)
+            page.locator("#browse-last").click()
+            expect(page.locator("#browse-last")).to_be_disabled()
+            broker.stop()
+            broker.start()
+            expect(status).to_contain_text("1 row, offsets 1 to 1")
+
     def test_a_live_stream_that_is_not_among_the_busiest_is_counted_and_linked_to(self):
         self.another_broker("".join(f'[[stream]]\nname = "s{number:03}"\n' for number in range(257)))
         with self.page() as page:

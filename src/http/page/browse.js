@@ -33,7 +33,7 @@ class Browse {
   /** Another stream; its newest rows at first. */
   async show(name, durable) {
     if (name === this.name) return;
-    Object.assign(this, { name, columns: null, fields: null, where: null, entries: [], from: null, next: null, head: null, first: 1 });
+    Object.assign(this, { name, columns: null, fields: null, where: null, entries: [], from: null, next: null, head: null, first: 1, lost: false });
     const turn = ++this.turn;
     setText(byId("browse-stream"), shown(name));
     byId("browse-where").value = byId("browse-offset").value = "";
@@ -45,12 +45,12 @@ class Browse {
     if (lacking) { this.empty(`Browsing ${lacking}.`); return; }
     const answer = await session.ask("GET", batchesPath(name));
     if (turn !== this.turn) return;
-    if (answer.status !== 200) { this.refused(answer); return; }
+    if (answer.status !== 200) { this.lost = true; this.refused(answer); return; }
     this.columns = answer.body.schema?.properties ?? null;
     const names = Object.keys(this.columns ?? {});
     this.fields = names.length && names.length <= MAX_COLUMNS ? names : null;
     this.usable(true);
-    this.last();
+    this.last(answer.body.endOffset);
   }
 
   again() {
@@ -79,8 +79,7 @@ class Browse {
     else this.last();
   }
 
-  last() {
-    const end = this.endOffsetOf(this.name) ?? 1;
+  last(end = this.endOffsetOf(this.name) ?? 1) {
     if (this.where !== null) this.back(end);
     else this.load({ offset: Math.max(0, end - this.limit), newest: true });
   }
@@ -220,7 +219,10 @@ class Browse {
       return;
     }
     if (answer.status === 400 && error?.code === "invalid_where") byId("browse-where").setAttribute("aria-invalid", "true");
-    if (answer.status === 404 || (answer.status === 410 && error?.code === "stream_deleted")) this.usable(false);
+    if (answer.status === 404 || (answer.status === 410 && error?.code === "stream_deleted")) {
+      this.lost = true;
+      this.usable(false);
+    }
     const text = batchRefusal(answer);
     this.say(text, "bad");
     if (!this.entries.length) this.empty(`${text.charAt(0).toUpperCase()}${text.slice(1)}.`);

@@ -68,8 +68,8 @@ class RetentionForm {
     this.look();
   }
 
-  again() {
-    const { name, durable } = this;
+  again(durable = this.durable) {
+    const { name } = this;
     this.name = null;
     if (name !== null) this.show(name, durable);
   }

@@ -64,8 +64,16 @@ const tail = new Tail(endOffsetOf, (name, text) => {
   showConnect();
 });
 
-tail.onGreeting = () => showConnect();
-tail.onAnother = () => { state.lastRow = null; browse.again(); };
+tail.onGreeting = (greeting) => { if (browse.lost) showAnew(greeting); showConnect(); };
+tail.onAnother = showAnew;
+
+/** The chosen stream is another, has other columns, or is back. Its greeting says so before a sample does. */
+function showAnew({ durable, end_offset }) {
+  state.quiet = Object.assign(streamOf(state.chosen) ?? { name: state.chosen }, { durable, end_offset });
+  state.lastRow = null;
+  browse.again();
+  retention.again(durable);
+}
 
 function showConnect() {
   const stream = streamOf(state.chosen);

@@ -116,7 +116,7 @@ class Tail {
     if (this.name === null) return;
     this.subscription?.close();
     this.subscription = null;
-    Object.assign(this, { rows: [], seen: 0, next: null, id: null, note: "", recent: [], cut: false });
+    Object.assign(this, { rows: [], seen: 0, next: null, greeting: null, note: "", recent: [], cut: false });
     this.pause(false);
     const input = byId("tail-where");
     let where = null;
@@ -157,13 +157,19 @@ class Tail {
   }
 
   greeted(greeting) {
-    if (this.id !== null && this.id !== greeting.stream_id) {
+    const differs = (key) => this.greeting !== null && JSON.stringify(this.greeting[key]) !== JSON.stringify(greeting[key]);
+    if (differs("stream_id")) {
       // Another stream has the name now, and the offsets that were seen mean nothing in it.
+      this.onAnother?.(greeting);
       this.restart();
-      this.onAnother?.();
       return;
     }
-    this.id = greeting.stream_id ?? null;
+    if (differs("schema")) {
+      // It was migrated: offsets go on, but the rows that were seen have other columns.
+      this.rows = [];
+      this.onAnother?.(greeting);
+    }
+    this.greeting = greeting;
     // What comes while the connection is lost is replayed, also if no row came before.
     this.next ??= greeting.replay?.[0] ?? greeting.end_offset ?? null;
     this.columns = greeting.schema?.properties ?? null;
@@ -172,7 +178,7 @@ class Tail {
     const filter = this.where === null ? "" : ` · where ${this.where}`;
     this.say(`Subscribed${this.note}${filter}`, "good");
     this.draw();
-    this.onGreeting?.();
+    this.onGreeting?.(greeting);
   }
 
   /**
