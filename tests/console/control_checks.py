@@ -111,6 +111,15 @@ class Control(checks.Page):
             broker.start()
             expect(status).to_contain_text("1 row, offsets 1 to 1")
 
+    def test_the_tail_begins_within_reach_where_old_rows_are_erased(self):
+        broker = self.another_broker(f"[[stream]]\nname = 'long'\nmax_replay = 10\nschema = '{json.dumps(SCHEMA)}'\n")
+        broker.insert("long", [{"id": number} for number in range(1, 31)])
+        broker.call("POST", "/v1/streams/long/erasures", {"where": {"id": [2, 3]}})
+        with self.page() as page:
+            page.locator("#tail-from").select_option("earliest")
+            expect(page.locator("#tail-status")).to_contain_text("Subscribed, from offset")
+            expect(page.locator("#tail-table tbody tr td:first-child").first).to_have_text("30")
+
     def test_a_live_stream_that_is_not_among_the_busiest_is_counted_and_linked_to(self):
         self.another_broker("".join(f'[[stream]]\nname = "s{number:03}"\n' for number in range(257)))
         with self.page() as page:

@@ -87,12 +87,16 @@ function rowCells([offset, ts, row], fields, columns, dated = false) {
   })];
 }
 
-/** The first offset that can be replayed, by what a refusal says; null if it says nothing of the kind. */
-function earliestOf(event) {
+/**
+ * The first offset that can be replayed, by what a refusal says; null if it says nothing of the kind. The count of a `too_old`
+ * leaves out holes, and rows that come meanwhile: given the `end`, the offset leaves room for both.
+ */
+function earliestOf(event, end) {
   let reason = null;
   try { reason = JSON.parse(event?.reason); } catch { /* nothing of the kind */ }
   if (reason?.why === "evicted") return reason.earliest;
-  return reason?.why === "too_old" ? reason.offset + reason.behind - reason.max_replay : null;
+  if (reason?.why !== "too_old") return null;
+  return Math.max(reason.offset + reason.behind - reason.max_replay, end === null ? 0 : end - Math.floor(reason.max_replay / 2));
 }
 
 class Tail {
@@ -116,7 +120,7 @@ class Tail {
     if (this.name === null) return;
     this.subscription?.close();
     this.subscription = null;
-    Object.assign(this, { rows: [], seen: 0, next: null, greeting: null, note: "", recent: [], cut: false });
+    Object.assign(this, { rows: [], seen: 0, next: null, greeting: null, note: "", recent: [], cuts: 0 });
     this.pause(false);
     const input = byId("tail-where");
     let where = null;
@@ -170,6 +174,7 @@ class Tail {
       this.onAnother?.(greeting);
     }
     this.greeting = greeting;
+    this.cuts = 0;
     // What comes while the connection is lost is replayed, also if no row came before.
     this.next ??= greeting.replay?.[0] ?? greeting.end_offset ?? null;
     this.columns = greeting.schema?.properties ?? null;
@@ -186,11 +191,11 @@ class Tail {
    * subscription. Anything else is final.
    */
   refused(reason, code, event) {
-    const earliest = code === 4416 && this.asked ? earliestOf(event) : null;
-    if (earliest !== null && !this.cut) {
-      this.cut = true;
+    const earliest = code === 4416 && this.asked ? earliestOf(event, this.cuts ? this.endOffsetOf(this.name) : null) : null;
+    if (earliest !== null && this.cuts < 2) {
       this.next = earliest;
-      this.note = `, from offset ${count(earliest)} on, the first that can be replayed`;
+      this.note = `, from offset ${count(earliest)} on, ${this.cuts ? "as the beginning is too far back" : "the first that can be replayed"}`;
+      this.cuts += 1;
       this.subscribe();
       return;
     }
