@@ -10,7 +10,7 @@ from contextlib import closing
 from api import Api
 from served import EAGER, PATIENCE, Served, offsets_of, until
 from test_mover import Case, s3_env, s3_head
-from test_older import call, command, undeclare
+from test_older import call, command, delete, undeclare
 
 
 class Failing(Case):
@@ -61,6 +61,18 @@ class Failing(Case):
             await broker.publish(0, 3)
             await broker.comes_to("published", 4)
             self.assertEqual(self.proxy.struck, [])
+
+    async def test_a_key_that_was_not_there_counts_as_deleted(self):
+        self.proxy.fail("gone", method="POST", path=r"\?delete")
+        with Served(EAGER, s3_head(self.proxy.endpoint), 'published = "s3://tables/gone"', s3_env()) as broker:
+            await broker.publish(0, 3)
+            await broker.comes_to("published", 4)
+            broker.stop()
+            undeclare(broker)
+            broker.start()
+            await asyncio.to_thread(delete, broker, "t")
+            self.assertTrue(self.proxy.struck)
+            self.assertNotIn("NoSuchKey", broker.log())
 
     async def test_the_files_before_one_that_is_refused_are_sent_once(self):
         # Nothing is merged.

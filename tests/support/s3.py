@@ -19,6 +19,7 @@ answers after `seconds`, `hold` keeps it from the server until `heal`, whether t
 after it has answered 500. `mismatch` answers 412, `unknown` 501, `flip` changes a bit in the middle of the body. A deletion is a POST.
 `unrouted` is the 404 of a gateway, `page` its 200. `boast` is a 403 that announces a petabyte and ends after 9 MiB.
 `circle` is a page of a listing that leads to itself, `dead_end` one that is truncated and has no token.
+`gone` lets the server delete, and answers of each key that it was not there, as Garage does of one that is not.
 """
 
 import http.client
@@ -286,6 +287,10 @@ class FaultProxy:
                 request.close_connection = True
                 request.connection.close()
                 return
+            if kind == "gone":
+                keys = re.findall(rb"<Key>.*?</Key>", body)
+                errors = (b"<Error>%s<Code>NoSuchKey</Code><Message>Key not found</Message></Error>" % key for key in keys)
+                answer = b"<DeleteResult>%s</DeleteResult>" % b"".join(errors)
             if kind == "stall":
                 time.sleep(fault["seconds"])
             if request.command == "HEAD" and length:

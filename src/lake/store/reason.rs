@@ -28,6 +28,8 @@ pub(super) fn translate(error: &object_store::Error, attempt: Attempt, uri: &str
         // The last place where keys are looked for.
         _ if full.contains("/latest/api/token") => StoreError::NoKeys { uri, why },
         Error::NotFound { .. } if is_of_missing_key(&full, attempt) => StoreError::NotFound { uri },
+        // Garage says so of a key to delete, where AWS says that it has deleted it.
+        _ if is_of_one_key(error) && full.contains("(code: NoSuchKey)") => StoreError::NotFound { uri },
         // Answered with 400.
         _ if full.contains("<Code>ExpiredToken</Code>") => StoreError::Denied { uri, why },
         Error::PermissionDenied { .. } | Error::Unauthenticated { .. } => StoreError::Denied { uri, why },

@@ -444,7 +444,10 @@ impl Bucket {
                 Some(Ok(_)) => {}
                 Some(Err(error)) => {
                     let goes_on = is_of_one_key(&error);
-                    outcome = outcome.and(Err(self.fail(Attempt::Delete, key)(error)));
+                    let error = self.fail(Attempt::Delete, key)(error);
+                    if !(goes_on && error.is_not_found()) {
+                        outcome = outcome.and(Err(error));
+                    }
                     if !goes_on {
                         break;
                     }
