@@ -3,8 +3,10 @@
 import re
 import shutil
 import sqlite3
+import tempfile
 import unittest
 from contextlib import closing
+from pathlib import Path
 
 import s3
 from served import PATIENCE, Served, failing, offsets_of, until
@@ -156,6 +158,33 @@ class CopiedOver(Case):
                 self.assertIn(OLDER, command(broker, *migrate).stderr)
                 done = command(broker, "restore", "t", "--published", f"file://{broker.root}", root=broker.home / "new")
                 self.assertIn(f"t-v2 has {later} rows", done.stdout, done)
+
+
+class Snapshot(Case):
+    async def test_one_from_the_middle_of_a_seal_deletes_no_file_that_the_table_names_by_now(self):
+        with tempfile.TemporaryDirectory() as tables, Served("flush_every_s = 0", stream=f'published = "file://{tables}"') as broker:
+            await backed_up(broker)
+            self.assertEqual(command(broker, "flush", "t").returncode, 0)
+            put_back(broker)
+            (named,) = Path(tables).glob("t/t/data/sealed/*.parquet")
+            left = shutil.copy(named, named.with_name("1-4-left.parquet"))
+            with closing(sqlite3.connect(broker.root / "lake.db")) as catalog, catalog:
+                catalog.executemany("INSERT INTO intents VALUES (?, 1, 'sealed', 1, 4, NULL, 0)", [(str(named),), (str(left),)])
+            # Nor does a broker that seals while the table cannot be asked.
+            manifests = {path: path.read_bytes() for path in Path(tables).glob("t/t/metadata/*.avro")}
+            for path in manifests:
+                path.write_bytes(b"damaged")
+            broker.config.write_text(broker.config.read_text().replace("flush_every_s = 0", "flush_every_s = 0.2, seal_every_s = 0.05"))
+            broker.start()
+            await broker.comes_to("sealed", 4)
+            broker.kill()
+            self.assertEqual(command(broker, "retain", "t", "--max-age", "none").returncode, 0)
+            self.assertTrue(named.exists())
+            for path, whole in manifests.items():
+                path.write_bytes(whole)
+            self.assertEqual(command(broker, "flush", "t").returncode, 0)
+            self.assertEqual((named.exists(), Path(left).exists()), (True, False))
+            self.assertEqual(offsets_of(f"{tables}/t/t"), [1, 2, 3])
 
 
 class Exchanged(Case):

@@ -96,9 +96,15 @@ impl Lake {
             clean::sweep_here(&self.shared, &moved, Duration::ZERO, false).await?;
             let asks = if moved.has_tasks() && !moved.is_local() { Asks::Nobody } else { Asks::Table };
             // Neither a damaged table nor a full disk keeps a stream from being served: the task that merges tries again.
-            let may_wait = |error: &MoverError| matches!(error, MoverError::Table(_)) || error.is_out_of_room();
+            // Nor does such a table refuse a command, unless a merge may have to be completed.
+            let no_merge =
+                || repair::left(&self.shared, &moved).is_ok_and(|left| left.iter().all(|it| it.file.is_none()));
+            let may_wait = |error: &MoverError| match error {
+                MoverError::Table(_) => moved.has_tasks() || no_merge(),
+                _ => moved.has_tasks() && error.is_out_of_room(),
+            };
             match repair::repair(&self.shared, &moved, asks).await {
-                Err(error) if error.is_transient() || moved.has_tasks() && may_wait(&error) => {
+                Err(error) if error.is_transient() || may_wait(&error) => {
                     tracing::warn!(stream = moved.name, %error, "what a crash left cannot be settled yet");
                     Ok(())
                 }

@@ -10,6 +10,7 @@ use super::evict::{LOCAL_GRACE, due_us};
 use super::publish::commit;
 use super::shared::Shared;
 use super::stream::Moved;
+use crate::disk::may_exist;
 use crate::lake::catalog::{Intent, LogView, NewFile, Tier};
 use crate::lake::data_file::DataFile;
 use crate::lake::table::Table;
@@ -40,7 +41,7 @@ pub(super) async fn repair(shared: &Arc<Shared>, stream: &Arc<Moved>, asks: Asks
     // With that and `rewriting` nobody else is merging.
     let _table = stream.table.lock().await;
     for intent in left(shared, stream)? {
-        if intent.file.is_none() || asks == Asks::Table {
+        if asks == Asks::Table || (intent.file.is_none() && !may_be_named(stream, &intent)) {
             settled &= settle(shared, stream, &intent).await?;
         }
     }
@@ -52,6 +53,12 @@ pub(super) fn left(shared: &Shared, stream: &Moved) -> Result<Vec<Intent>, Mover
     let mut intents = shared.catalog.intents()?;
     intents.retain(|intent| intent.log == stream.log && (intent.is_inherited || intent.tier == Tier::Compacted));
     Ok(intents)
+}
+
+/// Whether the table may name a file of which, by the catalog, it was never told: the data root may be a snapshot of a disk, taken
+/// while the file was noted.
+pub(super) fn may_be_named(stream: &Moved, intent: &Intent) -> bool {
+    intent.is_inherited && stream.is_local() && may_exist(&intent.path)
 }
 
 /// Records a file that the table has in the place of those of `range`. It is kept here if any of these is: the first may have
@@ -80,7 +87,7 @@ async fn settle(shared: &Arc<Shared>, stream: &Arc<Moved>, intent: &Intent) -> R
     if let Some(file) = &intent.file {
         // The table was about to be told of it. Only the table knows whether it was.
         let mut table = Table::open_own(&shared.store, &stream.location, stream.owner.as_ref()).await?;
-        let mut known = has(table.as_mut(), file).await?;
+        let mut known = has(table.as_mut(), &file.uri).await?;
         if !known && !stream.is_local() {
             if !intent.is_inherited && Duration::from_micros(now_us().abs_diff(intent.created_us)) < GIVEN_UP {
                 return Ok(false);
@@ -89,7 +96,7 @@ async fn settle(shared: &Arc<Shared>, stream: &Arc<Moved>, intent: &Intent) -> R
             if let Some(table) = &mut table {
                 table.fence(&commit(shared, stream)).await?;
             }
-            known = has(table.as_mut(), file).await?;
+            known = has(table.as_mut(), &file.uri).await?;
         }
         let (start, end) = intent.range;
         if known && stream.view(&shared.catalog)?.files.iter().all(|file| file.end <= start || file.start >= end) {
@@ -112,6 +119,12 @@ async fn settle(shared: &Arc<Shared>, stream: &Arc<Moved>, intent: &Intent) -> R
             }
             deleted => deleted?,
         }
+    } else if may_be_named(stream, intent) {
+        let mut table = Table::look(&shared.store, &stream.location).await?;
+        if has(table.as_mut(), &stream.uri(intent.tier, &intent.path)).await? {
+            shared.catalog.forget_intent(&intent.path)?;
+            return Ok(true);
+        }
     }
     let recorded = stream.view(&shared.catalog)?.files.iter().any(|file| file.path.as_ref() == Some(&intent.path));
     if !recorded {
@@ -122,7 +135,7 @@ async fn settle(shared: &Arc<Shared>, stream: &Arc<Moved>, intent: &Intent) -> R
     Ok(true)
 }
 
-async fn has(table: Option<&mut Table>, file: &DataFile) -> Result<bool, MoverError> {
+async fn has(table: Option<&mut Table>, uri: &str) -> Result<bool, MoverError> {
     let Some(table) = table else { return Ok(false) };
-    Ok(table.files().await?.iter().any(|known| known.uri == file.uri))
+    Ok(table.files().await?.iter().any(|known| known.uri == uri))
 }

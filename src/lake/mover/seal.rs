@@ -13,6 +13,7 @@ use streamcast_shards::manner::{Manner, in_manner};
 use super::clean::remove;
 use super::error::MoverError;
 use super::in_step;
+use super::repair::may_be_named;
 use super::shared::{Shared, blocking};
 use super::stream::Moved;
 use super::tasks::SEALING;
@@ -194,10 +195,10 @@ impl Drop for Slowed<'_> {
 }
 
 /// Deletes the files of seals that have failed, which may have rows that are erased later. Whoever has `_sealing` knows that none is
-/// under way.
+/// under way. One that the table may name is left to the repair, which a start may have had to put off.
 pub(super) fn delete_failed(shared: &Shared, stream: &Moved, _sealing: &MutexGuard<'_, ()>) -> Result<(), MoverError> {
     for intent in shared.catalog.intents()? {
-        if intent.log == stream.log && intent.tier == Tier::Sealed {
+        if intent.log == stream.log && intent.tier == Tier::Sealed && !may_be_named(stream, &intent) {
             remove(&intent.path)?;
             shared.catalog.forget_intent(&intent.path)?;
         }
