@@ -261,6 +261,14 @@ class Loss(Case):
             document = json.loads((broker.root / "r/r.metadata.json").read_text())
             self.assertEqual(document["live_log"]["start_ts"], (await broker.log_of("r"))[0][1])
 
+            # Nor does a command that writes a lost document anew.
+            await broker.stop()
+            shutil.rmtree(versions)
+            (broker.root / "r/r.metadata.json").unlink()
+            broker.tool("flush", "r")
+            anew = json.loads((broker.root / "r/r.metadata.json").read_text())
+            self.assertEqual(anew["live_log"]["start_ts"], document["live_log"]["start_ts"])
+
     async def test_a_deleted_log_is_saved_though_somebody_reads_or_the_stop_comes_first(self):
         for name, way in itertools.product(("journal.db", "lake.db", "registry.db"), ("read", "stopped")):
             with self.subTest(name, way=way):

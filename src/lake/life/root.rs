@@ -393,7 +393,7 @@ impl Root {
         Declared {
             published: self.streams.get(&record.name).and_then(|chosen| chosen.published.as_deref()),
             table: self.lake.table_of(record),
-            first_ts_us: self.journal.last_ts_us(record.id).filter(|_| record.end_offset > record.first_offset),
+            first_ts_us: self.lake.first_ts_us(record),
             misses_files: self.lake.misses_files(record),
             bucket: Some(Arc::new(self.lake.store().clone())),
         }
