@@ -8,11 +8,11 @@ import sqlite3
 import subprocess
 import time
 import unittest
-import urllib.request
 from contextlib import closing
 from pathlib import Path
 
 import streamcast
+from api import Api
 from served import BINARY, PATIENCE, Served
 from test_older import command
 
@@ -139,9 +139,8 @@ class Commands(unittest.TestCase):
         with Served() as broker:
             restore_three_rows(broker)
             asyncio.run(broker.publish(3, 1))
-            erasures = f"http://127.0.0.1:{broker.port}/v1/streams/t/erasures"
-            request = urllib.request.Request(erasures, b'{"where":{"id":3}}', {"Content-Type": "application/json"})
-            urllib.request.urlopen(request, timeout=PATIENCE).close()
+            with closing(Api(broker.port)) as api:
+                self.assertEqual(api.erase("t", where={"id": 3}).status, 200)
             self.assertEqual(asyncio.run(ends(f"ws://127.0.0.1:{broker.port}/t", 3)), (4, (3, 4)))
 
     def test_a_dry_run_names_the_files_whose_time_is_up(self):

@@ -495,6 +495,17 @@ class PassedOver(Case):
             await eventually(lambda: "registry.db is passed over" in broker.log_path.read_text(), "the warning")
 
 
+async def outlived_backup(broker):
+    """A copy of the data root that lacks a row which the table of `r` has. The broker is stopped afterwards."""
+    await broker.stop()
+    backup = shutil.copytree(broker.root, broker.home / "backup")
+    await broker.start()
+    await broker.publish("r", row(1))
+    await broker.stop()
+    broker.tool("flush", "r")
+    return backup
+
+
 class Refused(Case):
     async def test_a_start_that_is_refused_migrates_and_records_nothing(self):
         before = [stream("first", A), stream("second", A)]
@@ -517,12 +528,7 @@ class Refused(Case):
             quiet = broker.config["streams"][0] | {"name": "quiet"}
             broker.config["streams"].insert(0, quiet)
             await broker.start()
-            await broker.stop()
-            backup = shutil.copytree(broker.root, broker.home / "backup")
-            await broker.start()
-            await broker.publish("r", row(1))
-            await broker.stop()
-            broker.tool("flush", "r")
+            backup = await outlived_backup(broker)
             later = broker.root.rename(broker.home / "later")
             backup.rename(broker.root)
             broker.config["streams"][0] = quiet | stream("quiet", WIDER, migrate=True)
@@ -535,12 +541,7 @@ class Refused(Case):
 
     async def test_an_older_copy_that_is_refused_claims_nothing_for_a_new_stream(self):
         async with publishing() as broker:
-            await broker.stop()
-            backup = shutil.copytree(broker.root, broker.home / "backup")
-            await broker.start()
-            await broker.publish("r", row(1))
-            await broker.stop()
-            broker.tool("flush", "r")
+            backup = await outlived_backup(broker)
             shutil.rmtree(broker.root)
             shutil.copytree(backup, broker.root)
             broker.config["streams"].insert(0, stream("new", A, published=f"file://{broker.home}/tables"))
