@@ -97,6 +97,23 @@ class FoundOlder(Case):
                 proxy.fail("deny")
                 broker.start()
 
+    async def test_one_that_is_copied_over_the_data_root_deletes_no_later_file(self):
+        lake = "flush_every_s = 0.2, seal_every_s = 0.05, publish_every_s = 3600"
+        with Served(lake, s3_head(self.store.endpoint), 'published = "s3://tables/over"', s3_env()) as broker:
+            await backed_up(broker)
+            broker.start()
+            await broker.publish(3, 1)
+            await broker.comes_to("sealed", 5)
+            broker.kill()
+            (later,) = broker.root.glob("t/t/data/sealed/4-*.parquet")
+            shutil.copytree(broker.home / "backup", broker.root, dirs_exist_ok=True)
+            self.assertRaisesRegex(AssertionError, f"{later.name} has offsets up to 4.*{OLDER}", broker.start)
+            self.assertIn(OLDER, command(broker, "flush", "t").stderr)
+            # As a load leaves it that is cut off.
+            unfinished = later.rename(f"{later}.tmp")
+            broker.start()
+            self.assertFalse(unfinished.exists())
+
     async def test_a_restore_in_its_place_ends_that(self):
         with s3.FaultProxy(self.store.endpoint) as proxy:
             with Served(head=s3_head(proxy.endpoint), stream='published = "s3://tables/empty"', env=s3_env()) as broker:

@@ -122,6 +122,21 @@ pub enum MoverError {
         /// The offset of the next row.
         end: i64,
     },
+    /// The data root is older than a file in it.
+    #[error(
+        "{} has offsets up to {issued}, and the next row here gets {end}: this data root was put back from an older copy, over its \
+         later files, whose rows may be nowhere else. Leave it where it is, `restore` each of its streams into a new one, and \
+         publish again what the table lacks (docs/operations.md)",
+        .file.display()
+    )]
+    Outlived {
+        /// A file that the catalog does not know.
+        file: std::path::PathBuf,
+        /// Its last offset.
+        issued: i64,
+        /// The offset of the next row.
+        end: i64,
+    },
     /// The table is finished, and the data root does not know.
     #[error(
         "the log of the table {location} is over, and here it still takes rows: this data root, or the stream's documents in it, \
