@@ -81,6 +81,11 @@ pub fn hand_over_database(database: &Path) {
     [database, &log_of(database), &index_of(database)].into_iter().for_each(hand_over);
 }
 
+/// Whether closing the connection leaves the log as it is. Otherwise the last one to be closed moves it into the file.
+pub(crate) fn keep_log_at_close(connection: &Connection, keeps: bool) -> rusqlite::Result<()> {
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, keeps).map(drop)
+}
+
 /// A checkpoint, `PASSIVE`, `RESTART` or `TRUNCATE`, that waits for others no longer than `patience`. False if one was in the way.
 ///
 /// # Errors
@@ -124,7 +129,7 @@ pub fn write_log_again(connection: &Connection, database: &Path) -> Result<(), U
     match overwrite(connection, database) {
         Ok(log) => log.map_or(Ok(()), |log| log.sync_all()).map_err(|source| {
             // The error is told in any case.
-            let _ = connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true);
+            let _ = keep_log_at_close(connection, true);
             Unsynced { log: log_of(database), source }
         }),
         Err(error) => {

@@ -9,8 +9,8 @@ mod owner;
 mod room;
 
 pub use index::{open_database, open_existing_database};
-pub(crate) use log::check_writable;
 pub use log::{Unsynced, checkpoint_within, hand_over_database, index_of, log_of, sync_log, write_log_again};
+pub(crate) use log::{check_writable, keep_log_at_close};
 pub use owner::{
     hand_over, is_empty_directory, is_missing_or_empty, is_out_of_sight, make_directory, make_directory_below,
     may_exist, no_link, remove_for_good, sync_directory, unless_gone,

@@ -11,7 +11,7 @@ use super::settings::JournalSettings;
 use super::store::VOID;
 use super::{ahead, by_pieces, change, checksum, erase, receipts, reserve, together};
 use crate::disk::layer::connect;
-use crate::disk::{Unsynced, check_writable, checkpoint_within, log_of, write_log_again};
+use crate::disk::{Unsynced, check_writable, checkpoint_within, keep_log_at_close, log_of, write_log_again};
 
 /// The journal's file below the data root.
 pub const JOURNAL_FILE: &str = "journal.db";
@@ -92,7 +92,7 @@ pub(super) fn open_writer(path: &Path, settings: &JournalSettings) -> Result<Con
     let fail = |action| move |source| JournalError::Sql { action, path: path.to_owned(), source };
     check_writable(path).map_err(|(path, source)| JournalError::Io { action: "write", path, source })?;
     let connection = connect_writer(path, OpenFlags::default()).map_err(fail("open the file"))?;
-    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).map_err(fail("open the file"))?;
+    keep_log_at_close(&connection, true).map_err(fail("open the file"))?;
     let version = check_owner(&connection, path)?;
     configure_writer(&connection, settings).map_err(fail("choose settings"))?;
     let unsynced =
@@ -108,7 +108,7 @@ pub(super) fn open_writer(path: &Path, settings: &JournalSettings) -> Result<Con
 pub(super) fn settle(connection: &Connection, path: &Path, settings: &JournalSettings) -> Result<(), JournalError> {
     upgrade(connection, path)?;
     let fail = |source| JournalError::Sql { action: "choose settings", path: path.to_owned(), source };
-    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, false).map_err(fail)?;
+    keep_log_at_close(connection, false).map_err(fail)?;
     if let Err(error) = empty_log(connection, path, settings) {
         tracing::warn!(%error, journal = %path.display(), "the write-ahead log cannot be moved into the journal yet");
     }
@@ -173,7 +173,7 @@ pub(super) fn open_checkpointer(path: &Path) -> rusqlite::Result<Connection> {
     connection.pragma_update(None, "synchronous", "FULL")?;
     connection.pragma_update(None, "wal_autocheckpoint", 0)?;
     // The writer alone decides what becomes of the log at the end.
-    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
+    keep_log_at_close(&connection, true)?;
     Ok(connection)
 }
 

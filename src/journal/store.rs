@@ -12,7 +12,6 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError};
-use rusqlite::config::DbConfig;
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{Connection, ErrorCode, OptionalExtension as _, ToSql, params};
 
@@ -22,6 +21,7 @@ use super::plan::{Batch, Plan, StreamState};
 use super::receipts::{self, Keyed, Receipt, Tally};
 use super::settings::JournalSettings;
 use super::{checkpoint, sql, stamps};
+use crate::disk::keep_log_at_close;
 use crate::stream::marks::Mark;
 use crate::stream::offsets::CommitProof;
 
@@ -334,7 +334,7 @@ impl Store {
 
     /// Leaves the write-ahead log for the next start when the connection is closed.
     pub(super) fn keep_log(&self) {
-        if let Err(error) = self.connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true) {
+        if let Err(error) = keep_log_at_close(&self.connection, true) {
             tracing::error!(%error, "the write-ahead log cannot be kept");
         }
     }

@@ -4,14 +4,14 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use rusqlite::config::DbConfig;
 use rusqlite::{Connection, OptionalExtension as _, Row, Transaction, params};
 
 use super::definition::Definition;
 use super::error::RegistryError;
 use super::record::{Desired, Kind, Operation, Record, Status};
 use crate::disk::{
-    checkpoint_within, hand_over_database, may_exist, open_database, open_existing_database, sync_log, write_log_again,
+    checkpoint_within, hand_over_database, keep_log_at_close, may_exist, open_database, open_existing_database,
+    sync_log, write_log_again,
 };
 use crate::schema::json::{self, Json};
 
@@ -304,14 +304,14 @@ fn connect(path: &Path, open: fn(&Path) -> rusqlite::Result<Connection>) -> Resu
     let connection = open(path).map_err(fail)?;
     connection.busy_timeout(Duration::from_secs(2)).map_err(fail)?;
     // Until `before_changes`: a file that is refused does not get the log, which belongs to the one that is put back.
-    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).map_err(fail)?;
+    keep_log_at_close(&connection, true).map_err(fail)?;
     Ok(connection)
 }
 
 /// Sees to it that what is committed lasts.
 fn before_changes(connection: &Connection, path: &Path) -> Result<(), RegistryError> {
     let fail = |source| RegistryError::Sql { action: "choose settings", path: path.to_owned(), source };
-    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, false).map_err(fail)?;
+    keep_log_at_close(connection, false).map_err(fail)?;
     connection.pragma_update(None, "synchronous", "full").map_err(fail)?;
     Ok(write_log_again(connection, path)?)
 }

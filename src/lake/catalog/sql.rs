@@ -8,7 +8,7 @@ use rusqlite::{Connection, OptionalExtension as _};
 
 use super::error::CatalogError;
 use super::purges;
-use crate::disk::{hand_over_database, open_database, write_log_again};
+use crate::disk::{hand_over_database, keep_log_at_close, open_database, write_log_again};
 
 /// The catalog's file below the data root.
 pub const CATALOG_FILE: &str = "lake.db";
@@ -80,7 +80,7 @@ pub(super) fn open(path: &Path) -> Result<Connection, CatalogError> {
     let connection = open_database(path).map_err(fail("open the file"))?;
     hand_over_database(path);
     // A file that is refused does not get the log, which belongs to the one that is put back.
-    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true).map_err(fail("open the file"))?;
+    keep_log_at_close(&connection, true).map_err(fail("open the file"))?;
     let number = |pragma| {
         connection.pragma_query_value(None, pragma, |row| row.get::<_, i32>(0)).map_err(fail("read the format"))
     };
@@ -96,7 +96,7 @@ pub(super) fn open(path: &Path) -> Result<Connection, CatalogError> {
     if application_id != APPLICATION_ID && !(empty && format == 0) {
         return Err(CatalogError::Foreign { path: path.to_owned(), application_id, format });
     }
-    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, false).map_err(fail("choose settings"))?;
+    keep_log_at_close(&connection, false).map_err(fail("choose settings"))?;
     configure(&connection).map_err(fail("choose settings"))?;
     write_log_again(&connection, path)?;
     if let Err(error) = connection.query_row("PRAGMA wal_checkpoint(PASSIVE)", [], |_| Ok(())) {
