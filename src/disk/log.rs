@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use rusqlite::config::DbConfig;
 use rusqlite::{Connection, Transaction, TransactionBehavior, ffi};
-use rustix::fs::{Access, AtFlags, CWD, accessat};
+use rustix::fs::{Access, AtFlags, CWD, StatxAttributes, StatxFlags, accessat, statx};
 use rustix::io::Errno;
 
 use super::owner::{hand_over, no_link};
@@ -71,6 +71,15 @@ pub(crate) fn check_writable(database: &Path) -> Result<(), (PathBuf, io::Error)
         // Not opened: closing it would drop SQLite's locks. Whatever else is wrong, SQLite tells.
         if accessat(CWD, &path, Access::WRITE_OK, AtFlags::EACCESS) == Err(Errno::ACCESS) {
             return Err((path, Errno::ACCESS.into()));
+        }
+        // Asked for by themselves: `accessat` lets an append-only file pass, and its EPERM may be that of a filter of system calls.
+        let fixed = StatxAttributes::IMMUTABLE | StatxAttributes::APPEND;
+        if statx(CWD, &path, AtFlags::empty(), StatxFlags::empty()).is_ok_and(|it| it.stx_attributes.intersects(fixed))
+        {
+            return Err((
+                path,
+                io::Error::new(io::ErrorKind::PermissionDenied, "it is immutable or append-only (chattr)"),
+            ));
         }
     }
     Ok(())

@@ -4,6 +4,7 @@ import contextlib
 import itertools
 import json
 import os
+import shutil
 import subprocess
 import threading
 import unittest
@@ -88,6 +89,14 @@ class Unwritable(Case):
                 with self.assertRaisesRegex(StartFailed, f"cannot write .*/{name}: Permission denied"):
                     await broker.start()
                 (broker.root / name).chmod(0o644)
+            for name, attribute in ("journal.db", "i"), ("registry.db", "a"):
+                # Not every user and file system can.
+                if shutil.which("chattr") and subprocess.run(["chattr", f"+{attribute}", broker.root / name], capture_output=True).returncode == 0:
+                    try:
+                        with self.assertRaisesRegex(StartFailed, f"cannot write .*/{name}: it is immutable or append-only"):
+                            await broker.start()
+                    finally:
+                        subprocess.run(["chattr", f"-{attribute}", broker.root / name], check=True)
             await broker.start()
             self.assertEqual(await broker.publish("r", rows(1, 1)), [{"ok": [1]}])
 
