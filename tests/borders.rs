@@ -153,6 +153,14 @@ fn what_is_fuzzed_stands_alone() {
                 let _ = writeln!(wrong, "{}:{line}: the fuzz build has no {module}", file.path);
             }
         }
+        // A file that is included without its room has other neighbours there.
+        let path = format!("\"../../{}\"", file.path);
+        let Some(parent) = fuzz.iter().find(|parent| parent.text.contains(&path)) else { continue };
+        for (line, module) in file.paths_below("super") {
+            if ![";", " {"].iter().any(|end| parent.code.contains(&format!("mod {module}{end}"))) {
+                let _ = writeln!(wrong, "{}:{line}: {} has no {module}", file.path, parent.path);
+            }
+        }
     }
     assert!(wrong.is_empty(), "\n{wrong}");
 }
