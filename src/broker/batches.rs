@@ -274,7 +274,9 @@ impl Directory for Streams {
         let gone = Gone { stream: &deleted.name, stream_id: &deleted.stream_id, home: &trash, root: self.root() };
         let published = self.lake().block_on(delete_published(self.lake().store(), &gone));
         published.map_err(|error| ApiError::unavailable(error.to_string()))?;
-        remains::remove(&trash, &deleted.name).map_err(|error| ApiError::unavailable(error.to_string()))?;
+        remains::remove(&trash, &deleted.name)
+            .map_err(|source| LakeError::Io { action: "delete", path: trash.clone(), source })
+            .map_err(|error| ApiError::unavailable(error.to_string()))?;
         // The catalog has the least and the greatest values of every file. It comes last: on a full disk it needs the room of the files.
         let claim = self.claim_for_request(&deleted.name)?;
         if self.record(&deleted.name).map_err(|error| failed(&error))?.is_none() {

@@ -8,6 +8,7 @@ import shutil
 import subprocess
 import threading
 import unittest
+import uuid
 from pathlib import Path
 
 from broker import A, ADAPTER, Broker, Case, StartFailed, eventually, http, rows, stream
@@ -99,6 +100,17 @@ class Unwritable(Case):
                         subprocess.run(["chattr", f"-{attribute}", broker.root / name], check=True)
             await broker.start()
             self.assertEqual(await broker.publish("r", rows(1, 1)), [{"ok": [1]}])
+
+    async def test_what_keeps_a_deleted_stream_from_being_cleared_is_named(self):
+        async with Broker() as broker:
+            made = await http(broker.port, "POST", "/v1/streams", body=b'{"name":"h"}')
+            trash = broker.root / ".deleted" / str(uuid.UUID(json.loads(made.text)["id"].removeprefix("str_")))
+            trash.mkdir(parents=True)
+            # A directory is expected.
+            (trash / ".doomed").touch()
+            await http(broker.port, "DELETE", "/v1/streams/h")
+            await eventually(lambda: "cannot be cleared yet" in broker.log_path.read_text(), "no warning")
+            self.assertRegex(broker.log_path.read_text(), f"cannot delete [^ ]*/{trash.name}: Not a directory")
 
     async def test_a_control_call_that_the_disk_refuses_may_be_repeated(self):
         with small_disk(64) as disk:
