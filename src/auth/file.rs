@@ -373,7 +373,8 @@ fn check_hash(text: &str) -> Result<(), &'static str> {
 
 /// What hashes as this hash was made.
 pub(super) fn hasher_of(hash: &PasswordHash<'_>) -> Result<Argon2<'static>, password_hash::Error> {
-    let version = hash.version.map(Version::try_from).transpose()?.unwrap_or_default();
+    // `v=` came with version 19. The library takes a hash without it for that, the reference for 16.
+    let version = hash.version.map_or(Ok(Version::V0x10), Version::try_from)?;
     Ok(Argon2::new(hash.algorithm.try_into()?, version, hash.try_into()?))
 }
 

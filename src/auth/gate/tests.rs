@@ -117,6 +117,14 @@ const WRONG: Outcome = Outcome::Refused(Refusal::Credentials);
 const TOO_MANY: Outcome = Outcome::Refused(Refusal::TooManyFailures);
 
 #[test]
+fn a_hash_without_a_version_is_of_the_first() {
+    // From the tests of the reference implementation.
+    let old = "$argon2i$m=256,t=2,p=1$c29tZXNhbHQ$/U3YPXYsSb3q9XxHvc0MLxur+GP960kN9j7emXX8zwY";
+    let rig = rig(&format!("[[principal]]\nname = \"old\"\npassword = {old:?}"));
+    assert_eq!(rig.name(rig.show(&basic("old", "password"), "10.0.0.1")), "old");
+}
+
+#[test]
 fn passwords_are_checked_once_and_remembered() {
     let rig = rig("");
     let head_fields = [("authorization", basic("ann", "pw"))];
