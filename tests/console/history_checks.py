@@ -98,6 +98,21 @@ class History(checks.Page):
             page.keyboard.press("ArrowRight")
             self.status(page, "offsets 330 to 379$")
 
+    def test_pages_of_rows_that_fill_an_answer_end_where_they_should(self):
+        self.broker.call("POST", "/v1/streams", {"name": "large"})
+        for _ in range(4):
+            self.broker.insert("large", [{"text": "x" * 200_000}] * 11)
+        self.broker.insert("large", [{"text": "last"}])
+        with self.page() as page:
+            self.choose(page, "large")
+            self.status(page, "to 45, the newest$")
+            page.locator("#browse-offset").fill("45")
+            page.locator("#browse-go").click()
+            self.status(page, "^1 row")
+            page.locator("#browse-previous").click()
+            self.status(page, "to 44$")
+        self.broker.call("DELETE", "/v1/streams/large")
+
     def test_rows_that_come_later_are_the_next_page(self):
         self.broker.call("POST", "/v1/streams", {"name": "growing"})
         self.broker.insert("growing", [{"n": 1}])

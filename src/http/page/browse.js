@@ -81,12 +81,12 @@ class Browse {
 
   last(end = this.endOffsetOf(this.name) ?? 1) {
     if (this.where !== null) this.back(end);
-    else this.load({ offset: Math.max(0, end - this.limit), newest: true });
+    else this.load({ offset: Math.max(0, end - this.limit), end, newest: true });
   }
 
   previous() {
     if (this.where !== null) this.back(this.from, true);
-    else this.load({ offset: Math.max(0, this.from - this.limit), before: this.from });
+    else this.load({ offset: Math.max(0, this.from - this.limit), end: this.from, before: this.from });
   }
 
   fetchPage(start, limit, where = this.where) {
@@ -131,10 +131,15 @@ class Browse {
     let { entries } = answer.body;
     if (start.before) entries = entries.filter((entry) => entry.offset < start.before);
     if (start.offset === 0 && this.where === null && answer.body.entries.length) this.first = answer.body.entries[0].offset;
+    if (answer.body.entries.at(-1)?.offset + 1 < start.end && answer.body.cursor !== answer.body.head) {
+      // Large rows have filled the answer before its end: as many as fit, up to there.
+      this.load({ ...start, offset: start.end - entries.length });
+      return;
+    }
     if ((start.before || start.newest) && !entries.length) {
       const end = await this.rowsEnd(start.offset, turn);
       if (end === null) return;
-      if (end > 0) { this.load({ ...start, offset: Math.max(0, end - this.limit) }); return; }
+      if (end > 0) { this.load({ ...start, offset: Math.max(0, end - this.limit), end }); return; }
       this.first = Math.max(this.first, start.before ?? start.offset);
     }
     if (start.before && !entries.length) { this.took(this.entries, this.from, this.next, answer.body.head); return; }
