@@ -262,6 +262,7 @@ class History(checks.Page):
             page.locator("#browse-offset").fill("5")
             page.locator("#browse-go").click()
             self.status(page, "not kept any more; the first that is has offset 41")
+            expect(page.locator("#browse-table")).to_contain_text("in a table alone")
             self.picture(page, "browse-expired")
             page.get_by_role("button", name="Go to offset 41").click()
             self.status(page, "^10 rows, offsets 41 to 50, the newest$")

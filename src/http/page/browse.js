@@ -219,7 +219,7 @@ class Browse {
       byId("browse-next").disabled = byId("browse-previous").disabled = true;
       this.say(`These rows are not kept any more; the first that is has offset ${count(earliest)}`, "warn");
       byId("browse-table").replaceChildren(el("tbody", {}, el("tr", {}, el("td", { class: "empty" },
-        el("p", { text: "Retention has cut off what you asked for." }),
+        el("p", { text: "What you asked for has left the log: it is in a table alone, or retention has cut it off." }),
         el("button", { type: "button", text: `Go to offset ${count(earliest)}`, click: () => this.load({ offset: earliest }) })))));
       return;
     }
