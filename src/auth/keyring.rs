@@ -172,7 +172,7 @@ fn verifier(key: &Jwk) -> Option<Verifier> {
     let id = key.common.key_id.clone();
     // The library panics at a shorter one, and the keys behind it would not be tried.
     let is_ed = matches!(key.algorithm, AlgorithmParameters::OctetKeyPair(_));
-    let is_whole = |key: &DecodingKey| !is_ed || key.as_bytes().len() >= 32;
+    let is_whole = |key: &DecodingKey| !is_ed || key.try_get_as_bytes().is_ok_and(|bytes| bytes.len() >= 32);
     DecodingKey::from_jwk(key).ok().filter(|key| signs && is_whole(key)).map(|key| Verifier { id, algorithm, key })
 }
 

@@ -205,9 +205,9 @@ class Tokens(Guarded):
     def text(data: bytes) -> str:
         return base64.urlsafe_b64encode(data).rstrip(b"=").decode()
 
-    def token(self, **claims) -> dict:
+    def token(self, head=(), **claims) -> dict:
         claims = {"iss": "https://id.example", "aud": "streamcast", "sub": "ann", "exp": time.time() + 60} | claims
-        parts = [self.text(json.dumps(part).encode()) for part in ({"alg": "EdDSA", "kid": "k"}, claims)]
+        parts = [self.text(json.dumps(part).encode()) for part in ({"alg": "EdDSA", "kid": "k", **dict(head)}, claims)]
         (self.broker.home / "signed").write_text(".".join(parts))
         command = ["openssl", "pkeyutl", "-sign", "-rawin", "-inkey", self.private, "-in", self.broker.home / "signed"]
         return {"Authorization": "Bearer " + ".".join([*parts, self.text(subprocess.run(command, check=True, capture_output=True).stdout)])}
@@ -253,6 +253,9 @@ class Tokens(Guarded):
     async def test_a_token_lets_in_until_it_expires(self):
         self.assertEqual(await self.codes(upgrade("/r", self.token())), [101])
         self.assertEqual(await self.codes(upgrade("/secret", self.token())), [403])
+        # What some issuers add to the head.
+        added = {"typ": "at+jwt", "gty": ["client_credentials"], "oiat": 1}
+        self.assertEqual(await self.codes(upgrade("/r", self.token(added, aud=["account", "streamcast"]))), [101])
         for wrong in ({"aud": "x"}, {"iss": "x"}, {"exp": time.time() - 1}, {"nbf": time.time() + 60}):
             self.assertEqual(await self.codes(upgrade("/r", self.token(**wrong))), [401], wrong)
         for life_s in (3, 10, 30):
