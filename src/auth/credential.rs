@@ -10,8 +10,8 @@ use super::keys;
 const MAX_FIELD_BYTES: usize = 16 * 1024;
 /// The longest password, in bytes: hashing takes time for each of them.
 const MAX_PASSWORD_BYTES: usize = 1024;
-/// The longest token, in bytes.
-const MAX_TOKEN_BYTES: usize = 8 * 1024;
+/// The longest token, in bytes. One that names 200 groups, as Entra ID's may, has some 12 KiB.
+const MAX_TOKEN_BYTES: usize = 15 * 1024;
 
 /// What a caller shows. It holds secrets and has no text form.
 #[derive(Clone, PartialEq, Eq)]

@@ -253,6 +253,8 @@ class Tokens(Guarded):
     async def test_a_token_lets_in_until_it_expires(self):
         self.assertEqual(await self.codes(upgrade("/r", self.token())), [101])
         self.assertEqual(await self.codes(upgrade("/secret", self.token())), [403])
+        groups = [f"{number:036}" for number in range(200)]
+        self.assertEqual(await self.codes(upgrade("/r", self.token(groups=groups))), [101])
         # What some issuers add to the head.
         added = {"typ": "at+jwt", "gty": ["client_credentials"], "oiat": 1}
         self.assertEqual(await self.codes(upgrade("/r", self.token(added, aud=["account", "streamcast"]))), [101])
