@@ -36,4 +36,4 @@ pub use remains::clear_name;
 pub use running::{Broker, announce, run};
 pub use signals::{ignores_hangups, survive_file_limit, uninterrupted};
 pub use streams::Streams;
-pub use tables::{accept_loss, mover_settings, open_root};
+pub use tables::{accept_loss, mover_settings, open_root, s3};

@@ -215,7 +215,8 @@ pub fn mover_settings(lake: &config::Lake) -> MoverSettings {
 }
 
 /// The way to buckets.
-pub(super) fn s3(config: &Config) -> S3Config {
+#[must_use]
+pub fn s3(config: &Config) -> S3Config {
     let config::S3 { endpoint, region, profile, path_style, allow_http, conditional_put } = config.s3.clone();
     S3Config { endpoint, region, profile, path_style, allow_http, conditional_put, ..S3Config::default() }
 }

@@ -1,5 +1,6 @@
 //! `doctor`: what this machine gives the broker, and the fix for what it does not.
 
+mod bucket;
 mod cpu;
 mod disk;
 mod host;
@@ -18,11 +19,11 @@ use crate::config::Config;
 use host::Host;
 use report::{Finding, Level};
 
-/// Check kernel, limits, cores, network and the data root's disk, with the fix for each finding
+/// Check kernel, limits, cores, network, the data root's disk and buckets, with the fix for each finding
 ///
 /// Levels: ok; warn: the broker runs, but slower or with less room than it could; fail: it does not run, or loses what
 /// it promises. Ends with 1 if anything fails. The disk is measured with a small temporary file in the data root, or where
-/// that is going to be.
+/// that is going to be. Where the configuration publishes to a bucket, a small object is written and deleted again.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     #[command(flatten)]
@@ -57,5 +58,7 @@ fn examine(host: &Host, config: &Config) -> Vec<Finding> {
     findings.extend(cpu::check(host, &config.cores, &allowed));
     findings.extend(network::check(host));
     findings.extend(disk::check(&config.root));
+    // Last: it may leave threads, which would take the signals that have to wait while the disk is measured.
+    findings.extend(bucket::check(config));
     findings
 }

@@ -1,6 +1,7 @@
 """What a bucket that fails may cost: no other stream's time, and no work twice."""
 
 import asyncio
+import json
 import os
 import shutil
 import sqlite3
@@ -61,6 +62,27 @@ class Failing(Case):
             await broker.publish(0, 3)
             await broker.comes_to("published", 4)
             self.assertEqual(self.proxy.struck, [])
+
+    def test_doctor_tells_of_a_store_that_ignores_conditions_and_leaves_nothing(self):
+        profiles = "".join(f'[registry.profiles.{name}]\nrevision = "1"\npublished = "s3://tables/doctor/{name}"\n' for name in "bcd")
+        broker = Served(head=s3_head(self.proxy.endpoint), stream=f'published = "s3://tables/doctor/a"\n{profiles}', env=s3_env())
+        self.addCleanup(broker.__exit__, None)
+
+        def levels() -> list[str]:
+            self.proxy.seen.clear()
+            checks = json.loads(command(broker, "doctor", "--json").stdout)["checks"]
+            self.assertEqual(self.store.keys("tables", "doctor/"), [])
+            return [check["level"] for check in checks if check["name"] == "bucket"]
+
+        self.proxy.fail("heedless", method="PUT", path="/doctor/b/", header="if-none-match")
+        self.proxy.fail("heedless", method="PUT", path="/doctor/c/", header="if-match")
+        self.proxy.fail("deny", method="PUT", path="/doctor/d/")
+        self.assertEqual(levels(), ["ok", "fail", "warn", "fail"])
+        broker.config.write_text(broker.config.read_text().replace("[s3]", "[s3]\nconditional_put = false"))
+        self.assertEqual(levels(), ["warn", "warn", "warn", "fail"])
+        self.proxy.fail("deny", method="POST")
+        self.assertEqual(levels(), ["fail"] * 4)
+        self.assertNotIn("PUT", dict(self.proxy.seen))
 
     async def test_a_key_that_was_not_there_counts_as_deleted(self):
         self.proxy.fail("gone", method="POST", path=r"\?delete")

@@ -19,6 +19,7 @@ answers after `seconds`, `hold` keeps it from the server until `heal`, whether t
 after it has answered 500. `mismatch` answers 412, `unknown` 501, `flip` changes a bit in the middle of the body. A deletion is a POST.
 `unrouted` is the 404 of a gateway, `page` its 200. `boast` is a 403 that announces a petabyte and ends after 9 MiB.
 `circle` is a page of a listing that leads to itself, `dead_end` one that is truncated and has no token.
+`heedless` answers a PUT as done, whatever its condition.
 `gone` lets the server delete, and answers of each key that it was not there, as Garage does of one that is not.
 """
 
@@ -264,6 +265,8 @@ class FaultProxy:
             headers = [("content-type", "application/xml")]
         elif kind in FOREIGN:
             (status, answer), headers = FOREIGN[kind], []
+        elif kind == "heedless":
+            status, answer, headers = 200, b"", [("etag", '"1"')]
         else:
             upstream = http.client.HTTPConnection(self.upstream.hostname, self.upstream.port, timeout=60)
             try:

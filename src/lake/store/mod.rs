@@ -23,4 +23,5 @@ pub(in crate::lake) use local::{absent, put_if_absent as put_file_if_absent, wit
 pub use mounts::check_mounted;
 pub(in crate::lake) use mounts::is_same;
 pub use objects::{Lock, Object, Placed, Store};
+pub use s3::conditions::Conditions;
 pub use uri::local_uri;

@@ -1,5 +1,7 @@
 //! Buckets: S3 and what speaks like it.
 
+pub(super) mod conditions;
+
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::path::Path;
