@@ -71,7 +71,7 @@ pub struct S3 {
     pub region: Option<String>,
     /// Section of the AWS credentials file.
     pub profile: Option<String>,
-    /// The bucket in the path instead of the host's name; `None` for only with an endpoint.
+    /// The bucket in the path instead of the host's name; `None` for only with an endpoint, or a dot in the bucket's name.
     pub path_style: Option<bool>,
     /// Whether other machines may be reached without encryption.
     pub allow_http: bool,

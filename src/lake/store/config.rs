@@ -49,7 +49,8 @@ pub struct S3Config {
     pub session_token: Option<Secret>,
     /// A section of the AWS credentials file; goes before keys of the environment when it is set here.
     pub profile: Option<String>,
-    /// The bucket as the first part of the path instead of the host's name; without it, when an endpoint is given.
+    /// The bucket as the first part of the path instead of the host's name; without it, when an endpoint is given or the
+    /// bucket has a dot in its name: the `*` of AWS's certificates stands for one label.
     pub path_style: Option<bool>,
     /// Unencrypted connections to other machines. The own machine may always be reached so.
     pub allow_http: bool,

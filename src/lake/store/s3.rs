@@ -179,7 +179,7 @@ impl S3Config {
 pub(super) fn connect(name: &str, config: &S3Config, ambient: &Ambient) -> Result<Bucket, StoreError> {
     let settled = settle(config, ambient)?;
     let unencrypted = settled.endpoint.as_deref().map_or(Ok(false), |it| check_endpoint(it, config.allow_http))?;
-    let path_style = config.path_style.unwrap_or(settled.endpoint.is_some());
+    let path_style = config.path_style.unwrap_or(settled.endpoint.is_some() || name.contains('.'));
     let (options, trust) = Trust::give(client_options(config));
     let digests = Digests::new(&settled.region);
     let mut builder = AmazonS3Builder::new()
