@@ -22,6 +22,12 @@ pub(super) fn translate(error: &object_store::Error, attempt: Attempt, uri: &str
     let mut why = scrub(&brief(&full), secrets);
     if is_of_unknown_issuer(error) {
         why.push_str("; install the authority of the store's certificate, or name a file that has it in SSL_CERT_FILE");
+    } else if full.contains("CaUsedAsEndEntity") {
+        // As `openssl req -x509` makes it unless told otherwise. Other clients take it.
+        why.push_str(
+            "; the store's certificate is marked as an authority's (CA:TRUE), and trusting it does not help: give the store \
+             one with basicConstraints=critical,CA:FALSE",
+        );
     }
     match error {
         _ if full.contains("NoSuchBucket") => StoreError::NoBucket { uri },
@@ -179,6 +185,13 @@ mod tests {
         assert!(matches!(translate(&error, Attempt::Read, "u", &[]), StoreError::NoBucket { .. }));
         let error = object_store::Error::NotFound { path: "k".to_owned(), source: "404: NoSuchKey".into() };
         assert!(translate(&error, Attempt::Read, "u", &[]).is_not_found());
+    }
+
+    #[test]
+    fn a_certificate_that_is_marked_as_an_authority_is_explained() {
+        let text = "client error (Connect): invalid peer certificate: Other(OtherError(CaUsedAsEndEntity))";
+        let told = translate(&generic(text), Attempt::Read, "u", &[]).to_string();
+        assert!(told.contains("CA:FALSE"), "{told}");
     }
 
     #[test]
