@@ -9,14 +9,17 @@ import subprocess
 import sys
 import tempfile
 import unittest
+from datetime import datetime
 from pathlib import Path
 
+import duckdb
 import pyarrow as pa
 import pyarrow.feather
 import pyarrow.parquet
 
 PROGRAM = os.environ["STREAMCAST_BIN"]
 PLAIN = {"i": {"type": "integer"}, "s": {"type": "string"}}
+TEXT = {"a": {"type": ["string", "null"]}}
 TABLE = pa.table({"i": range(3000), "s": ["a"] * 3000})
 CATEGORIES = TABLE.set_column(1, "s", TABLE["s"].dictionary_encode())
 
@@ -103,6 +106,26 @@ class Sources(unittest.TestCase):
         out = io.BytesIO()
         pyarrow.feather.write_feather(CATEGORIES, out, compression="lz4")
         self.is_refused(PLAIN, out.getvalue(), "or as parquet")
+
+    def test_moments_as_spark_writes_them_do_not_wrap_around(self):
+        def written(last: datetime) -> bytes:
+            out, table = io.BytesIO(), pa.table({"a": [None] * 3000 + [last]})
+            pyarrow.parquet.write_table(table, out, use_deprecated_int96_timestamps=True, row_group_size=1600)
+            return out.getvalue()
+
+        early = pa.table({"a": [None] * 3000 + ["1700-01-01 00:00:00.000001000"]})
+        self.loads(TEXT, written(datetime(1700, 1, 1, microsecond=1)), early)
+        for last in (datetime(9999, 12, 31), datetime(1, 1, 1)):
+            self.is_refused(TEXT, written(last), "write it in microseconds")
+
+    def test_an_interval_does_not_lose_its_months(self):
+        def written(interval: str) -> bytes:
+            with tempfile.TemporaryDirectory(prefix="sources-") as directory:
+                duckdb.sql(f"COPY (SELECT INTERVAL '{interval}' AS a) TO '{directory}/a.parquet'")
+                return Path(directory, "a.parquet").read_bytes()
+
+        self.loads(TEXT, written("3 days"), pa.table({"a": ["3 days"]}))
+        self.is_refused(TEXT, written("1 month 3 days"), "an interval with months")
 
     def test_no_more_rows_are_passed_over_than_there_are(self):
         self.loads(PLAIN, as_stream(TABLE), TABLE[:0], "--skip-rows", "3000")

@@ -5,6 +5,7 @@ mod check;
 mod csv;
 mod error;
 mod ipc;
+mod legacy;
 mod lines;
 mod packed;
 mod source;

@@ -17,6 +17,7 @@ use super::super::merge::batch_bytes;
 use super::super::{footer, plan, source};
 use super::check::Checker;
 use super::ipc::{Pieces, whole_messages};
+use super::legacy;
 use super::source::{CHUNK_BYTES, CHUNK_ROWS, Counted, OpenError, ReadRows, Refused, Rows};
 
 /// Rows that are decoded at a time where nobody knows how long their texts are.
@@ -37,8 +38,9 @@ pub(super) fn parquet(
         bytes_read: file.bytes_read,
     };
     let metadata = footer::read(&pages.source).map_err(OpenError::Damaged)?;
+    let checker = checker(&names(metadata.schema()))?;
+    metadata.metadata().row_groups().iter().try_for_each(|group| legacy::check(&pages.source, group))?;
     let builder = ParquetRecordBatchReaderBuilder::new_with_metadata(pages, metadata);
-    let checker = checker(&names(builder.schema()))?;
     let groups = builder.metadata().row_groups();
     let rows = groups.iter().map(|group| u64::try_from(group.num_rows()).unwrap_or(0)).sum::<u64>();
     let widest =
