@@ -127,6 +127,13 @@ class Sources(unittest.TestCase):
         self.loads(TEXT, written("3 days"), pa.table({"a": ["3 days"]}))
         self.is_refused(TEXT, written("1 month 3 days"), "an interval with months")
 
+    def test_runs_and_durations_are_not_rounded(self):
+        integers, numbers = ({"a": {"type": word}} for word in ("integer", "number"))
+        whole, half = (pa.table({"a": pa.RunEndEncodedArray.from_arrays([2], [value])}) for value in (1.0, 1.5))
+        self.loads(integers, as_stream(whole), pa.table({"a": [1, 1]}))
+        self.is_refused(integers, as_stream(half), "no equal")
+        self.is_refused(numbers, as_stream(pa.table({"a": pa.array([2**53 + 1], pa.duration("ns"))})), "no equal")
+
     def test_no_more_rows_are_passed_over_than_there_are(self):
         self.loads(PLAIN, as_stream(TABLE), TABLE[:0], "--skip-rows", "3000")
         self.is_refused(PLAIN, as_stream(TABLE), "the files have 3000 rows", "--skip-rows", "3001")

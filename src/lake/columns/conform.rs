@@ -45,6 +45,9 @@ pub(super) fn array(array: &ArrayRef, field: &Field) -> Result<ArrayRef, String>
         // What follows is about the values.
         return self::array(&cast(array, values).map_err(refused)?, field);
     }
+    if let DataType::RunEndEncoded(_, values) = array.data_type() {
+        return self::array(&cast(array, values.data_type()).map_err(refused)?, field);
+    }
     let is_bytes = |kind: &DataType| {
         matches!(kind, DataType::Binary | DataType::LargeBinary | DataType::BinaryView | DataType::FixedSizeBinary(_))
     };
@@ -125,7 +128,7 @@ fn cast(array: &ArrayRef, to: &DataType) -> Result<ArrayRef, ArrowError> {
     if let (DataType::Timestamp(unit, zone), DataType::Utf8) = (from, to) {
         return written(array, *unit, zone.as_deref());
     }
-    if matches!(from, DataType::Timestamp(..)) && to.is_floating() {
+    if matches!(from, DataType::Timestamp(..) | DataType::Duration(_)) && to.is_floating() {
         return cast(&strict(array, &DataType::Int64)?, to);
     }
     if from.is_decimal() && to.is_floating() {
