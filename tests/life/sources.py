@@ -134,6 +134,10 @@ class Sources(unittest.TestCase):
         self.is_refused(integers, as_stream(half), "no equal")
         self.is_refused(numbers, as_stream(pa.table({"a": pa.array([2**53 + 1], pa.duration("ns"))})), "no equal")
 
+    def test_moments_of_a_zone_with_a_name_become_text_in_utc(self):
+        table = pa.table({"a": pa.array([1_767_225_600], pa.timestamp("s", "Europe/Berlin"))})
+        self.loads(TEXT, as_stream(table), pa.table({"a": ["2026-01-01 00:00:00Z"]}))
+
     def test_no_more_rows_are_passed_over_than_there_are(self):
         self.loads(PLAIN, as_stream(TABLE), TABLE[:0], "--skip-rows", "3000")
         self.is_refused(PLAIN, as_stream(TABLE), "the files have 3000 rows", "--skip-rows", "3001")

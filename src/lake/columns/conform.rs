@@ -155,9 +155,9 @@ fn cast(array: &ArrayRef, to: &DataType) -> Result<ArrayRef, ArrowError> {
 }
 
 /// Moments as pyarrow writes them, and with it the Python package: `2026-01-01 00:00:00.000000`, with a `Z` or an offset if
-/// they have a time zone. Those of Parquet files are in UTC.
+/// they have a time zone. Those of Parquet files are in UTC, and so are those whose zone has a name.
 fn written(array: &ArrayRef, unit: TimeUnit, zone: Option<&str>) -> Result<ArrayRef, ArrowError> {
-    let is_utc = zone.is_some_and(|zone| ["UTC", "Z", "Etc/UTC"].contains(&zone));
+    let is_utc = zone.is_some_and(|zone| zone.starts_with(char::is_alphabetic));
     let fraction = match unit {
         TimeUnit::Second => "",
         TimeUnit::Millisecond => "%.3f",
