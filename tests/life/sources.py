@@ -138,6 +138,12 @@ class Sources(unittest.TestCase):
         table = pa.table({"a": pa.array([1_767_225_600], pa.timestamp("s", "Europe/Berlin"))})
         self.loads(TEXT, as_stream(table), pa.table({"a": ["2026-01-01 00:00:00Z"]}))
 
+    def test_integers_of_csv_may_have_a_fraction_that_is_zero(self):
+        properties = {"a": {"type": ["integer", "null"]}}
+        table = pa.table({"a": [10, None, -(2**53) - 1, 7]})
+        self.loads(properties, b"a\n10.0\n\n-9007199254740993.00\n7\n", table, "--format", "csv")
+        self.is_refused(properties, b"a\n1.0\n1.05\n", "row 2 ", "--format", "csv")
+
     def test_no_more_rows_are_passed_over_than_there_are(self):
         self.loads(PLAIN, as_stream(TABLE), TABLE[:0], "--skip-rows", "3000")
         self.is_refused(PLAIN, as_stream(TABLE), "the files have 3000 rows", "--skip-rows", "3001")

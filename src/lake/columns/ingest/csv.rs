@@ -117,6 +117,7 @@ impl Csv {
             let texts = column.as_string::<i32>();
             let column = match field.data_type() {
                 DataType::Utf8 if !field.is_nullable() => required_texts(texts),
+                DataType::Int32 | DataType::Int64 if memchr::memchr(b'.', texts.value_data()).is_some() => whole(texts),
                 DataType::Binary | DataType::FixedSizeBinary(_) => decoded(texts, field)?,
                 _ => column.clone(),
             };
@@ -131,6 +132,15 @@ impl Csv {
 /// An empty cell is an empty text where null may not be.
 fn required_texts(texts: &StringArray) -> ArrayRef {
     Arc::new(StringArray::new(texts.offsets().clone(), texts.values().clone(), None))
+}
+
+/// Without fractions that are zero: pandas writes `1.0` in a column of integers that has a gap.
+fn whole(texts: &StringArray) -> ArrayRef {
+    let cut = texts.iter().map(|text| match text?.split_once('.') {
+        Some((integer, fraction)) if fraction.bytes().all(|digit| digit == b'0') => Some(integer),
+        _ => text,
+    });
+    Arc::new(cut.collect::<StringArray>())
 }
 
 /// Bytes, which are written as they are published.
