@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 """Files as pyarrow writes them, odd or damaged: `ingest` loads every row as it is, or none."""
 
+import gzip
 import io
 import json
 import os
@@ -143,6 +144,14 @@ class Sources(unittest.TestCase):
         table = pa.table({"a": [10, None, -(2**53) - 1, 7]})
         self.loads(properties, b"a\n10.0\n\n-9007199254740993.00\n7\n", table, "--format", "csv")
         self.is_refused(properties, b"a\n1.0\n1.05\n", "row 2 ", "--format", "csv")
+
+    def test_what_pandas_writes_unasked_is_refused_with_a_way_out(self):
+        self.is_refused(PLAIN, b",i,s\n0,1,a\n", "index=False", "--format", "csv")
+        self.is_refused(PLAIN, as_stream(TABLE.append_column("__index_level_0__", TABLE["i"])), "index=False")
+        self.is_refused(PLAIN, gzip.compress(b"i,s\n1,a\n"), "unpack it")
+        out = io.BytesIO()
+        pyarrow.feather.write_feather(pa.table({"a": pa.nulls(2), "i": [1, 2]}), out)
+        self.is_refused(TEXT | {"i": PLAIN["i"]}, out.getvalue(), "the type null; write it uncompressed")
 
     def test_no_more_rows_are_passed_over_than_there_are(self):
         self.loads(PLAIN, as_stream(TABLE), TABLE[:0], "--skip-rows", "3000")

@@ -93,7 +93,7 @@ impl Source {
         let length = read_start(&mut file, &mut start).map_err(io("read"))?;
         file.rewind().map_err(io("read"))?;
         let Some(format) = format.or_else(|| recognise(path, &start[..length])) else {
-            let why = "it is not recognised; name its format: parquet, arrow, csv or ndjson".to_owned();
+            let why = "it is not recognised; unpack it if it is compressed, else name its format: parquet, arrow, csv or ndjson".to_owned();
             return Err(IngestError::Damaged { path: path.to_owned(), why });
         };
         let bytes_read = Arc::new(AtomicU64::new(0));
@@ -217,6 +217,9 @@ pub(super) fn check_names(layout: &Layout, names: &[String]) -> Result<(), OpenE
         if layout.place(name).is_none() {
             let way_out = match layout.schema().is_any_object() {
                 true => "; without a schema it takes lines of JSON, or one column `entry` with the text of an object",
+                false if name.is_empty() || name.starts_with("__index_level_") => {
+                    "; if it is the index of pandas, write the file with index=False"
+                }
                 false => "",
             };
             return refuse(format!("the stream has no column {name:?}{way_out}"));

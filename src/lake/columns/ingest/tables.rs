@@ -110,7 +110,8 @@ impl<R: Iterator<Item = Result<RecordBatch, ArrowError>> + Send> ReadRows for Ta
 fn reason(error: &ArrowError) -> String {
     let text = error.to_string();
     if text.contains("decompression requires") {
-        return "its batches are compressed and have dictionaries or views; write it without either, or as parquet"
+        return "its batches are compressed and have dictionaries, views, lists of a fixed size or columns of the type null; \
+                write it uncompressed, or as parquet"
             .to_owned();
     }
     text
