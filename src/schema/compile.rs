@@ -15,6 +15,9 @@ pub const MAX_CANONICAL_BYTES: usize = 512 * 1024;
 /// The deepest nesting of structs, maps and lists in a column.
 pub const MAX_NESTING: usize = 100;
 
+/// Generators of schemas write one for every class, msgspec even for the outermost.
+const REFERENCE: &str = "has a \"$ref\", which is not followed; put what it refers to in its place";
+
 /// The time stamp that the server adds to every stored row.
 pub(super) const STAMP_COLUMN: &str = "streamcast_ts";
 /// The offset that the log adds to every stored row.
@@ -190,6 +193,7 @@ impl Rules {
     fn properties(self, object: &Map<String, Value>, depth: usize) -> Result<Vec<(String, ColumnKind, bool)>, Fault> {
         let properties = match object.get("properties") {
             Some(Value::Object(properties)) if !properties.is_empty() => properties,
+            _ if object.contains_key("$ref") => return Err(fault(REFERENCE)),
             _ => return Err(fault("must declare its columns in a non-empty object \"properties\"")),
         };
         let mut required = HashSet::new();
@@ -299,6 +303,10 @@ fn type_word(spec: &Map<String, Value>) -> Result<(&str, bool), &'static str> {
             }
             found.map(|word| (word, nullable)).ok_or(ONE)
         }
+        None if spec.contains_key("$ref") => Err(REFERENCE),
+        None if spec.contains_key("anyOf") => {
+            Err("has \"anyOf\" instead of one \"type\"; what may be null is written \"type\": [\"integer\", \"null\"]")
+        }
         _ => Err(ONE),
     }
 }
@@ -323,7 +331,7 @@ fn string_kind(spec: &Map<String, Value>) -> Result<ColumnKind, Fault> {
             None => return Ok(ColumnKind::String),
             Some(other) => {
                 return Err(fault(format!(
-                    "has the format \"{other}\"; a string has none, bytes need a \"contentEncoding\""
+                    "has the format \"{other}\"; a string has none: remove it, or give bytes a \"contentEncoding\""
                 )));
             }
         },

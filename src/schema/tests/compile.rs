@@ -97,6 +97,20 @@ fn nested() {
 }
 
 #[test]
+fn what_generators_write_is_refused_with_a_way_out() {
+    let with = |spec: Value| json!({"properties": {"a": spec}, "required": ["a"]});
+    for (document, words) in [
+        (json!({"$ref": "#/$defs/Row"}), "the schema has a \"$ref\""),
+        (with(json!({"$ref": "#/$defs/Side"})), "column a: has a \"$ref\""),
+        (with(json!({"anyOf": [{"type": "integer"}, {"type": "null"}]})), "[\"integer\", \"null\"]"),
+        (with(json!({"type": "string", "format": "date-time"})), "remove it"),
+    ] {
+        let why = Schema::compile(&document, true).expect_err(words).to_string();
+        assert!(why.contains(words), "{why}");
+    }
+}
+
+#[test]
 fn types_and_formats_that_are_refused() {
     for word in [
         json!("decimal"),
