@@ -10,6 +10,9 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{CertificateError, CipherSuite, InconsistentKeys, RootCertStore, ServerConfig};
 
+/// The most that a handshake tells of the names of `client_ca`, in bytes. TLS has room for 64 KiB, and Java takes a message of 32.
+const MAX_NAMES_BYTES: usize = 30 << 10;
+
 /// Where certificates are.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TlsFiles {
@@ -102,10 +105,13 @@ fn config(files: &TlsFiles, for_kernel: bool) -> Result<Arc<ServerConfig>, TlsEr
             for certificate in certificates(path)? {
                 roots.add(certificate).map_err(|error| wrong(path, error))?;
             }
-            let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider)
-                .build()
-                .map_err(|error| wrong(path, error))?;
-            builder.with_client_cert_verifier(verifier)
+            // Each has two bytes of length.
+            let names_bytes: usize = roots.subjects().iter().map(|name| name.as_ref().len() + 2).sum();
+            let mut verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
+            if names_bytes > MAX_NAMES_BYTES {
+                verifier = verifier.clear_root_hint_subjects();
+            }
+            builder.with_client_cert_verifier(verifier.build().map_err(|error| wrong(path, error))?)
         }
     };
     let mut config = builder.with_single_cert(chain, private_key(&files.key)?).map_err(pair)?;

@@ -455,6 +455,13 @@ class ClientCertificates(Secured):
                     self.assertEqual((codes(peer.recv(4096)), peer.session_reused), ([200], False))
                     session = peer.session
 
+    async def test_more_signers_than_a_handshake_can_name(self):
+        signers = self.broker.home / "client.pem"
+        signers.write_text(signers.read_text() + certificate(self.broker.home, "n" * 64)[0].read_text() * 1_000)
+        await self.broker.restart()
+        for self.context.maximum_version in (ssl.TLSVersion.TLSv1_3, ssl.TLSVersion.TLSv1_2):
+            self.assertEqual(codes(await self.secret(upgrade("/r", basic()))), [101])
+
     async def test_it_is_asked_for(self):
         self.assertEqual(codes(await self.secret(upgrade("/r", basic()))), [101])
         self.assertEqual(codes(await self.secret(upgrade("/r"))), [401])
