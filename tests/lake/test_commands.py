@@ -11,6 +11,7 @@ import unittest
 from contextlib import closing
 from pathlib import Path
 
+import pyarrow as pa
 import streamcast
 from api import Api
 from served import BINARY, PATIENCE, Served
@@ -186,6 +187,11 @@ class Commands(unittest.TestCase):
             bad.write_text(bad.read_text().replace('"x"', "3"))
             call("ingest", "t", good, bad, "--skip-rows", "1", "--root", broker.root)
             self.assertEqual(broker.published(), list(range(1, 5)))
+            # From level 20 on, zstd's window is as large as such a buffer.
+            rows, packed = pa.table({"id": range(900), "note": ["n" * 10_000] * 900}), broker.home / "packed.arrow"
+            with pa.ipc.new_file(packed, rows.schema, options=pa.ipc.IpcWriteOptions(compression=pa.Codec("zstd", 20))) as file:
+                file.write_table(rows)
+            self.assertIn("900 rows loaded", call("ingest", "t", packed, "--root", broker.root))
 
     def test_more_files_than_descriptors_are_loaded_and_rows_are_passed_over_across_them(self):
         with Served() as broker:

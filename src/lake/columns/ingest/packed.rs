@@ -22,8 +22,8 @@ const MAX_PART_BYTES: u64 = 1 << 30;
 /// How far back a part may begin before the end of the one before: an offset, or a byte of bits, which both need.
 const BACK_BYTES: usize = 8;
 
-/// The window that a writer may have used, as a power of two: 8 MiB, what zstd's own levels do not go beyond.
-const MAX_WINDOW_LOG: u32 = 23;
+/// The window that a writer may have used, as a power of two: 128 MiB, that of zstd's highest level, 22.
+const MAX_WINDOW_LOG: u32 = 27;
 
 /// How many bytes a packed one becomes at most. LZ4 lengthens a match by 255 for a byte; zstd makes a block of 128 KiB of four.
 const MOST_LZ4: u64 = 255;
