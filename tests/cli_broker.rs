@@ -336,6 +336,8 @@ fn refusals_of_the_broker_end_with_3() {
         assert_eq!(code, 3, "{stream} {options:?}: {err}");
         assert!(err.contains(told), "{stream} {options:?}: {err}");
     }
+    let (code, _, err) = broker.subscribe("r", &["--where", &format!(r#"{{"id":[{}1]}}"#, "1,".repeat(20_000))]);
+    assert!(code == 2 && err.contains("64 KiB are taken"), "{code}: {err}");
     let (code, told) = broker.publish("nope", &[], &rows(1..=1));
     assert_eq!(code, 3, "{told}");
 }

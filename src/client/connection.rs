@@ -184,6 +184,13 @@ async fn upgrade(
     let socket = Transport::open(address, &options.trust).await?;
     let uri = format!("ws://{}{target}", address.host_header());
     let refused = |why: String| ClientError::Address { uri: address.to_string(), why };
+    // The library takes no more, and says only "uri too long".
+    if uri.len() >= usize::from(u16::MAX) {
+        let bytes = uri.len();
+        return Err(refused(format!(
+            "the request has {bytes} bytes, and 64 KiB are taken; split the filter among several subscriptions"
+        )));
+    }
     let mut request = uri.into_client_request().map_err(|error| refused(error.to_string()))?;
     if let Some(authorization) = address.authorization() {
         let value = HeaderValue::try_from(authorization).map_err(|error| refused(error.to_string()))?;

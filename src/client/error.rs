@@ -115,6 +115,7 @@ fn status_hint(status: u16) -> &'static str {
         }
         403 => "; this user may not do that",
         404 => "; something else listens there, or a proxy does not pass `Upgrade` on",
+        414 | 431 => "; filter and token are too long: the broker takes 64 KiB of a request, a proxy often only 8",
         _ => "",
     }
 }
