@@ -77,13 +77,27 @@ fn parse(field: &[u8]) -> Option<Credential> {
     }
     let decoded = String::from_utf8(BASE64.decode(value.as_bytes()).ok()?).ok()?;
     let (user, password) = decoded.split_once(':')?;
-    if password.len() > MAX_PASSWORD_BYTES || user.chars().chain(password.chars()).any(char::is_control) {
+    if check_password(password).is_err() || user.chars().any(char::is_control) {
         return None;
     }
     if keys::is_key(password) {
         return Some(Credential::Key(password.to_owned()));
     }
     Some(Credential::Password { user: user.to_owned(), password: password.to_owned() })
+}
+
+/// Whether a password can be shown at all.
+///
+/// # Errors
+/// Why it would let nobody in.
+pub fn check_password(password: &str) -> Result<(), String> {
+    if password.len() > MAX_PASSWORD_BYTES {
+        return Err(format!("a password has {MAX_PASSWORD_BYTES} bytes at most"));
+    }
+    if password.chars().any(char::is_control) {
+        return Err("a password has no control characters, such as a tab or what an arrow key types".to_owned());
+    }
+    Ok(())
 }
 
 /// The key of the query that carries a ticket.

@@ -24,7 +24,7 @@ mod token;
 mod unverified;
 
 pub use action::{Action, Resource};
-pub use credential::without_ticket;
+pub use credential::{check_password, without_ticket};
 pub use error::AuthError;
 pub use file::{GrantsText, OneOrMore, PolicyFile};
 pub use gate::{Check, Gate, Glance, Outcome, Pass, Refusal};

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use super::exit::Exit;
 use super::place::chosen_file;
 use super::tell::{note, show, tell};
-use crate::auth::{AuthError, GrantsText, Key, KeyFile, OneOrMore, hash_password, unix_s};
+use crate::auth::{AuthError, GrantsText, Key, KeyFile, OneOrMore, check_password, hash_password, unix_s};
 use crate::config::Config;
 
 /// Make, list and revoke the keys that clients show. A running broker reads the file again on SIGHUP
@@ -191,6 +191,9 @@ fn password() -> Exit {
     let password = line.trim_end_matches(['\n', '\r']);
     if password.is_empty() {
         return Exit::Usage.because("no password on standard input");
+    }
+    if let Err(why) = check_password(password) {
+        return Exit::Usage.because(why);
     }
     match hash_password(password) {
         Ok(hash) => tell(hash),

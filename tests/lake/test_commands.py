@@ -173,6 +173,12 @@ class Commands(unittest.TestCase):
             self.assertIn("300000 rows loaded", plain.stdout)
             self.assertEqual(len(broker.published()), 600_000)
 
+    def test_no_hash_is_made_of_a_password_that_cannot_be_shown(self):
+        for password, why in ("p" * 1_025, "1024 bytes at most"), ("secret\t", "no control characters"):
+            done = subprocess.run([BINARY, "keys", "password"], input=password, capture_output=True, text=True, timeout=60)
+            self.assertEqual((done.returncode, done.stdout), (2, ""))
+            self.assertIn(why, done.stderr)
+
     def test_a_load_that_fails_says_what_is_loaded(self):
         with Served() as broker:
             broker.stop()
