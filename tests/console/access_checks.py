@@ -220,6 +220,17 @@ class Access(checks.Page):
         self.sign_in(page, "ops", PASSWORD)
         expect(page.locator("#link")).to_have_text("live")
 
+    def test_a_proxy_that_changes_the_host_is_told(self):
+        page = self.opened()
+
+        def with_another_host(route):
+            route.fulfill(response=route.fetch(headers={**route.request.all_headers(), "host": "127.0.0.1"}))
+
+        page.route("**/v1/tickets", with_another_host)
+        self.addCleanup(page.unroute_all, behavior="ignoreErrors")
+        self.sign_in(page, "", self.key)
+        expect(page.locator("#link")).to_contain_text("a proxy has to pass Host on")
+
     def test_an_expired_key_asks_again_and_goes_on_where_it_was(self):
         page = self.opened()
         late = []

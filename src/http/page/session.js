@@ -24,7 +24,7 @@ function covers(pattern, name) {
 
 class Session {
   constructor() {
-    Object.assign(this, { authorization: null, access: null, listeners: [], expiry: 0 });
+    Object.assign(this, { authorization: null, access: null, listeners: [], expiry: 0, isForeign: false });
     this.wait();
     byId("signin-form").addEventListener("submit", (event) => { event.preventDefault(); this.signIn(); });
     byId("signin-without").addEventListener("click", () => this.open());
@@ -157,6 +157,8 @@ class Session {
     await this.opened;
     if (!this.authorization) return query;
     const { status, body } = await this.ask("POST", TICKETS);
+    // Tickets need no grant, so this is for the page's origin, which GETs do not name.
+    this.isForeign = status === 403;
     if (status !== 201) return null;
     return `${query}${query ? "&" : "?"}ticket=${encodeURIComponent(body.ticket)}`;
   }

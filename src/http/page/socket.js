@@ -44,7 +44,11 @@ class Subscription {
     if (this.ended) return;
     const lacking = session.lacks("data.read", this.name);
     if (lacking && session.access.policy) { this.ended = true; this.callbacks.refused(`reading ${lacking}`, 403, null); return; }
-    if (query === null) { this.later(); return; }
+    if (query === null) {
+      if (session.isForeign) this.callbacks.waiting("a proxy has to pass Host on, with its port", 403);
+      this.later();
+      return;
+    }
     let greeted = false;
     const socket = new WebSocket(streamAddress(this.name) + query);
     this.socket = socket;
