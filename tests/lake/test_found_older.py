@@ -109,6 +109,9 @@ class FoundOlder(Case):
             shutil.copytree(broker.home / "backup", broker.root, dirs_exist_ok=True)
             self.assertRaisesRegex(AssertionError, f"{later.name} has offsets up to 4.*{OLDER}", broker.start)
             self.assertIn(OLDER, command(broker, "flush", "t").stderr)
+            # The name of a merged one does not tell, and it may not be readable just then.
+            later = later.rename(later.with_name("1-00000000.parquet"))
+            self.assertRaisesRegex(AssertionError, later.name, broker.start, failing(later, "openat", "EMFILE"))
             # As a load leaves it that is cut off.
             unfinished = later.rename(f"{later}.tmp")
             broker.start()

@@ -82,6 +82,15 @@ impl FileName {
             Self::Start => format!("{start}-{token}.parquet"),
         }
     }
+
+    /// The offsets of a file whose name is a [`FileName::Extent`].
+    #[must_use]
+    pub fn sealed_offsets(path: &Path) -> Option<std::ops::Range<i64>> {
+        let (start, rest) = path.file_name()?.to_str()?.strip_suffix(".parquet")?.split_once('-')?;
+        let (end, token) = rest.split_once('-')?;
+        let is_token = token.len() == 8 && token.bytes().all(|byte| byte.is_ascii_hexdigit());
+        is_token.then_some(start.parse().ok()?..end.parse().ok()?)
+    }
 }
 
 /// Eight random hexadecimal digits.

@@ -21,7 +21,7 @@ use super::shared::{Shared, blocking};
 use super::stream::Moved;
 use crate::disk::remove_for_good;
 use crate::lake::catalog::LogView;
-use crate::lake::columns::{ColumnsError, Source, UNFINISHED_SUFFIX, describe};
+use crate::lake::columns::{ColumnsError, Layout, Source, UNFINISHED_SUFFIX, describe};
 use crate::lake::documents::local_path;
 use crate::lake::life::{LifeError, Passed, cutting_pass, deletion_pass, retention};
 use crate::lake::store::StoreError;
@@ -303,16 +303,18 @@ fn missing_files(view: &LogView) -> Vec<(Range<i64>, &Path)> {
     named.filter(|(_, path)| !path.exists()).collect()
 }
 
-/// The offsets that a file may have: any, if it cannot be opened or read now. `None` if it is gone, or is no file of the log's rows.
-fn possible_offsets(stream: &Moved, path: &Path) -> Option<Range<i64>> {
-    let any = i64::MIN..i64::MAX;
+/// Those of a file that cannot be opened or read now.
+pub(super) const ANY_OFFSETS: Range<i64> = i64::MIN..i64::MAX;
+
+/// The offsets that a file may have. `None` if it is gone, or is no file of the log's rows.
+pub(super) fn possible_offsets(layout: &Layout, path: &Path) -> Option<Range<i64>> {
     match Source::file(path) {
-        Ok(source) => match describe(source.clone(), &stream.layout, "") {
+        Ok(source) => match describe(source.clone(), layout, "") {
             Ok(found) => Some(found.start..found.end),
-            Err(_) => source.disk_has_failed().then_some(any),
+            Err(_) => source.disk_has_failed().then_some(ANY_OFFSETS),
         },
         Err(ColumnsError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => None,
-        Err(_) => Some(any),
+        Err(_) => Some(ANY_OFFSETS),
     }
 }
 
@@ -322,7 +324,7 @@ pub(super) fn has_missed_rows(stream: &Moved, missing: &[(Range<i64>, &Path)], p
     if missing.is_empty() {
         return false;
     }
-    let Some(found) = possible_offsets(stream, path) else { return false };
+    let Some(found) = possible_offsets(&stream.layout, path) else { return false };
     let Some((_, missing)) = missing.iter().find(|(offsets, _)| offsets.start < found.end && offsets.end > found.start)
     else {
         return false;

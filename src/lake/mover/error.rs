@@ -137,6 +137,16 @@ pub enum MoverError {
         /// The offset of the next row.
         end: i64,
     },
+    /// A file may be of a later time than the data root.
+    #[error(
+        "{} cannot be read now, and lake.db does not know it: it may have offsets that would be given out again. Try again; if it \
+         stays so and no backup was put back, move it away",
+        .file.display()
+    )]
+    Unread {
+        /// The file.
+        file: std::path::PathBuf,
+    },
     /// The table is finished, and the data root does not know.
     #[error(
         "the log of the table {location} is over, and here it still takes rows: this data root, or the stream's documents in it, \

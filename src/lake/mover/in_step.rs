@@ -1,7 +1,7 @@
 //! Whether the journal, the catalog and the table of a stream are of the same time. Whoever has put one of them back from a copy,
 //! or deleted it, is told before an offset is given out again or a file is taken for nobody's.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
@@ -11,6 +11,7 @@ use tokio::time::timeout;
 
 use super::clean::{list, recorded_here, remove};
 use super::error::MoverError;
+use super::later::later_file;
 use super::shared::{Shared, blocking};
 use super::stream::Moved;
 use crate::disk::may_exist;
@@ -18,7 +19,6 @@ use crate::journal::{self, StreamRecord};
 use crate::lake::LakeError;
 use crate::lake::boxed::boxed;
 use crate::lake::catalog::LogView;
-use crate::lake::columns::{Source, describe};
 use crate::lake::documents::{Current, Documents, Standing, lies_in, note_of};
 use crate::lake::store::{StoreError, absent, put_file_if_absent};
 use crate::lake::table::{Table, TableError};
@@ -76,17 +76,14 @@ pub(super) fn check_catalog(shared: &Shared, stream: &Moved, record: &StreamReco
     Ok(())
 }
 
-/// None of the `files` that nothing refers to has offsets that are still to be given out. No crash leaves such a one, for it is noted
-/// before it has its name; a backup that is copied over the data root does, and no bucket need know of its rows.
-pub(super) fn check_left_over(stream: &Moved, record: &StreamRecord, files: &[PathBuf]) -> Result<(), MoverError> {
-    for file in files.iter().filter(|path| path.extension() == Some("parquet".as_ref())) {
-        if let Ok(found) = Source::file(file).and_then(|source| describe(source, &stream.layout, ""))
-            && found.end > record.end_offset
-        {
-            return Err(MoverError::Outlived { file: file.clone(), issued: found.end - 1, end: record.end_offset });
-        }
+/// No file that would be taken for a leftover has offsets that are still to be given out.
+pub(super) fn check_left_over(shared: &Shared, stream: &Moved, record: &StreamRecord) -> Result<(), MoverError> {
+    if stream.is_local() {
+        return Ok(());
     }
-    Ok(())
+    let (view, end) = (stream.view(&shared.catalog)?, record.end_offset);
+    let later = later_file(&shared.catalog, Some(&*view), &stream.data, &stream.layout, end)?;
+    later.map_or(Ok(()), |(file, issued)| Err(MoverError::Outlived { file, issued, end }))
 }
 
 /// Tells of files that the catalog names and that are not there. The stream is served all the same: only whoever needs

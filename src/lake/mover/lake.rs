@@ -93,11 +93,8 @@ impl Lake {
         seal::measure(&self.shared, &moved)?;
         self.block_on(async {
             in_step::check_table_first(&self.shared, &moved, stream.record).await?;
-            let left_over = clean::sweep_here(&self.shared, &moved, Duration::ZERO, true).await?;
-            in_step::check_left_over(&moved, stream.record, &left_over)?;
-            for path in &left_over {
-                clean::remove(path)?;
-            }
+            in_step::check_left_over(&self.shared, &moved, stream.record)?;
+            clean::sweep_here(&self.shared, &moved, Duration::ZERO, false).await?;
             let asks = if moved.has_tasks() && !moved.is_local() { Asks::Nobody } else { Asks::Table };
             // Neither a damaged table nor a full disk keeps a stream from being served: the task that merges tries again.
             // Nor does such a table refuse a command, unless a merge may have to be completed.

@@ -14,6 +14,7 @@ mod gather;
 mod holes;
 mod in_step;
 mod lake;
+mod later;
 mod plan;
 mod publish;
 mod purge;

@@ -59,7 +59,7 @@ pub(super) struct Moved {
     pub settings: MoverSettings,
     pub location: String,
     /// The directory above the files' own, `data/` of the table or of the log.
-    data: PathBuf,
+    pub data: PathBuf,
     /// Whether that is in the stream's directory, and this had documents when it came into the lake.
     pub seals_at_home: bool,
     pub replay_published: AtomicBool,
@@ -249,7 +249,7 @@ impl Moved {
 
     /// The directories that files are written to.
     pub(super) fn directories(&self) -> [PathBuf; 3] {
-        [Tier::Sealed, Tier::Compacted, Tier::Ingested].map(|tier| self.directory(tier))
+        directories_in(&self.data)
     }
 
     /// Where the table has the file that is at `path` here.
@@ -288,4 +288,9 @@ impl Moved {
             properties: std::collections::BTreeMap::new(),
         })
     }
+}
+
+/// The directories that the files of a log are written to, in its `data` directory.
+pub(super) fn directories_in(data: &Path) -> [PathBuf; 3] {
+    [Tier::Sealed, Tier::Compacted, Tier::Ingested].map(|tier| data.join(tier.as_str()))
 }
