@@ -157,6 +157,22 @@ class FoundOlder(Case):
 class CopiedOver(Case):
     """A backup is copied over a data root that has its tables in it."""
 
+    async def test_it_is_refused_over_rows_that_are_sealed_and_not_published(self):
+        with Served("flush_every_s = 0.2, seal_every_s = 0.05, publish_every_s = 3600") as broker:
+            await backed_up(broker)
+            broker.start()
+            await broker.publish(3, 1)
+            await broker.comes_to("sealed", 5)
+            broker.kill()
+            (later,) = broker.table().glob("data/sealed/4-*.parquet")
+            shutil.copytree(broker.home / "backup", broker.root, dirs_exist_ok=True)
+            self.assertRaisesRegex(AssertionError, f"{later.name} has offsets up to 4.*{OLDER}", broker.start)
+            new = broker.home / "new"
+            self.assertEqual(command(broker, "restore", "t", "--published", f"file://{broker.root}", root=new).returncode, 0)
+            self.assertEqual(command(broker, "flush", "t", root=new).returncode, 0)
+            # Files beside a table that is another's by now tell nothing of the former data root.
+            broker.start()
+
     async def test_it_is_refused_after_a_migration_and_a_restore_finds_the_later_log(self):
         # Only the mark on the old table tells, or only the new table.
         for step, later in (None, 0), ("document committed", 2):

@@ -124,9 +124,9 @@ pub enum MoverError {
     },
     /// The data root is older than a file in it.
     #[error(
-        "{} has offsets up to {issued}, and the next row here gets {end}: this data root was put back from an older copy, over its \
-         later files, whose rows may be nowhere else. Leave it where it is, `restore` each of its streams into a new one, and \
-         publish again what the table lacks (docs/operations.md)",
+        "{} has offsets up to {issued}, and the next row here gets {end}: this data root was put back from an older copy, and the \
+         rows of the later files may be nowhere else. Copy these, leave the data root where it is, `restore` each of its streams \
+         into a new one, and publish again what the table lacks (docs/operations.md)",
         .file.display()
     )]
     Outlived {

@@ -78,7 +78,8 @@ pub(super) fn check_catalog(shared: &Shared, stream: &Moved, record: &StreamReco
 
 /// No file that would be taken for a leftover has offsets that are still to be given out.
 pub(super) fn check_left_over(shared: &Shared, stream: &Moved, record: &StreamRecord) -> Result<(), MoverError> {
-    if stream.is_local() {
+    // Beside a table that is somebody else's, or cannot tell whose it is, they may be those of a data root that has restored the stream.
+    if stream.is_local() && !stream.is_compared() {
         return Ok(());
     }
     let (view, end) = (stream.view(&shared.catalog)?, record.end_offset);
