@@ -196,6 +196,24 @@ class CopiedOver(Case):
                 self.assertIn(f"t-v2 has {later} rows", done.stdout, done)
 
 
+class WithoutLogs(Case):
+    async def test_accepting_the_loss_deletes_no_sealed_file_that_the_catalog_has_lost(self):
+        lake = "flush_every_s = 0.2, seal_every_s = 0.05, publish_every_s = 3600"
+        with Served(lake) as broker:
+            await backed_up(broker)
+            broker.start()
+            await broker.publish(3, 1)
+            await broker.comes_to("sealed", 5)
+            broker.kill()
+            for name in "journal.db", "lake.db":
+                (broker.root / f"{name}-wal").unlink()
+                shutil.copy(broker.home / "backup" / name, broker.root)
+            (later,) = broker.table().glob("data/sealed/4-*.parquet")
+            self.assertIn(f"{later.name} has rows", command(broker, "accept-loss").stderr)
+            later.rename(broker.home / later.name)
+            self.assertIn(f"the next row gets {5 + 2**40}", command(broker, "accept-loss").stdout)
+
+
 class Snapshot(Case):
     async def test_one_from_the_middle_of_a_seal_deletes_no_file_that_the_table_names_by_now(self):
         with tempfile.TemporaryDirectory() as tables, Served("flush_every_s = 0", stream=f'published = "file://{tables}"') as broker:

@@ -259,6 +259,20 @@ pub enum LifeError {
         /// The offset after the last row of the table.
         end: i64,
     },
+    /// The same, where only a file tells.
+    #[error(
+        "{} has rows of stream {stream:?} up to offset {last}, and lake.db does not know it: it has lost commits, too. Move the file \
+         to a safe place, for it would be deleted, run this again, and load those of its rows anew that are given up (docs/operations.md)",
+        .file.display()
+    )]
+    SealedUnknown {
+        /// The stream.
+        stream: String,
+        /// The file.
+        file: std::path::PathBuf,
+        /// Its last offset.
+        last: i64,
+    },
     /// The tables are those of a data root that somebody uses.
     #[error(
         "the tables of stream {stream:?} are those of the data root {}, which is in use: a broker that runs would go on taking rows \

@@ -102,7 +102,8 @@ pub(super) fn run(
     committed: &mut dyn FnMut(i64, i64) -> Result<(), LifeError>,
     progress: &mut dyn FnMut(Loading),
 ) -> Result<Loaded, LoadError> {
-    let directory = directory(target);
+    let data = data_directory(target.root, &target.log.stream, &target.live.name, &target.log.location);
+    let directory = data.join(Tier::Ingested.as_str());
     let mut loader = Loader {
         target,
         options: options(target, &directory),
@@ -117,10 +118,9 @@ pub(super) fn run(
     outcome.map(|()| loaded).map_err(|cause| LoadError { loaded: Some(loaded), cause: Box::new(cause) })
 }
 
-/// Where the files go: into the table, if that is on this machine.
-fn directory(target: &Target<'_>) -> PathBuf {
-    let own = || target.root.join(&target.log.stream).join(&target.live.name);
-    local_path(&target.log.location).unwrap_or_else(own).join("data").join(Tier::Ingested.as_str())
+/// Where the files of a log go: into its table at `location`, if that is on this machine.
+pub(super) fn data_directory(root: &Path, stream: &str, log: &str, location: &str) -> PathBuf {
+    local_path(location).unwrap_or_else(|| root.join(stream).join(log)).join("data")
 }
 
 fn options(target: &Target<'_>, directory: &Path) -> WriteOptions {

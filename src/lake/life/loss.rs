@@ -4,10 +4,12 @@ use super::error::LifeError;
 use super::estate::Grounds;
 use super::finish::{layout, table_spec};
 use super::holes::{holes, unknown_holes};
+use super::ingest::data_directory;
 use super::restore::{FENCE, last_stamp};
 use crate::journal::{Lost, Mended, StreamRecord};
 use crate::lake::catalog::SealedFile;
 use crate::lake::documents::{Current, Standing};
+use crate::lake::mover::later_file;
 use crate::lake::store::local_uri;
 use crate::lake::table::{Table, TableError};
 use crate::lake::{DataFile, LakeError};
@@ -61,6 +63,14 @@ pub(super) async fn mend(
     let told_end = known.holes.last().map_or(sealed_end, |last| last.end.max(sealed_end));
     let end = told_end.max(lost.end);
     let layout = layout(&record.name, live)?;
+    let data = data_directory(grounds.root, &record.name, &live.name, &live.table());
+    // Beside somebody else's table they are his. Any others would be deleted as leftovers once their offsets are left out.
+    let is_anothers = table.as_ref().is_some_and(|table| table.check_owner(current.document.owner.as_ref()).is_err());
+    if !is_anothers
+        && let Some((file, last)) = later_file(grounds.catalog, log.as_deref(), &data, &layout, from.max(sealed_end))?
+    {
+        return Err(LifeError::SealedUnknown { stream: record.name.clone(), file, last });
+    }
     let mut holes = holes(grounds.store, &layout, known.holes.clone(), &files, (from, end)).await?;
     // Gaps among the files are of rows that were erased.
     let mut gone = holes.iter().filter(|hole| hole.end > sealed_end && !known.holes.contains(hole));

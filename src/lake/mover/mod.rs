@@ -32,6 +32,7 @@ mod tasks;
 
 pub use error::MoverError;
 pub use lake::{Flushed, Lake};
+pub use later::later_file;
 pub use settings::{LakeSettings, MoverSettings};
 pub use stop::Unfinished;
 pub use stream::LakeStream;
