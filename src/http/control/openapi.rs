@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
+use serde_json::{Map, Value};
 use utoipa::openapi::header::HeaderBuilder;
 use utoipa::openapi::path::{Parameter, ParameterBuilder, ParameterIn};
-use utoipa::openapi::schema::{Object, ObjectBuilder, Type};
+use utoipa::openapi::schema::{AdditionalProperties, Object, ObjectBuilder, Type};
 use utoipa::openapi::{ContentBuilder, Ref, RefOr, Required, Response, ResponseBuilder, Schema as ApiSchema};
 use utoipa::{IntoParams, IntoResponses, OpenApi, ToSchema};
 
@@ -36,7 +37,7 @@ pub struct ControlApi;
 pub struct Declaration {
     /// The columns: a JSON Schema without keywords that would have no effect (wire.md sections 12 and 12.5).
     #[schema(schema_with = row_schema)]
-    schema: serde_json::Value,
+    schema: Value,
     /// One of the broker's storage profiles.
     storage_profile: String,
     /// Columns that the tables are sorted by: distinct, and declared.
@@ -99,7 +100,7 @@ pub struct Migration {
     stream_id: String,
     /// The columns from now on.
     #[schema(schema_with = row_schema)]
-    schema: serde_json::Value,
+    schema: Value,
     /// The order from now on.
     sort_by: Vec<String>,
 }
@@ -127,8 +128,7 @@ pub struct OperationView {
     /// The stream's revision with the change.
     revision: u64,
     /// The body of the call.
-    #[schema(value_type = Object)]
-    target: serde_json::Value,
+    target: Map<String, Value>,
     /// `accepted`, `running`, `succeeded` or `failed`.
     status: String,
     /// `transition_failed`, if it failed.
@@ -142,8 +142,7 @@ pub struct OperationView {
 pub struct StreamView {
     name: String,
     /// The declaration with its defaults filled in; the schema as it was submitted.
-    #[schema(value_type = Object)]
-    definition: serde_json::Value,
+    definition: Map<String, Value>,
     /// `serving`, `stopped` or `retired`.
     desired: String,
     /// The ETag for `If-Match`, without its quotes.
@@ -156,8 +155,7 @@ pub struct StreamView {
     pending: Option<String>,
     /// The profile's revision when the declaration was accepted.
     profile_revision: String,
-    #[schema(value_type = Object)]
-    profile: serde_json::Value,
+    profile: Map<String, Value>,
     /// What was last seen of it.
     #[schema(inline)]
     observed: ObservedView,
@@ -209,12 +207,10 @@ pub struct Capabilities {
     /// Bytes of the largest body of a control call.
     control_max_bytes: u64,
     max_pending: u64,
-    #[schema(value_type = Object)]
-    storage_profiles: serde_json::Value,
+    storage_profiles: Map<String, Value>,
     /// Streams that can be neither begun anew nor migrated nor retired.
     history_prefix_protected: Vec<String>,
-    #[schema(value_type = Object)]
-    wire_versions: serde_json::Value,
+    wire_versions: Map<String, Value>,
 }
 
 /// Why a call was refused.
@@ -252,12 +248,13 @@ fn desired() -> Object {
 
 /// A JSON Schema is told only in outline: its rules depend on each other in ways that no schema of it could say.
 fn row_schema() -> ApiSchema {
-    let properties = ObjectBuilder::new()
-        .schema_type(Type::Object)
-        .description(Some("The columns in their order, each with the JSON Schema of its values"));
+    // Unless other members are allowed in so many words, some generators of clients allow none.
+    let open = || {
+        ObjectBuilder::new().schema_type(Type::Object).additional_properties(Some(AdditionalProperties::FreeForm(true)))
+    };
+    let properties = open().description(Some("The columns in their order, each with the JSON Schema of its values"));
     let required = utoipa::openapi::ArrayBuilder::new().items(Object::with_type(Type::String));
-    ObjectBuilder::new()
-        .schema_type(Type::Object)
+    open()
         .property("type", words(&["object"]))
         .property("properties", properties)
         .property("required", required)

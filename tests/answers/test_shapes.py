@@ -1,0 +1,28 @@
+"""The shapes in the description of the API, as programs that make clients or check calls take them."""
+
+import json
+
+from broker import A, Broker, Case, http, stream
+
+
+def objects(part, place: str = "#"):
+    """Every JSON object in a document, and its place."""
+    if isinstance(part, dict):
+        yield place, part
+    if isinstance(part, (dict, list)):
+        for key, inner in part.items() if isinstance(part, dict) else enumerate(part):
+            yield from objects(inner, f"{place}/{key}")
+
+
+class Shapes(Case):
+    maxDiff = None
+
+    async def test_they_fit_the_broker(self):
+        async with Broker(stream("t", A)) as broker:
+            document = json.loads((await http(broker.port, "GET", "/openapi.json")).text)
+            with self.subTest("an object with any members says so, or TypeScript is told that it has none"):
+                silent = [
+                    place for place, shape in objects(document)
+                    if shape.get("type") == "object" and not shape.keys() & {"properties", "additionalProperties"}
+                ]
+                self.assertEqual(silent, [])
