@@ -4,6 +4,9 @@ import json
 
 from broker import A, Broker, Case, http, stream
 
+#: The most that `transport_max_bytes` can be.
+LARGEST_FRAME = 1 << 27
+
 
 def objects(part, place: str = "#"):
     """Every JSON object in a document, and its place."""
@@ -18,7 +21,7 @@ class Shapes(Case):
     maxDiff = None
 
     async def test_they_fit_the_broker(self):
-        async with Broker(stream("t", A)) as broker:
+        async with Broker(stream("t", A), transport_max_bytes=LARGEST_FRAME) as broker:
             document = json.loads((await http(broker.port, "GET", "/openapi.json")).text)
             with self.subTest("an object with any members says so, or TypeScript is told that it has none"):
                 silent = [
@@ -26,3 +29,6 @@ class Shapes(Case):
                     if shape.get("type") == "object" and not shape.keys() & {"properties", "additionalProperties"}
                 ]
                 self.assertEqual(silent, [])
+            with self.subTest("a declaration may have frames as large as the host allows"):
+                [bound] = [shape for place, shape in objects(document) if place.endswith("/max_message_bytes")]
+                self.assertGreaterEqual(bound.get("maximum", LARGEST_FRAME), LARGEST_FRAME)

@@ -77,8 +77,8 @@ pub struct Limits {
     /// Replies one publisher may be owed.
     #[schema(required = false, default = 64, minimum = 1)]
     max_in_flight: i64,
-    /// Bytes of a publish frame; at most, and unless given, the ceiling of the transport.
-    #[schema(required = false, minimum = 1, maximum = 1_048_576_u32)]
+    /// Bytes of a publish frame; at most, and unless given, the broker's `transport_max_bytes`.
+    #[schema(required = false, minimum = 1)]
     max_message_bytes: u32,
 }
 
