@@ -6,6 +6,7 @@ from broker import A, Broker, Case, http, stream
 
 #: The most that `transport_max_bytes` can be.
 LARGEST_FRAME = 1 << 27
+ARROW = "application/vnd.apache.arrow.stream"
 
 
 def objects(part, place: str = "#"):
@@ -32,3 +33,10 @@ class Shapes(Case):
             with self.subTest("a declaration may have frames as large as the host allows"):
                 [bound] = [shape for place, shape in objects(document) if place.endswith("/max_message_bytes")]
                 self.assertGreaterEqual(bound.get("maximum", LARGEST_FRAME), LARGEST_FRAME)
+            read = document["paths"]["/v1/streams/{stream}/entries"]["get"]["responses"]["200"]
+            with self.subTest("record batches are bytes, not a list of numbers"):
+                shape = read["content"][ARROW]["schema"]
+                shape = dict(objects(document)).get(shape.get("$ref"), shape)
+                self.assertEqual((shape["type"], shape.get("format")), ("string", "binary"))
+            with self.subTest("the field that says where to go on after them is named"):
+                self.assertIn("Streamcast-Cursor", read.get("headers", {}))

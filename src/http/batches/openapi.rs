@@ -130,6 +130,11 @@ pub struct EntryView {
     entry: Map<String, Value>,
 }
 
+/// Record batches, as an Arrow IPC stream.
+#[derive(ToSchema)]
+#[schema(value_type = String, format = Binary)]
+pub struct ArrowStream(Vec<u8>);
+
 /// What is to be erased: either entries or whatever matches.
 #[derive(Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]

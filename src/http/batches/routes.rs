@@ -11,8 +11,8 @@ use axum::routing::{get, post};
 use super::answer::Answer;
 use super::call::Call;
 use super::openapi::{
-    BatchView, DeletedStream, EntryPage, ErasureList, ErasureView, NewBatch, NewErasure, NewStream, StreamChange,
-    StreamList, StreamView,
+    ArrowStream, BatchView, DeletedStream, EntryPage, ErasureList, ErasureView, NewBatch, NewErasure, NewStream,
+    StreamChange, StreamList, StreamView,
 };
 use super::{entries, erasures, refusals, streams};
 use crate::batches::Service;
@@ -108,7 +108,9 @@ pub async fn insert(call: Call, body: Body) -> Answer {
         ("wait" = Option<f64>, Query, description = "Seconds, 0 to 30", minimum = 0, maximum = 30)),
     responses((status = 200, description = "A page, or the form that was asked for", content(
         (EntryPage = "application/json"), (String = "text/event-stream"), (String = "application/x-ndjson"),
-        (Vec<u8> = "application/vnd.apache.arrow.stream"))), refusals::Read))]
+        (ArrowStream = "application/vnd.apache.arrow.stream")),
+        headers(("Streamcast-Cursor" = String, description = "Where to go on after lines or record batches"))),
+        refusals::Read))]
 pub async fn read(call: Call) -> Answer {
     match entries::read(call).await {
         // Readers who are too many are not to keep the places that are left for others.
