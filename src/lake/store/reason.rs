@@ -4,6 +4,9 @@ use std::error::Error as _;
 
 use super::error::StoreError;
 
+/// What AWS says of a session token that it does not take.
+const BAD_TOKEN: [&str; 3] = ["ExpiredToken", "InvalidToken", "TokenRefreshRequired"];
+
 /// What was being done, which decides what a failure leaves behind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Attempt {
@@ -31,13 +34,15 @@ pub(super) fn translate(error: &object_store::Error, attempt: Attempt, uri: &str
     }
     match error {
         _ if full.contains("NoSuchBucket") => StoreError::NoBucket { uri },
-        // The last place where keys are looked for.
-        _ if full.contains("/latest/api/token") => StoreError::NoKeys { uri, why },
+        // The last place where keys are looked for. A machine without a role gives a token, and then a 404.
+        _ if full.contains("/latest/api/token") || full.contains("/latest/meta-data/iam/") => {
+            StoreError::NoKeys { uri, why }
+        }
         Error::NotFound { .. } if is_of_missing_key(&full, attempt) => StoreError::NotFound { uri },
         // Garage says so of a key to delete, where AWS says that it has deleted it.
         _ if is_of_one_key(error) && full.contains("(code: NoSuchKey)") => StoreError::NotFound { uri },
         // Answered with 400.
-        _ if full.contains("<Code>ExpiredToken</Code>") => StoreError::Denied { uri, why },
+        _ if element(&full, "Code").is_some_and(|code| BAD_TOKEN.contains(&code)) => StoreError::Denied { uri, why },
         Error::PermissionDenied { .. } | Error::Unauthenticated { .. } => StoreError::Denied { uri, why },
         Error::UnknownConfigurationKey { .. } | Error::NotImplemented { .. } | Error::NotSupported { .. } => {
             StoreError::Config { why }
@@ -172,8 +177,14 @@ mod tests {
 
     #[test]
     fn keys_that_have_expired_are_no_access() {
-        let text = "Server returned non-2xx status code: 400 Bad Request: <Error><Code>ExpiredToken</Code></Error>";
-        assert!(matches!(translate(&generic(text), Attempt::Write, "u", &[]), StoreError::Denied { .. }));
+        for code in ["ExpiredToken", "InvalidToken", "TokenRefreshRequired"] {
+            let text =
+                format!("Server returned non-2xx status code: 400 Bad Request: <Error><Code>{code}</Code></Error>");
+            assert!(
+                matches!(translate(&generic(&text), Attempt::Write, "u", &[]), StoreError::Denied { .. }),
+                "{code}"
+            );
+        }
     }
 
     #[test]
@@ -200,5 +211,8 @@ mod tests {
             "Error performing PUT http://169.254.169.254/latest/api/token: Server returned non-2xx status code: 403";
         let told = translate(&generic(text), Attempt::Write, "u", &[]);
         assert!(told.is_transient() && told.to_string().contains("set AWS_ACCESS_KEY_ID"), "{told}");
+        let no_role =
+            generic("Error performing GET http://169.254.169.254/latest/meta-data/iam/security-credentials/: 404");
+        assert!(matches!(translate(&no_role, Attempt::Read, "u", &[]), StoreError::NoKeys { .. }));
     }
 }
