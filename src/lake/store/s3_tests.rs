@@ -6,6 +6,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
+use super::super::config::Secret;
 use super::super::turns::UPLOADS_MIB;
 use super::*;
 
