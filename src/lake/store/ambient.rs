@@ -47,12 +47,18 @@ impl Ambient {
     pub(super) fn profile(&self, name: &str) -> Result<Profile, StoreError> {
         let home = self.variable("HOME").map(PathBuf::from).unwrap_or_default();
         let place = |variable: &str, usual: &str| {
-            self.variable(variable).map_or_else(|| home.join(".aws").join(usual), PathBuf::from)
+            let Some(path) = self.variable(variable) else { return home.join(".aws").join(usual) };
+            // No shell has seen what a unit or a container sets.
+            path.strip_prefix("~/").map_or_else(|| PathBuf::from(path), |rest| home.join(rest))
         };
         let config = self.read(&place("AWS_CONFIG_FILE", "config"))?;
-        let heading = if name == "default" { name.to_owned() } else { format!("profile {name}") };
-        let mut profile = section(&config, &heading);
+        let mut profile = if name == "default" { section(&config, name) } else { Profile::new() };
+        profile.extend(section(&config, &format!("profile {name}")));
         profile.extend(section(&self.read(&place("AWS_SHARED_CREDENTIALS_FILE", "credentials"))?, name));
+        let services = profile.get("services").map(|name| section(&config, &format!("services {name}")));
+        if let Some(endpoint) = services.and_then(|mut services| services.remove("s3.endpoint_url")) {
+            profile.insert("endpoint_url".to_owned(), endpoint);
+        }
         Ok(profile)
     }
 
@@ -76,19 +82,30 @@ impl fmt::Debug for Ambient {
     }
 }
 
-/// `key = value` lines under `[heading]`. Nested keys (indented lines) are left out.
+/// `key = value` lines under `[heading]`. One that is indented further than the key before it is nested: `s3.endpoint_url`.
 fn section(text: &str, heading: &str) -> Profile {
+    let plain = |name: &str| name.replace(['"', '\''], "").split_whitespace().collect::<Vec<_>>().join(" ");
     let mut found = Profile::new();
     let mut inside = false;
+    // The last key that was not nested, and how far it is indented.
+    let mut outer: Option<(String, usize)> = None;
     for line in text.lines() {
-        if line.starts_with([' ', '\t']) || line.trim_start().starts_with(['#', ';']) {
+        let indent = line.len() - line.trim_start().len();
+        let line = line.trim();
+        if line.starts_with(['#', ';']) {
             continue;
         }
-        let line = line.trim();
         if let Some(name) = line.strip_prefix('[').and_then(|rest| rest.split(']').next()) {
-            inside = name.split_whitespace().eq(heading.split_whitespace());
-        } else if inside && let Some((key, value)) = line.split_once('=') {
-            found.insert(key.trim().to_ascii_lowercase(), value.trim().to_owned());
+            inside = plain(name) == plain(heading);
+            outer = None;
+        } else if inside && let Some((key, value)) = line.split_once(['=', ':']) {
+            let mut key = key.trim().to_ascii_lowercase();
+            if let Some((name, _)) = outer.as_ref().filter(|(_, depth)| indent > *depth) {
+                key = format!("{name}.{key}");
+            } else {
+                outer = Some((key.clone(), indent));
+            }
+            found.insert(key, value.trim().to_owned());
         }
     }
     found

@@ -19,11 +19,13 @@ pub(super) fn settle(config: &S3Config, ambient: &Ambient) -> Result<Settled, St
     let region = config.region.clone().or_else(|| variable("AWS_REGION")).or_else(|| variable("AWS_DEFAULT_REGION"));
     let of_environment = (variable("AWS_ACCESS_KEY_ID").zip(variable("AWS_SECRET_ACCESS_KEY")))
         .map(|(id, key)| (Secret::new(id), Secret::new(key), variable("AWS_SESSION_TOKEN").map(Secret::new)));
+    let named = config.profile.clone().or_else(|| variable("AWS_PROFILE")).or_else(|| variable("AWS_DEFAULT_PROFILE"));
+    let name = named.as_deref().unwrap_or("default");
     // Files that have nothing to add need not be readable.
     let profile = if endpoint.is_some() && region.is_some() && config.profile.is_none() && of_environment.is_some() {
         Profile::new()
     } else {
-        ambient.profile(config.profile.as_deref().or_else(|| ambient.variable("AWS_PROFILE")).unwrap_or("default"))?
+        ambient.profile(name)?
     };
     let of_profile = |key: &str| profile.get(key).cloned();
     let keys = match (&config.access_key_id, &config.secret_access_key) {

@@ -1,0 +1,73 @@
+"""Whose keys a broker shows to which store: those that the AWS CLI would, or none."""
+
+import http.server
+import json
+import re
+import tempfile
+import threading
+import unittest
+from pathlib import Path
+
+from served import Served
+
+NAMED = {"AWS_PROFILE": "p"}
+
+
+def keys(name: str, indent: str = "") -> str:
+    return f"{indent}aws_access_key_id = {name}\n{indent}aws_secret_access_key = secret\n"
+
+
+class Cloud(http.server.BaseHTTPRequestHandler):
+    """A metadata service whose keys are called MACHINE, and a store that denies everybody and says whom, and where."""
+
+    def do_GET(self):
+        status, body = 200, "role"
+        if signed := re.search(r"Credential=(\w+)", self.headers.get("authorization", "")):
+            status, body = 403, f"<Error><Message>{signed[1].lower()} at {self.path.split('/')[1]}</Message></Error>"
+        elif self.path.endswith("/role"):
+            name = "OTHER" if self.path.startswith("/other/latest/") else "MACHINE"
+            body = json.dumps({"AccessKeyId": name, "SecretAccessKey": "secret", "Token": "t", "Expiration": "2999-01-01T00:00:00Z"})
+        self.send_response(status)
+        self.send_header("content-length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body.encode())
+
+    do_PUT = do_GET
+
+    def log_message(self, *_):
+        pass
+
+
+class Keys(unittest.TestCase):
+    @classmethod
+    def setUpClass(cls):
+        cls.home = Path(cls.enterClassContext(tempfile.TemporaryDirectory()))
+        cloud = cls.enterClassContext(http.server.ThreadingHTTPServer(("127.0.0.1", 0), Cloud))
+        threading.Thread(target=cloud.serve_forever, daemon=True).start()
+        cls.addClassCleanup(cloud.shutdown)
+        cls.url = f"http://127.0.0.1:{cloud.server_port}"
+
+    def ends(self, said: str, config: str = "", credentials: str = "", env: dict | None = None) -> None:
+        """The start of a broker with a new stream in a bucket ends with these words."""
+        files = {"AWS_CONFIG_FILE": self.home / "config", "AWS_SHARED_CREDENTIALS_FILE": self.home / "credentials"}
+        for file, text in zip(files.values(), (config, credentials)):
+            file.write_text(text)
+        # Nothing leaves this machine.
+        usual = dict.fromkeys(["HTTPS_PROXY", "https_proxy"], "http://127.0.0.1:1") | dict.fromkeys(["NO_PROXY", "no_proxy"], "127.0.0.1")
+        usual |= files | {"HOME": self.home, "AWS_ENDPOINT_URL": self.url, "AWS_METADATA_ENDPOINT": self.url}
+        broker = Served(stream='published = "s3://tables/p"', env=usual | (env or {}))
+        self.addCleanup(broker.__exit__, None)
+        with self.subTest(config=config, credentials=credentials, env=env):
+            self.assertRaisesRegex(AssertionError, said, broker.start)
+
+    def test_profiles_are_read_as_the_cli_reads_them(self):
+        self.ends("machine at tables")
+        self.ends("file at tables", credentials="[default]\n" + keys("FILE") + "s3 =\n" + keys("NESTED", "  "))
+        self.ends("file at tables", credentials="  [default]\n" + keys("FILE", "    "))
+        self.ends("file at tables", credentials="[default]\n" + keys("FILE").replace(" =", ":"))
+        self.ends("file at tables", "[profile default]\n" + keys("FILE"))
+        self.ends("file at tables", '[profile "p"]\n' + keys("FILE"), env=NAMED)
+        self.ends("file at tables", "", f"[default]\n{keys('USUAL')}[p]\n{keys('FILE')}", {"AWS_DEFAULT_PROFILE": "p"})
+        self.ends("file at tables", "", "[default]\n" + keys("FILE"), {"AWS_SHARED_CREDENTIALS_FILE": "~/credentials"})
+        services = f"[services own]\ns3 =\n  endpoint_url = {self.url}/own\nsts =\n  endpoint_url = {self.url}/sts\n"
+        self.ends("machine at own", f"[default]\nservices = own\nendpoint_url = {self.url}\n{services}", env={"AWS_ENDPOINT_URL": ""})
