@@ -71,3 +71,19 @@ class Keys(unittest.TestCase):
         self.ends("file at tables", "", "[default]\n" + keys("FILE"), {"AWS_SHARED_CREDENTIALS_FILE": "~/credentials"})
         services = f"[services own]\ns3 =\n  endpoint_url = {self.url}/own\nsts =\n  endpoint_url = {self.url}/sts\n"
         self.ends("machine at own", f"[default]\nservices = own\nendpoint_url = {self.url}\n{services}", env={"AWS_ENDPOINT_URL": ""})
+
+    def test_no_keys_stand_in_for_those_that_are_meant(self):
+        role = "role_arn = arn:aws:iam::123456789012:role/r\nsource_profile = default\n"
+        self.ends("by role_arn", "[profile p]\n" + role, "[default]\n" + keys("FILE"), NAMED)
+        self.ends("by role_arn", "[default]\n" + role, "[default]\n" + keys("FILE"))
+        self.ends("set at tables", "[default]\n" + role, env={"AWS_ACCESS_KEY_ID": "SET", "AWS_SECRET_ACCESS_KEY": "secret"})
+        self.ends("by credential_process", "[default]\ncredential_process = vault\n")
+        self.ends("file at tables", "[default]\ncredential_process = vault\n", "[default]\n" + keys("FILE"))
+        self.ends("by sso_account_id", "[default]\nsso_session = s\nsso_account_id = 1\n")
+        self.ends("has no aws_access_key_id and", credentials="[default]\naws_access_key_id = FILE\n")
+        self.ends("without AWS_SECRET_ACCESS_KEY", env={"AWS_ACCESS_KEY_ID": "SET"})
+        container = {"AWS_CONTAINER_CREDENTIALS_FULL_URI": f"{self.url}/other/latest/role"}
+        self.ends("its token in a file", env=container)
+        self.ends("other at tables", env=container | {"AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE": self.home / "config"})
+        self.ends("forbids those of the machine", env={"AWS_EC2_METADATA_DISABLED": "true"})
+        self.ends("other at tables", env={"AWS_EC2_METADATA_SERVICE_ENDPOINT": f"{self.url}/other/"})

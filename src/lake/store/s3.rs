@@ -117,6 +117,10 @@ pub(super) fn connect(name: &str, config: &S3Config, ambient: &Ambient) -> Resul
                 builder = builder.with_config(key, value);
             }
         }
+        // The name that AWS has for `AWS_METADATA_ENDPOINT`.
+        if let Some(endpoint) = ambient.variable("AWS_EC2_METADATA_SERVICE_ENDPOINT") {
+            builder = builder.with_metadata_endpoint(endpoint.trim_end_matches('/'));
+        }
     }
     let client = builder.build().map_err(|error| {
         let uri = uri::of_key(name, "");

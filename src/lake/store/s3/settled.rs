@@ -4,12 +4,18 @@ use crate::lake::store::ambient::{Ambient, Profile};
 use crate::lake::store::{S3Config, Secret, StoreError};
 use crate::tls;
 
+/// How else a profile can say where its keys come from. Only the first counts beside keys of its own.
+const OTHER_WAYS: &[&str] = &["role_arn", "credential_process", "sso_account_id", "login_session"];
+
+/// Id, secret and session token.
+type Keys = (Secret, Secret, Option<Secret>);
+
 /// Keys and where they go, settled from settings and surroundings.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Settled {
     pub endpoint: Option<String>,
     pub region: String,
-    pub keys: Option<(Secret, Secret, Option<Secret>)>,
+    pub keys: Option<Keys>,
 }
 
 pub(super) fn settle(config: &S3Config, ambient: &Ambient) -> Result<Settled, StoreError> {
@@ -30,12 +36,20 @@ pub(super) fn settle(config: &S3Config, ambient: &Ambient) -> Result<Settled, St
     let of_profile = |key: &str| profile.get(key).cloned();
     let keys = match (&config.access_key_id, &config.secret_access_key) {
         (Some(id), Some(key)) => Some((id.clone(), key.clone(), config.session_token.clone())),
-        (None, None) => match &config.profile {
-            Some(name) => Some(keys_of(&profile).ok_or_else(|| StoreError::Config {
-                why: format!("the AWS profile {name:?} has no aws_access_key_id and aws_secret_access_key"),
-            })?),
-            None => of_environment.or_else(|| keys_of(&profile)),
-        },
+        (None, None) if config.profile.is_some() => Some(keys_of(name, &profile)?.ok_or_else(|| without_keys(name))?),
+        (None, None) if of_environment.is_some() => of_environment,
+        (None, None) if variable("AWS_ACCESS_KEY_ID").is_some() => {
+            return Err(StoreError::Config {
+                why: "AWS_ACCESS_KEY_ID is set without AWS_SECRET_ACCESS_KEY".to_owned(),
+            });
+        }
+        (None, None) => {
+            let keys = keys_of(name, &profile)?;
+            if keys.is_none() {
+                check_fetched(ambient)?;
+            }
+            keys
+        }
         _ => {
             return Err(StoreError::Config {
                 why: "access_key_id and secret_access_key are given together or not at all".to_owned(),
@@ -58,9 +72,46 @@ pub(super) fn settle(config: &S3Config, ambient: &Ambient) -> Result<Settled, St
     Ok(settled)
 }
 
-fn keys_of(profile: &Profile) -> Option<(Secret, Secret, Option<Secret>)> {
+/// None if the profile says nothing of keys. One that means keys which cannot be had is refused: others would be somebody else's.
+fn keys_of(name: &str, profile: &Profile) -> Result<Option<Keys>, StoreError> {
     let key = |name: &str| profile.get(name).map(Secret::new);
-    Some((key("aws_access_key_id")?, key("aws_secret_access_key")?, key("aws_session_token")))
+    let pair = key("aws_access_key_id").zip(key("aws_secret_access_key"));
+    // Keys beside a role are those to assume it with.
+    let ways = if pair.is_some() { &OTHER_WAYS[..1] } else { OTHER_WAYS };
+    if let Some(way) = ways.iter().find(|way| profile.contains_key(**way)) {
+        let why = format!(
+            "the AWS profile {name:?} gets its keys by {way}, which is not supported; name a profile that has the keys \
+             themselves, or set AWS_CONFIG_FILE=/dev/null for those of the machine"
+        );
+        return Err(StoreError::Config { why });
+    }
+    match pair {
+        None if profile.contains_key("aws_access_key_id") => Err(without_keys(name)),
+        pair => Ok(pair.map(|(id, secret)| (id, secret, key("aws_session_token")))),
+    }
+}
+
+fn without_keys(name: &str) -> StoreError {
+    StoreError::Config { why: format!("the AWS profile {name:?} has no aws_access_key_id and aws_secret_access_key") }
+}
+
+/// Refuses where the client would ask the machine's metadata service although the surroundings say otherwise.
+fn check_fetched(ambient: &Ambient) -> Result<(), StoreError> {
+    let has = |name: &str| ambient.variable(name).is_some();
+    let is_of_pod_or_task = has("AWS_WEB_IDENTITY_TOKEN_FILE") && has("AWS_ROLE_ARN")
+        || has("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI")
+        || has("AWS_CONTAINER_CREDENTIALS_FULL_URI") && has("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE");
+    if is_of_pod_or_task {
+        return Ok(());
+    }
+    let why = if has("AWS_CONTAINER_CREDENTIALS_FULL_URI") {
+        "AWS_CONTAINER_CREDENTIALS_FULL_URI is supported only with its token in a file; name that in AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"
+    } else if ambient.variable("AWS_EC2_METADATA_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
+        "no keys are set, and AWS_EC2_METADATA_DISABLED forbids those of the machine; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or a profile"
+    } else {
+        return Ok(());
+    };
+    Err(StoreError::Config { why: why.to_owned() })
 }
 
 /// Whether `text` can stand in a URL before the bucket and the key.
