@@ -87,3 +87,4 @@ class Keys(unittest.TestCase):
         self.ends("other at tables", env=container | {"AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE": self.home / "config"})
         self.ends("forbids those of the machine", env={"AWS_EC2_METADATA_DISABLED": "true"})
         self.ends("other at tables", env={"AWS_EC2_METADATA_SERVICE_ENDPOINT": f"{self.url}/other/"})
+        self.ends("is in no file", credentials="[default]\n" + keys("FILE"), env=NAMED)

@@ -39,7 +39,7 @@ fn settings_go_before_environment_before_profile() {
         (&plain, &environment[..], Some("ENV"), "us-west-2"),
         (&plain, &[][..], Some("FILE"), "eu-north-1"),
         (&plain, &[("AWS_PROFILE", "p")][..], Some("P"), "us-east-1"),
-        (&plain, &[("AWS_PROFILE", "none")][..], None, "us-east-1"),
+        (&plain, &[("AWS_PROFILE", "none"), ("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", "/k")][..], None, "us-east-1"),
         (&given, &environment[..], Some("OWN"), "ap-east-1"),
         (&chosen, &environment[..], Some("P"), "us-west-2"),
     ] {
@@ -55,6 +55,7 @@ fn half_a_pair_of_keys_and_an_empty_profile_are_refused() {
     let empty = S3Config { profile: Some("none".to_owned()), ..S3Config::default() };
     let error = settled(&empty, &[]).expect_err("refused").to_string();
     assert!(error.contains("none"), "{error}");
+    assert!(matches!(settled(&S3Config::default(), &[("AWS_PROFILE", "none")]), Err(StoreError::Config { .. })));
 }
 
 #[test]

@@ -46,7 +46,7 @@ pub(super) fn settle(config: &S3Config, ambient: &Ambient) -> Result<Settled, St
         (None, None) => {
             let keys = keys_of(name, &profile)?;
             if keys.is_none() {
-                check_fetched(ambient)?;
+                check_fetched(ambient, named.as_deref().filter(|name| *name != "default" && profile.is_empty()))?;
             }
             keys
         }
@@ -95,14 +95,21 @@ fn without_keys(name: &str) -> StoreError {
     StoreError::Config { why: format!("the AWS profile {name:?} has no aws_access_key_id and aws_secret_access_key") }
 }
 
-/// Refuses where the client would ask the machine's metadata service although the surroundings say otherwise.
-fn check_fetched(ambient: &Ambient) -> Result<(), StoreError> {
+/// Refuses where the client would ask the machine's metadata service although the surroundings say otherwise, as the name of a profile that is
+/// `missing` does.
+fn check_fetched(ambient: &Ambient, missing: Option<&str>) -> Result<(), StoreError> {
     let has = |name: &str| ambient.variable(name).is_some();
     let is_of_pod_or_task = has("AWS_WEB_IDENTITY_TOKEN_FILE") && has("AWS_ROLE_ARN")
         || has("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI")
         || has("AWS_CONTAINER_CREDENTIALS_FULL_URI") && has("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE");
     if is_of_pod_or_task {
         return Ok(());
+    }
+    if let Some(name) = missing {
+        let why = format!(
+            "the AWS profile {name:?} is in no file that this process can read; name its file in AWS_SHARED_CREDENTIALS_FILE"
+        );
+        return Err(StoreError::Config { why });
     }
     let why = if has("AWS_CONTAINER_CREDENTIALS_FULL_URI") {
         "AWS_CONTAINER_CREDENTIALS_FULL_URI is supported only with its token in a file; name that in AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE"
