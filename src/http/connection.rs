@@ -13,9 +13,8 @@ use futures_util::FutureExt as _;
 use hyper::body::{Body as _, Incoming};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
 
@@ -138,13 +137,7 @@ async fn converse<S>(
     let limits = app.settings.limits;
     let seat = Mutex::new(seat);
     let seat = || seat.lock().unwrap_or_else(PoisonError::into_inner);
-    // After any request with `Upgrade`, hyper hands the socket to that in the end, and does not shut it down.
-    let declined = Mutex::new(None);
-    let declined = || declined.lock().unwrap_or_else(PoisonError::into_inner);
     let service = service_fn(|mut request: Request<Incoming>| {
-        if let Some(upgrade) = request.extensions().get::<OnUpgrade>() {
-            *declined() = Some(upgrade.clone());
-        }
         if let Some(peer) = peer {
             request.extensions_mut().insert(PeerAddress(peer));
         }
@@ -167,9 +160,9 @@ async fn converse<S>(
             let (head, body) = request.into_parts();
             let (lent, lender) = lend(&head.headers, body);
             let mut response = app.respond(Request::from_parts(head, lent)).await;
-            if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-                *declined() = None;
-            } else if !(lender.read_away(limits.rest_timeout).await && seat().stay(&app, peer)) {
+            if response.status() != StatusCode::SWITCHING_PROTOCOLS
+                && !(lender.read_away(limits.rest_timeout).await && seat().stay(&app, peer))
+            {
                 activity.leaves_unread();
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
@@ -204,8 +197,10 @@ async fn converse<S>(
         tokio::select! {
             biased;
             ended = connection.as_mut() => {
-                let Err(error) = ended else { break };
-                return tracing::debug!(%error, "an http connection failed");
+                if let Err(error) = ended {
+                    tracing::debug!(%error, "an http connection failed");
+                }
+                return;
             }
             () = activity.expired(&limits) => return,
             () = told_to_end(&mut stopping), if !asked_to_end => {
@@ -213,18 +208,5 @@ async fn converse<S>(
                 connection.as_mut().graceful_shutdown();
             }
         }
-    }
-    let Some(upgrade) = declined().take() else { return };
-    tokio::select! {
-        () = shut_down(upgrade) => {}
-        () = activity.expired(&limits) => {}
-    }
-}
-
-/// Ends a connection that was asked to become something else, and did not, as any other is ended: the last answer is not lost to a reset.
-async fn shut_down(upgrade: OnUpgrade) {
-    if let Ok(socket) = upgrade.await {
-        // The peer may be gone.
-        let _ = TokioIo::new(socket).shutdown().await;
     }
 }

@@ -85,6 +85,8 @@ class Bypass(Guarded):
             (request("POST", "/stats", [("Transfer-Encoding", "\x0bchunked")], b"0\r\n\r\n" + bare), [[400], [401], [401, 401], []]),
             (request("GET", "/stats", [("Content-Length", f"+{len(bare)}")], bare), [[400], [401], []]),
             (b"GET /stats HTTP/1.1\nHost: x\n\n" + bare, [[400], [401], [401, 401], []]),
+            # Where a proxy may take a bare line feed for the end of the trailers, the body of its next request is no request.
+            (request("POST", "/stats", [("Transfer-Encoding", "chunked")], b"0\r\n\n" + request("POST", "/stats", [("Content-Length", str(len(inner)))], inner)), [[400], [401], [401, 401]]),
             # An upgrade that has a body.
             (upgrade("/r", [("Content-Length", str(len(bare))), *basic().items()], bare), [[400], [101], [403], [401]]),
             (upgrade("/r", [("Transfer-Encoding", "chunked"), *basic().items()], b"0\r\n\r\n" + bare), [[400], [101], [101, 401], [403]]),
