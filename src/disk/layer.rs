@@ -228,8 +228,11 @@ pub(crate) fn call_on_main_file(
         )
     };
     let failure = |code| Err(rusqlite::Error::SqliteFailure(ffi::Error::new(code), None));
-    if code != ffi::SQLITE_OK || file.is_null() {
+    if code != ffi::SQLITE_OK {
         return failure(code);
+    }
+    if file.is_null() {
+        return failure(ffi::SQLITE_NOTFOUND);
     }
     // SAFETY: SQLite gave the file object of an open database, whose methods are set.
     match unsafe { (*file).pMethods.as_ref() }.and_then(|methods| call(file, methods)) {

@@ -124,7 +124,7 @@ pub(super) const UNSYNCED: &str = "the journal could not be synced; the broker h
 
 /// Whether a sync failed, after which the system may have forgotten what was to be synced.
 fn is_failed_sync(error: &rusqlite::Error) -> bool {
-    error.sqlite_error().is_some_and(|error| error.extended_code == ffi::SQLITE_IOERR_FSYNC)
+    error.sqlite_extended_error_code() == Some(ffi::SQLITE_IOERR_FSYNC)
 }
 
 /// The thread that moves the log into the file, and what the writer has to know of it.

@@ -8,13 +8,13 @@ use crate::stream::name::NameError;
 /// SQLite calls it an I/O error when the index of its log cannot be made, or grow.
 fn is_out_of_room(error: &rusqlite::Error) -> bool {
     use rusqlite::ffi::{SQLITE_FULL, SQLITE_IOERR_SHMOPEN, SQLITE_IOERR_SHMSIZE};
-    let code = error.sqlite_error().map(|error| error.extended_code);
+    let code = error.sqlite_extended_error_code();
     matches!(code, Some(SQLITE_IOERR_SHMOPEN | SQLITE_IOERR_SHMSIZE | SQLITE_FULL))
 }
 
 fn way_out(error: &rusqlite::Error) -> &'static str {
     use rusqlite::ffi::{SQLITE_CANTOPEN, SQLITE_READONLY_DIRECTORY};
-    match error.sqlite_error().map(|error| error.extended_code) {
+    match error.sqlite_extended_error_code() {
         _ if is_out_of_room(error) => "; make room on its disk",
         // Not the refusal of a missing database, which has its own way out.
         Some(SQLITE_CANTOPEN) if error.to_string().starts_with("unable to open") => {

@@ -22,7 +22,7 @@ const PIECE_BYTES: usize = 64 << 10;
 const ROOM_BYTES: i64 = 1 << 20;
 
 /// A page of the log is preceded by so many bytes about it.
-const FRAME_HEADER_BYTES: i64 = 24;
+pub(super) const FRAME_HEADER_BYTES: i64 = 24;
 
 /// The file that pages are moved to.
 pub(super) trait Target {

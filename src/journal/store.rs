@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, RecvTimeoutError};
-use rusqlite::types::{ToSqlOutput, ValueRef};
+use rusqlite::types::{Assign, ValueRef};
 use rusqlite::{Connection, ErrorCode, OptionalExtension as _, ToSql, params};
 
 use super::error::JournalError;
@@ -55,8 +55,8 @@ const MAX_STATEMENTS: usize = 8_192;
 pub(super) struct Text<'a>(pub &'a [u8]);
 
 impl ToSql for Text<'_> {
-    fn to_sql(&self) -> rusqlite::Result<ToSqlOutput<'_>> {
-        Ok(ToSqlOutput::Borrowed(ValueRef::Text(self.0)))
+    fn to_sql(&self, to: Assign<'_>) -> rusqlite::Result<()> {
+        ValueRef::Text(self.0).to_sql(to)
     }
 }
 

@@ -1,11 +1,11 @@
 //! The write-ahead log as the writer's connection writes it: the pages of a transaction together.
 //!
-//! SQLite writes each page to the log with two calls, 24 bytes of header and the page, none of which begins at a block
-//! of the file: every call finds, locks and dirties one or two blocks. What follows directly on what was written before
+//! SQLite writes each page to the log with two calls, the page and then the 24 bytes of header before it, none of which begins
+//! at a block of the file: every call finds, locks and dirties one or two blocks. What follows on what was written before
 //! is kept here and handed over in pieces of [`PIECE_BYTES`] at most: a group of small rows is one write instead of four,
 //! a batch of 100 kB one or two instead of fifty.
 //!
-//! Nothing else about the file changes, and the order of what is done to it stays. What is kept goes to the file before
+//! Nothing else about the file changes, and the order of the pages stays. What is kept goes to the file before
 //! anything else is done to it: a sync, a look at its length, a read. With `synchronous=FULL` each transaction ends with
 //! a sync, and only then does SQLite tell other connections, which read the file by themselves, that it is longer.
 
@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 
 use rusqlite::ffi;
 
+use super::pass::FRAME_HEADER_BYTES;
 use crate::disk::layer::{self, Calls, Kind};
 use crate::disk::{emptied, index};
 
@@ -23,6 +24,12 @@ const NAME: &CStr = c"streamcast-journal";
 
 /// Most bytes that one write takes. SQLite's own layer takes less than 128 KiB at once.
 const PIECE_BYTES: usize = 120 << 10;
+
+/// What stands before each page.
+const HEADER_BYTES: usize = FRAME_HEADER_BYTES as usize;
+
+/// The smallest page there is. Nothing else that is written to a log is as long.
+const LEAST_PAGE_BYTES: usize = 512;
 
 /// How long commits go without a look whether the log was [`emptied`]. One for each would cost waiting publishers 2 %.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
@@ -41,13 +48,16 @@ static LOG: Kind<Kept> = Kind::new(|theirs| ffi::sqlite3_io_methods {
 struct Kept {
     at: i64,
     bytes: Vec<u8>,
+    /// Where in `bytes` room is left for the header of the last page. None comes if the page replaces one of the same transaction:
+    /// the file has that header, and must keep it.
+    gap: Option<usize>,
     /// When the next look is due.
     look_at: Instant,
 }
 
 impl Default for Kept {
     fn default() -> Self {
-        Self { at: 0, bytes: Vec::with_capacity(PIECE_BYTES), look_at: Instant::now() }
+        Self { at: 0, bytes: Vec::with_capacity(PIECE_BYTES), gap: None, look_at: Instant::now() }
     }
 }
 
@@ -84,28 +94,47 @@ impl<'a> Log<'a> {
 
     /// Writes what is kept. If that fails, it is gone: whoever is told writes it again or gives the transaction up.
     fn hand_over(&mut self) -> c_int {
-        if self.kept.bytes.is_empty() {
-            return ffi::SQLITE_OK;
-        }
-        let bytes = &self.kept.bytes;
-        // SAFETY: the file is open, and the bytes are there for the call.
-        let code = unsafe { (self.calls.write)(self.file, bytes.as_ptr().cast(), bytes.len() as c_int, self.kept.at) };
+        let (until, from) = self.kept.gap.take().map_or((0, 0), |gap| (gap, gap + HEADER_BYTES));
+        let code = match self.put(&self.kept.bytes[..until], self.kept.at) {
+            ffi::SQLITE_OK => self.put(&self.kept.bytes[from..], self.kept.at + from as i64),
+            code => code,
+        };
         self.kept.bytes.clear();
         code
     }
 
+    fn put(&self, bytes: &[u8], at: i64) -> c_int {
+        if bytes.is_empty() {
+            return ffi::SQLITE_OK;
+        }
+        // SAFETY: the file is open, and the bytes are there for the call.
+        unsafe { (self.calls.write)(self.file, bytes.as_ptr().cast(), bytes.len() as c_int, at) }
+    }
+
     fn write(&mut self, bytes: &[u8], at: i64) -> c_int {
-        let follows = at == self.kept.at + self.kept.bytes.len() as i64;
-        if !follows || self.kept.bytes.len() + bytes.len() > PIECE_BYTES {
+        if let Some(gap) = self.kept.gap
+            && (at, bytes.len()) == (self.kept.at + gap as i64, HEADER_BYTES)
+        {
+            self.kept.bytes[gap..gap + HEADER_BYTES].copy_from_slice(bytes);
+            self.kept.gap = None;
+            return ffi::SQLITE_OK;
+        }
+        let room = if bytes.len() >= LEAST_PAGE_BYTES { HEADER_BYTES } else { 0 };
+        let (start, length) = (at - room as i64, room + bytes.len());
+        let follows = self.kept.gap.is_none() && start == self.kept.at + self.kept.bytes.len() as i64;
+        if !follows || self.kept.bytes.len() + length > PIECE_BYTES {
             let code = self.hand_over();
             if code != ffi::SQLITE_OK {
                 return code;
             }
-            self.kept.at = at;
+            self.kept.at = start;
         }
-        if bytes.len() > PIECE_BYTES {
-            // SAFETY: the file is open, and the bytes are there for the call.
-            return unsafe { (self.calls.write)(self.file, bytes.as_ptr().cast(), bytes.len() as c_int, at) };
+        if length > PIECE_BYTES {
+            return self.put(bytes, at);
+        }
+        if room > 0 {
+            self.kept.gap = Some(self.kept.bytes.len());
+            self.kept.bytes.extend_from_slice(&[0; HEADER_BYTES]);
         }
         self.kept.bytes.extend_from_slice(bytes);
         ffi::SQLITE_OK
@@ -171,6 +200,7 @@ mod tests {
     use super::*;
     use crate::journal::settings::JournalSettings;
     use crate::journal::sql;
+    use crate::journal::tests::fault::{self, Call};
 
     fn rows(connection: &Connection) -> (i64, i64) {
         connection
@@ -219,6 +249,15 @@ mod tests {
             assert_eq!(found_after_crash(&path), (count as i64 + 1, sum));
         }
         assert!(LOG.has_taken_any(), "the log was not opened through this module");
+    }
+
+    #[test]
+    fn the_pages_of_a_commit_take_one_write() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("journal.db");
+        let connection = writer(&path, 16 << 20);
+        let _second = fault::arm_after(1, Call::Write, &directory.path().join("journal.db-wal"), libc::EIO, 1);
+        insert(&connection, 60_000);
     }
 
     #[test]

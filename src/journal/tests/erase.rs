@@ -205,6 +205,24 @@ fn batches_keep_their_size_and_their_damage_when_they_are_purged() {
     rig.stop();
 }
 
+/// Completes a purge and stops. Gives the number of each text `row <number>.` in the file, in order.
+fn rows_in_the_file(rig: Rig, root: &Path) -> Vec<i64> {
+    let mut first = true;
+    while errand(&rig, move |office| office.scrub_step(first)).expect("a step") {
+        first = false;
+    }
+    while errand(&rig, |office| office.renew_log()).expect("asked") != Renewal::Done {
+        std::thread::yield_now();
+    }
+    rig.stop();
+    let bytes = std::fs::read(root.join(JOURNAL_FILE)).expect("read");
+    let text = String::from_utf8_lossy(&bytes);
+    let mut there: Vec<i64> =
+        text.split("row ").skip(1).filter_map(|rest| rest.split('.').next()?.parse().ok()).collect();
+    there.sort_unstable();
+    there
+}
+
 #[test]
 fn neighbours_of_what_was_erased_leave_no_copies_behind() {
     let dir = tempfile::tempdir().expect("a directory");
@@ -224,21 +242,28 @@ fn neighbours_of_what_was_erased_leave_no_copies_behind() {
         purge(&rig, erase(&rig, &offsets, None));
         erased.extend(offsets);
     }
-    let mut first = true;
-    while errand(&rig, move |office| office.scrub_step(first)).expect("a step") {
-        first = false;
-    }
-    while errand(&rig, |office| office.renew_log()).expect("asked") != Renewal::Done {
-        std::thread::yield_now();
-    }
-    rig.stop();
-    let bytes = std::fs::read(dir.path().join(JOURNAL_FILE)).expect("read");
-    let text = String::from_utf8_lossy(&bytes);
-    let there: std::collections::HashSet<&str> =
-        text.split("row ").skip(1).filter_map(|rest| rest.split('.').next()).collect();
-    let left: Vec<&i64> = erased.iter().filter(|offset| there.contains(offset.to_string().as_str())).collect();
+    let there = rows_in_the_file(rig, dir.path());
+    let left: Vec<&i64> = erased.iter().filter(|offset| there.contains(offset)).collect();
     assert!(left.is_empty(), "{left:?}");
-    assert!(there.contains("5"), "the others are there");
+    assert!(there.contains(&5), "the others are there");
+}
+
+#[test]
+fn batches_that_move_up_when_others_are_deleted_leave_no_copies_behind() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let rig = Rig::start(dir.path(), &[spec("a")]);
+    // With sizes that differ, SQLite now and then packs a page anew.
+    for offset in 1..=800_usize {
+        rig.append(1, 1, 7, &[format!("{{\"x\":\"row {offset}.{}\"}}", "y".repeat(offset * offset % 401))]);
+        rig.outcomes(1);
+    }
+    for round in 0..7 {
+        let offsets: Vec<i64> = (1..=800).filter(|offset| offset * 7 % 10 == round).collect();
+        purge(&rig, erase(&rig, &offsets, None));
+    }
+    // Each once: a second copy would outlast the erasure of its row.
+    let left: Vec<i64> = (1..=800).filter(|offset| offset * 7 % 10 >= 7).collect();
+    assert_eq!(rows_in_the_file(rig, dir.path()), left);
 }
 
 proptest! {
