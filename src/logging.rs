@@ -174,9 +174,11 @@ pub enum LoggingError {
 /// # Errors
 /// If the variable makes no sense, or logging was set up before.
 pub fn init(level: &str, form: LogForm) -> Result<(), LoggingError> {
-    let directives = std::env::var(FILTER_VARIABLE).ok().filter(|text| !text.is_empty());
+    let directives = std::env::var(FILTER_VARIABLE).unwrap_or_default();
+    // They add to the level: alone, a module, or a word such as `warning` that is taken for one, would silence all others.
+    let directives = directives.split(',').map(str::trim).collect::<Vec<_>>().join(",");
     // The executor warns of buffers that it may not lock, and that nobody uses. rustls quotes what strangers send, at any length.
-    let filter = EnvFilter::try_new(directives.unwrap_or_else(|| format!("{level},glommio=off,rustls=error")))?;
+    let filter = EnvFilter::try_new(format!("{level},glommio=off,rustls=error,{directives}"))?;
     let terminal = std::io::stderr().is_terminal();
     // Errors of the subscriber would go to standard error past its writer, and could wait or panic there.
     let builder = tracing_subscriber::fmt()

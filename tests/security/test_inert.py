@@ -1,0 +1,34 @@
+"""What is accepted and does not do what it seems to is told of, by a check as by a start."""
+
+import os
+import subprocess
+import tempfile
+import unittest
+from pathlib import Path
+
+from broker import ADAPTER
+
+
+class Inert(unittest.TestCase):
+    def setUp(self):
+        self.home = Path(self.enterContext(tempfile.TemporaryDirectory()))
+
+    def told(self, *args, files: dict | None = None, env: dict | None = None) -> str:
+        """What a command that succeeds writes to standard error."""
+        for name, text in (files or {}).items():
+            (self.home / name).write_text(text)
+        how = {"cwd": self.home, "env": os.environ | (env or {}), "capture_output": True, "text": True, "timeout": 60}
+        done = subprocess.run([str(ADAPTER.program()), *map(str, args)], **how)
+        self.assertEqual(done.returncode, 0, done.stderr)
+        return done.stderr
+
+    def of_policy(self, text: str, *more, **how) -> str:
+        (self.home / "policy.toml").write_text(text)
+        return self.told("--check", "--policy", "policy.toml", *more, **how)
+
+    def test_the_log_is_only_silenced_by_a_level(self):
+        issuer = '[[issuer]]\nissuer = "i"\naudience = "a"\njwks_file = "none"\ngrants = "*"\n'
+        heard = ["warn", "warning", "info ", "streamcast_uring::journal=debug", "off, streamcast_uring::auth=warn"]
+        for value in [*heard, "off", "error", "streamcast_uring=error"]:
+            with self.subTest(value):
+                self.assertEqual("cannot be read" in self.of_policy(issuer, env={"STREAMCAST_LOG": value}), value in heard)
