@@ -9,6 +9,7 @@ use super::error::BrokerError;
 use super::{access, build, directories, tables};
 use crate::config::{Config, Refusal, Setting, StreamConfig};
 use crate::lake::documents;
+use crate::schema::Schema;
 use crate::stream::place::is_in_bucket;
 use crate::telemetry::Vitals;
 
@@ -19,6 +20,7 @@ use crate::telemetry::Vitals;
 /// The first thing that would keep a broker from starting.
 pub fn check(config: &Config) -> Result<(), BrokerError> {
     directories::check(config)?;
+    report_ignored(config);
     access::gate(config, &[], &Vitals::default())?;
     access::certificates(config, false)?;
     let root = resolved(&config.root);
@@ -36,6 +38,24 @@ pub fn check(config: &Config) -> Result<(), BrokerError> {
         }
     }
     Ok(())
+}
+
+/// Warns of words in schemas that have no effect. In TOML every key below a table of a schema is such a word, `published` too.
+pub(super) fn report_ignored(config: &Config) {
+    for declared in &config.streams {
+        let Some(mut document) = declared.schema.clone() else { continue };
+        if let Some(root) = document.as_object_mut() {
+            // Nobody expects anything of `$schema` or `$id`.
+            root.retain(|word, _| !word.starts_with('$'));
+        }
+        if let Err(error) = Schema::compile_strict(&document, declared.durable) {
+            tracing::warn!(
+                stream = declared.name,
+                %error,
+                "a part of a schema is passed over; keys of the stream or the broker have to stand above the schema's tables"
+            );
+        }
+    }
 }
 
 /// What would keep a broker from starting or publishing here and now, but perhaps not one that a service manager starts: that may pass

@@ -26,7 +26,7 @@ use super::error::BrokerError;
 use super::ground::Ground;
 use super::sockets::Sockets;
 use super::streams::Streams;
-use super::{access, awake, clock, directories, limits, managed, memory, notify, remains, signals, tables};
+use super::{access, awake, check, clock, directories, limits, managed, memory, notify, remains, signals, tables};
 use crate::auth::{Action, Gate};
 use crate::batches::{Answers, Directory, HTTP_SHARD, Service};
 use crate::config::Config;
@@ -93,6 +93,7 @@ impl Broker {
             return Err(BrokerError::TooManyShards { shards: plan.shards.len(), most: MAX_SHARDS });
         }
         directories::check(config)?;
+        check::report_ignored(config);
         report_cores(&plan, &allowed);
         let shards = plan.shards.len();
         let telemetry = Arc::new(Telemetry::new(shards));

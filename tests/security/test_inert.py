@@ -32,3 +32,11 @@ class Inert(unittest.TestCase):
         for value in [*heard, "off", "error", "streamcast_uring=error"]:
             with self.subTest(value):
                 self.assertEqual("cannot be read" in self.of_policy(issuer, env={"STREAMCAST_LOG": value}), value in heard)
+
+    def test_keys_that_have_slipped_into_a_schema(self):
+        schema = '[[stream]]\nname = "r"\n[stream.schema]\n"$schema" = "x"\nrequired = ["a"]\n'
+        column = '[stream.schema.properties.a]\ntype = "integer"\n'
+        for text, word in [(schema + 'published = "s3://b/p"\n' + column, "published"), (schema + column + 'auth.policy = "p"\n', "auth")]:
+            with self.subTest(word):
+                self.assertRegex(self.told("--check", files={"streamcast.toml": text}), f"keyword .*{word}.*no effect")
+        self.assertEqual(self.told("--check", files={"streamcast.toml": schema + column}), "")
