@@ -6,7 +6,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::{self, PemObject};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, UnixTime};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{CertificateError, CipherSuite, InconsistentKeys, RootCertStore, ServerConfig};
 
@@ -105,13 +105,26 @@ fn config(files: &TlsFiles, for_kernel: bool) -> Result<Arc<ServerConfig>, TlsEr
             for certificate in certificates(path)? {
                 roots.add(certificate).map_err(|error| wrong(path, error))?;
             }
+            // From the same file, as servers take them that use OpenSSL.
+            let revoked: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(&read(path)?).collect();
+            let revoked = revoked.map_err(|error| damaged(path, &error))?;
             // Each has two bytes of length.
             let names_bytes: usize = roots.subjects().iter().map(|name| name.as_ref().len() + 2).sum();
-            let mut verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider);
+            let mut verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider)
+                .with_crls(revoked)
+                // An authority without a list has revoked nothing.
+                .allow_unknown_revocation_status();
             if names_bytes > MAX_NAMES_BYTES {
                 verifier = verifier.clear_root_hint_subjects();
             }
-            builder.with_client_cert_verifier(verifier.build().map_err(|error| wrong(path, error))?)
+            builder.with_client_cert_verifier(verifier.build().map_err(|error| {
+                wrong(
+                    path,
+                    format!(
+                        "{error}; a list of revoked certificates has to be a complete one of version 2, with a number"
+                    ),
+                )
+            })?)
         }
     };
     let mut config = builder.with_single_cert(chain, private_key(&files.key)?).map_err(pair)?;

@@ -15,7 +15,7 @@ import unittest
 import websockets
 
 from broker import A, ADAPTER, PATIENCE_S, Broker, eventually, metrics, row, rows, stream
-from certificates import certificate
+from certificates import certificate, revocation
 from guarded import GREETING, PASSWORD, REGISTRY, Guarded, answers, basic, codes, greeting, request, tool, upgrade
 from harness.ws import CLOSE, TEXT, frame
 
@@ -445,6 +445,14 @@ class ClientCertificates(Secured):
         self.broker.adapter.settings["tls"] = Table(cert=str(self.cert), key=str(self.key_file), client_ca=str(own[0]), kernel=self.kernel or "off")
         return args
 
+    async def shown(self, own: tuple | None) -> bytes:
+        """The answer to a client with this certificate and key; empty if it is not let in."""
+        self.context = trusting(self.cert, own=own)
+        try:
+            return await self.secret(upgrade("/r", basic()))
+        except (ssl.SSLError, ConnectionError):
+            return b""
+
     async def test_no_session_is_resumed_without_it(self):
         for self.context.maximum_version in (ssl.TLSVersion.TLSv1_3, ssl.TLSVersion.TLSv1_2):
             session = None
@@ -466,13 +474,28 @@ class ClientCertificates(Secured):
         self.assertEqual(codes(await self.secret(upgrade("/r", basic()))), [101])
         self.assertEqual(codes(await self.secret(upgrade("/r"))), [401])
         stranger = certificate(self.broker.home, "stranger")
-        for context in (trusting(self.cert), trusting(self.cert, own=stranger)):
-            self.context = context
-            try:
-                found = await self.secret(upgrade("/r", basic()))
-            except (ssl.SSLError, ConnectionError):
-                found = b""
-            self.assertEqual(found, b"")
+        for own in (None, stranger):
+            self.assertEqual(await self.shown(own), b"")
+
+    async def test_one_that_is_revoked_is_none(self):
+        home, signers = self.broker.home, self.broker.home / "client.pem"
+        authority = certificate(home, "authority", is_authority=True)
+        kept, revoked = (certificate(home, name, signer=authority) for name in ("kept", "revoked"))
+        without_list = certificate(home, "alone")
+        before = authority[0].read_text() + without_list[0].read_text()
+        signers.write_text(before)
+        await self.broker.restart()
+        self.assertEqual(codes(await self.shown(revoked)), [101])
+        signers.write_text(before + revocation(authority, revoked[0]))
+        self.broker.signal(signal.SIGHUP)
+        await eventually(lambda: "certificates were read again" in self.log(), "they are not read")
+        self.assertEqual(await self.shown(revoked), b"")
+        for own in (kept, without_list):
+            self.assertEqual(codes(await self.shown(own)), [101])
+        signers.write_text(before + "-----BEGIN X509 CRL-----\nMAA=\n-----END X509 CRL-----\n")
+        self.broker.signal(signal.SIGHUP)
+        await eventually(lambda: "a list of revoked certificates has to be" in self.log(), "nothing is said of it")
+        self.assertEqual(await self.shown(revoked), b"")
 
 
 class Strangers(Secured):

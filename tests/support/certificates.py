@@ -1,14 +1,26 @@
 """Certificates for tests of TLS."""
 
 import subprocess
+import tempfile
 from pathlib import Path
 
 
-def certificate(home: Path, name: str) -> tuple[Path, Path]:
-    """A self-signed certificate for localhost, and its key."""
+def certificate(home: Path, name: str, *, is_authority: bool = False, signer: tuple[Path, Path] | None = None) -> tuple[Path, Path]:
+    """A certificate for localhost, self-signed unless there is a `signer`, and its key."""
     cert, key = home / f"{name}.pem", home / f"{name}.key"
     command = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "2"]
     command += ["-subj", f"/CN={name}", "-addext", "subjectAltName=DNS:localhost,IP:127.0.0.1"]
-    command += ["-addext", "basicConstraints=critical,CA:FALSE"]
+    command += ["-addext", f"basicConstraints=critical,CA:{'TRUE' if is_authority else 'FALSE'}"]
+    command += ["-CA", signer[0], "-CAkey", signer[1]] if signer else []
     subprocess.run([*command, "-keyout", key, "-out", cert], check=True, capture_output=True)
     return cert, key
+
+
+def revocation(signer: tuple[Path, Path], cert: Path) -> str:
+    """The list by which an authority revokes one certificate, as PEM."""
+    with tempfile.TemporaryDirectory() as home:
+        for name, text in ("index", ""), ("number", "01"), ("config", "[own]\ndatabase = index\ncrlnumber = number\n"):
+            Path(home, name).write_text(text)
+        command = ["openssl", "ca", "-config", "config", "-name", "own", "-md", "sha256", "-cert", signer[0], "-keyfile", signer[1]]
+        subprocess.run([*command, "-revoke", cert], cwd=home, check=True, capture_output=True)
+        return subprocess.run([*command, "-gencrl", "-crldays", "1"], cwd=home, check=True, capture_output=True, text=True).stdout
