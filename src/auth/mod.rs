@@ -6,6 +6,7 @@
 mod action;
 mod cache;
 mod credential;
+mod doubts;
 mod error;
 mod file;
 mod gate;

@@ -11,6 +11,7 @@ use argon2::{Argon2, Block, PasswordHash, PasswordHasher};
 
 use super::cache::Cache;
 use super::credential::Credential;
+use super::doubts;
 use super::error::AuthError;
 use super::file::{Limits, OneOrMore, PolicyFile, hasher_of};
 use super::grants::Grants;
@@ -117,6 +118,7 @@ impl Policy {
             Some(path) => keys(path, &files.keys, &people)?,
             None => HashMap::new(),
         };
+        doubts::report(file, &files.keys);
         let issuers = file.issuers.iter().map(Issuer::new).collect::<Result<Vec<_>, _>>().map_err(wrong)?;
         for issuer in &issuers {
             let known =

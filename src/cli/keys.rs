@@ -114,6 +114,9 @@ fn add(name: &str, grants: Vec<Grant>, expires: Option<Duration>, path: &Path) -
     if name.is_empty() || name.contains(':') || name.chars().any(char::is_control) {
         return Ok(Exit::Usage.because("a name has at least one character, no colon and no control characters"));
     }
+    if let Some(doubt) = grants.as_ref().and_then(GrantsText::doubt) {
+        note(format_args!("warning: {doubt}"));
+    }
     let _lock = KeyFile::lock(path)?;
     let mut file = KeyFile::load_or_new(path)?;
     let (kept, key) = Key::generate(name, expires, grants);

@@ -40,3 +40,19 @@ class Inert(unittest.TestCase):
             with self.subTest(word):
                 self.assertRegex(self.told("--check", files={"streamcast.toml": text}), f"keyword .*{word}.*no effect")
         self.assertEqual(self.told("--check", files={"streamcast.toml": schema + column}), "")
+
+    def test_what_a_policy_or_a_key_can_never_match(self):
+        def policy(origin="https://app.example:8443", streams="eu.*", name="etl") -> str:
+            return f'origins = ["{origin}"]\n[[principal]]\nname = "{name}"\n[principal.grants]\n"data.read" = "{streams}"\n'
+
+        self.assertNotIn("warning", self.told("keys", "add", "etl"))
+        self.assertEqual(self.of_policy(policy(), "--keys", "keys.json"), "")
+        for text, says in [
+            (policy(origin="https://app.example:443"), "without :443"),
+            (policy(streams="*.eu"), "*.eu"),
+            (policy(streams="a,b"), "a,b"),
+            (policy(name="ETL"), "may do nothing"),
+        ]:
+            with self.subTest(says):
+                self.assertIn(says, self.of_policy(text, "--keys", "keys.json"))
+        self.assertIn('warning: " b"', self.told("keys", "add", "other", "--grant", "data.read=a, b"))
