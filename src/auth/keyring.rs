@@ -4,8 +4,8 @@ use std::error::Error;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError};
 use std::time::{Duration, Instant};
 
-use jsonwebtoken::DecodingKey;
 use jsonwebtoken::jwk::{AlgorithmParameters, Jwk, JwkSet, PublicKeyUse};
+use jsonwebtoken::{Algorithm, DecodingKey};
 
 use super::file::{IssuerText, read};
 use crate::runtime::block_on;
@@ -22,6 +22,10 @@ const MIN_PERIOD: Duration = Duration::from_secs(15);
 const KEYLESS_PERIOD: Duration = Duration::from_secs(1);
 /// How long a fetch may take.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What tokens may be signed with, by the names that they and their keys use.
+pub const ALGORITHMS: [(&str, Algorithm); 3] =
+    [("RS256", Algorithm::RS256), ("ES256", Algorithm::ES256), ("EdDSA", Algorithm::EdDSA)];
 
 /// Where keys come from.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,6 +60,17 @@ pub struct Verifier {
     pub algorithm: Option<String>,
     /// The key.
     pub key: DecodingKey,
+}
+
+impl Verifier {
+    /// Whether it is for one of [`ALGORITHMS`].
+    pub fn is_for(&self, name: &str, algorithm: Algorithm) -> bool {
+        self.algorithm.as_deref().is_none_or(|only| only == name) && self.key.family() == algorithm.family()
+    }
+
+    fn is_of_use(&self) -> bool {
+        ALGORITHMS.into_iter().any(|(name, algorithm)| self.is_for(name, algorithm))
+    }
 }
 
 impl Keyring {
@@ -131,7 +146,21 @@ impl Keyring {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         state.took = begun.elapsed();
         match found {
-            Ok(keys) => (state.keys, state.reminder) = (Arc::new(keys), Reminder::default()),
+            Ok(keys) if keys.iter().any(Verifier::is_of_use) => {
+                (state.keys, state.reminder) = (Arc::new(keys), Reminder::default());
+            }
+            Ok(keys) => {
+                // Those from before are withdrawn all the same.
+                state.keys = Arc::new(keys);
+                if state.reminder.is_due(now) {
+                    drop(state);
+                    let place = match &self.source {
+                        Source::File(path) => path.display().to_string(),
+                        Source::Url(url) => without_secrets(url),
+                    };
+                    tracing::warn!(%place, "a token issuer has no key for RS256, ES256 or EdDSA; its tokens are refused");
+                }
+            }
             Err(error) if state.reminder.is_due(now) => {
                 // The log may keep this thread, and tokens are checked meanwhile.
                 drop(state);

@@ -3,12 +3,12 @@
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use jsonwebtoken::errors::ErrorKind;
-use jsonwebtoken::{Algorithm, Validation, decode};
+use jsonwebtoken::{Validation, decode};
 use serde_json::{Map, Value};
 
 use super::file::IssuerText;
 use super::grants::Grants;
-use super::keyring::{Keyring, Verifier};
+use super::keyring::{ALGORITHMS, Keyring, Verifier};
 use super::principal::{Origin, Principal};
 use super::unverified::{self, Header};
 
@@ -64,19 +64,12 @@ impl Issuer {
 
     /// The principal of a token of this issuer, if it is one.
     fn verify(&self, token: &str, header: &Header, now: Instant) -> Result<Principal, Unfit> {
-        let algorithm = match header.alg.as_str() {
-            "RS256" => Algorithm::RS256,
-            "ES256" => Algorithm::ES256,
-            "EdDSA" => Algorithm::EdDSA,
-            _ => return Err(Unfit::Wrong),
-        };
+        let (name, algorithm) = ALGORITHMS.into_iter().find(|(name, _)| *name == header.alg).ok_or(Unfit::Wrong)?;
         if header.crit.is_some() {
             return Err(Unfit::Wrong);
         }
         let fits = |key: &Verifier| {
-            header.kid.as_ref().is_none_or(|id| key.id.as_ref() == Some(id))
-                && key.algorithm.as_ref().is_none_or(|only| *only == header.alg)
-                && key.key.family() == algorithm.family()
+            header.kid.as_ref().is_none_or(|id| key.id.as_ref() == Some(id)) && key.is_for(name, algorithm)
         };
         let mut keys = self.keyring.keys();
         if !keys.iter().any(fits) {

@@ -56,3 +56,10 @@ class Inert(unittest.TestCase):
             with self.subTest(says):
                 self.assertIn(says, self.of_policy(text, "--keys", "keys.json"))
         self.assertIn('warning: " b"', self.told("keys", "add", "other", "--grant", "data.read=a, b"))
+
+    def test_an_issuer_without_a_key_that_could_sign(self):
+        issuer = '[[issuer]]\nissuer = "i"\naudience = "a"\njwks_file = "jwks.json"\ngrants = "*"\n'
+        rsa = '{"kty": "RSA", "alg": "%s", "n": "AQAB", "e": "AQAB"}'
+        for keys, is_told in [(rsa % "RS256", False), (rsa % "PS256", True), ('{"kty": "oct", "k": "AQAB"}', True), ("", True)]:
+            with self.subTest(keys):
+                self.assertEqual("has no key" in self.of_policy(issuer, files={"jwks.json": '{"keys": [%s]}' % keys}), is_told)
