@@ -52,6 +52,17 @@ pub(super) fn open(config: &Config, root: &Path) -> Result<Registry, BrokerError
     Ok(Registry::open(root, settings)?)
 }
 
+/// Warns of guards that check nothing: only the streams that are `declared` are compared with theirs.
+pub(super) fn report_idle_guards(config: &Config, declared: &[String]) {
+    let guards = config.registry.iter().flat_map(|registry| &registry.history_guards);
+    for guard in guards.filter(|guard| !declared.contains(&guard.name)) {
+        tracing::warn!(
+            stream = guard.name,
+            "a history guard names no stream that is declared over the control API; its stream_id and known_row are not checked"
+        );
+    }
+}
+
 fn history_guard(guard: &config::HistoryGuard) -> HistoryGuard {
     // What serde writes is JSON; a row that could not be read would match nothing.
     let known_row = json::parse(guard.known_row.to_string().as_bytes()).unwrap_or(Json::Null);

@@ -132,6 +132,7 @@ impl Broker {
         let behind = life::reconcile_to_serve(&root, &mut journal)?;
         let registry = managed::open(config, &root)?;
         let names = registry.is_managed().then(|| registry.names());
+        managed::report_idle_guards(config, names.as_deref().unwrap_or_default());
         let path = journal.path().to_owned();
         let lake = Arc::new(Lake::open(&root, &path, &tables::lake_settings(config, Some(&plan)))?);
         let recorded = journal.recorded()?;

@@ -160,6 +160,7 @@ class Declared(Commands):
             answer = await http(broker.port, "POST", "/v1/streams", body=b'{"name":"g"}')
             self.assertEqual((answer.code, "history_is_guarded" in answer.text), (409, True))
             await broker.stop()
+            self.assertEqual(broker.log_path.read_text().count("known_row are not checked"), 2)
             self.assertIn("is guarded", await self.offline(broker, "create", "g", "--schema", schema_file(broker, A), code=2))
             config = broker.home / "streamcast.toml"
             before = config.read_text()
