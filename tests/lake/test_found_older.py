@@ -214,6 +214,24 @@ class WithoutLogs(Case):
             self.assertIn(f"the next row gets {5 + 2**40}", command(broker, "accept-loss").stdout)
 
 
+class CutOff(Case):
+    async def test_the_file_of_a_load_is_no_later_one_after_a_start_without_its_disk(self):
+        with tempfile.TemporaryDirectory() as mount, Served(stream=f'published = "file://{mount}"') as broker:
+            await broker.publish(0, 3)
+            broker.stop()
+            (broker.home / "rows.ndjson").write_text('{"id":3}\n')
+            env, broker.env = broker.env, broker.env | {"STREAMCAST_STEPS": "1"}
+            self.assertEqual(command(broker, "ingest", "t", broker.home / "rows.ndjson").returncode, -9)
+            broker.env = env
+            (left,) = Path(mount).glob("t/t/data/ingested/4-*.parquet")
+            away = Path(mount, "t").rename(broker.home / "away")
+            broker.start()
+            broker.kill()
+            away.rename(Path(mount, "t"))
+            broker.start()
+            self.assertFalse(left.exists())
+
+
 class Snapshot(Case):
     async def test_one_from_the_middle_of_a_seal_deletes_no_file_that_the_table_names_by_now(self):
         with tempfile.TemporaryDirectory() as tables, Served("flush_every_s = 0", stream=f'published = "file://{tables}"') as broker:

@@ -84,6 +84,8 @@ pub(super) fn conclude(
 }
 
 async fn settle(shared: &Arc<Shared>, stream: &Arc<Moved>, intent: &Intent) -> Result<bool, MoverError> {
+    // A file on a disk that is away would come back without its note, and pass for one of a later time.
+    shared.store.check_there(&stream.location)?;
     if let Some(file) = &intent.file {
         // The table was about to be told of it. Only the table knows whether it was.
         let mut table = Table::open_own(&shared.store, &stream.location, stream.owner.as_ref()).await?;
