@@ -21,6 +21,18 @@ def end(broker: Served) -> None:
     broker.process.wait(2 * PATIENCE)
 
 
+async def without_logs(broker: Served) -> None:
+    """Both databases lose the row at offset 4, which is sealed."""
+    await backed_up(broker)
+    broker.start()
+    await broker.publish(3, 1)
+    await broker.comes_to("sealed", 5)
+    broker.kill()
+    for name in "journal.db", "lake.db":
+        (broker.root / f"{name}-wal").unlink()
+        shutil.copy(broker.home / "backup" / name, broker.root)
+
+
 class FoundOlder(Case):
     @classmethod
     def setUpClass(cls):
@@ -117,6 +129,15 @@ class FoundOlder(Case):
             broker.start()
             self.assertFalse(unfinished.exists())
 
+    async def test_accepting_a_loss_deletes_no_sealed_file_of_a_stream_that_was_restored_elsewhere(self):
+        lake = "flush_every_s = 0.2, seal_every_s = 0.05, publish_every_s = 3600"
+        with Served(lake, s3_head(self.store.endpoint), 'published = "s3://tables/taken"', s3_env()) as broker:
+            await without_logs(broker)
+            (later,) = broker.root.glob("t/t/data/sealed/4-*.parquet")
+            restored = command(broker, "restore", "t", "--published", "s3://tables/taken", root=broker.home / "new")
+            self.assertEqual(restored.returncode, 0, restored)
+            self.assertIn(f"{later.name} has rows", command(broker, "accept-loss").stderr)
+
     async def test_a_restore_in_its_place_ends_that(self):
         with s3.FaultProxy(self.store.endpoint) as proxy:
             with Served(head=s3_head(proxy.endpoint), stream='published = "s3://tables/empty"', env=s3_env()) as broker:
@@ -200,14 +221,7 @@ class WithoutLogs(Case):
     async def test_accepting_the_loss_deletes_no_sealed_file_that_the_catalog_has_lost(self):
         lake = "flush_every_s = 0.2, seal_every_s = 0.05, publish_every_s = 3600"
         with Served(lake) as broker:
-            await backed_up(broker)
-            broker.start()
-            await broker.publish(3, 1)
-            await broker.comes_to("sealed", 5)
-            broker.kill()
-            for name in "journal.db", "lake.db":
-                (broker.root / f"{name}-wal").unlink()
-                shutil.copy(broker.home / "backup" / name, broker.root)
+            await without_logs(broker)
             (later,) = broker.table().glob("data/sealed/4-*.parquet")
             self.assertIn(f"{later.name} has rows", command(broker, "accept-loss").stderr)
             later.rename(broker.home / later.name)

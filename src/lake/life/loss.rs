@@ -8,7 +8,7 @@ use super::ingest::data_directory;
 use super::restore::{FENCE, last_stamp};
 use crate::journal::{Lost, Mended, StreamRecord};
 use crate::lake::catalog::SealedFile;
-use crate::lake::documents::{Current, Standing};
+use crate::lake::documents::{Current, Standing, local_path};
 use crate::lake::mover::later_file;
 use crate::lake::store::local_uri;
 use crate::lake::table::{Table, TableError};
@@ -64,8 +64,9 @@ pub(super) async fn mend(
     let end = told_end.max(lost.end);
     let layout = layout(&record.name, live)?;
     let data = data_directory(grounds.root, &record.name, &live.name, &live.table());
-    // Beside somebody else's table they are his. Any others would be deleted as leftovers once their offsets are left out.
-    let is_anothers = table.as_ref().is_some_and(|table| table.check_owner(current.document.owner.as_ref()).is_err());
+    // Beside somebody else's table on disk they may be his. Any others would be deleted as leftovers once their offsets are left out.
+    let is_anothers = local_path(&live.table()).is_some()
+        && table.as_ref().is_some_and(|table| table.check_owner(current.document.owner.as_ref()).is_err());
     if !is_anothers
         && let Some((file, last)) = later_file(grounds.catalog, log.as_deref(), &data, &layout, from.max(sealed_end))?
     {
