@@ -34,4 +34,5 @@ pub(in crate::lake) use model::log_number;
 pub use model::{Document, Dropped, LiveLog, Pending, Retirement, SealedLog, system_schema};
 pub(in crate::lake) use place::{has_stream, has_table, lies_in, lies_in_log};
 pub use remote::Objects;
+pub(in crate::lake) use uri::data_directory;
 pub use uri::{local_path, uris};

@@ -32,6 +32,11 @@ pub fn local_path(uri: &str) -> Option<PathBuf> {
     uri.strip_prefix("file://").filter(|path| path.starts_with('/')).map(PathBuf::from)
 }
 
+/// Where the files of a log are on this machine: in its table at `location`, unless that is in a bucket.
+pub(in crate::lake) fn data_directory(root: &Path, stream: &str, log: &str, location: &str) -> PathBuf {
+    local_path(location).unwrap_or_else(|| root.join(stream).join(log)).join("data")
+}
+
 /// `path` as a `file://` URI; every byte but unreserved characters and slashes is percent-encoded.
 fn file_uri(path: &Path) -> String {
     format!("file://{}", encode(path.as_os_str().as_bytes()))

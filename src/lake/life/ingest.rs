@@ -10,7 +10,7 @@ use super::error::LifeError;
 use crate::lake::catalog::{Catalog, LogView, NewFile, Tier};
 use crate::lake::columns::ingest::{ChunkWriter, Format, ReadAhead, Source};
 use crate::lake::columns::{ColumnsError, FileName, Layout, WriteOptions};
-use crate::lake::documents::{LiveLog, local_path};
+use crate::lake::documents::{LiveLog, data_directory};
 use crate::lake::steps::step;
 use crate::lake::store::Store;
 use crate::telemetry::now_us;
@@ -116,11 +116,6 @@ pub(super) fn run(
     let outcome = loader.all(load, bytes_total, committed, progress);
     let loaded = loader.loaded;
     outcome.map(|()| loaded).map_err(|cause| LoadError { loaded: Some(loaded), cause: Box::new(cause) })
-}
-
-/// Where the files of a log go: into its table at `location`, if that is on this machine.
-pub(super) fn data_directory(root: &Path, stream: &str, log: &str, location: &str) -> PathBuf {
-    local_path(location).unwrap_or_else(|| root.join(stream).join(log)).join("data")
 }
 
 fn options(target: &Target<'_>, directory: &Path) -> WriteOptions {

@@ -9,7 +9,7 @@ use futures_util::stream::{self, StreamExt as _};
 use super::estate::Grounds;
 use crate::lake::DataFile;
 use crate::lake::catalog::{NewFile, Tier};
-use crate::lake::documents::{LiveLog, local_path};
+use crate::lake::documents::{LiveLog, data_directory, local_path};
 use crate::lake::store::StoreError;
 
 /// A file of this size is full: it was never to be read again for a merge, and it and those before it stay where they are.
@@ -36,7 +36,7 @@ pub(super) async fn returned(
     location: &str,
     files: Vec<DataFile>,
 ) -> Vec<NewFile> {
-    let data = grounds.root.join(stream).join(&live.name).join("data");
+    let data = data_directory(grounds.root, stream, &live.name, location);
     let wanted = wanted(location, &files);
     let copies = files.iter().rev().zip(&wanted).map(|(file, (tier, name))| {
         let to = data.join(tier.as_str()).join(name);

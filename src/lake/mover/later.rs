@@ -34,7 +34,7 @@ pub fn later_file(
         if file.extension() != Some("parquet".as_ref()) || file.file_name().is_some_and(|name| known.contains(name)) {
             continue;
         }
-        // Most are parts of a merge, and are not opened.
+        // Most were merged away and wait for old states of the table to expire. Only the name of a sealed one tells its end.
         let found = FileName::sealed_offsets(&file).or_else(|| possible_offsets(layout, &file));
         match found {
             Some(found) if found == ANY_OFFSETS => return Err(MoverError::Unread { file }),

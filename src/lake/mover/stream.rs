@@ -20,7 +20,7 @@ use super::shared::Shared;
 use crate::lake::Owner;
 use crate::lake::catalog::{Catalog, LogId, LogView, NewLog, Tier};
 use crate::lake::columns::{Layout, WriteOptions};
-use crate::lake::documents::{Documents, below, lies_in};
+use crate::lake::documents::{Documents, below, data_directory, lies_in, local_path};
 use crate::lake::table::{Table, TableSpec};
 use crate::schema::Schema;
 use crate::stream::place::{bucket_and_key, is_in_bucket};
@@ -120,14 +120,11 @@ impl Moved {
         let (root, catalog, record) = (&shared.root, &shared.catalog, stream.record);
         let log_name = &record.log;
         let location = below(stream.published, log_name);
-        let data = match location.strip_prefix("file://") {
-            Some(path) if path.starts_with('/') => PathBuf::from(path).join("data"),
-            None if is_in_bucket(&location) => root.join(&record.name).join(log_name).join("data"),
-            _ => {
-                let why = "is neither file:///… nor s3://…";
-                return Err(MoverError::Location { stream: record.name.clone(), location, why });
-            }
-        };
+        if local_path(&location).is_none() && !is_in_bucket(&location) {
+            let why = "is neither file:///… nor s3://…";
+            return Err(MoverError::Location { stream: record.name.clone(), location, why });
+        }
+        let data = data_directory(root, &record.name, log_name, &location);
         let view = catalog.ensure_log(&NewLog {
             stream: &record.name,
             stream_id: &record.stream_id,
