@@ -72,6 +72,12 @@ class Keys(unittest.TestCase):
         services = f"[services own]\ns3 =\n  endpoint_url = {self.url}/own\nsts =\n  endpoint_url = {self.url}/sts\n"
         self.ends("machine at own", f"[default]\nservices = own\nendpoint_url = {self.url}\n{services}", env={"AWS_ENDPOINT_URL": ""})
 
+    def test_the_web_identity_of_a_pod_goes_before_a_profile_without_keys(self):
+        pod = {"AWS_ROLE_ARN": "r", "AWS_WEB_IDENTITY_TOKEN_FILE": self.home / "of-the-pod"}
+        self.ends("token file .*of-the-pod", "[default]\nrole_arn = r\nweb_identity_token_file = t\n", env=pod)
+        self.ends("token file .*of-the-pod", "[default]\ncredential_process = vault\n", env=pod)
+        self.ends("by role_arn", "[default]\nrole_arn = other\nsource_profile = p\n", env=pod)
+
     def test_no_keys_stand_in_for_those_that_are_meant(self):
         role = "role_arn = arn:aws:iam::123456789012:role/r\nsource_profile = default\n"
         self.ends("by role_arn", "[profile p]\n" + role, "[default]\n" + keys("FILE"), NAMED)

@@ -43,6 +43,7 @@ pub(super) fn settle(config: &S3Config, ambient: &Ambient) -> Result<Settled, St
                 why: "AWS_ACCESS_KEY_ID is set without AWS_SECRET_ACCESS_KEY".to_owned(),
             });
         }
+        (None, None) if is_of_web_identity(ambient, &profile) => None,
         (None, None) => {
             let keys = keys_of(name, &profile)?;
             if keys.is_none() {
@@ -72,6 +73,16 @@ pub(super) fn settle(config: &S3Config, ambient: &Ambient) -> Result<Settled, St
     Ok(settled)
 }
 
+/// Whether the environment has a web identity, and the profile neither keys nor a role to assume with other keys. The AWS CLI then takes that
+/// identity, whatever else the profile says.
+fn is_of_web_identity(ambient: &Ambient, profile: &Profile) -> bool {
+    let has = |key: &str| profile.contains_key(key);
+    ambient.variable("AWS_WEB_IDENTITY_TOKEN_FILE").is_some()
+        && ambient.variable("AWS_ROLE_ARN").is_some()
+        && !has("aws_access_key_id")
+        && (!has("role_arn") || has("web_identity_token_file"))
+}
+
 /// None if the profile says nothing of keys. One that means keys which cannot be had is refused: others would be somebody else's.
 fn keys_of(name: &str, profile: &Profile) -> Result<Option<Keys>, StoreError> {
     let key = |name: &str| profile.get(name).map(Secret::new);
@@ -99,10 +110,9 @@ fn without_keys(name: &str) -> StoreError {
 /// `missing` does.
 fn check_fetched(ambient: &Ambient, missing: Option<&str>) -> Result<(), StoreError> {
     let has = |name: &str| ambient.variable(name).is_some();
-    let is_of_pod_or_task = has("AWS_WEB_IDENTITY_TOKEN_FILE") && has("AWS_ROLE_ARN")
-        || has("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI")
+    let is_of_container = has("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI")
         || has("AWS_CONTAINER_CREDENTIALS_FULL_URI") && has("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE");
-    if is_of_pod_or_task {
+    if is_of_container {
         return Ok(());
     }
     if let Some(name) = missing {
