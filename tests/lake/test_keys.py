@@ -94,3 +94,4 @@ class Keys(unittest.TestCase):
         self.ends("forbids those of the machine", env={"AWS_EC2_METADATA_DISABLED": "true"})
         self.ends("other at tables", env={"AWS_EC2_METADATA_SERVICE_ENDPOINT": f"{self.url}/other/"})
         self.ends("is in no file", credentials="[default]\n" + keys("FILE"), env=NAMED)
+        self.ends("or is empty; .* or name no profile", "[profile p]\n", env=NAMED)

@@ -92,7 +92,7 @@ fn keys_of(name: &str, profile: &Profile) -> Result<Option<Keys>, StoreError> {
     if let Some(way) = ways.iter().find(|way| profile.contains_key(**way)) {
         let why = format!(
             "the AWS profile {name:?} gets its keys by {way}, which is not supported; name a profile that has the keys \
-             themselves, or set AWS_CONFIG_FILE=/dev/null for those of the machine"
+             themselves, or for those of the machine name none and set AWS_CONFIG_FILE=/dev/null"
         );
         return Err(StoreError::Config { why });
     }
@@ -106,8 +106,8 @@ fn without_keys(name: &str) -> StoreError {
     StoreError::Config { why: format!("the AWS profile {name:?} has no aws_access_key_id and aws_secret_access_key") }
 }
 
-/// Refuses where the client would ask the machine's metadata service although the surroundings say otherwise, as the name of a profile that is
-/// `missing` does.
+/// Refuses where the client would ask the machine's metadata service although other keys are meant. `missing` is a profile that is named and
+/// of which nothing was found.
 fn check_fetched(ambient: &Ambient, missing: Option<&str>) -> Result<(), StoreError> {
     let has = |name: &str| ambient.variable(name).is_some();
     let is_of_container = has("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI")
@@ -117,7 +117,8 @@ fn check_fetched(ambient: &Ambient, missing: Option<&str>) -> Result<(), StoreEr
     }
     if let Some(name) = missing {
         let why = format!(
-            "the AWS profile {name:?} is in no file that this process can read; name its file in AWS_SHARED_CREDENTIALS_FILE"
+            "the AWS profile {name:?} is in no file that this process can read, or is empty; name its file in \
+             AWS_SHARED_CREDENTIALS_FILE, or name no profile for the keys of the machine"
         );
         return Err(StoreError::Config { why });
     }
