@@ -144,6 +144,7 @@ class Sources(unittest.TestCase):
         table = pa.table({"a": [10, None, -(2**53) - 1, 7]})
         self.loads(properties, b"a\n10.0\n\n-9007199254740993.00\n7\n", table, "--format", "csv")
         self.is_refused(properties, b"a\n1.0\n1.05\n", "row 2 ", "--format", "csv")
+        self.is_refused(properties, b"a\n1.0\n.\n", "string '.'", "--format", "csv")
 
     def test_what_pandas_writes_unasked_is_refused_with_a_way_out(self):
         self.is_refused(PLAIN, b",i,s\n0,1,a\n", "index=False", "--format", "csv")

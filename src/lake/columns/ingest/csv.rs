@@ -137,7 +137,9 @@ fn required_texts(texts: &StringArray) -> ArrayRef {
 /// Without fractions that are zero: pandas writes `1.0` in a column of integers that has a gap.
 fn whole(texts: &StringArray) -> ArrayRef {
     let cut = texts.iter().map(|text| match text?.split_once('.') {
-        Some((integer, fraction)) if fraction.bytes().all(|digit| digit == b'0') => Some(integer),
+        Some((integer, fraction)) if !integer.is_empty() && fraction.bytes().all(|digit| digit == b'0') => {
+            Some(integer)
+        }
         _ => text,
     });
     Arc::new(cut.collect::<StringArray>())
