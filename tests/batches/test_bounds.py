@@ -121,7 +121,10 @@ class Bounds(ApiCase):
         for source in "1" + "<1" * 2047, "[" * 94 + "entry" + ".a" * 1950 + "]" * 94:
             self.assertEqual(self.api.create("v", validator=source).code, (400, "invalid_validator"))
         self.assertEqual(self.api.create("v", validator="entry" + ".size()" * 510).status, 201)
+        refused = 'streamcast_http_answers_total{route="batches",status="422"}'
+        self.assertEqual((await self.broker.metrics()).get(refused), 0, "the first one would be no increase")
         self.assertEqual(self.api.insert("v", [{}]).code, (422, "validation_failed"))
+        self.assertEqual((await self.broker.metrics())[refused], 1)
 
     async def test_nothing_is_called_purged_while_another_process_reads_the_journal(self):
         self.api.insert("s", [{"a": 1, "text": "SECRET"}, {"a": 2}])
