@@ -31,6 +31,8 @@ const RENEW_PATIENCE: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(super) struct Purges {
     running: Mutex<HashMap<u32, Arc<Notify>>>,
+    /// When the oldest erasure was made that is not purged, in microseconds, by stream.
+    since_us: Mutex<HashMap<u32, i64>>,
     /// Held while the journal is scrubbed.
     scrubs: tokio::sync::Mutex<Scrubs>,
 }
@@ -93,9 +95,28 @@ impl Purges {
         }
         !told
     }
+
+    /// Notes since when an erasure of a stream waits, or that none does.
+    fn waits_since(&self, stream: u32, since_us: Option<i64>) {
+        let mut all = self.since_us.lock().unwrap_or_else(PoisonError::into_inner);
+        match since_us {
+            Some(since_us) => all.insert(stream, since_us),
+            None => all.remove(&stream),
+        };
+    }
 }
 
 impl Service {
+    /// How long ago the oldest erasure or deletion was made that is not purged, in seconds, rounded up; 0 if all are.
+    #[must_use]
+    pub fn unpurged_s(&self) -> usize {
+        let erased_us = self.purges.since_us.lock().unwrap_or_else(PoisonError::into_inner).values().copied().min();
+        let recorded = self.recorded.lock().unwrap_or_else(PoisonError::into_inner);
+        let deleted_us = recorded.deleted.iter().filter(|it| it.purged_us.is_none()).map(|it| it.deleted_us);
+        let age_us = deleted_us.chain(erased_us).min().map_or(0, |since_us| now_us().saturating_sub(since_us));
+        usize::try_from(age_us).unwrap_or(0).div_ceil(1_000_000)
+    }
+
     /// Takes the bytes of a stream's erased rows away, in the background, until they are gone.
     pub(super) fn purge(self: &Arc<Self>, stream: u32) {
         let Some(more) = self.purges.begin(stream) else { return };
@@ -122,9 +143,9 @@ impl Service {
     /// Does what can be done now. Returns whether anything is left to do.
     async fn purge_pass(&self, stream: u32, journal: &mut Journal) -> Result<bool, ApiError> {
         let oldest = journal.oldest;
-        let Some((first, newest)) = self.errand(move |office| office.unpurged(stream, oldest)).await? else {
-            return Ok(false);
-        };
+        let unpurged = self.errand(move |office| office.unpurged(stream, oldest)).await?;
+        self.purges.waits_since(stream, unpurged.map(|(_, _, since_us)| since_us));
+        let Some((first, newest, _)) = unpurged else { return Ok(false) };
         journal.oldest = first;
         if newest > journal.rewritten {
             self.directory().purge_soon(stream);
@@ -141,6 +162,9 @@ impl Service {
         let through = self.directory().purged_through(stream).map(|through| through.min(journal.scrubbed));
         if let Some(through) = through.filter(|through| *through >= first) {
             self.writing_errand(move |office| office.note_purged(stream, through, now_us())).await?;
+            if through >= newest {
+                self.purges.waits_since(stream, None);
+            }
         }
         // What is left, or that nothing is, is found out by the next pass.
         Ok(true)

@@ -255,6 +255,11 @@ impl App {
                 "Declared or recorded streams that are not as they shall be.",
                 self.settings.registry.failed() + self.settings.batches.as_ref().map_or(0, |it| it.unserved()),
             ),
+            (
+                "streamcast_unpurged_seconds",
+                "Age of the oldest erasure or deletion that is not purged.",
+                self.settings.batches.as_ref().map_or(0, |it| it.unpurged_s()),
+            ),
         ] {
             if let Ok(gauge) = prometheus::IntGauge::new(name, help) {
                 gauge.set(i64::try_from(value).unwrap_or(i64::MAX));

@@ -63,13 +63,14 @@ pub enum Renewal {
 }
 
 impl Office<'_> {
-    /// The markers of the oldest and the newest erasure of a stream that are not purged, of those `from` one on.
+    /// The markers of the oldest and the newest erasure of a stream that are not purged, of those `from` one on, and the
+    /// stamp of the oldest, in microseconds.
     ///
     /// # Errors
     /// When SQLite refuses.
-    pub fn unpurged(&self, stream: u32, from: i64) -> Result<Option<(i64, i64)>, JournalError> {
+    pub fn unpurged(&self, stream: u32, from: i64) -> Result<Option<(i64, i64, i64)>, JournalError> {
         // They are purged in their order.
-        let sql = "SELECT marker, (SELECT max(marker) FROM erasures WHERE stream = ?1) FROM erasures
+        let sql = "SELECT marker, (SELECT max(marker) FROM erasures WHERE stream = ?1), ts_us FROM erasures
                    WHERE stream = ?1 AND marker >= ?2 AND purged_us IS NULL ORDER BY marker LIMIT 1";
         let read = || self.connection.prepare_cached(sql)?.query_row(params![stream, from], |row| row.try_into());
         read().optional().map_err(self.refused("read erasures"))

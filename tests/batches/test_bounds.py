@@ -15,7 +15,7 @@ from urllib.request import urlopen
 
 from api import ENTRIES, Api, apart, until
 from api_case import ApiCase
-from broker import Closed
+from broker import Closed, metrics
 
 MAX_ERASED, MAX_RECEIPTS = 100_000, 4_000_000
 TOO_LARGE, TOO_MANY, UNAVAILABLE = (413, "request_too_large"), (429, "too_many_requests"), (503, "unavailable")
@@ -40,6 +40,9 @@ class Bounds(ApiCase):
 
     def purged_at(self):
         return self.api.get("/v1/streams/s/erasures").json["erasures"][0]["purgedAt"]
+
+    def unpurged_s(self) -> float:
+        return metrics(self.api.get("/metrics").body.decode())["streamcast_unpurged_seconds"]
 
     async def test_an_erasure_of_too_many_erases_none_and_leaves_its_key_free(self):
         api = self.api
@@ -138,8 +141,10 @@ class Bounds(ApiCase):
                 self.assertIsNone(self.purged_at())
             self.assertTrue(self.has("SECRET"))
             until(lambda: "transaction that is open on journal.db" in self.broker.log_path.read_text())
+            self.assertGreater(self.unpurged_s(), 0)
         until(self.purged_at)
         self.assertFalse(self.has("SECRET"))
+        until(lambda: self.unpurged_s() == 0)
 
     async def test_who_waits_with_a_filter_waits_on_behind_what_it_leaves_out(self):
         with closing(Api(self.broker.port)) as other:
