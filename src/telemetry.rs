@@ -106,6 +106,8 @@ pub struct Telemetry {
     pub writer: WriterCounters,
     /// How many connections may be open, which the limit of descriptors has a say in.
     pub max_connections: AtomicU64,
+    /// Whether the last reload of policy and certificates has failed, or has not ended.
+    pub is_reload_unfinished: AtomicBool,
     /// Whether all of it is alive.
     pub vitals: Vitals,
     /// The streams in the order they came into service.
@@ -120,6 +122,7 @@ impl Telemetry {
             shards: (0..shards).map(|_| ShardCounters::default()).collect(),
             writer: WriterCounters::default(),
             max_connections: AtomicU64::new(0),
+            is_reload_unfinished: AtomicBool::new(false),
             vitals: Vitals::default(),
             streams: RwLock::default(),
         }

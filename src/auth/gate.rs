@@ -176,6 +176,12 @@ impl Gate {
         outcome
     }
 
+    /// Of how many issuers the keys could not be read when that was last tried.
+    #[must_use]
+    pub fn failing_issuers(&self) -> usize {
+        self.0.policy().map_or(0, |policy| policy.failing_issuers())
+    }
+
     /// A number that changes when another policy comes into force.
     #[must_use]
     pub fn generation(&self) -> u64 {

@@ -49,6 +49,7 @@ struct State {
     looked: Option<Instant>,
     /// How long that took.
     took: Duration,
+    has_failed: bool,
     reminder: Reminder,
 }
 
@@ -94,6 +95,11 @@ impl Keyring {
         if self.source == other.source {
             self.state.lock().unwrap_or_else(PoisonError::into_inner).keys = other.keys();
         }
+    }
+
+    /// Whether the last look has failed.
+    pub fn has_failed(&self) -> bool {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner).has_failed
     }
 
     /// Whether a regular look is due.
@@ -144,7 +150,7 @@ impl Keyring {
         };
         let found = found.and_then(|text| parse(&text));
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
-        state.took = begun.elapsed();
+        (state.took, state.has_failed) = (begun.elapsed(), found.is_err());
         match found {
             Ok(keys) if keys.iter().any(Verifier::is_of_use) => {
                 (state.keys, state.reminder) = (Arc::new(keys), Reminder::default());

@@ -235,6 +235,12 @@ impl Policy {
         self.issuers.iter().filter(|issuer| issuer.keyring.is_due(now)).for_each(|issuer| issuer.keyring.look(now));
     }
 
+    /// Of how many issuers the keys could not be read when that was last tried.
+    #[must_use]
+    pub fn failing_issuers(&self) -> usize {
+        self.issuers.iter().filter(|issuer| issuer.keyring.has_failed()).count()
+    }
+
     /// Whether a thread looks at the keys of an issuer now.
     #[must_use]
     pub fn awaits_keys(&self) -> bool {

@@ -1,6 +1,8 @@
 //! Who is let in: the gate of a configuration, and reading its files again.
 
 use std::net::{SocketAddr, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::thread::JoinHandle;
 
 use streamcast_shards::Encryption;
@@ -8,7 +10,7 @@ use streamcast_shards::Encryption;
 use super::error::BrokerError;
 use crate::auth::{Gate, PolicySources};
 use crate::config::{Config, KernelUse};
-use crate::telemetry::Vitals;
+use crate::telemetry::{Telemetry, Vitals};
 use crate::tls::{Certificates, Handshaken, KernelTls, Record, TlsFiles};
 
 /// The gate that a configuration asks for. A registry without a policy is this very host's to manage. It checks
@@ -84,22 +86,32 @@ pub(super) fn can_reload(gate: &Gate, certificates: &Option<Certificates>) -> bo
 }
 
 /// Reloads on a thread, which a directory that hangs may keep; on this one if there is no other.
-pub(super) fn begin_reload(gate: &Gate, certificates: &Option<Certificates>) -> Option<JoinHandle<()>> {
-    let given = (gate.clone(), certificates.clone());
-    let begun = std::thread::Builder::new().name("reload".to_owned()).spawn(move || reload(&given.0, &given.1));
-    begun.inspect_err(|_| reload(gate, certificates)).ok()
+pub(super) fn begin_reload(
+    gate: &Gate,
+    certificates: &Option<Certificates>,
+    telemetry: &Arc<Telemetry>,
+) -> Option<JoinHandle<()>> {
+    let given = (gate.clone(), certificates.clone(), Arc::clone(telemetry));
+    let begun =
+        std::thread::Builder::new().name("reload".to_owned()).spawn(move || reload(&given.0, &given.1, &given.2));
+    begun.inspect_err(|_| reload(gate, certificates, telemetry)).ok()
 }
 
 /// Reads policy and certificates again; what cannot be read leaves the old in force.
-fn reload(gate: &Gate, certificates: &Option<Certificates>) {
-    match gate.reload() {
+fn reload(gate: &Gate, certificates: &Option<Certificates>, telemetry: &Telemetry) {
+    // It may hang.
+    telemetry.is_reload_unfinished.store(true, Relaxed);
+    let policy = gate.reload();
+    match &policy {
         Ok(()) if gate.has_policy() => tracing::info!(target: "audit", "the policy was read again"),
         Ok(()) => {}
         Err(error) => {
             tracing::error!(target: "audit", %error, "a file of the policy cannot be read; the one from before stays, and the other counts as it is now")
         }
     }
-    match certificates.as_ref().map(Certificates::reload) {
+    let certificates = certificates.as_ref().map(Certificates::reload);
+    telemetry.is_reload_unfinished.store(policy.is_err() || matches!(certificates, Some(Err(_))), Relaxed);
+    match certificates {
         None => {}
         Some(Ok(())) => tracing::info!(target: "audit", "the certificates were read again"),
         Some(Err(error)) => {

@@ -1,6 +1,7 @@
 //! Which request gets which answer.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Instant, SystemTime};
 
 use axum::Router;
@@ -259,6 +260,16 @@ impl App {
                 "streamcast_unpurged_seconds",
                 "Age of the oldest erasure or deletion that is not purged.",
                 self.settings.batches.as_ref().map_or(0, |it| it.unpurged_s()),
+            ),
+            (
+                "streamcast_reload_unfinished",
+                "1 if the last reload of policy and certificates has failed, or has not ended.",
+                usize::from(self.telemetry.is_reload_unfinished.load(Relaxed)),
+            ),
+            (
+                "streamcast_failing_issuers",
+                "Issuers whose keys could not be read.",
+                self.settings.gate.failing_issuers(),
             ),
         ] {
             if let Ok(gauge) = prometheus::IntGauge::new(name, help) {

@@ -10,7 +10,7 @@ import uuid
 
 import websockets
 
-from broker import A, ADAPTER, PATIENCE_S, Broker, Case, eventually, http, stream
+from broker import A, ADAPTER, PATIENCE_S, Broker, Case, eventually, http, metrics, stream
 
 PASSWORD = "correct-horse-battery"
 WRONG = "wrong-horse-battery"
@@ -119,6 +119,9 @@ class Guarded(Case):
         before = self.log().count(says)
         self.broker.signal(signal.SIGHUP)
         await eventually(lambda: self.log().count(says) > before, f"no {says!r} in the log")
+
+    async def metric(self, name: str) -> float:
+        return metrics((await http(self.port, "GET", "/metrics", headers=basic("ops"))).text)[name]
 
     async def closed(self, socket) -> int:
         try:

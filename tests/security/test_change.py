@@ -45,6 +45,7 @@ class Change(Guarded):
         os.mkfifo(self.rules)
         tool("keys", "revoke", self.key.split("_")[1], "--file", self.keys)
         await self.reload("it is not a regular file")
+        self.assertEqual(await self.metric("streamcast_reload_unfinished"), 1)
         self.assertEqual(await self.codes(upgrade("/r?publish", {"Authorization": f"Bearer {self.key}"})), [401])
         self.assertEqual(await self.codes(upgrade("/r", basic())), [101])
 
@@ -230,10 +231,12 @@ class Tokens(Guarded):
             self.rules.write_text(self.rules.read_text().replace('jwks_file = "jwks.json"', f'jwks_url = "{url}"'))
             await self.broker.restart()
             await eventually(lambda: "invalid peer certificate" in self.log(), "the log says why there are no keys")
+            self.assertEqual(await self.metric("streamcast_failing_issuers"), 1)
             self.assertEqual(await self.codes(upgrade("/r", self.token())), [401])
             with mock.patch.dict(os.environ, SSL_CERT_FILE=str(cert)):
                 await self.broker.restart()
             self.assertEqual(await self.codes(upgrade("/r", self.token())), [101])
+            self.assertEqual(await self.metric("streamcast_failing_issuers"), 0)
 
     async def test_a_stop_does_not_wait_for_a_reload_that_never_ends(self):
         """As from a directory that hangs."""

@@ -205,6 +205,10 @@ class Tls(Secured):
             self.assertEqual((await sub.recv())[2]["id"], 1)
 
     async def test_certificates_change_without_a_restart(self):
+        async def is_unfinished() -> float:
+            answer = await self.secret(request("GET", "/metrics", basic("ops") | {"Connection": "close"}), until=b"never")
+            return metrics(answer.decode())["streamcast_reload_unfinished"]
+
         async with self.connect("r") as before:
             await before.recv()
             cert, key = certificate(self.broker.home, "next")
@@ -217,9 +221,11 @@ class Tls(Secured):
             await (await before.ping())
         self.context = trusting(cert)
         self.assertEqual(codes(await self.secret(request("GET", "/healthz"))), [200])
+        self.assertEqual(await is_unfinished(), 0)
         self.cert.write_text("rubbish")
         self.broker.signal(signal.SIGHUP)
         await eventually(lambda: "certificates cannot be read" in self.log(), "nothing is said of it")
+        self.assertEqual(await is_unfinished(), 1)
         self.assertEqual(codes(await self.secret(request("GET", "/healthz"))), [200])
 
     async def test_sockets_end_with_what_they_were_let_in_with_and_no_others(self):
