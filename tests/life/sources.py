@@ -11,6 +11,7 @@ import sys
 import tempfile
 import unittest
 from datetime import datetime
+from decimal import Decimal
 from pathlib import Path
 
 import duckdb
@@ -134,6 +135,12 @@ class Sources(unittest.TestCase):
         self.loads(integers, as_stream(whole), pa.table({"a": [1, 1]}))
         self.is_refused(integers, as_stream(half), "no equal")
         self.is_refused(numbers, as_stream(pa.table({"a": pa.array([2**53 + 1], pa.duration("ns"))})), "no equal")
+
+    def test_decimals_keep_the_digits_beyond_their_precision(self):
+        texts = ["99.99", "199.98", "-199.98"]
+        decimals = pa.array(map(Decimal, texts), pa.decimal128(5, 2)).view(pa.decimal128(4, 2))
+        table = pa.table({"a": texts, "n": list(map(float, texts))})
+        self.loads(TEXT | {"n": {"type": "number"}}, as_stream(pa.table({"a": decimals, "n": decimals})), table)
 
     def test_moments_of_a_zone_with_a_name_become_text_in_utc(self):
         table = pa.table({"a": pa.array([1_767_225_600], pa.timestamp("s", "Europe/Berlin"))})

@@ -131,9 +131,9 @@ fn cast(array: &ArrayRef, to: &DataType) -> Result<ArrayRef, ArrowError> {
     if matches!(from, DataType::Timestamp(..) | DataType::Duration(_)) && to.is_floating() {
         return cast(&strict(array, &DataType::Int64)?, to);
     }
-    if from.is_decimal() && to.is_floating() {
+    if from.is_decimal() && (to.is_floating() || *to == DataType::Utf8) {
         // As if the number had been published as it is written.
-        return strict(&strict(array, &DataType::Utf8)?, to);
+        return strict(&strict(&with_all_digits(array)?, &DataType::Utf8)?, to);
     }
     let made = strict(array, to)?;
     let is_rounded = from.is_decimal() && to.is_integer() || from.is_numeric() && *to == DataType::Boolean;
@@ -152,6 +152,19 @@ fn cast(array: &ArrayRef, to: &DataType) -> Result<ArrayRef, ArrowError> {
         }
     }
     Ok(made)
+}
+
+/// The same decimals, to be written as text. Not every writer holds them to the precision of their type, and arrow would drop
+/// the digits beyond it before it sets the point.
+fn with_all_digits(array: &ArrayRef) -> Result<ArrayRef, ArrowError> {
+    let unbounded = match array.data_type() {
+        DataType::Decimal32(_, scale) => DataType::Decimal32(u8::MAX, *scale),
+        DataType::Decimal64(_, scale) => DataType::Decimal64(u8::MAX, *scale),
+        DataType::Decimal128(_, scale) => DataType::Decimal128(u8::MAX, *scale),
+        DataType::Decimal256(_, scale) => DataType::Decimal256(u8::MAX, *scale),
+        other => other.clone(),
+    };
+    Ok(make_array(array.to_data().into_builder().data_type(unbounded).build()?))
 }
 
 /// Moments as pyarrow writes them, and with it the Python package: `2026-01-01 00:00:00.000000`, with a `Z` or an offset if
