@@ -120,7 +120,7 @@ class Sources(unittest.TestCase):
         for last in (datetime(9999, 12, 31), datetime(1, 1, 1)):
             self.is_refused(TEXT, written(last), "write it in microseconds")
 
-    def test_an_interval_does_not_lose_its_months(self):
+    def test_an_interval_does_not_lose_its_months_or_turn_negative(self):
         def written(interval: str) -> bytes:
             with tempfile.TemporaryDirectory(prefix="sources-") as directory:
                 duckdb.sql(f"COPY (SELECT INTERVAL '{interval}' AS a) TO '{directory}/a.parquet'")
@@ -128,6 +128,7 @@ class Sources(unittest.TestCase):
 
         self.loads(TEXT, written("3 days"), pa.table({"a": ["3 days"]}))
         self.is_refused(TEXT, written("1 month 3 days"), "an interval with months")
+        self.is_refused(TEXT, written("597 hours"), "over 596 hours")
 
     def test_runs_and_durations_are_not_rounded(self):
         integers, numbers = ({"a": {"type": word}} for word in ("integer", "number"))

@@ -17,7 +17,8 @@ const STEP_ROWS: usize = 1024;
 
 const WRAPS: &str = "has a moment of the type INT96 before 1677-09-22 or after 2262-04-11, which nanoseconds cannot count; \
                      write it in microseconds (Spark: spark.sql.parquet.outputTimestampType=TIMESTAMP_MICROS)";
-const HAS_MONTHS: &str = "has an interval with months, which cannot be read; write it as a text or a number";
+const IS_MISREAD: &str = "has an interval with months, or with over 596 hours beside its days, which cannot be read; \
+                          write it as a text or a number";
 
 /// Refuses a row group with such a value.
 pub(super) fn check(source: &Source, group: &RowGroupMetaData) -> Result<(), OpenError> {
@@ -26,7 +27,7 @@ pub(super) fn check(source: &Source, group: &RowGroupMetaData) -> Result<(), Ope
         let (found, why) = match (chunk.column_type(), chunk.column_descr().converted_type()) {
             (Type::INT96, _) => (any::<Int96Type>(source, chunk, rows, wraps), WRAPS),
             (Type::FIXED_LEN_BYTE_ARRAY, ConvertedType::INTERVAL) => {
-                (any::<FixedLenByteArrayType>(source, chunk, rows, has_months), HAS_MONTHS)
+                (any::<FixedLenByteArrayType>(source, chunk, rows, is_misread), IS_MISREAD)
             }
             _ => continue,
         };
@@ -42,9 +43,9 @@ fn wraps(moment: &Int96) -> bool {
     (moment.to_nanos() / 1_000_000_000).abs_diff(moment.to_seconds()) > 1
 }
 
-/// An interval is months, days and milliseconds, in four bytes each.
-fn has_months(interval: &FixedLenByteArray) -> bool {
-    !interval.data().starts_with(&[0; 4])
+/// An interval is months, days and milliseconds, in four bytes each. The months are dropped, and the others get a sign that they do not have.
+fn is_misread(interval: &FixedLenByteArray) -> bool {
+    !matches!(interval.data(), [0, 0, 0, 0, _, _, _, 0..=0x7f, _, _, _, 0..=0x7f])
 }
 
 fn any<T: DataType>(
