@@ -75,6 +75,15 @@ class Sources(unittest.TestCase):
         source[5000] ^= 1
         self.is_refused(PLAIN, source, "checksum")
 
+    def test_no_rows_of_parquet_are_left_out(self):
+        out, table = io.BytesIO(), pa.table({"a": ["x", "y"]})
+        pyarrow.parquet.write_table(table, out, use_dictionary=False, write_page_checksum=True)
+        # In Thrift: the values of the page, before their encoding; the rows of the file, before its row groups.
+        for sound, damaged in (b"\x1c\x15\x04\x15\x00", b"\x1c\x15\x02\x15\x00"), (b"\x16\x04\x19\x1c\x19", b"\x16\x00\x19\x1c\x19"):
+            with self.subTest(sound):
+                self.assertEqual(out.getvalue().count(sound), 1)
+                self.is_refused(TEXT, out.getvalue().replace(sound, damaged), "are to have 2 rows")
+
     def test_nothing_behind_the_end_of_a_stream_is_left_out(self):
         for table in (TABLE, CATEGORIES):
             self.loads(PLAIN, as_stream(table), TABLE)

@@ -176,7 +176,13 @@ impl Iterator for Source {
             }
             let (columns, rows) = match read {
                 Err(why) => return Some(Err(IngestError::Damaged { path, why })),
-                Ok(found) => found?,
+                Ok(Some(found)) => found,
+                Ok(None) => {
+                    // No checksum covers the head of a page, by which the reader counts.
+                    let total = self.rows_total.filter(|total| *total != self.next_row)?;
+                    let why = format!("its row groups are to have {total} rows, but {} were found", self.next_row);
+                    return Some(Err(IngestError::Damaged { path, why }));
+                }
             };
             self.reader = Some(reader);
             if rows > 0 {
