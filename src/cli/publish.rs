@@ -18,7 +18,8 @@ use crate::client::{Address, BatchLimits, Batches, ClientError, Feed, FeedError,
 ///
 /// Rows go in batches, many of them unanswered at a time; the command ends when the broker has stored all. A batch the
 /// broker refuses is sent again row by row, so that only the bad rows are left out; they are reported with their line
-/// numbers. After a lost connection it connects again and goes on.
+/// numbers. Later batches may be stored before its good rows, unless with --publisher or --window 1. After a lost
+/// connection it connects again and goes on.
 ///
 /// Without --publisher rows that were not acknowledged are sent again and may be stored twice. With --publisher every
 /// row is numbered and stored exactly once: run the same input again after any failure, and the rows the broker has are
