@@ -100,9 +100,10 @@ impl Office<'_> {
     pub fn purge_deleted(&mut self, stream: u32) -> Result<bool, JournalError> {
         let mut receipts = 0;
         let has_more = self.change("purge a deleted stream", |connection| {
+            // The SELECT in between keeps SQLite from reading all receipts, as in `receipts::forget`.
             receipts = connection.execute(
-                "DELETE FROM receipts WHERE (stream, operation, key) IN
-                 (SELECT stream, operation, key FROM receipts WHERE stream = ?1 LIMIT ?2)",
+                "DELETE FROM receipts WHERE (stream, operation, key) IN (SELECT * FROM
+                 (SELECT stream, operation, key FROM receipts WHERE stream = ?1 LIMIT ?2))",
                 params![stream, STEP_BATCHES],
             )?;
             if receipts > 0 {

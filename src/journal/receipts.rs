@@ -217,9 +217,10 @@ fn dated_ahead(now_us: i64) -> RangeInclusive<i64> {
 
 /// Forgets the oldest of the receipts that were to be kept until such a time, a few for each of the `written` new ones. Returns how many.
 fn forget(connection: &Connection, written: u64, until_us: RangeInclusive<i64>) -> rusqlite::Result<u64> {
+    // Without the SELECT in between, SQLite reads all receipts: it looks up no rows of several values that have a LIMIT of their own.
     let mut statement = connection.prepare_cached(
-        "DELETE FROM receipts WHERE (stream, operation, key) IN
-         (SELECT stream, operation, key FROM receipts WHERE kept_until_us BETWEEN ?1 AND ?2 ORDER BY kept_until_us LIMIT ?3)",
+        "DELETE FROM receipts WHERE (stream, operation, key) IN (SELECT * FROM
+         (SELECT stream, operation, key FROM receipts WHERE kept_until_us BETWEEN ?1 AND ?2 ORDER BY kept_until_us LIMIT ?3))",
     )?;
     let limit = written.saturating_mul(FORGOTTEN_EACH).saturating_add(FORGOTTEN_MORE);
     let limit = i64::try_from(limit).unwrap_or(i64::MAX);
