@@ -1,5 +1,6 @@
 //! Certificate, key and the authorities of clients, from PEM files.
 
+use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -9,6 +10,7 @@ use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, UnixTime};
 use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{CertificateError, CipherSuite, InconsistentKeys, RootCertStore, ServerConfig};
+use webpki::{BorrowedCertRevocationList, CertRevocationList};
 
 /// The most that a handshake tells of the names of `client_ca`, in bytes. TLS has room for 64 KiB, and Java takes a message of 32.
 const MAX_NAMES_BYTES: usize = 30 << 10;
@@ -105,26 +107,16 @@ fn config(files: &TlsFiles, for_kernel: bool) -> Result<Arc<ServerConfig>, TlsEr
             for certificate in certificates(path)? {
                 roots.add(certificate).map_err(|error| wrong(path, error))?;
             }
-            // From the same file, as servers take them that use OpenSSL.
-            let revoked: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(&read(path)?).collect();
-            let revoked = revoked.map_err(|error| damaged(path, &error))?;
             // Each has two bytes of length.
             let names_bytes: usize = roots.subjects().iter().map(|name| name.as_ref().len() + 2).sum();
             let mut verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider)
-                .with_crls(revoked)
+                .with_crls(revocations(path)?)
                 // An authority without a list has revoked nothing.
                 .allow_unknown_revocation_status();
             if names_bytes > MAX_NAMES_BYTES {
                 verifier = verifier.clear_root_hint_subjects();
             }
-            builder.with_client_cert_verifier(verifier.build().map_err(|error| {
-                wrong(
-                    path,
-                    format!(
-                        "{error}; a list of revoked certificates has to be a complete one of version 2, with a number"
-                    ),
-                )
-            })?)
+            builder.with_client_cert_verifier(verifier.build().map_err(|error| wrong(path, error))?)
         }
     };
     let mut config = builder.with_single_cert(chain, private_key(&files.key)?).map_err(pair)?;
@@ -197,6 +189,27 @@ pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, 
         Ok(found) if found.is_empty() => Err(wrong(path, "there is no certificate in it; it has to be PEM")),
         found => found.map_err(|error| damaged(path, &error)),
     }
+}
+
+/// The lists of revoked certificates. They are in the file of authorities, as for servers that use OpenSSL.
+fn revocations(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
+    let text = read(path)?;
+    let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(&text).collect();
+    let lists = lists.map_err(|error| damaged(path, &error))?;
+    let mut scopes = HashSet::new();
+    for list in &lists {
+        let list = BorrowedCertRevocationList::from_der(list.as_ref()).map_err(|error| {
+            let why = "a list of revoked certificates has to be a complete one of version 2, which `openssl ca` writes \
+                       if its configuration has `crlnumber`";
+            wrong(path, format_args!("{error}; {why}"))
+        })?;
+        let list = CertRevocationList::from(list);
+        // Only the first would be asked, and who is revoked by the other would be let in.
+        if !scopes.insert((list.issuer().to_vec(), list.issuing_distribution_point().map(<[u8]>::to_vec))) {
+            return Err(wrong(path, "it has two lists of revoked certificates by one authority; keep only the latest"));
+        }
+    }
+    Ok(lists)
 }
 
 fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {

@@ -498,10 +498,14 @@ class ClientCertificates(Secured):
         self.assertEqual(await self.shown(revoked), b"")
         for own in (kept, without_list):
             self.assertEqual(codes(await self.shown(own)), [101])
-        signers.write_text(before + "-----BEGIN X509 CRL-----\nMAA=\n-----END X509 CRL-----\n")
-        self.broker.signal(signal.SIGHUP)
-        await eventually(lambda: "a list of revoked certificates has to be" in self.log(), "nothing is said of it")
-        self.assertEqual(await self.shown(revoked), b"")
+        for lists, says in [
+            ("-----BEGIN X509 CRL-----\nMAA=\n-----END X509 CRL-----\n", "a list of revoked certificates has to be"),
+            (revocation(authority, kept[0]) + revocation(authority, revoked[0]), "keep only the latest"),
+        ]:
+            signers.write_text(before + lists)
+            self.broker.signal(signal.SIGHUP)
+            await eventually(lambda: says in self.log(), f"{says!r} is not said")
+            self.assertEqual(await self.shown(revoked), b"")
 
 
 class Strangers(Secured):
