@@ -45,6 +45,9 @@ const TELL_FULL_EVERY: Duration = Duration::from_secs(60);
 const TICK: Duration = Duration::from_millis(100);
 /// Entries of the executor's rings, which have next to nothing to do.
 const RING_ENTRIES: usize = 32;
+/// When the executor would take the turn from a task: in effect never. If that time passes before it has begun the shard's, as
+/// it can on a busy or throttled machine, it parks for good.
+const PREEMPT_AFTER: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// The time slice a shard asks for: longer than the writer's, which may share the core and should run at once
 /// when a sync is done.
 const SLICE_NS: u64 = 300_000;
@@ -88,6 +91,7 @@ pub fn spawn<A: App>(
             .name(&format!("shard-{}", setup.index))
             .io_memory(IO_MEMORY_BYTES)
             .ring_depth(RING_ENTRIES)
+            .preempt_timer(PREEMPT_AFTER)
             .blocking_thread_pool_placement(PoolPlacement::Unbound(1))
             .make()
             .map_err(|error| {

@@ -7,8 +7,10 @@ import errno
 import json
 import os
 import select
+import shutil
 import signal
 import socket
+import subprocess
 import threading
 import time
 import unittest
@@ -107,6 +109,15 @@ class Late(Case):
 
 
 class LateShard(Late):
+    async def test_it_begins_although_it_loses_its_core_just_before(self):
+        """Behind each of its first calls, for longer than its executor would let a task run."""
+        slow = ["strace", "-D", "-f", "--seccomp-bpf", "-o", os.devnull, "-e", "trace=io_uring_enter"]
+        slow += ["-e", "inject=io_uring_enter:delay_exit=120ms:when=1..3"]
+        if not shutil.which("strace") or subprocess.run([*slow, "true"], capture_output=True).returncode:
+            self.skipTest("nothing can be traced here")
+        async with Broker(stream("r", A), args=TWO_CORES, prefix=slow) as broker:
+            self.assertEqual(self.caller(broker)("GET", "/readyz"), 200)
+
     async def test_rows_for_which_its_inbox_had_no_room_leave_no_gap(self):
         """256 MiB of other rows fill it. Of these it only hears that there were some, and their subscriber goes on from the log."""
         async with Broker(*(stream(name, A) for name in ("filling", "skipped", "quiet")), args=TWO_CORES) as broker:
