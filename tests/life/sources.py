@@ -33,6 +33,12 @@ def as_stream(table: pa.Table, new=pa.ipc.new_stream) -> bytes:
     return out.getvalue()
 
 
+def as_parquet(table: pa.Table, **options) -> bytes:
+    out = io.BytesIO()
+    pyarrow.parquet.write_table(table, out, **options)
+    return out.getvalue()
+
+
 def one_column_many_times(count: int, name: bytes) -> bytes:
     """A stream whose schema has one field, and names it again and again."""
     message = struct.pack("<I5H2xiIHBx", 16, 10, 12, 8, 10, 4, 12, 16, 4, 1)
@@ -83,6 +89,16 @@ class Sources(unittest.TestCase):
             with self.subTest(sound):
                 self.assertEqual(out.getvalue().count(sound), 1)
                 self.is_refused(TEXT, out.getvalue().replace(sound, damaged), "are to have 2 rows")
+
+    def test_a_column_of_json_is_held_to_utf8_like_any_text(self):
+        def documents(text: bytes) -> pa.Array:
+            return pa.ExtensionArray.from_storage(pa.json_(), pa.array([None, text]).view(pa.string()))
+
+        self.loads(TEXT, as_parquet(pa.table({"a": documents('"é"'.encode())})), pa.table({"a": [None, '"é"']}))
+        latin, lists = documents(b'"\xe9"'), {"a": {"type": "array", "items": TEXT["a"]}}
+        for properties, column in (TEXT, latin), (lists, pa.ListArray.from_arrays([0, 2], latin)):
+            with self.subTest(properties):
+                self.is_refused(properties, as_parquet(pa.table({"a": column})), "UTF8")
 
     def test_nothing_behind_the_end_of_a_stream_is_left_out(self):
         for table in (TABLE, CATEGORIES):

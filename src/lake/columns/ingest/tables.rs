@@ -4,12 +4,13 @@ use std::collections::VecDeque;
 use std::io::{BufReader, Read as _};
 use std::sync::atomic::Ordering;
 
-use arrow::array::RecordBatch;
-use arrow::datatypes::Schema;
+use arrow::array::{ArrayData, RecordBatch};
+use arrow::datatypes::{DataType, Schema};
 use arrow::error::ArrowError;
 use arrow::ipc::reader::{FileReader, StreamReader};
 use bytes::Bytes;
 use parquet::arrow::arrow_reader::ParquetRecordBatchReaderBuilder;
+use parquet::basic::ConvertedType;
 use parquet::errors::Result as ParquetResult;
 use parquet::file::reader::{ChunkReader, Length};
 
@@ -48,8 +49,25 @@ pub(super) fn parquet(
     // A text that is there many times is in the file once, and some writers do not say how long all of them are.
     let most = if groups.iter().any(plan::may_repeat_texts) { REPEATED_ROWS } else { CHUNK_ROWS as u64 };
     let batch_rows = (CHUNK_BYTES / widest.max().unwrap_or(1).max(1)).clamp(1, most);
+    // The reader (parquet 58) makes texts of these too, but does not look whether they are.
+    let has_json = builder.parquet_schema().columns().iter().any(|leaf| leaf.converted_type() == ConvertedType::JSON);
     let reader = builder.with_batch_size(batch_rows as usize).build().map_err(OpenError::damaged)?;
-    Ok((Box::new(Tables::new(reader, checker)), rows))
+    let batches = reader.map(move |batch| -> Result<RecordBatch, ArrowError> {
+        let batch = batch?;
+        if has_json {
+            batch.columns().iter().try_for_each(|column| check_texts(&column.to_data()))?;
+        }
+        Ok(batch)
+    });
+    Ok((Box::new(Tables::new(batches, checker)), rows))
+}
+
+/// Refuses texts that are not UTF-8, at any depth.
+fn check_texts(array: &ArrayData) -> Result<(), ArrowError> {
+    match array.data_type() {
+        DataType::Utf8 => array.validate_values(),
+        _ => array.child_data().iter().try_for_each(check_texts),
+    }
 }
 
 /// An Arrow IPC file, or a stream.
