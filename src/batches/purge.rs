@@ -66,7 +66,7 @@ impl Scrubs {
 /// How far the journal is purged of a stream's erased rows, by the latest erasure.
 struct Journal {
     /// Those before this one are purged everywhere.
-    oldest: i64,
+    oldest: Option<i64>,
     /// Batches have none of them.
     rewritten: i64,
     /// Since when.
@@ -123,7 +123,7 @@ impl Service {
         let service = Arc::clone(self);
         tokio::spawn(async move {
             let _vital = service.telemetry.vitals.of("the task that purges erased rows");
-            let mut journal = Journal { oldest: i64::MIN, rewritten: i64::MIN, at: Instant::now(), scrubbed: i64::MIN };
+            let mut journal = Journal { oldest: None, rewritten: i64::MIN, at: Instant::now(), scrubbed: i64::MIN };
             let mut wait = FIRST_WAIT;
             loop {
                 match service.purge_pass(stream, &mut journal).await {
@@ -146,7 +146,7 @@ impl Service {
         let unpurged = self.errand(move |office| office.unpurged(stream, oldest)).await?;
         self.purges.waits_since(stream, unpurged.map(|(_, _, since_us)| since_us));
         let Some((first, newest, _)) = unpurged else { return Ok(false) };
-        journal.oldest = first;
+        journal.oldest = Some(first);
         if newest > journal.rewritten {
             self.directory().purge_soon(stream);
             let mut from = Some(PurgeAt::since(first.max(journal.rewritten + 1)));
@@ -161,7 +161,7 @@ impl Service {
         }
         let through = self.directory().purged_through(stream).map(|through| through.min(journal.scrubbed));
         if let Some(through) = through.filter(|through| *through >= first) {
-            self.writing_errand(move |office| office.note_purged(stream, through, now_us())).await?;
+            self.writing_errand(move |office| office.note_purged(stream, first..=through, now_us())).await?;
             if through >= newest {
                 self.purges.waits_since(stream, None);
             }

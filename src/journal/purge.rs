@@ -7,6 +7,7 @@
 //! that were sealed leave their bytes behind in pages that wait to be used again. Last the write-ahead log begins anew, which
 //! has copies of all these pages.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use rusqlite::{Connection, OptionalExtension as _, params};
@@ -63,15 +64,17 @@ pub enum Renewal {
 }
 
 impl Office<'_> {
-    /// The markers of the oldest and the newest erasure of a stream that are not purged, of those `from` one on, and the
-    /// stamp of the oldest, in microseconds.
+    /// The markers of the oldest and the newest erasure of a stream that are not purged, and the stamp of the oldest, in
+    /// microseconds. Who knows that all before one are purged gives it as `from`.
     ///
     /// # Errors
     /// When SQLite refuses.
-    pub fn unpurged(&self, stream: u32, from: i64) -> Result<Option<(i64, i64, i64)>, JournalError> {
-        // They are purged in their order.
+    pub fn unpurged(&self, stream: u32, from: Option<i64>) -> Result<Option<(i64, i64, i64)>, JournalError> {
+        // They are purged in their order and kept for ever, so the last one that is purged is looked for from the end.
         let sql = "SELECT marker, (SELECT max(marker) FROM erasures WHERE stream = ?1), ts_us FROM erasures
-                   WHERE stream = ?1 AND marker >= ?2 AND purged_us IS NULL ORDER BY marker LIMIT 1";
+                   WHERE stream = ?1 AND purged_us IS NULL AND marker >= coalesce(?2,
+                   (SELECT marker FROM erasures WHERE stream = ?1 AND purged_us IS NOT NULL ORDER BY marker DESC LIMIT 1), 0)
+                   ORDER BY marker LIMIT 1";
         let read = || self.connection.prepare_cached(sql)?.query_row(params![stream, from], |row| row.try_into());
         read().optional().map_err(self.refused("read erasures"))
     }
@@ -115,13 +118,17 @@ impl Office<'_> {
         }
     }
 
-    /// Notes that nothing is left of the rows that the erasures up to `through` took.
+    /// Notes that nothing is left of the rows that the erasures with these `markers` took.
     ///
     /// # Errors
     /// When SQLite refuses.
-    pub fn note_purged(&mut self, stream: u32, through: i64, now_us: i64) -> Result<(), JournalError> {
-        let sql = "UPDATE erasures SET purged_us = ?3 WHERE stream = ?1 AND marker <= ?2 AND purged_us IS NULL";
-        self.change("note a purge", |connection| connection.execute(sql, params![stream, through, now_us]).map(drop))
+    pub fn note_purged(&mut self, stream: u32, markers: RangeInclusive<i64>, now_us: i64) -> Result<(), JournalError> {
+        let sql =
+            "UPDATE erasures SET purged_us = ?4 WHERE stream = ?1 AND marker BETWEEN ?2 AND ?3 AND purged_us IS NULL";
+        let (first, last) = markers.into_inner();
+        self.change("note a purge", |connection| {
+            connection.execute(sql, params![stream, first, last, now_us]).map(drop)
+        })
     }
 
     /// Does something with every page that it frees overwritten at once.

@@ -8,7 +8,7 @@ import re
 import sqlite3
 import subprocess
 import time
-from contextlib import closing
+from contextlib import closing, suppress
 from http.client import IncompleteRead
 from pathlib import Path
 from unittest import mock
@@ -42,6 +42,16 @@ class Bounds(ApiCase):
 
     def purged_at(self):
         return self.api.get("/v1/streams/s/erasures").json["erasures"][0]["purgedAt"]
+
+    def read_by(self, name: str) -> int:
+        """The bytes that the threads with such a name have read."""
+        counts = []
+        for thread in Path(f"/proc/{self.broker.process.pid}/task").iterdir():
+            with suppress(FileNotFoundError, ProcessLookupError):
+                if (thread / "comm").read_text().startswith(name):
+                    counts.append(int(re.search(r"rchar: (\d+)", (thread / "io").read_text())[1]))
+        self.assertTrue(counts)
+        return sum(counts)
 
     def unpurged_s(self) -> float:
         return metrics(self.api.get("/metrics").body.decode())["streamcast_unpurged_seconds"]
@@ -113,6 +123,20 @@ class Bounds(ApiCase):
         await apart(until, lambda: query(self.journal, "SELECT 1 FROM sqlite_schema WHERE name GLOB 'batches_*'") == [])
         self.assertLess(read_bytes() - before, 4 << 20)
         self.assertEqual(query(self.journal, "SELECT count(*) FROM receipts"), [(49_999,)])
+
+    async def test_a_purge_does_not_read_the_erasures_that_were_purged_before(self):
+        # Made wide, so that few are more than the writer's cache holds.
+        await self.change_journal("""
+            ALTER TABLE erasures ADD COLUMN filling BLOB;
+            WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 50000)
+            INSERT INTO erasures SELECT 1, i, 0, 1, 1, zeroblob(400) FROM n;
+            INSERT INTO skipped VALUES (1, 1, 50001, 50000);
+            UPDATE streams SET end_offset = 50001""")
+        self.api.insert("s", [{"a": 1}, {"a": 2}])
+        before = self.read_by("sc-writer")
+        self.assertEqual(self.api.erase("s", where={"a": 1}).json["erased"], 1)
+        await apart(until, self.purged_at)
+        self.assertLess(self.read_by("sc-writer") - before, 4 << 20)
 
     async def test_json_in_strings_in_json_is_not_read_as_deeper_json(self):
         opening, body = '{"$serde_json::private::RawValue":"', "1"
