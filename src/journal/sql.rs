@@ -109,6 +109,9 @@ pub(super) fn settle(connection: &Connection, path: &Path, settings: &JournalSet
     upgrade(connection, path)?;
     let fail = |source| JournalError::Sql { action: "choose settings", path: path.to_owned(), source };
     keep_log_at_close(connection, false).map_err(fail)?;
+    if let Err(error) = forget_statistics(connection) {
+        tracing::warn!(%error, journal = %path.display(), "what ANALYZE has left in the journal cannot be deleted yet");
+    }
     if let Err(error) = empty_log(connection, path, settings) {
         tracing::warn!(%error, journal = %path.display(), "the write-ahead log cannot be moved into the journal yet");
     }
@@ -116,6 +119,15 @@ pub(super) fn settle(connection: &Connection, path: &Path, settings: &JournalSet
         tracing::warn!(%error, "no room for the whole index of the write-ahead log; commits fail when it is used up");
     }
     Ok(())
+}
+
+/// After somebody's ANALYZE has found few batches in a table, SQLite reads all of them for any one, however many they have become.
+fn forget_statistics(connection: &Connection) -> rusqlite::Result<()> {
+    if !has_table(connection, "sqlite_stat1")? {
+        return Ok(());
+    }
+    // This connection has read them already, and keeps them until it reads the schema again.
+    connection.execute_batch("DROP TABLE sqlite_stat1; PRAGMA writable_schema = RESET")
 }
 
 /// Moves the log into the file before the writer starts. Where the disk has no room for another, the log keeps its own: the last commits
@@ -150,7 +162,10 @@ fn connect_writer(path: &Path, flags: OpenFlags) -> rusqlite::Result<Connection>
 
 /// Whether there is a table for the rows of the stream with this number. There is one until the stream is deleted.
 pub(super) fn has_batches(connection: &Connection, stream: u32) -> rusqlite::Result<bool> {
-    let name = format!("batches_{stream}");
+    has_table(connection, &format!("batches_{stream}"))
+}
+
+fn has_table(connection: &Connection, name: &str) -> rusqlite::Result<bool> {
     let found = connection.query_row("SELECT 1 FROM sqlite_schema WHERE name = ?1", [name], |_| Ok(()));
     Ok(found.optional()?.is_some())
 }

@@ -138,6 +138,16 @@ class Bounds(ApiCase):
         await apart(until, self.purged_at)
         self.assertLess(self.read_by("sc-writer") - before, 4 << 20)
 
+    async def test_statistics_of_a_journal_that_was_short_do_not_make_a_page_read_all_batches(self):
+        self.api.insert("s", [{"a": 1}])
+        await self.change_journal("""
+            ANALYZE;
+            WITH RECURSIVE n(i) AS (SELECT 2 UNION ALL SELECT i + 1 FROM n LIMIT 9999)
+            INSERT INTO batches_1 SELECT i, 1, ts_us, NULL, printf('{"a":"%0400d"}', i) || char(10), NULL FROM n, batches_1""")
+        before = self.read_by("sc-reader")
+        self.assertEqual(self.api.read("s", offset=10_000).json["entries"][-1]["offset"], 10_000)
+        self.assertLess(self.read_by("sc-reader") - before, 1 << 20)
+
     async def test_json_in_strings_in_json_is_not_read_as_deeper_json(self):
         opening, body = '{"$serde_json::private::RawValue":"', "1"
         for _ in range(300):
