@@ -11,5 +11,6 @@ pub(crate) mod fault;
 mod insert;
 mod limits;
 mod loss;
+mod plans;
 mod replay;
 mod support;
