@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::net::{IpAddr, TcpStream};
 use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use axum::http::header::{CONNECTION, RETRY_AFTER};
 use axum::http::{HeaderValue, Request, StatusCode, Version};
@@ -74,7 +74,7 @@ pub struct ByControlAddress;
 pub struct Endless;
 
 /// Serves a connection until it ends, is upgraded, runs out of time, or the broker stops.
-pub async fn serve(app: Arc<App>, adopted: Adopted, stopping: watch::Receiver<Option<Instant>>) {
+pub async fn serve(app: Arc<App>, adopted: Adopted, stopping: watch::Receiver<Option<Duration>>) {
     let limits = app.settings.limits;
     let peer = adopted.socket.peer_addr().ok().map(|address| address.ip());
     // It has been reset, and what it sent can still be read: a guess would be counted, and a change logged, for nobody.
@@ -116,7 +116,7 @@ pub async fn serve(app: Arc<App>, adopted: Adopted, stopping: watch::Receiver<Op
 
 /// Ends when the broker stops, and what peers had sent by then has been seen to be there: a connection that looks idle is
 /// closed, and nobody should be who has just asked.
-async fn told_to_end(stopping: &mut watch::Receiver<Option<Instant>>) {
+async fn told_to_end(stopping: &mut watch::Receiver<Option<Duration>>) {
     // The broker is gone altogether if there is no sender.
     let _ = stopping.wait_for(Option::is_some).await;
     // Sockets are looked at before a task that yields has its next turn.
@@ -130,7 +130,7 @@ async fn converse<S>(
     (peer, by_control_address): (Option<IpAddr>, bool),
     seat: Seat,
     activity: Arc<Activity>,
-    mut stopping: watch::Receiver<Option<Instant>>,
+    mut stopping: watch::Receiver<Option<Duration>>,
 ) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {

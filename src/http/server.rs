@@ -34,7 +34,7 @@ pub struct HttpHandle(Arc<Inner>);
 struct Inner {
     app: Arc<App>,
     adopted: mpsc::UnboundedSender<Adopted>,
-    stopping: watch::Sender<Option<Instant>>,
+    stopping: watch::Sender<Option<Duration>>,
     runtime: Handle,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
@@ -197,16 +197,16 @@ impl HttpHandle {
         self.set_draining();
         let thread = self.0.thread.lock().unwrap_or_else(|poisoned| poisoned.into_inner()).take();
         let Some(thread) = thread else { return Ok(()) };
-        self.0.stopping.send_replace(Some(Instant::now() + patience));
+        self.0.stopping.send_replace(Some(patience));
         thread.join().map_err(|_| HttpError::Panicked)
     }
 }
 
-/// Serves arrivals until told to stop, then lets the connections finish until the deadline that came with the word.
+/// Serves arrivals until told to stop, then lets the connections finish for as long as came with the word.
 async fn run(
     app: Arc<App>,
     mut arrivals: mpsc::UnboundedReceiver<Adopted>,
-    mut stopping: watch::Receiver<Option<Instant>>,
+    mut stopping: watch::Receiver<Option<Duration>>,
 ) {
     let watched = stopping.clone();
     if let Some(batches) = &app.settings.batches {
@@ -232,10 +232,14 @@ async fn run(
             _ = stopping.wait_for(Option::is_some) => break,
         }
     }
-    drop(arrivals);
-    let deadline = stopping.borrow().unwrap_or_else(Instant::now);
+    // This thread may have waited long for its core. Who has come meanwhile is answered too, and the time counts from here.
+    arrivals.close();
+    while let Some(adopted) = arrivals.recv().await {
+        connections.spawn(serve(app.clone(), adopted, watched.clone()));
+    }
+    let patience = stopping.borrow().unwrap_or_default();
     let all_ended = async { while connections.join_next().await.is_some() {} };
-    if tokio::time::timeout_at(deadline.into(), all_ended).await.is_err() {
+    if tokio::time::timeout(patience, all_ended).await.is_err() {
         connections.shutdown().await;
     }
 }
