@@ -107,21 +107,18 @@ class Bounds(ApiCase):
         self.assertEqual(api.erase("s", where={"a": 1}, idempotencyKey="new").code, TOO_MANY)
 
     async def test_neither_a_new_key_nor_a_deletion_reads_all_receipts(self):
-        def read_bytes() -> int:
-            return int(re.search(r"rchar: (\d+)", Path(f"/proc/{self.broker.process.pid}/io").read_text())[1])
-
         # Of another stream, and more than the writer's cache holds. The first is out of date.
         await self.change_journal(f"""
             WITH RECURSIVE n(i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM n LIMIT 50000)
             INSERT INTO receipts SELECT 0, 1, printf('%0400d', i), x'', 0, 0, 0, min(i, 1) * {int(time.time() + 86400) * 10**6} FROM n""")
-        before = read_bytes()
+        before = self.read_by("sc-writer")
         self.assertEqual(self.api.insert("s", [{"a": 1}], idempotencyKey="new").status, 200)
         with self.subTest("a new key"):
-            self.assertLess(read_bytes() - before, 4 << 20)
-        before = read_bytes()
+            self.assertLess(self.read_by("sc-writer") - before, 4 << 20)
+        before = self.read_by("sc-writer")
         self.api.call("DELETE", "/v1/streams/s")
         await apart(until, lambda: query(self.journal, "SELECT 1 FROM sqlite_schema WHERE name GLOB 'batches_*'") == [])
-        self.assertLess(read_bytes() - before, 4 << 20)
+        self.assertLess(self.read_by("sc-writer") - before, 4 << 20)
         self.assertEqual(query(self.journal, "SELECT count(*) FROM receipts"), [(49_999,)])
 
     async def test_a_purge_does_not_read_the_erasures_that_were_purged_before(self):

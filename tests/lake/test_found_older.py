@@ -14,6 +14,8 @@ from test_copies import document
 from test_mover import Case, s3_env, s3_head
 from test_older import OLDER, backed_up, call, command, killed_at, put_back, ways_to_end
 
+ONLY_SEALING = "flush_every_s = 0.2, seal_every_s = 0.05, publish_every_s = 3600"
+
 
 def end(broker: Served) -> None:
     """Whatever it could not publish."""
@@ -21,13 +23,18 @@ def end(broker: Served) -> None:
     broker.process.wait(2 * PATIENCE)
 
 
-async def without_logs(broker: Served) -> None:
-    """Both databases lose the row at offset 4, which is sealed."""
+async def sealed_later(broker: Served) -> None:
+    """After the backup the row at offset 4 is sealed, and the broker is killed."""
     await backed_up(broker)
     broker.start()
     await broker.publish(3, 1)
     await broker.comes_to("sealed", 5)
     broker.kill()
+
+
+async def without_logs(broker: Served) -> None:
+    """Both databases lose the row at offset 4, which is sealed."""
+    await sealed_later(broker)
     for name in "journal.db", "lake.db":
         (broker.root / f"{name}-wal").unlink()
         shutil.copy(broker.home / "backup" / name, broker.root)
@@ -110,13 +117,8 @@ class FoundOlder(Case):
                 broker.start()
 
     async def test_one_that_is_copied_over_the_data_root_deletes_no_later_file(self):
-        lake = "flush_every_s = 0.2, seal_every_s = 0.05, publish_every_s = 3600"
-        with Served(lake, s3_head(self.store.endpoint), 'published = "s3://tables/over"', s3_env()) as broker:
-            await backed_up(broker)
-            broker.start()
-            await broker.publish(3, 1)
-            await broker.comes_to("sealed", 5)
-            broker.kill()
+        with Served(ONLY_SEALING, s3_head(self.store.endpoint), 'published = "s3://tables/over"', s3_env()) as broker:
+            await sealed_later(broker)
             (later,) = broker.root.glob("t/t/data/sealed/4-*.parquet")
             shutil.copytree(broker.home / "backup", broker.root, dirs_exist_ok=True)
             self.assertRaisesRegex(AssertionError, f"{later.name} has offsets up to 4.*{OLDER}", broker.start)
@@ -130,8 +132,7 @@ class FoundOlder(Case):
             self.assertFalse(unfinished.exists())
 
     async def test_accepting_a_loss_deletes_no_sealed_file_of_a_stream_that_was_restored_elsewhere(self):
-        lake = "flush_every_s = 0.2, seal_every_s = 0.05, publish_every_s = 3600"
-        with Served(lake, s3_head(self.store.endpoint), 'published = "s3://tables/taken"', s3_env()) as broker:
+        with Served(ONLY_SEALING, s3_head(self.store.endpoint), 'published = "s3://tables/taken"', s3_env()) as broker:
             await without_logs(broker)
             (later,) = broker.root.glob("t/t/data/sealed/4-*.parquet")
             restored = command(broker, "restore", "t", "--published", "s3://tables/taken", root=broker.home / "new")
@@ -179,12 +180,8 @@ class CopiedOver(Case):
     """A backup is copied over a data root that has its tables in it."""
 
     async def test_it_is_refused_over_rows_that_are_sealed_and_not_published(self):
-        with Served("flush_every_s = 0.2, seal_every_s = 0.05, publish_every_s = 3600") as broker:
-            await backed_up(broker)
-            broker.start()
-            await broker.publish(3, 1)
-            await broker.comes_to("sealed", 5)
-            broker.kill()
+        with Served(ONLY_SEALING) as broker:
+            await sealed_later(broker)
             (later,) = broker.table().glob("data/sealed/4-*.parquet")
             shutil.copytree(broker.home / "backup", broker.root, dirs_exist_ok=True)
             self.assertRaisesRegex(AssertionError, f"{later.name} has offsets up to 4.*{OLDER}", broker.start)
@@ -219,8 +216,7 @@ class CopiedOver(Case):
 
 class WithoutLogs(Case):
     async def test_accepting_the_loss_deletes_no_sealed_file_that_the_catalog_has_lost(self):
-        lake = "flush_every_s = 0.2, seal_every_s = 0.05, publish_every_s = 3600"
-        with Served(lake) as broker:
+        with Served(ONLY_SEALING) as broker:
             await without_logs(broker)
             (later,) = broker.table().glob("data/sealed/4-*.parquet")
             self.assertIn(f"{later.name} has rows", command(broker, "accept-loss").stderr)

@@ -82,13 +82,12 @@ class Sources(unittest.TestCase):
         self.is_refused(PLAIN, source, "checksum")
 
     def test_no_rows_of_parquet_are_left_out(self):
-        out, table = io.BytesIO(), pa.table({"a": ["x", "y"]})
-        pyarrow.parquet.write_table(table, out, use_dictionary=False, write_page_checksum=True)
+        source = as_parquet(pa.table({"a": ["x", "y"]}), use_dictionary=False, write_page_checksum=True)
         # In Thrift: the values of the page, before their encoding; the rows of the file, before its row groups.
         for sound, damaged in (b"\x1c\x15\x04\x15\x00", b"\x1c\x15\x02\x15\x00"), (b"\x16\x04\x19\x1c\x19", b"\x16\x00\x19\x1c\x19"):
             with self.subTest(sound):
-                self.assertEqual(out.getvalue().count(sound), 1)
-                self.is_refused(TEXT, out.getvalue().replace(sound, damaged), "are to have 2 rows")
+                self.assertEqual(source.count(sound), 1)
+                self.is_refused(TEXT, source.replace(sound, damaged), "are to have 2 rows")
 
     def test_a_column_of_json_is_held_to_utf8_like_any_text(self):
         def documents(text: bytes) -> pa.Array:
@@ -136,9 +135,7 @@ class Sources(unittest.TestCase):
 
     def test_moments_as_spark_writes_them_do_not_wrap_around(self):
         def written(last: datetime) -> bytes:
-            out, table = io.BytesIO(), pa.table({"a": [None] * 3000 + [last]})
-            pyarrow.parquet.write_table(table, out, use_deprecated_int96_timestamps=True, row_group_size=1600)
-            return out.getvalue()
+            return as_parquet(pa.table({"a": [None] * 3000 + [last]}), use_deprecated_int96_timestamps=True, row_group_size=1600)
 
         early = pa.table({"a": [None] * 3000 + ["1700-01-01 00:00:00.000001000"]})
         self.loads(TEXT, written(datetime(1700, 1, 1, microsecond=1)), early)
