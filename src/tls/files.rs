@@ -196,16 +196,15 @@ fn revocations(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>
     let text = read(path)?;
     let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(&text).collect();
     let lists = lists.map_err(|error| damaged(path, &error))?;
-    let mut scopes = HashSet::new();
+    let mut issuers = HashSet::new();
     for list in &lists {
         let list = BorrowedCertRevocationList::from_der(list.as_ref()).map_err(|error| {
             let why = "a list of revoked certificates has to be a complete one of version 2, which `openssl ca` writes \
                        if its configuration has `crlnumber`";
             wrong(path, format_args!("{error}; {why}"))
         })?;
-        let list = CertRevocationList::from(list);
-        // Only the first would be asked, and who is revoked by the other would be let in.
-        if !scopes.insert((list.issuer().to_vec(), list.issuing_distribution_point().map(<[u8]>::to_vec))) {
+        // Only the first that fits a certificate would be asked, and lists of different distribution points can fit the same.
+        if !issuers.insert(CertRevocationList::from(list).issuer().to_vec()) {
             return Err(wrong(path, "it has two lists of revoked certificates by one authority; keep only the latest"));
         }
     }

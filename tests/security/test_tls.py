@@ -498,13 +498,14 @@ class ClientCertificates(Secured):
         self.assertEqual(await self.shown(revoked), b"")
         for own in (kept, without_list):
             self.assertEqual(codes(await self.shown(own)), [101])
+        earlier = revocation(authority, kept[0])
         for lists, says in [
             ("-----BEGIN X509 CRL-----\nMAA=\n-----END X509 CRL-----\n", "a list of revoked certificates has to be"),
-            (revocation(authority, kept[0]) + revocation(authority, revoked[0]), "keep only the latest"),
+            (earlier + revocation(authority, revoked[0]), "keep only the latest"),
+            (earlier + revocation(authority, revoked[0], "http://ca.example/crl"), "keep only the latest"),
         ]:
             signers.write_text(before + lists)
-            self.broker.signal(signal.SIGHUP)
-            await eventually(lambda: says in self.log(), f"{says!r} is not said")
+            await self.reload(says)
             self.assertEqual(await self.shown(revoked), b"")
 
 

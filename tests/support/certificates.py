@@ -16,10 +16,13 @@ def certificate(home: Path, name: str, *, is_authority: bool = False, signer: tu
     return cert, key
 
 
-def revocation(signer: tuple[Path, Path], cert: Path) -> str:
-    """The list by which an authority revokes one certificate, as PEM."""
+def revocation(signer: tuple[Path, Path], cert: Path, place: str = "") -> str:
+    """The list by which an authority revokes one certificate, as PEM. It may name the `place` where it is published."""
+    config = "[own]\ndatabase = index\ncrlnumber = number\n"
+    if place:
+        config += f"crl_extensions = more\n[more]\nissuingDistributionPoint = critical, fullname:URI:{place}\n"
     with tempfile.TemporaryDirectory() as home:
-        for name, text in ("index", ""), ("number", "01"), ("config", "[own]\ndatabase = index\ncrlnumber = number\n"):
+        for name, text in ("index", ""), ("number", "01"), ("config", config):
             Path(home, name).write_text(text)
         command = ["openssl", "ca", "-config", "config", "-name", "own", "-md", "sha256", "-cert", signer[0], "-keyfile", signer[1]]
         subprocess.run([*command, "-revoke", cert], cwd=home, check=True, capture_output=True)
