@@ -107,6 +107,12 @@ class Late(Case):
 
         return call
 
+    async def ready_caller(self, broker: Broker):
+        """The same, connected. A shard answers a moment before the broker says that it is ready."""
+        call = self.caller(broker)
+        await eventually(lambda: call("GET", "/readyz") == 200, "it is not ready")
+        return call
+
 
 class LateShard(Late):
     async def test_it_begins_although_it_loses_its_core_just_before(self):
@@ -116,7 +122,7 @@ class LateShard(Late):
         if not shutil.which("strace") or subprocess.run([*slow, "true"], capture_output=True).returncode:
             self.skipTest("nothing can be traced here")
         async with Broker(stream("r", A), args=TWO_CORES, prefix=slow) as broker:
-            self.assertEqual(self.caller(broker)("GET", "/readyz"), 200)
+            await self.ready_caller(broker)
 
     async def test_rows_for_which_its_inbox_had_no_room_leave_no_gap(self):
         """256 MiB of other rows fill it. Of these it only hears that there were some, and their subscriber goes on from the log."""
@@ -142,8 +148,7 @@ class LateShard(Late):
 
     async def test_it_has_less_room_where_memory_is_short(self):
         async with Broker(stream("r", A), args=TWO_CORES, max_memory_bytes=256 << 20) as broker:
-            call = self.caller(broker)
-            self.assertEqual(call("GET", "/readyz"), 200)
+            call = await self.ready_caller(broker)
             witness, _ = await broker.attach("r", "?where=" + quote('{"id":7}'))
             with held(broker, "shard-0"):
                 for _ in range(40):
@@ -154,8 +159,7 @@ class LateShard(Late):
 
     async def test_a_row_that_is_erased_while_it_waits_for_it_is_not_sent(self):
         async with Broker(stream("r", A), stream("between", A), args=TWO_CORES) as broker:
-            call = self.caller(broker)
-            self.assertEqual(call("GET", "/readyz"), 200)
+            call = await self.ready_caller(broker)
             subscriber, _ = await broker.attach("r")
             await broker.attach("between", "?where=" + quote('{"id":0}'))
             with held(broker, "shard-0"):
@@ -226,8 +230,7 @@ class LateShard(Late):
 
     async def test_a_new_connection_does_not_wait_for_the_rows_before_it(self):
         async with Broker(stream("dear", A), args=TWO_CORES, prefix=CALM_ALLOCATOR) as broker:
-            call = self.caller(broker)
-            self.assertEqual(call("GET", "/readyz"), 200)
+            call = await self.ready_caller(broker)
             await dear_filters(broker, "dear", 20)
             witness, _ = await broker.attach("dear", "?where=" + quote('{"id":7}'))
             with held(broker, "shard-0") as step:
@@ -243,8 +246,7 @@ class LateShard(Late):
 
     async def test_a_stop_does_not_wait_for_them_beyond_its_time(self):
         async with Broker(stream("dear", A), args=TWO_CORES, stop_timeout_s=1) as broker:
-            call = self.caller(broker)
-            self.assertEqual(call("GET", "/readyz"), 200)
+            call = await self.ready_caller(broker)
             await dear_filters(broker, "dear", 1000)
             witness, _ = await broker.attach("dear", "?where=" + quote('{"id":7}'))
             with held(broker, "shard-0"):
@@ -523,8 +525,7 @@ class LateWriter(Late):
 
     async def test_a_stop_that_waits_for_it_is_not_ready_and_answers_what_was_queued(self):
         async with Broker(stream("r", A), args=TWO_CORES, stop_timeout_s=4 * PATIENCE_S) as broker:
-            call = self.caller(broker)
-            await eventually(lambda: call("GET", "/readyz") == 200, "it is not ready")
+            call = await self.ready_caller(broker)
             publisher, _ = await broker.attach("r", "?publish")
             with held(broker, "sc-writer"):
                 await self.stop_behind_a_row(broker, publisher)
