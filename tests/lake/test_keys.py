@@ -11,6 +11,8 @@ from pathlib import Path
 from served import Served
 
 NAMED = {"AWS_PROFILE": "p"}
+#: An environment in which nothing leaves this machine.
+ONLY_LOOPBACK = dict.fromkeys(["HTTPS_PROXY", "https_proxy"], "http://127.0.0.1:1") | dict.fromkeys(["NO_PROXY", "no_proxy"], "127.0.0.1")
 
 
 def keys(name: str, indent: str = "") -> str:
@@ -52,9 +54,7 @@ class Keys(unittest.TestCase):
         files = {"AWS_CONFIG_FILE": self.home / "config", "AWS_SHARED_CREDENTIALS_FILE": self.home / "credentials"}
         for file, text in zip(files.values(), (config, credentials)):
             file.write_text(text)
-        # Nothing leaves this machine.
-        usual = dict.fromkeys(["HTTPS_PROXY", "https_proxy"], "http://127.0.0.1:1") | dict.fromkeys(["NO_PROXY", "no_proxy"], "127.0.0.1")
-        usual |= files | {"HOME": self.home, "AWS_ENDPOINT_URL": self.url, "AWS_METADATA_ENDPOINT": self.url}
+        usual = ONLY_LOOPBACK | files | {"HOME": self.home, "AWS_ENDPOINT_URL": self.url, "AWS_METADATA_ENDPOINT": self.url}
         broker = Served(stream='published = "s3://tables/p"', env=usual | (env or {}))
         self.addCleanup(broker.__exit__, None)
         with self.subTest(config=config, credentials=credentials, env=env):

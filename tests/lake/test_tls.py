@@ -8,6 +8,7 @@ from pathlib import Path
 
 from certificates import certificate
 from served import Served, offsets_of, until
+from test_keys import ONLY_LOOPBACK
 from test_mover import Case, s3_env, s3_head
 
 
@@ -78,9 +79,7 @@ class Authorities(Case):
                 self.assertEqual(self.secure.seen[requests:], [])
 
     def test_a_bucket_with_a_dot_is_asked_for_under_a_name_that_the_certificate_of_aws_has(self):
-        # Nothing leaves this machine.
-        env = dict.fromkeys(["HTTPS_PROXY", "https_proxy"], "http://127.0.0.1:1") | dict.fromkeys(["NO_PROXY", "no_proxy"], "127.0.0.1")
-        env |= dict.fromkeys(["AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE"], os.devnull)
+        env = ONLY_LOOPBACK | dict.fromkeys(["AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE"], os.devnull)
         broker = Served(stream='published = "s3://my.tables/p"', env=s3_env() | env)
         self.addCleanup(broker.__exit__, None)
         self.assertRaisesRegex(AssertionError, "GET https://s3.us-east-1.amazonaws.com/my.tables/p/", broker.start)

@@ -493,8 +493,7 @@ class ClientCertificates(Secured):
         await self.broker.restart()
         self.assertEqual(codes(await self.shown(revoked)), [101])
         signers.write_text(before + revocation(authority, revoked[0]))
-        self.broker.signal(signal.SIGHUP)
-        await eventually(lambda: "certificates were read again" in self.log(), "they are not read")
+        await self.reload("certificates were read again")
         self.assertEqual(await self.shown(revoked), b"")
         for own in (kept, without_list):
             self.assertEqual(codes(await self.shown(own)), [101])
