@@ -1,5 +1,6 @@
 """What keeps rows from being deleted, or from coming back, holds also where the file that it goes by is damaged."""
 
+import fcntl
 import json
 import shutil
 import tempfile
@@ -34,8 +35,12 @@ def newest_version(table: Path) -> Path:
 
 
 def lose_documents(broker: Served) -> None:
-    shutil.rmtree(broker.root / "t/t.metadata")
-    (broker.root / "t/t.metadata.json").unlink()
+    """At one stroke for a broker that runs: one that has read them would write the plain copy again, and it makes its lock anew."""
+    versions = broker.root / "t/t.metadata"
+    with open(versions / ".lock", "a") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        (broker.root / "t/t.metadata.json").unlink()
+        versions.rename(broker.home / "lost")
 
 
 class Guards(Ended):
