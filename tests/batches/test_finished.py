@@ -1,7 +1,6 @@
 """Erasures where a migration has finished a log."""
 
 import json
-import shutil
 import time
 
 from api import until
@@ -45,7 +44,8 @@ class Finished(ApiCase):
 
     async def test_an_older_table_that_somebody_has_deleted_holds_up_no_purge(self):
         await self.migrate()
-        shutil.rmtree(self.broker.root / "t/t/published")
+        # At one stroke: the broker would write the hint again of a table that has lost only that so far.
+        (self.broker.root / "t/t/published").rename(self.broker.home / "deleted")
         made = self.api.insert("t", [{"id": 3, "price": 1}]).json
         self.assertEqual(self.api.erase("t", entryIds=[made["entries"][0]["id"]]).json["erased"], 1)
         until(self.purged)
