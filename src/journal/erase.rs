@@ -101,14 +101,13 @@ impl Office<'_> {
         let state = &mut self.streams[place];
         let Some(marker) = state.end.assign(1) else { return Ok(Erased::Exhausted) };
         let ts_us = now_us.max(state.last_ts_us);
+        let receipts = self.receipts.get();
         let written = write(self.connection, state, (marker.get(), ts_us), offsets, keyed, (self.receipts, now_us));
         let records = match written {
             Ok(records) => records,
             Err(error) => {
                 state.end.abandon();
-                if keyed.is_some() {
-                    self.receipts.recount(self.connection);
-                }
+                self.receipts.put_back(receipts);
                 return Err(self.undone("erase rows", error));
             }
         };

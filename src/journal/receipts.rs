@@ -177,13 +177,14 @@ impl Tally {
             return true;
         }
         if self.counted.get().elapsed() >= COUNT_EVERY {
-            self.recount(connection);
+            self.counted.set(Instant::now());
+            self.receipts.set(count(connection).unwrap_or(self.get()));
         }
         has_room()
     }
 
     /// Takes note of `written` new receipts, in their transaction, and forgets a few old ones for each. If that transaction
-    /// fails, [`Tally::recount`] is due.
+    /// fails, [`Tally::put_back`] is due.
     pub(super) fn add(&self, connection: &Connection, written: u64, now_us: i64) -> rusqlite::Result<()> {
         let mut receipts = self.get() + written;
         receipts = receipts.saturating_sub(forget(connection, written, out_of_date(receipts > MAX_RECEIPTS, now_us))?);
@@ -199,9 +200,9 @@ impl Tally {
         self.receipts.set(self.get().saturating_sub(deleted));
     }
 
-    pub(super) fn recount(&self, connection: &Connection) {
-        self.counted.set(Instant::now());
-        self.receipts.set(count(connection).unwrap_or(self.get()));
+    /// Goes back to the figure from before a transaction that has failed. Counting would hold up all streams, at each failure.
+    pub(super) fn put_back(&self, before: u64) {
+        self.receipts.set(before);
     }
 }
 

@@ -114,12 +114,8 @@ impl Store {
 
     /// Writes `plan` in one transaction. The text of the error is for the publishers.
     pub(super) fn commit(&mut self, plan: &Plan, streams: &[StreamState], now_us: i64) -> Result<CommitProof, String> {
-        let committed = self.try_commit(plan, streams, now_us);
-        if committed.is_err() && !plan.receipts.is_empty() {
-            // Some may have been counted that were not written, or the other way round.
-            self.receipts.recount(&self.connection);
-        }
-        committed
+        let receipts = self.receipts.get();
+        self.try_commit(plan, streams, now_us).inspect_err(|_| self.receipts.put_back(receipts))
     }
 
     fn try_commit(&mut self, plan: &Plan, streams: &[StreamState], now_us: i64) -> Result<CommitProof, String> {

@@ -123,6 +123,26 @@ fn an_insert_of_an_earlier_service_takes_nothing_off_the_queue_of_this_one() {
 }
 
 #[test]
+fn receipts_of_a_transaction_that_failed_are_not_counted() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let rig = Rig::start(dir.path(), &[spec("a")]);
+    insert(&rig, 1, Some(("kept", 1)), 1, 0);
+    rig.outcomes(1);
+    let fail_once = || arm(Call::Sync, &dir.path().join("journal.db-wal"), libc::EIO, 1);
+    let fault = fail_once();
+    insert(&rig, 2, Some(("lost", 1)), 1, 0);
+    assert!(matches!(rig.outcomes(1)[0].1, Outcome::CommitFailed(_)));
+    drop(fault);
+    let _fault = fail_once();
+    let counted = errand(&rig, |office| {
+        let keyed = Keyed { operation: Operation::Erase, key: "lost".to_owned(), body_hash: [0; 32] };
+        (office.erase(1, &[1], Some(&keyed), 0).is_err(), office.receipts.get())
+    });
+    assert_eq!(counted, (true, 1));
+    rig.stop();
+}
+
+#[test]
 fn receipts_of_erasures_are_counted_and_those_of_a_purged_stream_no_more() {
     let dir = tempfile::tempdir().expect("a directory");
     let rig = Rig::start(dir.path(), &[spec("a")]);
