@@ -363,6 +363,7 @@ fn hint(code: &str) -> &'static str {
              managed from its own host only"
         }
         "management_disabled" => "; the broker's configuration has no [registry]",
+        "body_too_large" => "; raise `control_max_bytes` in the broker's [registry]",
         "precondition_required" => "; there is such a stream already",
         "precondition_failed" => "; somebody else has changed it meanwhile, try again",
         "transition_pending" => {
