@@ -77,7 +77,7 @@ fn parse(field: &[u8]) -> Option<Credential> {
     }
     let decoded = String::from_utf8(BASE64.decode(value.as_bytes()).ok()?).ok()?;
     let (user, password) = decoded.split_once(':')?;
-    if check_password(password).is_err() || user.chars().any(char::is_control) {
+    if check_signs(password).is_err() || user.chars().any(char::is_control) {
         return None;
     }
     if keys::is_key(password) {
@@ -91,6 +91,13 @@ fn parse(field: &[u8]) -> Option<Credential> {
 /// # Errors
 /// Why it would let nobody in.
 pub fn check_password(password: &str) -> Result<(), String> {
+    if keys::is_key(password) {
+        return Err("a password of the form sck_ID_SECRET would be taken for a key; choose another".to_owned());
+    }
+    check_signs(password)
+}
+
+fn check_signs(password: &str) -> Result<(), String> {
     if password.len() > MAX_PASSWORD_BYTES {
         return Err(format!("a password has {MAX_PASSWORD_BYTES} bytes at most"));
     }

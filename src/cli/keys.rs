@@ -191,7 +191,8 @@ fn password() -> Exit {
     if let Err(error) = std::io::stdin().lock().read_line(&mut line) {
         return Exit::File.because(format_args!("standard input: {error}"));
     }
-    let password = line.trim_end_matches(['\n', '\r']);
+    // Some editors begin a file with a mark of its byte order, which nobody types.
+    let password = line.trim_start_matches('\u{feff}').trim_end_matches(['\n', '\r']);
     if password.is_empty() {
         return Exit::Usage.because("no password on standard input");
     }

@@ -174,7 +174,8 @@ class Commands(unittest.TestCase):
             self.assertEqual(len(broker.published()), 600_000)
 
     def test_no_hash_is_made_of_a_password_that_cannot_be_shown(self):
-        for password, why in ("p" * 1_025, "1024 bytes at most"), ("secret\t", "no control characters"):
+        refused = {"p" * 1_025: "1024 bytes at most", "secret\t": "no control characters", "sck_a_b": "taken for a key", "\ufeff\n": "no password"}
+        for password, why in refused.items():
             done = subprocess.run([BINARY, "keys", "password"], input=password, capture_output=True, text=True, timeout=60)
             self.assertEqual((done.returncode, done.stdout), (2, ""))
             self.assertIn(why, done.stderr)
