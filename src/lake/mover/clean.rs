@@ -303,18 +303,20 @@ fn missing_files(view: &LogView) -> Vec<(Range<i64>, &Path)> {
     named.filter(|(_, path)| !path.exists()).collect()
 }
 
-/// Those of a file that cannot be opened or read now.
-pub(super) const ANY_OFFSETS: Range<i64> = i64::MIN..i64::MAX;
-
-/// The offsets that a file may have. `None` if it is gone, or is no file of the log's rows.
-pub(super) fn possible_offsets(layout: &Layout, path: &Path) -> Option<Range<i64>> {
+/// The offsets of a file. `None` if it is gone, or is no file of the log's rows.
+///
+/// # Errors
+/// [`MoverError::Unread`] when it cannot be opened or read now.
+pub(super) fn offsets_in(layout: &Layout, path: &Path) -> Result<Option<Range<i64>>, MoverError> {
+    let unread = || MoverError::Unread { file: path.to_owned() };
     match Source::file(path) {
         Ok(source) => match describe(source.clone(), layout, "") {
-            Ok(found) => Some(found.start..found.end),
-            Err(_) => source.disk_has_failed().then_some(ANY_OFFSETS),
+            Ok(found) => Ok(Some(found.start..found.end)),
+            Err(_) if source.disk_has_failed() => Err(unread()),
+            Err(_) => Ok(None),
         },
-        Err(ColumnsError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => None,
-        Err(_) => Some(ANY_OFFSETS),
+        Err(ColumnsError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => Ok(None),
+        Err(_) => Err(unread()),
     }
 }
 
@@ -324,7 +326,8 @@ pub(super) fn has_missed_rows(stream: &Moved, missing: &[(Range<i64>, &Path)], p
     if missing.is_empty() {
         return false;
     }
-    let Some(found) = possible_offsets(&stream.layout, path) else { return false };
+    // One that cannot be read may have any.
+    let Some(found) = offsets_in(&stream.layout, path).unwrap_or(Some(i64::MIN..i64::MAX)) else { return false };
     let Some((_, missing)) = missing.iter().find(|(offsets, _)| offsets.start < found.end && offsets.end > found.start)
     else {
         return false;

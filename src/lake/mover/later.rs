@@ -4,7 +4,7 @@
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 
-use super::clean::{ANY_OFFSETS, list, possible_offsets};
+use super::clean::{list, offsets_in};
 use super::error::MoverError;
 use super::stream::directories_in;
 use crate::lake::catalog::{Catalog, LogView};
@@ -35,11 +35,12 @@ pub fn later_file(
             continue;
         }
         // Most were merged away and wait for old states of the table to expire. Only the name of a sealed one tells its end.
-        let found = FileName::sealed_offsets(&file).or_else(|| possible_offsets(layout, &file));
-        match found {
-            Some(found) if found == ANY_OFFSETS => return Err(MoverError::Unread { file }),
-            Some(found) if found.end > end => return Ok(Some((file, found.end - 1))),
-            _ => {}
+        let found = match FileName::sealed_offsets(&file) {
+            None => offsets_in(layout, &file)?,
+            named => named,
+        };
+        if let Some(found) = found.filter(|found| found.end > end) {
+            return Ok(Some((file, found.end - 1)));
         }
     }
     Ok(None)
