@@ -104,13 +104,15 @@ fn config(files: &TlsFiles, for_kernel: bool) -> Result<Arc<ServerConfig>, TlsEr
         None => builder.with_no_client_auth(),
         Some(path) => {
             let mut roots = RootCertStore::empty();
-            for certificate in certificates(path)? {
+            // Read once: authorities and their lists are of one time, also when the file is being replaced.
+            let text = read(path)?;
+            for certificate in certificates_in(path, &text)? {
                 roots.add(certificate).map_err(|error| wrong(path, error))?;
             }
             // Each has two bytes of length.
             let names_bytes: usize = roots.subjects().iter().map(|name| name.as_ref().len() + 2).sum();
             let mut verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider)
-                .with_crls(revocations(path)?)
+                .with_crls(revocations(path, &text)?)
                 // An authority without a list has revoked nothing.
                 .allow_unknown_revocation_status();
             if names_bytes > MAX_NAMES_BYTES {
@@ -183,8 +185,11 @@ fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
 }
 
 pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let text = read(path)?;
-    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
+    certificates_in(path, &read(path)?)
+}
+
+fn certificates_in(path: &Path, text: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text).collect();
     match found {
         Ok(found) if found.is_empty() => Err(wrong(path, "there is no certificate in it; it has to be PEM")),
         found => found.map_err(|error| damaged(path, &error)),
@@ -192,9 +197,8 @@ pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, 
 }
 
 /// The lists of revoked certificates. They are in the file of authorities, as for servers that use OpenSSL.
-fn revocations(path: &Path) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
-    let text = read(path)?;
-    let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(&text).collect();
+fn revocations(path: &Path, text: &[u8]) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
+    let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(text).collect();
     let lists = lists.map_err(|error| damaged(path, &error))?;
     let mut issuers = HashSet::new();
     for list in &lists {
