@@ -30,11 +30,18 @@ const RENEW_PATIENCE: Duration = Duration::from_secs(5);
 /// The streams that are being purged. Each has one task, however many erasures there are.
 #[derive(Default)]
 pub(super) struct Purges {
-    running: Mutex<HashMap<u32, Arc<Notify>>>,
-    /// When the oldest erasure was made that is not purged, in microseconds, by stream.
-    since_us: Mutex<HashMap<u32, i64>>,
+    running: Mutex<HashMap<u32, Running>>,
     /// Held while the journal is scrubbed.
     scrubs: tokio::sync::Mutex<Scrubs>,
+}
+
+/// The purge of one stream.
+#[derive(Default)]
+struct Running {
+    /// Tells its task that there is more to do.
+    more: Arc<Notify>,
+    /// When the oldest erasure was made that is not purged, in microseconds.
+    since_us: Option<i64>,
 }
 
 /// What was done about bytes that are left in what is free. It is done for all streams at once: each counts what began after
@@ -79,11 +86,11 @@ impl Purges {
     /// Tells the task of a stream that there is more to do; if there is none, it is the caller's to be it.
     fn begin(&self, stream: u32) -> Option<Arc<Notify>> {
         let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(more) = running.get(&stream) {
-            more.notify_one();
+        if let Some(purge) = running.get(&stream) {
+            purge.more.notify_one();
             return None;
         }
-        Some(Arc::clone(running.entry(stream).or_default()))
+        Some(Arc::clone(&running.entry(stream).or_default().more))
     }
 
     /// Ends the task of a stream, unless it was told that there is more to do.
@@ -96,13 +103,16 @@ impl Purges {
         !told
     }
 
+    /// When the oldest erasure of all was made that is not purged.
+    fn oldest_us(&self) -> Option<i64> {
+        self.running.lock().unwrap_or_else(PoisonError::into_inner).values().filter_map(|purge| purge.since_us).min()
+    }
+
     /// Notes since when an erasure of a stream waits, or that none does.
     fn waits_since(&self, stream: u32, since_us: Option<i64>) {
-        let mut all = self.since_us.lock().unwrap_or_else(PoisonError::into_inner);
-        match since_us {
-            Some(since_us) => all.insert(stream, since_us),
-            None => all.remove(&stream),
-        };
+        if let Some(purge) = self.running.lock().unwrap_or_else(PoisonError::into_inner).get_mut(&stream) {
+            purge.since_us = since_us;
+        }
     }
 }
 
@@ -110,7 +120,7 @@ impl Service {
     /// How long ago the oldest erasure or deletion was made that is not purged, in seconds, rounded up; 0 if all are.
     #[must_use]
     pub fn unpurged_s(&self) -> usize {
-        let erased_us = self.purges.since_us.lock().unwrap_or_else(PoisonError::into_inner).values().copied().min();
+        let erased_us = self.purges.oldest_us();
         let recorded = self.recorded.lock().unwrap_or_else(PoisonError::into_inner);
         let deleted_us = recorded.deleted.iter().filter(|it| it.purged_us.is_none()).map(|it| it.deleted_us);
         let age_us = deleted_us.chain(erased_us).min().map_or(0, |since_us| now_us().saturating_sub(since_us));
