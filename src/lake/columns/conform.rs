@@ -41,17 +41,14 @@ pub(super) fn array(array: &ArrayRef, field: &Field) -> Result<ArrayRef, String>
         return Ok(array.clone());
     }
     let refused = |error: ArrowError| format!("the column {:?}: {error}", field.name());
-    if let DataType::Dictionary(_, values) = array.data_type() {
-        // What follows is about the values.
-        return self::array(&cast(array, values).map_err(refused)?, field);
-    }
-    if let DataType::RunEndEncoded(_, values) = array.data_type() {
-        return self::array(&cast(array, values.data_type()).map_err(refused)?, field);
-    }
     let is_bytes = |kind: &DataType| {
         matches!(kind, DataType::Binary | DataType::LargeBinary | DataType::BinaryView | DataType::FixedSizeBinary(_))
     };
     match (array.data_type(), field.data_type()) {
+        (DataType::Dictionary(_, values), _) => self::array(&cast(array, values).map_err(refused)?, field),
+        (DataType::RunEndEncoded(_, values), _) => {
+            self::array(&cast(array, values.data_type()).map_err(refused)?, field)
+        }
         (DataType::Null, to) => Ok(new_null_array(to, array.len())),
         (DataType::Struct(_), DataType::Struct(fields)) => structure(array.as_struct(), fields, field),
         (DataType::List(_), DataType::List(item)) => {
