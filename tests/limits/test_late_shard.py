@@ -29,6 +29,8 @@ ANY_CHILD = 0x40000000  # __WALL
 #: For a broker of which a thread goes step by step. glibc grows and shrinks the arena of a thread under a lock, for which anybody
 #: waits who frees something of it. So each arena has its whole size at once.
 CALM_ALLOCATOR = ["env", f"MALLOC_TOP_PAD_={64 << 20}", f"MALLOC_MMAP_THRESHOLD_={32 << 20}"]
+#: The numbers of epoll_wait and epoll_pwait.
+EPOLL_WAITS = {"x86_64": ("232", "281"), "aarch64": ("22",)}
 QUEUED_ROWS = 'streamcast_stream_queued_rows{stream="r"}'
 
 
@@ -298,7 +300,11 @@ class LateHttp(Late):
             kept, *_ = callers = [HTTPConnection("127.0.0.1", broker.port, timeout=PATIENCE_S) for _ in range(9)]
             kept.request("GET", "/healthz")
             kept.getresponse().read()
-            with held(broker, "http"):
+            with held(broker, "http") as step:
+                # Not in the middle of the first answer, nor with a lock that the stop needs.
+                doing = Path(f"/proc/{thread_of(broker, 'http')}/syscall")
+                while doing.read_text().split()[0] not in EPOLL_WAITS[os.uname().machine]:
+                    step()
                 for caller in callers:
                     self.enterContext(contextlib.closing(caller)).request("GET", "/healthz")
                 ports = [caller.sock.getsockname()[1] for caller in callers[1:]]
