@@ -44,14 +44,15 @@ class Bounds(ApiCase):
         return self.api.get("/v1/streams/s/erasures").json["erasures"][0]["purgedAt"]
 
     def read_by(self, name: str) -> int:
-        """The bytes that the threads with such a name have read."""
-        counts = []
-        for thread in Path(f"/proc/{self.broker.process.pid}/task").iterdir():
-            with suppress(FileNotFoundError, ProcessLookupError):
-                if (thread / "comm").read_text().startswith(name):
-                    counts.append(int(re.search(r"rchar: (\d+)", (thread / "io").read_text())[1]))
-        self.assertTrue(counts)
-        return sum(counts)
+        """The bytes that the threads with such a name have read. They take it when they first run, for which no start waits."""
+
+        def counts():
+            for thread in Path(f"/proc/{self.broker.process.pid}/task").iterdir():
+                with suppress(FileNotFoundError, ProcessLookupError):
+                    if (thread / "comm").read_text().startswith(name):
+                        yield int(re.search(r"rchar: (\d+)", (thread / "io").read_text())[1])
+
+        return sum(until(lambda: list(counts())))
 
     def unpurged_s(self) -> float:
         return metrics(self.api.get("/metrics").body.decode())["streamcast_unpurged_seconds"]
