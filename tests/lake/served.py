@@ -1,6 +1,7 @@
 """A broker with eager movers, and what readers and subscribers find of its stream `t`."""
 
 import asyncio
+import fcntl
 import json
 import os
 import re
@@ -11,7 +12,7 @@ import sys
 import tempfile
 import time
 import urllib.request
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import websockets
@@ -38,6 +39,14 @@ def failing(path, call: str = "statx", error: str = "EIO") -> list:
     """Goes before a command, in which that call then fails for `path`. Empty where nothing can be traced."""
     prefix = ["strace", "-D", "-f", "--seccomp-bpf", "-o", os.devnull, "-P", path, "-e", f"trace={call}", "-e", f"inject={call}:error={error}"]
     return prefix if shutil.which("strace") and subprocess.run([*prefix, "true"], capture_output=True).returncode == 0 else []
+
+
+@contextmanager
+def locked(versions: Path):
+    """Meanwhile no broker is at work on the documents, or on the table, whose versions are in this directory."""
+    with open(versions / ".lock", "a") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
 
 
 class Served:
@@ -89,11 +98,15 @@ max_replay = "unbounded"
         assert status == 0, f"ended with {status}: {self.log()[-2000:]}"
 
     @contextmanager
-    def cut_off(self):
-        """Meanwhile it stands still and its data root is not to be seen, as on another machine."""
-        if self.process.poll() is None:
-            self.process.send_signal(signal.SIGSTOP)
-            os.waitid(os.P_PID, self.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+    def cut_off(self, *idle: Path):
+        """Meanwhile it stands still and its data root is not to be seen, as on another machine. It has the lock of none of the
+        directories of versions in `idle`: it would keep that, and go on afterwards by what it has read before."""
+        with ExitStack() as locks:
+            for versions in idle:
+                locks.enter_context(locked(versions))
+            if self.process.poll() is None:
+                self.process.send_signal(signal.SIGSTOP)
+                os.waitid(os.P_PID, self.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
         away = self.root.rename(self.home / "away")
         yield
         away.rename(self.root)

@@ -1,6 +1,5 @@
 """What keeps rows from being deleted, or from coming back, holds also where the file that it goes by is damaged."""
 
-import fcntl
 import json
 import shutil
 import tempfile
@@ -10,7 +9,7 @@ from pathlib import Path
 import crafted
 import s3
 from api import Api
-from served import Served
+from served import Served, locked
 from test_copies import BucketPlaces, document
 from test_mover import s3_env, s3_head
 from test_older import OLDER, Ended, backed_up, call, command, delete, put_back, undeclare
@@ -37,8 +36,7 @@ def newest_version(table: Path) -> Path:
 def lose_documents(broker: Served) -> None:
     """At one stroke for a broker that runs: one that has read them would write the plain copy again, and it makes its lock anew."""
     versions = broker.root / "t/t.metadata"
-    with open(versions / ".lock", "a") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+    with locked(versions):
         (broker.root / "t/t.metadata.json").unlink()
         versions.rename(broker.home / "lost")
 
@@ -147,7 +145,7 @@ class Anywhere:
                 undeclare(former)
                 undeclare(heir)
                 former.start()
-                with former.cut_off():
+                with former.cut_off(former.root / "t/t.metadata", *self.lockable_tables()):
                     self.done(heir, "restore", "t", "--published", self.place)
                     heir.start()
                     delete(heir, "t")
@@ -210,9 +208,12 @@ class OnDisk(Anywhere, Guards):
 
     def spoil_claim(self, former: Served) -> None:
         (self.tables / "t/.claim").write_text("")
-        # The former data root may have been stopped just as it was about to write its copy.
+        # As the former data root leaves it if it is stopped just as it is about to write its copy.
         (tombstone,) = self.tables.glob("t/.deleted-*")
         shutil.copytree(former.home / "away/t/t.metadata", f"{tombstone}/t.metadata".replace(".deleted-", ".documents-"))
+
+    def lockable_tables(self) -> list[Path]:
+        return [self.tables / "t/t/metadata"]
 
     def files(self) -> list[Path]:
         return sorted(self.tables.glob("t/t/**/*"))
@@ -282,6 +283,9 @@ class OnDisk(Anywhere, Guards):
 class InBucket(BucketPlaces, Anywhere, Guards):
     def spoil_claim(self, former: Served) -> None:
         self.put(HINT, "")
+
+    def lockable_tables(self) -> list[Path]:
+        return []
 
     def files(self) -> list[str]:
         return sorted(self.store.keys("tables", f"{self.prefix}/"))

@@ -139,7 +139,7 @@ class Ended(Case):
         heir.stop()
         shutil.rmtree(heir.root)
         undeclare(heir)
-        with former.cut_off():
+        with former.cut_off(former.root / "t/t.metadata"):
             self.done(heir, "restore", "t", "--published", published)
             heir.start()
             delete(heir, "t")
