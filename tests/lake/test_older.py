@@ -332,7 +332,8 @@ class OnDisk(Ended):
             self.assertIn(f"the next row gets offset {4 + 2**40}\n", done.stdout, done)
 
     async def test_no_erasure_counts_as_purged_while_the_table_has_the_row_in_a_file_of_later_times(self):
-        lake = "clean_every_s = 0.2, snapshot_retention_s = 1"
+        # Rows that were sealed at the turn of a minute would be in a file that the catalog knows.
+        lake = "flush_every_s = 2000000, clean_every_s = 0.2, snapshot_retention_s = 1"
         with tempfile.TemporaryDirectory() as tables, Served(lake, stream=f'published = "file://{tables}"') as broker:
             await broker.publish(0, 3)
             broker.kill()
