@@ -301,6 +301,13 @@ def declare(broker: Broker, name: str, schema: dict):
     return http(broker.port, "PUT", f"/control/v1/streams/{name}", headers=headers, body=body.encode())
 
 
+async def carried_out(broker: Broker, name: str) -> None:
+    """Waits until no operation of a stream is pending. The next change would do so for a quarter of a second only."""
+    async with asyncio.timeout(PATIENCE_S):
+        while json.loads((await http(broker.port, "GET", f"/control/v1/streams/{name}")).text)["pending"]:
+            await asyncio.sleep(0.02)
+
+
 class Remote(Commands):
     async def test_numbered_rows_are_allowed_later_and_the_stream_is_retired(self):
         async with Broker(registry={}) as broker:

@@ -9,7 +9,7 @@ import unittest
 from contextlib import closing
 
 from broker import A, PATIENCE_S, Broker, StartFailed, http, row, stream
-from test_commands import Commands, declare, lines
+from test_commands import Commands, carried_out, declare, lines
 from test_places import WIDER, ids, publishing, schema_file, unmounted
 
 GUARD = {f"registry.history_guards.r.{key}": value for key, value in (("stream_id", "x"), ("known_offset", 1), ("known_row.id", 0))}
@@ -310,6 +310,7 @@ class Declared(Commands):
                 headers |= {"Idempotency-Key": profile, "Content-Type": "application/json"}
                 answer = await http(broker.port, "PUT", "/control/v1/streams/r", headers=headers, body=body.encode())
                 self.assertEqual(answer.code, code, answer.text)
+                await carried_out(broker, "r")
             self.assertIn("immutable_storage", answer.text)
 
     async def test_no_stream_is_restored_that_could_not_be_served_as_it_is_declared(self):

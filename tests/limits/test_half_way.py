@@ -12,7 +12,7 @@ from pathlib import Path
 
 from broker import A, ADAPTER, PATIENCE_S, Broker, http, row, stream
 from disks import greedy, small_disk
-from test_commands import Commands, declare
+from test_commands import Commands, carried_out, declare
 from test_places import WIDER, ids, schema_file
 
 #: Leaves the write-ahead log no room for a commit. Closing would delete its index as well.
@@ -90,6 +90,7 @@ class HalfWay(Commands):
                 (disk / "greedy").unlink()
                 os.sync()
                 self.assertEqual([(await declare(broker, "x", schema)).code for schema in (A, WIDER)], [409, 202])
+                await carried_out(broker, "x")
                 await self.remote(broker, "serve", "x")
                 self.assertEqual(await status(broker, "x"), 200)
 

@@ -9,7 +9,7 @@ from contextlib import closing
 
 from broker import A, Broker, eventually, http, row, stream
 from stored import properties, query
-from test_commands import Commands
+from test_commands import Commands, carried_out
 from test_places import schema_file, unmounted
 
 
@@ -35,6 +35,7 @@ class Owed(Commands):
             broker.adapter.settings["registry.profiles.local.revision"] = "2"
             await broker.start()
             await self.put(broker, "r", view["revision"], view["definition"])
+            await carried_out(broker, "r")
             await self.remote(broker, "stop", "r")
             self.assertEqual(query(broker.root / "lake.db", "SELECT published_end FROM logs"), [(3,)])
 
