@@ -1,5 +1,6 @@
 """What an operation that was cut off or has failed leaves to do is not forgotten when something else comes first."""
 
+import fcntl
 import json
 import re
 import signal
@@ -53,7 +54,10 @@ class Owed(Commands):
             self.assertIn("litelink.retired", properties(twin.root / "r/r/published/r"))
             await stopped(broker, *re.findall(r"step (\d+): journal follows", twin.log_path.read_text()))
             revision = json.loads((await http(broker.port, "GET", "/control/v1/streams/r")).text)["revision"]
-            await self.put(broker, "r/desired", revision, {"state": "retired"})
+            # The retirement waits for the lock of its documents, so the answer comes before the kill.
+            with open(broker.root / "r/r.metadata/.lock", "a") as lock:
+                fcntl.flock(lock, fcntl.LOCK_EX)
+                await self.put(broker, "r/desired", revision, {"state": "retired"})
             await eventually(lambda: broker.process.poll() is not None, "the kill")
             broker.prefix = []
             await self.is_marked_by_a_start(broker)
