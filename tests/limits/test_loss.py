@@ -317,10 +317,12 @@ class Loss(Case):
         async with broker:
             await broker.publish("r", rows(1, 3))
             await flushed(broker)
+            earlier = shutil.copy(broker.root / "journal.db", broker.home)
             await broker.start()
             await broker.publish("r", row(4))
             broker.kill()
             (broker.root / "journal.db-wal").unlink()
+            shutil.copy(earlier, broker.root)
             self.assertIn(f"the next row gets {5 + FENCE}", broker.tool("accept-loss"))
             shutil.rmtree(broker.root)
             broker.tool("restore", "r", "--published", tables, "--table-alone")
