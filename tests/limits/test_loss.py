@@ -24,9 +24,9 @@ async def flushed(broker: Broker) -> None:
     broker.tool("flush", "r")
 
 
-def cleaning_often() -> Broker:
+def cleaning_often(**more) -> Broker:
     broker = Broker(stream("r", A))
-    broker.config["maintenance"] = {"clean_every": 0.05}
+    broker.config["maintenance"] = {"clean_every": 0.05} | more
     return broker
 
 
@@ -290,7 +290,8 @@ class Loss(Case):
                     self.assertRegex(remote(broker, "streams"), "^m .*revision 2")
 
     async def test_nothing_is_called_purged_while_a_reader_keeps_the_log_of_the_catalog(self):
-        async with cleaning_often() as broker:
+        # A flush at the full minute could put the row into a file, which would be kept for an hour.
+        async with cleaning_often(flush_every=0) as broker:
             with closing(sqlite3.connect(f"file:{broker.root}/lake.db?mode=ro", uri=True)) as reader:
                 reader.executescript("BEGIN; SELECT * FROM sqlite_schema")
                 await broker.publish("r", rows(1, 3))
