@@ -65,8 +65,10 @@ def files(broker: Broker) -> list[Path]:
 
 
 def has_any(broker: Broker, pattern: str) -> bool:
-    """Whether something below the data root has such a name. `Path.glob` fails at a directory that is deleted meanwhile."""
-    return any(fnmatch.filter(directories + names, pattern) for _, directories, names in os.walk(broker.root))
+    """Whether something below the data root may have such a name. A directory that goes meanwhile may have been moved past the search."""
+    gone: list[OSError] = []
+    found = any(fnmatch.filter(directories + names, pattern) for _, directories, names in os.walk(broker.root, onerror=gone.append))
+    return found or bool(gone)
 
 
 async def ids(broker: Broker) -> list[int]:
@@ -373,7 +375,7 @@ class TakenOver(Case):
             former.config["maintenance"] = BRISK | {"snapshot_retention": 1}
             await asyncio.gather(former.start(), heir.start())
             self.assertEqual((await http(heir.port, "DELETE", "/v1/streams/r")).code, 202)
-            await eventually(lambda: not (former.home / "tables/r/.claim").exists(), "the deletion")
+            await eventually(lambda: not (former.home / "tables/r/.claim").exists() and not has_any(heir, "r.metadata"), "the deletion")
             await heir.stop()
             heir.config["streams"] = declared
             await heir.start()
@@ -395,7 +397,7 @@ class TakenOver(Case):
             heir.tool("restore", "r", "--published", f"file://{former.home}/tables")
             await heir.start()
             self.assertEqual((await http(heir.port, "DELETE", "/v1/streams/r")).code, 202)
-            await eventually(lambda: not (former.home / "tables/r/.claim").exists(), "the deletion")
+            await eventually(lambda: not (former.home / "tables/r/.claim").exists() and not has_any(heir, "r.metadata"), "the deletion")
             heir.config["streams"] = former.config["streams"]
             await heir.restart()
             await heir.stop()
