@@ -393,6 +393,7 @@ class TakenOver(Case):
             await asyncio.gather(former.restart(), heir.stop())
             # As if its machine were cut off.
             former.signal(signal.SIGSTOP)
+            os.waitid(os.P_PID, former.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
             away = former.root.rename(former.home / "away")
             heir.tool("restore", "r", "--published", f"file://{former.home}/tables")
             await heir.start()
