@@ -68,6 +68,8 @@ class Unwritable(Case):
         with small_disk(64) as disk:
             async with Broker(root=disk / "root") as broker:
                 self.assertEqual(await create(broker, "h"), 201)
+                # Nothing is left to move into the journal: a sync of that which fails ends the broker.
+                await broker.restart()
                 make_read_only(disk)
                 codes = [(await http(broker.port, method, "/v1/streams/h")).code for method in ("DELETE", "DELETE", "GET")]
                 self.assertEqual(codes[:2], [503, 503])
