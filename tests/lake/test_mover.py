@@ -389,7 +389,10 @@ class Outage(Case):
         unmerged = served.EAGER.replace("compact_min_files = 3", "compact_min_files = 64")
         with s3.Server("tables") as store, s3.FaultProxy(store.endpoint) as proxy:
             with Served(unmerged, s3_head(proxy.endpoint), 'published = "s3://tables/pre"', s3_env()) as broker:
-                last = await broker.publish(0, 2_000)
+                # One at a time: files that wait together are gathered, and too few would be left for a merge.
+                for first in range(0, 2_000, 500):
+                    last = await broker.publish(first, 500, per_frame=500)
+                    await broker.comes_to("published", last + 1)
                 await asyncio.to_thread(broker.stop)
                 broker.config.write_text(broker.config.read_text().replace(unmerged, served.EAGER))
                 proxy.fail("hold", method="PUT", path=r"pre/t/t/metadata/.*metadata\.json$", times=1)
