@@ -324,9 +324,10 @@ class Outage(Case):
             # Nothing is merged, which would leave files to be deleted.
             lake = "seal_every_s = 0.05, publish_every_s = 0.1, clean_every_s = 0.2, target_seal_rows = 500, local_max_bytes = 1"
             with Served(lake, s3_head(proxy.endpoint), 'published = "s3://tables/pre"', s3_env(), disk / "root") as broker:
-                await broker.comes_to("published", await broker.publish(0, 500) + 1)
+                # Each file in one frame: the flush of a full minute would cut it in two.
+                await broker.comes_to("published", await broker.publish(0, 500, per_frame=500) + 1)
                 proxy.fail("refuse")
-                await broker.comes_to("sealed", await broker.publish(500, 500) + 1)
+                await broker.comes_to("sealed", await broker.publish(500, 500, per_frame=500) + 1)
                 await asyncio.to_thread(until, lambda: (broker.root / "journal.db-wal").stat().st_size >= 20 << 20, "no whole log")
                 fill(disk, leave=0)
                 proxy.heal()
