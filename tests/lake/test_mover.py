@@ -226,7 +226,11 @@ class Reading(Case):
 
             watcher = threading.Thread(target=watch)
             watcher.start()
-            last = await broker.publish(0, 20_000)
+            # However slow the reader or the mover is, it sees no rows, some, and all.
+            await asyncio.to_thread(until, lambda: lengths, "nothing is read")
+            half = await broker.publish(0, 10_000)
+            await asyncio.to_thread(until, lambda: lengths[-1], "no row is in the table")
+            last = await broker.publish(half, 10_000)
             await asyncio.to_thread(until, lambda: lengths and lengths[-1] == last, "rows are not in the table")
             done.set()
             watcher.join()
