@@ -279,7 +279,8 @@ class Faults(Ended):
         await self.broker.comes_to("published", 5)
         self.migrate()
         self.broker.start()
-        time.sleep(5)  # Until nothing expires any more.
+        # An expiry writes the hint, too, and the erasure would wait behind it. It deletes the lists after that.
+        until(lambda: len(self.store.keys("tables", f"{self.place}/t/t/metadata/snap-")) == 1, "the earlier state stays")
         self.proxy.fail("hold", "PUT", "/t/t/metadata/version-hint.text")
         self.assertEqual(self.erase(2), 200)
         until(lambda: self.proxy.struck, "no commit is under way")
