@@ -52,7 +52,8 @@ def holders(secret: bytes, files: dict[str, bytes]) -> list[str]:
 
 def below(root: Path) -> dict[str, bytes]:
     found = {}
-    for path in root.rglob("*"):
+    # A write-ahead log before its database: a checkpoint between the two would hide rows the other way round.
+    for path in sorted(root.rglob("*"), reverse=True):
         try:
             if path.is_file() and not path.name.startswith("."):
                 found[str(path)] = path.read_bytes()
