@@ -1,5 +1,6 @@
 """What keeps rows from being deleted, or from coming back, holds also where the file that it goes by is damaged."""
 
+import asyncio
 import json
 import shutil
 import tempfile
@@ -9,7 +10,7 @@ from pathlib import Path
 import crafted
 import s3
 from api import Api
-from served import Served, locked
+from served import EAGER, Served, locked
 from test_copies import BucketPlaces, document
 from test_mover import s3_env, s3_head
 from test_older import OLDER, Ended, backed_up, call, command, delete, put_back, undeclare
@@ -119,6 +120,20 @@ class InDataRoot(Guards):
             (broker.root / "t/any").touch()
             broker.start()
             delete(broker, "t")
+
+    async def test_nothing_is_made_where_the_disk_of_a_stream_is_away(self):
+        tables = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        for published in "", f'published = "file://{tables}"':
+            with self.subTest(published), Served(f"{EAGER}, snapshot_retention_s = 1", stream=published) as broker:
+                await broker.publish(0, 3)
+                await broker.comes_to("published", 4)
+                mount, table = broker.root / "t", tables / "t/t" if published else broker.table()
+                with locked(mount / "t.metadata"), locked(table / "metadata"):
+                    mount.rename(broker.home / "disk")
+                mount.mkdir()
+                # States expire, and the copy of the documents follows, every second.
+                await asyncio.sleep(2.5)
+                self.assertEqual(list(mount.iterdir()), [])
 
     async def test_a_damaged_hint_is_mended_in_the_way_that_is_told(self):
         with Served() as broker:

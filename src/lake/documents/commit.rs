@@ -4,6 +4,7 @@
 //! plain copies, and then what is too old goes. A crash leaves the hint on a complete version. A stream whose tables
 //! are not in the data root has a copy of its documents beside them.
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -297,7 +298,11 @@ impl Documents {
     /// When a place cannot be read or written.
     pub async fn complete_current(&self) -> Result<(), LakeError> {
         let home = self.shelf_at_home()?;
-        let _lock = files::lock(Path::new(&home.places.versions)).await?;
+        // Its disk may be away, and the mount point has to look so.
+        let _lock = match files::lock_in(Path::new(&home.places.versions)).await {
+            Err(LakeError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => return Ok(()),
+            lock => lock?,
+        };
         match home.current(&self.stream).await? {
             Some(current) => self.complete_locked(&home, &current).await,
             None => Ok(()),

@@ -198,6 +198,11 @@ pub(super) async fn lock(versions: &Path) -> Result<File, LakeError> {
     if !versions.is_dir() {
         make_directory(versions)?;
     }
+    lock_in(versions).await
+}
+
+/// The same without making the directory.
+pub(super) async fn lock_in(versions: &Path) -> Result<File, LakeError> {
     let path = versions.join(".lock");
     let opened = no_link().write(true).create(true).truncate(false).open(&path);
     hand_over(&path);

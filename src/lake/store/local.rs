@@ -170,8 +170,12 @@ pub(super) fn delete_empty_directories(path: &Path) -> Result<(), StoreError> {
 
 /// Waits until nobody else holds the lock file at `path`, half a minute at most, and holds it until the value is dropped.
 pub(super) fn lock(path: &Path) -> Result<File, StoreError> {
-    let open = no_link().create(true).truncate(false).write(true).open(path);
-    let file = open.map_err(fail("open", path))?;
+    let file = match no_link().create(true).truncate(false).write(true).open(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            return Err(StoreError::NotFound { uri: uri::of_path(path)? });
+        }
+        open => open.map_err(fail("open", path))?,
+    };
     hand_over(path);
     wait_for_lock(file, path)
 }

@@ -242,10 +242,11 @@ impl Store {
     /// there are no locks, and nobody waits.
     ///
     /// # Errors
-    /// When the file cannot be made or locked.
+    /// When the file cannot be made or locked; [`StoreError::NotFound`] without its directory. That is never made for it: its disk may
+    /// be away, and the mount point would no longer look so.
     pub async fn lock(&self, uri: &str) -> Result<Lock, StoreError> {
         match self.place(uri)? {
-            Place::Local(path) => Ok(Lock { _held: Some(self.write(path, local::lock).await?) }),
+            Place::Local(path) => Ok(Lock { _held: Some(blocking(move || local::lock(&path)).await?) }),
             Place::S3 { .. } => Ok(Lock { _held: None }),
         }
     }

@@ -9,7 +9,7 @@ use uuid::Uuid;
 
 use crate::lake::owner::Owner;
 use crate::lake::steps::step;
-use crate::lake::store::Lock;
+use crate::lake::store::{Lock, StoreError};
 
 use super::document::Document;
 use super::error::TableError;
@@ -121,7 +121,10 @@ pub(super) fn time_after(before_ms: i64, now_ms: i64) -> i64 {
 impl Table {
     /// Keeps other processes of this machine from changing the table meanwhile.
     pub(super) async fn lock(&self) -> Result<Lock, TableError> {
-        Ok(self.store.lock(&format!("{}/.lock", names::metadata_directory(&self.location))).await?)
+        match self.store.lock(&format!("{}/.lock", names::metadata_directory(&self.location))).await {
+            Err(StoreError::NotFound { .. }) => Err(TableError::Missing { location: self.location.clone() }),
+            lock => Ok(lock?),
+        }
     }
 
     pub(super) fn contended(&self) -> TableError {
