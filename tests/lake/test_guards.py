@@ -305,6 +305,36 @@ class InBucket(BucketPlaces, Anywhere, Guards):
     def files(self) -> list[str]:
         return sorted(self.store.keys("tables", f"{self.prefix}/"))
 
+    async def test_a_plain_copy_that_a_former_data_root_writes_late_gives_it_no_place_back(self):
+        for is_made_again in False, True:
+            with self.subTest(is_made_again=is_made_again), self.served() as former:
+                await former.publish(0, 3)
+                former.stop()
+                heir, successor = self.other(former), self.other(former)
+                undeclare(former)
+                undeclare(heir)
+                former.start()
+                late = (former.root / "t/t.metadata.json").read_text()
+                with former.cut_off(former.root / "t/t.metadata"):
+                    self.done(heir, "restore", "t", "--published", self.place)
+                    heir.start()
+                    delete(heir, "t")
+                    heir.stop()
+                    if is_made_again:
+                        successor.start()
+                        await successor.publish(100, 2)
+                        successor.stop()
+                        self.spoil_claim(former)
+                    self.put("t.metadata.json", late)
+                    before = self.files()
+                if is_made_again:
+                    delete(former, "t")
+                else:
+                    await former.publish(3, 1)
+                    former.stop()
+                    self.refused(former, "flush", "t", why="was deleted by the data root")
+                self.assertEqual(self.files(), before)
+
     async def test_a_listing_that_does_not_come_to_its_end_fails(self):
         with self.served() as former, s3.FaultProxy(self.store.endpoint) as proxy:
             await former.publish(0, 3)

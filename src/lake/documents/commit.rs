@@ -241,7 +241,7 @@ impl Documents {
         let there = copy.current(&self.stream).await;
         // On disk the claim and the tables say whose it is.
         let there = if ours.bucket_prefix().is_some() { there? } else { unless_damaged(there)? };
-        if there.is_none() {
+        if there.as_ref().is_none_or(|there| there.version.is_none()) {
             self.check_not_deleted(ours).await?;
         }
         check_may_replace(there.as_ref(), ours)?;

@@ -72,6 +72,8 @@ impl Documents {
         }
         match self.copy_of(ours).await {
             Ok(Some(copy)) if copy.document.stream_id != ours.stream_id => Err(replaced()),
+            // This data root may have written a plain copy itself, if it stood still while the stream was deleted.
+            Ok(Some(copy)) if copy.version.is_none() => self.check_not_deleted(ours).await.map(|()| Some(copy)),
             Ok(Some(copy)) => Ok(Some(copy)),
             Err(error @ (LakeError::Store(_) | LakeError::Io { .. } | LakeError::Later { .. })) => Err(error),
             _ if ours.has_copy(&self.root) => self.check_not_deleted(ours).await.map(|()| None),

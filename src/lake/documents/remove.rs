@@ -54,7 +54,10 @@ impl Documents {
             Ok(None) if !is_in_bucket(prefix) => self.copy_in_directory(document).await,
             there => there,
         };
-        if matches!(there, Err(LakeError::Damaged { .. })) || document.has_damaged_claim()? {
+        // A plain copy may be that of a former data root which came late.
+        if matches!(there, Err(LakeError::Damaged { .. }) | Ok(Some(Current { version: None, .. })))
+            || document.has_damaged_claim()?
+        {
             // Once another data root has deleted it, what is there is the next stream's, whether that can be told or not.
             match self.check_not_deleted(document).await {
                 Err(LakeError::Deleted { .. }) => return Ok(false),

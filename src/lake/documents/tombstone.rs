@@ -29,7 +29,7 @@ impl Documents {
         objects.delete(&path).await
     }
 
-    /// Refuses a stream that another data root has restored and deleted. While it has a copy of its documents, that tells.
+    /// Refuses a stream that another data root has restored and deleted. While its copy has a version, that tells.
     ///
     /// # Errors
     /// [`LakeError::Deleted`], and when the file cannot be read.
