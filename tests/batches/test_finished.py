@@ -43,6 +43,8 @@ class Finished(ApiCase):
         until(lambda: not left.exists())
 
     async def test_an_older_table_that_somebody_has_deleted_holds_up_no_purge(self):
+        # A flush between the insert and the erasure would put the row into a file, which would be kept for an hour.
+        self.broker.config["maintenance"] = self.config["maintenance"] | {"flush_every": 0}
         await self.migrate()
         # At one stroke: the broker would write the hint again of a table that has lost only that so far.
         (self.broker.root / "t/t/published").rename(self.broker.home / "deleted")
