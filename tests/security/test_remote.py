@@ -57,7 +57,10 @@ class OwnStream(Guarded):
         schema = self.broker.home / "schema.json"
         schema.write_text(json.dumps(A))
         ops = "remote", "--broker", f"http://ops:{PASSWORD}@127.0.0.1:{self.port}"
-        tool(*ops, "create", "absent", "--schema", schema, "--open-existing", "--wait", 0)
+        tool(*ops, "create", "absent", "--schema", schema, "--open-existing", "--stopped")
+        # Not by the command, whose exit status says whether it has failed already.
+        asked = await http(self.port, "PUT", f"{STREAM}/desired", headers=basic("ops") | conditions(STREAM, 1), body=b'{"state":"serving"}')
+        self.assertEqual(asked.code, 202)
         await self.failed_revision()
         tool(*ops, "create", "ahead", "--schema", schema, "--stopped")
         # Nobody writes to it, so the operation that reads it never ends.
