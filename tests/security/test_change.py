@@ -61,7 +61,8 @@ class Change(Guarded):
         readers = [asyncio.create_task(answers(self.port, known + sent, until=b"authentication_required", reached=reached))
                    for sent, reached in zip(asked, there)]
         await asyncio.wait_for(asyncio.gather(*(reached.wait() for reached in there)), PATIENCE_S)
-        await asyncio.sleep(0.5)
+        # One thread serves all of HTTP: it has let the reads in when it answers what came after them.
+        self.assertEqual((await http(self.port, "GET", "/healthz")).code, 200)
         self.rules.write_text(self.rules.read_text().replace('"data.read" = "r"', '"data.read" = "q"'))
         await self.reload("policy was read again")
         await asyncio.sleep(1.2)
