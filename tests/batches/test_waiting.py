@@ -11,7 +11,7 @@ import sqlite3
 import threading
 import time
 
-from api import Api, apart, until
+from api import Answer, Api, apart, until
 from api_case import ApiCase
 from broker import A, PATIENCE_S, eventually, metrics
 from peer import upgrade
@@ -25,8 +25,10 @@ class Readers(ApiCase):
         api = Api(self.broker.port)
         # The broker has the connection then: what follows on it is read at once.
         self.assertEqual(api.get("/healthz").status, 200)
+        api.connection.request("GET", f"{ENTRIES}&wait=30")
         reached.set()
-        answer = api.get(f"{ENTRIES}&wait=30")
+        response = api.connection.getresponse()
+        answer = Answer(response.status, response.headers, response.read())
         api.close()
         return answer.code
 
