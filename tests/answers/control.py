@@ -174,15 +174,17 @@ async def a_disk_that_fails() -> None:
 
 
 async def a_broker_that_stops() -> None:
-    """Calls whose bodies come after the end has begun. Again, if that was not heard of while they were there."""
+    """Calls whose bodies come after the end has begun. Again, if one of the changes has not heard of that."""
+    wanted = {target for _, target, _ in changes("late")}
     for _ in range(5):
         codes = await stopping_codes()
-        if "control_unavailable" in codes:
+        wanted -= {target for target, code in codes if code == "control_unavailable"}
+        if not wanted:
             return
     raise AssertionError(codes)
 
 
-async def stopping_codes() -> list[str | None]:
+async def stopping_codes() -> list[tuple[str, str | None]]:
     async with Guarded(stream("t", A)) as broker:
         # Whoever asks is known by then: the calls wait for their bodies and for nothing else.
         await broker.wants(200, None, "GET", "/control/v1")
@@ -193,4 +195,4 @@ async def stopping_codes() -> list[str | None]:
         for begin in range(0, len(calls), 3):
             await asyncio.sleep(0.1)
             answers += await asyncio.gather(*(call.finish() for call in calls[begin : begin + 3]))
-        return [answer.code for answer in answers if answer]
+        return [(call.target, answer.code) for call, answer in zip(calls, answers) if answer]
