@@ -10,7 +10,7 @@ from pathlib import Path
 import crafted
 import s3
 from api import Api
-from served import EAGER, Served, locked
+from served import EAGER, Served, locked, offsets_of, until
 from test_copies import BucketPlaces, document
 from test_mover import s3_env, s3_head
 from test_older import OLDER, Ended, backed_up, call, command, delete, put_back, undeclare
@@ -334,6 +334,22 @@ class InBucket(BucketPlaces, Anywhere, Guards):
                     former.stop()
                     self.refused(former, "flush", "t", why="was deleted by the data root")
                 self.assertEqual(self.files(), before)
+
+    async def test_no_file_of_the_bucket_is_purged_by_way_of_a_disk_that_is_away(self):
+        with self.served() as broker:
+            await broker.publish(0, 3)
+            broker.stop()
+            self.done(broker, "flush", "t", "--evict")
+            broker.start()
+            mount = broker.root / "t"
+            with locked(mount / "t.metadata"):
+                disk = mount.rename(broker.home / "disk")
+            mount.mkdir()
+            self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": 1}}), 200)
+            until(lambda: "mount its disk" in broker.log() or any(mount.iterdir()), "nothing comes of the erasure")
+            self.assertEqual(list(mount.iterdir()), [])
+            disk.rename(mount)
+            until(lambda: offsets_of(f"{self.place}/t/t", self.store.pyiceberg()) == [1, 3], "the row stays in the table")
 
     async def test_a_listing_that_does_not_come_to_its_end_fails(self):
         with self.served() as former, s3.FaultProxy(self.store.endpoint) as proxy:

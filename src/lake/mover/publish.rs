@@ -116,7 +116,10 @@ pub(super) async fn open<'a>(
     recall::find(shared, stream, slot).await?;
     let table = match slot.take() {
         Some(table) => table,
-        None => Table::create_or_open(&shared.store, &stream.table_spec()?).await?,
+        None => {
+            stream.check_home(shared)?;
+            Table::create_or_open(&shared.store, &stream.table_spec()?).await?
+        }
     };
     Ok(slot.insert(table))
 }

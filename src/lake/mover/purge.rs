@@ -97,6 +97,8 @@ async fn purge_log(
     (newest, cut_below): (i64, Option<i64>),
     (waiting, is_over): (Waiting, bool),
 ) -> Result<i64, MoverError> {
+    // Files that are away would count as deleted.
+    stream.check_home(shared)?;
     let log = stream.log;
     let begun = shared.catalog.rewritten_through(log)?.is_some_and(|through| through >= newest);
     if !begun {
@@ -258,6 +260,7 @@ async fn write_rest(
     stream: &Arc<Moved>,
     file: &Arc<SealedFile>,
 ) -> Result<Option<(DataFile, PathBuf)>, MoverError> {
+    stream.check_home(shared)?;
     shared.store.check_there(&stream.location)?;
     let source = source_of(&shared.store, Some(&Handle::current()), file)?;
     let (lake, log, into) = (Arc::clone(shared), Arc::clone(stream), stream.directory(Tier::Compacted));

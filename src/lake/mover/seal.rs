@@ -17,9 +17,7 @@ use super::repair::may_be_named;
 use super::shared::{Shared, blocking};
 use super::stream::Moved;
 use super::tasks::SEALING;
-use crate::disk::is_missing_or_empty;
 use crate::journal::BURST;
-use crate::lake::LakeError;
 use crate::lake::catalog::{NewFile, Tier};
 use crate::lake::columns::{FileName, Sealer};
 use crate::lake::steps::step;
@@ -135,11 +133,7 @@ async fn seal_one(
 /// Files of a table on disk are sealed right into its directory, and their rows leave the journal for that. So they stay in the
 /// journal while the directory is away, and if the table or its place has become somebody else's, who would delete the files as leftovers.
 async fn check_directory(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {
-    let home = shared.root.join(&stream.name);
-    // It may have a disk of its own, whose return would hide the file.
-    if stream.seals_at_home && is_missing_or_empty(&home) {
-        return Err(MoverError::documents(LakeError::Empty { stream: stream.name.clone(), path: home }));
-    }
+    stream.check_home(shared)?;
     if !stream.is_local() {
         return Ok(());
     }

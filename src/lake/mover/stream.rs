@@ -17,11 +17,12 @@ use super::error::MoverError;
 use super::in_step::noted_end;
 use super::settings::MoverSettings;
 use super::shared::Shared;
-use crate::lake::Owner;
+use crate::disk::is_missing_or_empty;
 use crate::lake::catalog::{Catalog, LogId, LogView, NewLog, Tier};
 use crate::lake::columns::{Layout, WriteOptions};
 use crate::lake::documents::{Documents, below, data_directory, lies_in, local_path};
 use crate::lake::table::{Table, TableSpec};
+use crate::lake::{LakeError, Owner};
 use crate::schema::Schema;
 use crate::stream::place::{bucket_and_key, is_in_bucket};
 use crate::stream::record::StreamRecord;
@@ -188,6 +189,16 @@ impl Moved {
             stopped: AtomicBool::new(false),
             left: tokio::sync::Notify::new(),
         })
+    }
+
+    /// Refuses work on its files while the directory that has them is away. It may have a disk of its own, and whatever is made in the
+    /// mount point would pass for that: its return would hide the rows that are sealed from then on.
+    pub(super) fn check_home(&self, shared: &Shared) -> Result<(), MoverError> {
+        let home = shared.root.join(&self.name);
+        if self.seals_at_home && is_missing_or_empty(&home) {
+            return Err(MoverError::documents(LakeError::Empty { stream: self.name.clone(), path: home }));
+        }
+        Ok(())
     }
 
     /// Whether its table was found to be of no later time than the data root.

@@ -198,3 +198,20 @@ fn an_unknown_file_that_cannot_be_opened_or_read_is_kept_while_a_known_one_is_mi
         assert!(!clean::has_missed_rows(&moved, &[], &at(name)), "{name}");
     }
 }
+
+#[test]
+fn no_table_is_made_in_the_place_of_one_without_rows_whose_disk_is_away() {
+    let dir = tempfile::tempdir().expect("a directory");
+    append(dir.path(), &[], 1..11);
+    rig(dir.path(), &[], None, false).flush();
+    erase(dir.path(), &[], (1..11).collect());
+    let here = rig_with(dir.path(), &[], None, false, eager());
+    let (mount, disk) = (dir.path().join("t"), dir.path().join("disk"));
+    std::fs::rename(&mount, &disk).and_then(|()| std::fs::create_dir(&mount)).expect("unmounted");
+    for refused in [here.lake.purge("t").map(drop), here.lake.make_table("t")] {
+        let error = refused.expect_err("it is away");
+        assert!(error.to_string().contains("mount its disk"), "{error}");
+    }
+    std::fs::remove_dir(&mount).and_then(|()| std::fs::rename(&disk, &mount)).expect("it is still empty");
+    super::purge::purge(&here.lake);
+}
