@@ -4,7 +4,6 @@
 //! plain copies, and then what is too old goes. A crash leaves the hint on a complete version. A stream whose tables
 //! are not in the data root has a copy of its documents beside them.
 
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -184,12 +183,17 @@ impl Documents {
         order: Order,
     ) -> Result<Current, LakeError> {
         let home = self.shelf_at_home()?;
-        let _lock = files::lock(Path::new(&home.places.versions)).await?;
+        let versions = Path::new(&home.places.versions);
+        let changed = || LakeError::Changed { stream: self.stream.clone() };
+        let _lock = match expected {
+            Some(Current { version: Some(_), .. }) => files::lock_if_there(versions).await?.ok_or_else(changed)?,
+            _ => files::lock(versions).await?,
+        };
         let current = home.current(&self.stream).await?;
         if let Some(expected) = expected
             && current.as_ref().and_then(|current| current.version.as_ref()) != expected.version.as_ref()
         {
-            return Err(LakeError::Changed { stream: self.stream.clone() });
+            return Err(changed());
         }
         let may_lag = order == Order::CopyFirst && document.bucket_prefix().is_none();
         let copy = self.copy_to_replace(current.as_ref().map_or(&document, |current| &current.document)).await;
@@ -298,11 +302,7 @@ impl Documents {
     /// When a place cannot be read or written.
     pub async fn complete_current(&self) -> Result<(), LakeError> {
         let home = self.shelf_at_home()?;
-        // Its disk may be away, and the mount point has to look so.
-        let _lock = match files::lock_in(Path::new(&home.places.versions)).await {
-            Err(LakeError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => return Ok(()),
-            lock => lock?,
-        };
+        let Some(_lock) = files::lock_if_there(Path::new(&home.places.versions)).await? else { return Ok(()) };
         match home.current(&self.stream).await? {
             Some(current) => self.complete_locked(&home, &current).await,
             None => Ok(()),

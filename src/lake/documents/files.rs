@@ -201,8 +201,15 @@ pub(super) async fn lock(versions: &Path) -> Result<File, LakeError> {
     lock_in(versions).await
 }
 
-/// The same without making the directory.
-pub(super) async fn lock_in(versions: &Path) -> Result<File, LakeError> {
+/// The same without making the directory; `None` if that is missing. Its disk may be away, and the mount point has to look so.
+pub(super) async fn lock_if_there(versions: &Path) -> Result<Option<File>, LakeError> {
+    match lock_in(versions).await {
+        Err(LakeError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => Ok(None),
+        lock => lock.map(Some),
+    }
+}
+
+async fn lock_in(versions: &Path) -> Result<File, LakeError> {
     let path = versions.join(".lock");
     let opened = no_link().write(true).create(true).truncate(false).open(&path);
     hand_over(&path);

@@ -326,6 +326,19 @@ fn a_new_stream_in_a_bucket_has_a_name_that_a_uri_can_have() {
 }
 
 #[test]
+fn a_commit_makes_nothing_where_the_disk_has_gone_since_its_version_was_read() {
+    let dir = tempfile::tempdir().expect("a directory");
+    ensure_local(dir.path()).expect("written");
+    let read = Documents::read_home(dir.path(), "trades").expect("read").expect("there");
+    let mount = dir.path().join("trades");
+    fs::rename(&mount, dir.path().join("disk")).and_then(|()| fs::create_dir(&mount)).expect("unmounted");
+    let documents = Documents::new(dir.path(), "trades", None);
+    let late = documents.commit(read.document.clone(), Change::Keep, Some(&read), Order::CopyFirst).now_or_never();
+    assert!(matches!(late, Some(Err(LakeError::Changed { .. }))), "{late:?}");
+    assert!(disk::is_empty_directory(&mount));
+}
+
+#[test]
 fn commits_are_compared_numbered_and_pruned() {
     let dir = tempfile::tempdir().expect("a directory");
     ensure_local(dir.path()).expect("written");
