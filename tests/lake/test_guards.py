@@ -35,7 +35,7 @@ def newest_version(table: Path) -> Path:
 
 
 def lose_documents(broker: Served) -> None:
-    """At one stroke for a broker that runs: one that has read them would write the plain copy again, and it makes its lock anew."""
+    """At one stroke for a broker that runs: one that has read them would write the plain copy again."""
     versions = broker.root / "t/t.metadata"
     with locked(versions):
         (broker.root / "t/t.metadata.json").unlink()
@@ -313,9 +313,8 @@ class InBucket(BucketPlaces, Anywhere, Guards):
                 heir, successor = self.other(former), self.other(former)
                 undeclare(former)
                 undeclare(heir)
-                former.start()
                 late = (former.root / "t/t.metadata.json").read_text()
-                with former.cut_off(former.root / "t/t.metadata"):
+                with former.cut_off():
                     self.done(heir, "restore", "t", "--published", self.place)
                     heir.start()
                     delete(heir, "t")
@@ -327,6 +326,8 @@ class InBucket(BucketPlaces, Anywhere, Guards):
                         self.spoil_claim(former)
                     self.put("t.metadata.json", late)
                     before = self.files()
+                # Only now: with a table that it has open it would upload a file before it finds out.
+                former.start()
                 if is_made_again:
                     delete(former, "t")
                 else:
