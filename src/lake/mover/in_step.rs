@@ -14,7 +14,7 @@ use super::error::MoverError;
 use super::later::later_file;
 use super::shared::{Shared, blocking};
 use super::stream::Moved;
-use crate::disk::may_exist;
+use crate::disk::{is_missing_or_empty, may_exist};
 use crate::journal::{self, StreamRecord};
 use crate::lake::LakeError;
 use crate::lake::boxed::boxed;
@@ -125,10 +125,11 @@ fn behind(shared: &Shared, stream: &Moved, issued: i64, end: i64) -> MoverError 
     MoverError::Behind { location: stream.location.clone(), issued, end }
 }
 
-/// Notes that the data root is an older copy, unless that is noted.
+/// Notes that the data root is an older copy, unless that is noted, or the disk of the stream is away: the note would pass for that.
 fn write_note(shared: &Shared, stream: &Moved, text: &str) {
     let note = note_of(&shared.root, &stream.name, &stream.log_name);
     if !note.exists()
+        && !is_missing_or_empty(&shared.root.join(&stream.name))
         && let Err(error) = put_file_if_absent(&note, text.as_bytes())
     {
         tracing::warn!(%error, stream = stream.name, "the next start may not know that the data root is an older copy");
