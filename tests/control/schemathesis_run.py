@@ -29,6 +29,7 @@ async def run(args, work: Path) -> int:
         declaration = {"schema": schema(1), "storage_profile": "local", "initialization": "create_if_absent"}
         call = Call("PUT", "/control/v1/streams/declared", declaration, None)
         check((await call.send(server.port))[0] == 202, "the stream was not declared")
+        await settled(server.port, "declared")
         # The batch API finds it in service, with rows.
         call = Call("PUT", "/control/v1/streams/declared/desired", {"state": "serving"}, '"1"')
         check((await call.send(server.port))[0] == 202, "the stream is not served")
