@@ -142,7 +142,7 @@ class Access(checks.Page):
         expect(page.locator("#who-name")).to_have_text("ops")
         expect(page.locator("#control-body")).to_be_visible()
         page.locator("#streams-table").get_by_role("button", name="trades", exact=True).click()
-        page.locator("#publish-row").fill('{"id": 7}')
+        self.write_row(page, '{"id": 7}')
         page.locator("#publish-button").click()
         expect(page.locator("#publish-replies li").first).to_contain_text("stored at offset")
         self.rows(page)

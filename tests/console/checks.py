@@ -132,6 +132,12 @@ class Page(unittest.TestCase):
             page.evaluate("scrollTo(0, 0)")
             page.screenshot(path=SCREENSHOTS / f"{name}.png", full_page=True)
 
+    def write_row(self, page, text):
+        """In place of the one that is offered for an empty stream. The greeting changes that, and must not come between
+        selecting it and typing: the text would go behind it."""
+        expect(page.locator("#tail-status")).to_contain_text("Subscribed")
+        page.locator("#publish-row").fill(text)
+
     def filter(self, page, text):
         page.locator("#tail-where").fill(text)
         page.locator("#tail-where").press("Enter")

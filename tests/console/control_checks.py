@@ -45,7 +45,7 @@ class Control(checks.Page):
             # It is a stream like any other: tailed, and published to.
             page.locator("#streams-table").get_by_role("button", name="orders", exact=True).click()
             expect(page.locator("#publish-stream")).to_have_text("orders")
-            page.locator("#publish-row").fill('{"id": 7, "note": "by hand"}')
+            self.write_row(page, '{"id": 7, "note": "by hand"}')
             page.locator("#publish-button").click()
             expect(page.locator("#publish-replies")).to_contain_text("stored at offset 1")
             found = self.rows(page)
@@ -178,7 +178,7 @@ class Control(checks.Page):
     def test_a_refused_row_says_why(self):
         with self.page() as page:
             page.locator("#streams-table").get_by_role("button", name="fixed", exact=True).click()
-            page.locator("#publish-row").fill('{"id": "x"}')
+            self.write_row(page, '{"id": "x"}')
             page.locator("#publish-button").click()
             reply = page.locator("#publish-replies li").first
             expect(reply).to_contain_text("rejected")
