@@ -69,8 +69,8 @@ class Conflation(Case):
                 begun = time.monotonic()
                 await pub.send(quote(1))
                 self.assertEqual((await live.recv())[0], 1)
-                for n in range(2, 32):
-                    await pub.send(quote(n))
+                # In one frame, so that their time cannot come between them.
+                await pub.send_many([quote(n) for n in range(2, 32)])
                 got = [(await live.recv())[0] for _ in range(KEYS)]
                 self.assertEqual(got, list(range(22, 32)))
                 self.assertGreaterEqual(time.monotonic() - begun, 3)
