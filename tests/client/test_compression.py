@@ -8,7 +8,7 @@ import streamcast as sc
 import websockets
 from websockets.frames import Opcode
 
-from broker import A, Broker, Case, row, rows, stream
+from broker import A, PATIENCE_S, Broker, Case, row, rows, stream
 from harness.ws import Conn
 
 COUNT = 3_000
@@ -86,10 +86,14 @@ class Compression(Case):
                 return compressed
 
             self.assertTrue(any((await replay(0))[-5:]))
-            # A replay may be through before the disk has taken the live rows.
-            for _ in range(10):
-                if not any((await replay(10))[-5:]):
-                    return
+            # A replay may be through before the disk has taken the live rows. One during which it has taken none tells nothing.
+            replays = 0
+            async with asyncio.timeout(PATIENCE_S):
+                while replays < 10:
+                    answered = len(publisher.frames)
+                    if not any((await replay(10))[-5:]):
+                        return
+                    replays += len(publisher.frames) > answered
             self.fail("it was compressed to its end")
 
     async def test_rows_that_came_during_a_replay_are_compressed_too(self):
