@@ -112,6 +112,10 @@ class Demo(unittest.TestCase):
             rows, last, _ = await counted(snapshot)
             self.assertEqual(rows, last)
             say(f"snapshot, published    {rows:8,} rows")
+        # The feed may have stood still since the flush.
+        async with asyncio.timeout(60):
+            while self.end_offset() - 1 <= last:
+                await asyncio.sleep(0.1)
         async with await Stream.snapshot(metadata, as_of_offset=LATEST, broker=broker) as snapshot:
             now, last, _ = await counted(snapshot)
             self.assertEqual(now, last)
