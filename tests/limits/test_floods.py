@@ -46,9 +46,8 @@ def flood(publisher: socket.socket, readers: list[socket.socket], payload: bytes
     return min(got.values())
 
 
-async def publish_on(broker: Broker, frame: str, acknowledged: list) -> None:
+async def publish_on(peer, frame: str, acknowledged: list) -> None:
     """Keeps some frames under way until it is closed."""
-    peer, _ = await broker.attach("r", "?publish")
     try:
         for sent in itertools.count():
             peer.send(frame.encode())
@@ -102,8 +101,9 @@ class Floods(Case):
             with self.subTest(name, durable=durable, attempt=attempt):
                 async with Broker(stream("r", A, durable=durable), args=args, stop_timeout_s=PATIENCE_S) as broker:
                     reading = [asyncio.create_task(count_rows((await broker.attach("r"))[0])) for _ in range(6)]
+                    publishers = [(await broker.attach("r", "?publish"))[0] for _ in range(6)]
                     acknowledged: list = []
-                    publishing = asyncio.gather(*(publish_on(broker, row(1), acknowledged) for _ in range(6)))
+                    publishing = asyncio.gather(*(publish_on(peer, row(1), acknowledged) for peer in publishers))
                     await eventually(lambda: len(acknowledged) > 200, "rows")
                     broker.signal(signal.SIGTERM)
                     async with asyncio.timeout(PATIENCE_S):
