@@ -36,6 +36,20 @@ async def until_dropped(broker: Broker, text: str) -> None:
             assert "ok" in reply, reply
 
 
+async def until_stuck(broker: Broker) -> None:
+    """Waits until a long replay has begun and has stood for three seconds. One that still takes something is moved back to the log."""
+    sent, since = 0, time.monotonic()
+    async with asyncio.timeout(PATIENCE_S):
+        while True:
+            asked = time.monotonic()
+            now = sum(count for name, count in (await broker.metrics()).items() if "sent_bytes_total" in name)
+            if now != sent:
+                sent, since = now, time.monotonic()
+            elif sent > 200_000 and asked - since > 3:
+                return
+            await asyncio.sleep(0.1)
+
+
 class Stalled:
     """A subscriber that does not read from its socket until it is told to."""
 
@@ -99,7 +113,7 @@ class Backlog(Case):
             await self.fill(broker, "r", 150)
             stalled, _ = await broker.attach("r", "?offset=1", receive_buffer=TINY)
             stalled.transport.pause_reading()
-            await asyncio.sleep(2.5)
+            await until_stuck(broker)
             await until_dropped(broker, rows(0, 5_000))
             self.assertLess((await http(broker.port, "DELETE", "/v1/streams/r")).code, 300)
             stalled.transport.resume_reading()
@@ -282,7 +296,7 @@ class Backlog(Case):
         async with Broker(stream("r", A, max_backlog=16, max_replay=None)) as broker:
             before = await self.fill(broker, "r", 150)
             peer, _ = await Stalled.open(broker, "r?offset=1")
-            await asyncio.sleep(3)
+            await until_stuck(broker)
             await broker.publish("r", *(row(i) for i in range(40)))
             Stalled.wake(peer)
             offsets, end = await drain(peer)

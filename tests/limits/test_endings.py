@@ -8,7 +8,7 @@ import unittest
 
 from broker import A, PATIENCE_S, TWO_CORES, Broker, Conn, eventually, row, rows, stream
 from harness.ws import CLOSE, TEXT, frame
-from test_backlog import WIDE, Stalled, drain, until_dropped
+from test_backlog import WIDE, Stalled, drain, until_dropped, until_stuck
 from test_causes import comes_to
 from test_late_shard import QUEUED_ROWS, Late, held
 
@@ -46,11 +46,7 @@ class Endings(Late):
         async with Broker(stream("r", A, max_backlog=64), stop_timeout_s=4 * PATIENCE_S) as broker:
             await broker.publish("r", *[rows(0, 200, WIDE)] * 40)
             stalled, _ = await Stalled.open(broker, "r?offset=1")
-            # One that still takes something is moved back to the log.
-            before, sent = None, await comes_to(broker, "sent_bytes_total", lambda found: found > 200_000)
-            while sent != before:
-                await asyncio.sleep(3)
-                before, sent = sent, await comes_to(broker, "sent_bytes_total", bool)
+            await until_stuck(broker)
             await until_dropped(broker, rows(0, 50))
             broker.signal(signal.SIGTERM)
             await eventually(lambda: "no longer accepting" in broker.log_path.read_text(), "it does not stop")
