@@ -208,11 +208,12 @@ class Stopping(Case):
         return [*peers, half, silent]
 
     async def test_sigterm_ends_within_stop_timeout(self):
-        async with Broker(stream("r", A, max_replay=None), stop_timeout_s=3) as broker:
+        # The peers use up half of it. A writer that has not closed the journal in the rest makes the stop a failure.
+        async with Broker(stream("r", A, max_replay=None), stop_timeout_s=12) as broker:
             peers = await self.stalled(broker)
             began = time.monotonic()
             self.assertEqual(await broker.stop(timeout=PATIENCE_S), 0)
-            self.assertLess(time.monotonic() - began, 3 + 15)
+            self.assertLess(time.monotonic() - began, 12 + 6)
             del peers
 
     async def test_second_sigterm_ends_at_once(self):
