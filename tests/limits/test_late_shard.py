@@ -48,7 +48,12 @@ def names_of_threads(broker: Broker) -> dict[int, str]:
 
 
 def thread_of(broker: Broker, name: str) -> int:
-    return min(thread for thread, found in names_of_threads(broker).items() if found == name)
+    """The oldest: they are listed by age, and numbers begin anew. It takes its name when it first runs, for which no start waits."""
+    deadline = time.monotonic() + PATIENCE_S
+    while not (threads := [thread for thread, found in names_of_threads(broker).items() if found == name]):
+        assert time.monotonic() < deadline, f"there is no {name}"
+        time.sleep(0.01)
+    return threads[0]
 
 
 def refuses(broker: Broker) -> bool:
