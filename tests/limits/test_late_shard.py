@@ -29,8 +29,8 @@ ANY_CHILD = 0x40000000  # __WALL
 #: For a broker of which a thread goes step by step. glibc grows and shrinks the arena of a thread under a lock, for which anybody
 #: waits who frees something of it. So each arena has its whole size at once.
 CALM_ALLOCATOR = ["env", f"MALLOC_TOP_PAD_={64 << 20}", f"MALLOC_MMAP_THRESHOLD_={32 << 20}"]
-#: The numbers of epoll_wait and epoll_pwait.
-EPOLL_WAITS = {"x86_64": ("232", "281"), "aarch64": ("22",)}
+#: The numbers of epoll_wait and epoll_pwait, and that of fcntl.
+EPOLL_WAITS, FCNTL = {"x86_64": ("232", "281"), "aarch64": ("22",)}, {"x86_64": ("72",), "aarch64": ("25",)}
 QUEUED_ROWS = 'streamcast_stream_queued_rows{stream="r"}'
 
 
@@ -54,6 +54,10 @@ def thread_of(broker: Broker, name: str) -> int:
         assert time.monotonic() < deadline, f"there is no {name}"
         time.sleep(0.01)
     return threads[0]
+
+
+def is_in(broker: Broker, name: str, calls: dict) -> bool:
+    return Path(f"/proc/{thread_of(broker, name)}/syscall").read_text().split()[0] in calls[os.uname().machine]
 
 
 def refuses(broker: Broker) -> bool:
@@ -307,8 +311,7 @@ class LateHttp(Late):
             kept.getresponse().read()
             with held(broker, "http") as step:
                 # Not in the middle of the first answer, nor with a lock that the stop needs.
-                doing = Path(f"/proc/{thread_of(broker, 'http')}/syscall")
-                while doing.read_text().split()[0] not in EPOLL_WAITS[os.uname().machine]:
+                while not is_in(broker, "http", EPOLL_WAITS):
                     step()
                 for caller in callers:
                     self.enterContext(contextlib.closing(caller)).request("GET", "/healthz")
@@ -429,6 +432,8 @@ class LateWriter(Late):
                     other.send(row(1).encode())
                     step()
                 self.assertEqual(erasure.result().code, 200)
+                while is_in(broker, "sc-writer", FCNTL):  # There SQLite has a mutex that the reader needs.
+                    step()
                 subscriber.transport.resume_reading()
                 self.assertEqual(await drain(subscriber, 257), ([*range(1, 241), 257], None))
 
