@@ -248,7 +248,7 @@ class LateShard(Late):
                 self.make_late(call, 200)
                 new = self.enterContext(socket.create_connection(("127.0.0.1", broker.port), PATIENCE_S))
                 new.sendall(upgrade("/dear?publish", broker.port))
-                await asyncio.sleep(0.5)
+                await eventually(lambda: unread_bytes(broker.port, new.getsockname()[1]) and is_in(broker, "doorbell", EPOLL_WAITS), "no ring")
                 while not select.select([new], [], [], 0)[0]:
                     step()
                 before, _ = await drain(witness, 2000)
