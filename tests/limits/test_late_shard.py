@@ -256,13 +256,17 @@ class LateShard(Late):
             self.assertEqual(before + (await drain(witness, 400_000))[0], list(range(2000, 400_001, 2000)))
 
     async def test_a_stop_does_not_wait_for_them_beyond_its_time(self):
-        async with Broker(stream("dear", A), args=TWO_CORES, stop_timeout_s=1) as broker:
+        """Three eighths of that are left to the writer, which has to move its log. However fast the shard is, it is later."""
+        async with Broker(stream("dear", A), args=TWO_CORES, stop_timeout_s=16, prefix=CALM_ALLOCATOR) as broker:
             call = await self.ready_caller(broker)
             await dear_filters(broker, "dear", 1000)
             witness, _ = await broker.attach("dear", "?where=" + quote('{"id":7}'))
-            with held(broker, "shard-0"):
+            with held(broker, "shard-0") as step:
                 self.make_late(call, 500)
                 broker.signal(signal.SIGTERM)
+                while "no longer accepting" not in broker.log_path.read_text():
+                    step()
+                await eventually(lambda: "sc-writer" not in names_of_threads(broker).values(), "it does not stop")
             offsets, _ = await drain(witness)
             self.assertEqual(await asyncio.to_thread(broker.process.wait, PATIENCE_S), 0)
             self.assertLess(len(offsets), 500)
