@@ -540,6 +540,7 @@ class LateWriter(Late):
                     publisher.send(row(1).encode())
                     ports = broker.port, publisher.transport.get_extra_info("sockname")[1]
                     await eventually(lambda: not unread_bytes(*ports), "it is not read")
+                await broker.metrics()  # The shard has lined the last one up by then.
             replies = [json.loads(await asyncio.wait_for(publisher.first(), PATIENCE_S)) for publisher in publishers]
             self.assertEqual(replies, [{"ok": [offset]} for offset in range(1, 41)])
 
