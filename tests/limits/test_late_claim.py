@@ -6,9 +6,9 @@ import os
 import socket
 from pathlib import Path
 
-from broker import A, PATIENCE_S, TWO_CORES, Broker, Peer, eventually, row, stream
+from broker import A, PATIENCE_S, TWO_CORES, Broker, Peer, eventually, row, stream, tcp_queues
 from harness.ws import upgrade
-from test_late_shard import CALM_ALLOCATOR, Late, held, thread_of, unread_bytes
+from test_late_shard import CALM_ALLOCATOR, Late, held, thread_of
 
 #: The system call by which a shard asks whether a peer has left.
 POLL = {"x86_64": "7", "aarch64": "73"}
@@ -25,20 +25,28 @@ class LateClaim(Late):
         self.broker = await self.enterAsyncContext(Broker(stream("r", A, exactly_once=True), args=args, prefix=CALM_ALLOCATOR))
         self.callers = [self.enterContext(socket.create_connection(("127.0.0.1", self.broker.port), PATIENCE_S)) for _ in range(16)]
         self.asked = upgrade("/r?publish&publisher=p", self.broker.port)
-        for caller in self.callers:
-            caller.sendall(self.asked[:1])
-        await eventually(lambda: not any(map(self.is_unread, self.callers)), "they are not read")
+        self.send_to_all(0)
+        await eventually(lambda: self.read() == self.callers, "they are not read")
+        #: A caller of the first shard and one of the second, with three bytes of their requests sent.
+        self.at_first, self.at_second = await self.one_read_without("shard-1", 1), await self.one_read_without("shard-0", 2)
 
-    def is_unread(self, caller: socket.socket) -> bool:
-        return unread_bytes(self.broker.port, caller.getsockname()[1]) > 0
-
-    async def one_of_each(self) -> tuple[socket.socket, socket.socket]:
-        """A caller of the shard that is held and one of the other, with two bytes of their requests sent."""
+    def send_to_all(self, at: int) -> None:
         for caller in self.callers:
-            caller.sendall(self.asked[1:2])
-        await eventually(lambda: not all(map(self.is_unread, self.callers)), "the other shard reads nothing")
-        await asyncio.sleep(1)
-        return next(filter(self.is_unread, self.callers)), next(caller for caller in self.callers if not self.is_unread(caller))
+            caller.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            caller.sendall(self.asked[at : at + 1])
+
+    def read(self) -> list[socket.socket]:
+        """The callers of whom nothing is unread."""
+        queues = tcp_queues()
+        return [caller for caller in self.callers if not queues[self.broker.port, caller.getsockname()[1]][1]]
+
+    async def one_read_without(self, shard: str, at: int) -> socket.socket:
+        """A caller of the other shard. One that is not read may be of either."""
+        with held(self.broker, shard):
+            self.send_to_all(at)
+            caller, *_ = await eventually(self.read, "the other shard reads nothing")
+        await eventually(lambda: self.read() == self.callers, "they are not read")
+        return caller
 
     def step_to_the_look(self, step) -> None:
         """Has the first shard go on until it asks whether a peer has left."""
@@ -48,13 +56,13 @@ class LateClaim(Late):
 
     async def ask(self, caller: socket.socket) -> Peer:
         _, publisher = await asyncio.get_running_loop().create_connection(Peer, sock=caller.dup())
-        publisher.transport.write(self.asked[2:])
+        publisher.transport.write(self.asked[3:])
         return publisher
 
     async def test_a_claim_that_was_read_and_then_given_up_supersedes_nobody(self):
         with held(self.broker, "shard-0") as step:
-            given_up, again = await self.one_of_each()
-            given_up.sendall(self.asked[2:])
+            given_up, again = self.at_first, self.at_second
+            given_up.sendall(self.asked[3:])
             self.step_to_the_look(step)
             step()
             given_up.close()
@@ -67,9 +75,9 @@ class LateClaim(Late):
     async def test_a_claim_that_was_given_up_and_is_read_last_keeps_the_name_from_nobody(self):
         with held(self.broker, "sc-writer"):
             with held(self.broker, "shard-0") as step:
-                again, given_up = await self.one_of_each()
+                again, given_up = self.at_first, self.at_second
                 with held(self.broker, "shard-1"):
-                    given_up.sendall(self.asked[2:])
+                    given_up.sendall(self.asked[3:])
                     given_up.close()
                     publisher = await self.ask(again)
                     self.step_to_the_look(step)
