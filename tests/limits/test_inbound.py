@@ -5,6 +5,7 @@ import asyncio
 import contextlib
 import fcntl
 import json
+import os
 import signal
 import socket
 import struct
@@ -152,6 +153,7 @@ class Inbound(Case):
             marks, _ = await broker.attach("w", "?where=%7B%22c0%22:%5B1,2%5D%7D")
             first, second = [(await broker.attach("w", "?publish"))[0] for _ in range(2)]
             broker.signal(signal.SIGSTOP)
+            os.waitid(os.P_PID, broker.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
             for text in [b"{}"] * 2_000 + [b'{"c0":1}']:
                 first.send(text)
             second.send(b'{"c0":2}')
