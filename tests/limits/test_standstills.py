@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 import os
+import select
 import signal
 import socket
 import sqlite3
@@ -67,10 +68,14 @@ class Standstills(Case):
             self.addCleanup(os.close, end)
         broker.log_path.symlink_to(os.ttyname(ends[1]))
         async with broker:
+            # Shards answer before that is said.
+            said = b""
+            while b"listens on" not in said:
+                self.assertTrue(select.select(ends[:1], [], [], PATIENCE_S)[0], said)
+                said += os.read(ends[0], 4096)
             for _ in range(600):
                 self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/" + "n" * 100)).code, 404)
             self.assertGreater((await broker.metrics())["streamcast_lost_log_lines_total"], 0)
-            self.assertIn(b"listens on", os.read(ends[0], 4096))
             self.assertEqual(await broker.stop(), 0)
 
     async def test_a_slow_reader_over_http_is_not_idle(self):
