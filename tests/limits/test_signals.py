@@ -10,6 +10,7 @@ import subprocess
 import tempfile
 import unittest
 from contextlib import suppress
+from pathlib import Path
 
 from broker import ADAPTER, PATIENCE_S, A, Broker, eventually, rows, stream
 from test_commands import Commands, lines
@@ -34,6 +35,8 @@ class Outputs(Commands):
                 return int(status.read().split("SigCgt:")[1].split()[0], 16) >> (number - 1) & 1
 
         await eventually(is_listening, "it takes the signal")
+        # The handler is there a moment before what it has to do, and nothing waits in between.
+        await eventually(lambda: ") S " in Path(f"/proc/{process.pid}/stat").read_text(), "it never waits")
         process.send_signal(number)
         self.assertEqual(await asyncio.wait_for(process.wait(), 30), code)
 
