@@ -53,6 +53,8 @@ class Arenas(Case):
         prefix = ("env", "-u", "MALLOC_ARENA_MAX", "-u", "GLIBC_TUNABLES", *prefix)
         async with Broker(stream("r", A), prefix=prefix, args=TWO_CORES, reader_threads=64) as broker:
             await broker.publish("r", rows(1, 3))
+            # A thread takes its name and its arena when it first runs, for which no start waits.
+            await eventually(lambda: sum(name.startswith("sc-reader") for name in names_of_threads(broker).values()) == 64, "no readers")
             # Those that come and go, and the kernel's, are not counted.
             lasting = [name for name in names_of_threads(broker).values() if not name.startswith(("sc-lake", "http", "iou-"))]
             return len(lasting), arenas(broker)
