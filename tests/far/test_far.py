@@ -77,7 +77,8 @@ class Far(Case):
             self.assertEqual((ids, code), (list(range(len(ids))), 4429))
 
     async def test_it_has_no_such_time_for_more_than_max_backlog_bytes(self):
-        async with Broker(stream("r", A, limits=BACKLOG), max_backlog_bytes=2 << 20) as broker:
+        """Without a log, to which it would be sent if its socket had just got room at that moment."""
+        async with Broker(stream("r", A, durable=False, limits=BACKLOG), max_backlog_bytes=2 << 20) as broker:
             await self.stalled(broker)
             # Twice as much as its feed and its socket can have together.
             for start in range(0, 1_200, 10):
