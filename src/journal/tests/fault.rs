@@ -79,6 +79,10 @@ fn fails(call: Call, fd: libc::c_int) -> bool {
         fault.call == call && fault.times > 0 && fault.path.as_os_str().as_bytes() == path.as_os_str().as_bytes()
     });
     let Some(fault) = hit else { return false };
+    // A fault of the log is meant for commits. A pass syncs it as well, and begins whenever the writer has been idle for a while.
+    if path.ends_with("journal.db-wal") && std::thread::current().name() == Some("sc-checkpoint") {
+        return false;
+    }
     if fault.spared > 0 {
         fault.spared -= 1;
         return false;
