@@ -317,7 +317,7 @@ impl Checkpointer {
     }
 
     /// Waits until no pass is under way.
-    fn wait(&self) {
+    pub(super) fn wait(&self) {
         self.shared.awaited.store(true, Ordering::Relaxed);
         while self.is_running() {
             // Only a hint: the thread may have said so for an earlier pass, or be gone.

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use super::fault::{Call, arm};
-use super::support::{Event, PATIENCE, Rig, errand, ok, settings, spec, texts};
+use super::support::{Event, PATIENCE, Rig, errand, ok, settings, spec, texts, wait_for_pass};
 use crate::journal::{Deleted, JOURNAL_FILE, Journal, JournalSettings, Outcome, PurgeAt, StreamRecord, open};
 use crate::telemetry::StreamCounters;
 
@@ -262,13 +262,16 @@ fn what_the_disk_did_not_take_on_the_way_counts_as_a_failed_sync() {
         let eager = JournalSettings { wal_step_bytes: 1 << 19, wal_checkpoint_bytes: 1 << 21, ..settings() };
         let rig = Rig::start_with(dir.path(), &[spec("a")], eager);
         let fault = arm(call, &dir.path().join(JOURNAL_FILE), errno, 1);
-        let mut stored = 0;
+        let mut stored = 0_u64;
         while stored < 200 {
             rig.append(1, stored, 0, &[&row]);
             if failed(&rig.outcomes(1)) {
                 break;
             }
             stored += 1;
+            if stored.is_multiple_of(50) {
+                wait_for_pass(&rig);
+            }
         }
         assert!(fault.has_struck(), "nothing was sent on its way");
         assert_eq!((rig.writer.has_lost_a_sync(), stored < 200), (lost, lost), "{call:?} {errno}");

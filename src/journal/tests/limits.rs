@@ -7,7 +7,7 @@ use std::time::Duration;
 use crossbeam_channel::{bounded, unbounded};
 use rusqlite::Connection;
 
-use super::support::{Event, PATIENCE, Recorder, Rig, ok, request, settings, spec, texts};
+use super::support::{Event, PATIENCE, Recorder, Rig, ok, request, settings, spec, texts, wait_for_pass};
 use crate::journal::reader::{MAX_WAITING_REQUESTS, Page, PageRequest};
 use crate::journal::{
     Append, CommitSink, Errand, GroupCommit, JOURNAL_FILE, Job, JournalError, JournalSettings, StreamSpec, open,
@@ -37,6 +37,7 @@ fn the_write_ahead_log_starts_over_and_keeps_its_length() {
     for _ in 0..40 {
         commit_rows(&rig, 20);
         longest = longest.max(wal_bytes(&rig));
+        wait_for_pass(&rig);
     }
     assert!(rig.telemetry.writer.checkpoints_total.load(Relaxed) >= 3);
     let file = dir.path().join("journal.db-wal").metadata().expect("it is there").len();

@@ -80,6 +80,11 @@ pub fn errand<T: Send + 'static>(rig: &Rig, work: impl FnOnce(&mut Office<'_>) -
     answered.recv_timeout(PATIENCE).expect("the writer answers")
 }
 
+/// Waits until no pass over the log is under way: the thread that makes them may stand still for any number of commits.
+pub fn wait_for_pass(rig: &Rig) {
+    errand(rig, |office| office.checkpointer.wait());
+}
+
 /// Small files, so that tests reach the bounds.
 pub fn settings() -> JournalSettings {
     JournalSettings { wal_reserve_bytes: 1 << 20, ..JournalSettings::default() }
