@@ -327,11 +327,12 @@ fn whoever_stops_in_the_middle_is_cut_off() {
         settings.limits.head_timeout = short;
         settings.limits.idle_timeout = Duration::from_secs(600);
     });
-    let idle = rig(0, |settings| settings.limits.idle_timeout = short);
+    // A request is there before the time begins if the first byte of it is waited for.
+    let [idle, asked] = [0, 1].map(|read_first| rig(read_first, |settings| settings.limits.idle_timeout = short));
     for (rig, sent, answered) in [
         (&heads, "GET /stats HT", false),
         (&idle, "", false),
-        (&idle, "GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n", true),
+        (&asked, "GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n", true),
     ] {
         let mut socket = connect(rig);
         socket.write_all(sent.as_bytes()).expect("sent");
