@@ -144,13 +144,12 @@ mod tests {
     use std::io::{Read, Write};
     use std::os::fd::AsRawFd;
     use std::os::unix::net::UnixStream;
-    use std::time::{Duration, Instant};
 
     use super::*;
     use crate::cipher::Encryption;
     use crate::conn::Phase;
     use crate::engine::{FeedId, FeedLimits, Settings};
-    use crate::loopback_tests::pair;
+    use crate::loopback_tests::{flush, pair};
 
     struct Peer {
         id: ConnId,
@@ -196,13 +195,13 @@ mod tests {
         assert_eq!(engine.counts.tls_kernel_connections, 3);
         for _ in 0..5 {
             assert!(engine.append(feed, &[b'x'; 160], &[160]).is_empty());
-            engine.flush(Instant::now() + Duration::from_secs(1), None).unwrap();
+            flush(&mut engine);
         }
         // Ten blocks and a record each time.
         assert_eq!(short.heard(), [&[b'x'; 3 * 160][..], &close(USED_UP)].concat());
         assert_eq!(own.heard(), [b'x'; 5 * 160]);
         engine.queue(own.id, vec![b'o'; 300]);
-        engine.flush(Instant::now() + Duration::from_secs(1), None).unwrap();
+        flush(&mut engine);
         assert_eq!(own.heard(), [&[b'o'; 300][..], &close(USED_UP)].concat());
         for peer in [&mut clear, &mut long] {
             assert_eq!(peer.heard(), [b'x'; 5 * 160]);
@@ -218,7 +217,7 @@ mod tests {
         let (mut engine, feed) = engine();
         let mut peer = Peer::subscribed(&mut engine, feed, Encryption::Kernel { blocks: u64::MAX });
         engine.changed_keys(peer.id);
-        engine.flush(Instant::now() + Duration::from_secs(1), None).unwrap();
+        flush(&mut engine);
         let conn = engine.conn(peer.id).unwrap();
         assert!(conn.deaf && conn.kernel.is_some_and(|keys| keys.changed));
         // A pipe that is no TCP connection may take the alert that follows for bytes.
