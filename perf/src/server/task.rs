@@ -190,9 +190,9 @@ mod tests {
 
     #[test]
     fn failures_are_told() {
-        let told = |script: &str| task(script, 0.2).unwrap_err().to_string();
-        assert!(told(&describing("echo no luck >&2; exit 3")).contains("no luck"));
-        assert!(told(&describing("sleep 30")).contains("took over 0.2 s"));
-        assert_eq!(told("echo it has no tables >&2; exit 69"), "it has no tables");
+        let told = |script: &str, patience_s: f64| task(script, patience_s).unwrap_err().to_string();
+        assert!(told(&describing("echo no luck >&2; exit 3"), 60.0).contains("no luck"));
+        assert!(told(&describing("sleep 30"), 0.2).contains("took over 0.2 s"));
+        assert_eq!(told("echo it has no tables >&2; exit 69", 60.0), "it has no tables");
     }
 }
