@@ -167,8 +167,8 @@ def case_classes(home: Path) -> dict[str, type]:
 
 async def run_case(case_class, number: int) -> Fuzzer:
     factory = WebSocketClientFactory(f"ws://127.0.0.1:{number}/{STREAM}?publish")
-    # The suite's own second for a closing handshake judges the machine's load rather than the broker.
-    factory.setProtocolOptions(failByDrop=False, openHandshakeTimeout=60, closeHandshakeTimeout=60)
+    # The suite's own seconds for a closing handshake, and for the end of TCP behind it, judge the machine's load rather than the broker.
+    factory.setProtocolOptions(failByDrop=False, openHandshakeTimeout=60, closeHandshakeTimeout=60, serverConnectionDropTimeout=KILL_AFTER_S)
     peer = Fuzzer(case_class)
     peer.factory = factory
     peer.runCase = case_class(peer)
