@@ -91,8 +91,10 @@ def free_port() -> int:
         _chosen.pop(0).close()
     while True:
         port = random.SystemRandom().randrange(10_000, 32_000)
-        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
-            _chosen.append(socket.create_server(f"\0streamcast-test-port-{port}", family=socket.AF_UNIX))
+        # The name first: a port that is another's is not listened on even for a moment, in which its server may start.
+        with contextlib.suppress(OSError), socket.create_server(f"\0streamcast-test-port-{port}", family=socket.AF_UNIX) as name:
+            socket.create_server(("127.0.0.1", port)).close()
+            _chosen.append(name.dup())
             return port
 
 
