@@ -234,7 +234,11 @@ async fn first_kept(grounds: Grounds<'_>, log: &SealedLog, cutoff_us: i64) -> Re
     };
     let files = table.files().await?;
     let layout = Layout::from_document(&log.schema, &log.system_schema)?;
-    Ok(first_newer(grounds.store, &layout, &files, cutoff_us).await?.map(|offset| offset.max(log.start_offset)))
+    let first = first_newer(grounds.store, &layout, &files, cutoff_us).await?;
+    // A table that was set back lacks rows that are no older for that.
+    let end = files.last().map_or(log.start_offset, |file| file.end);
+    let lacking = (log.end_ts.is_some() && end < log.end_offset).then_some(end);
+    Ok(first.or(lacking).map(|offset| offset.max(log.start_offset)))
 }
 
 /// Whether rows of a log have the moment they came.

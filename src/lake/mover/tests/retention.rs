@@ -74,6 +74,25 @@ fn a_finished_log_is_dropped_only_when_its_last_row_is_too_old() {
 }
 
 #[test]
+fn a_finished_log_is_not_dropped_for_the_age_of_a_table_that_was_set_back() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (metadata, earlier) = (dir.path().join("t/t/published/t/metadata"), dir.path().join("earlier"));
+    append(dir.path(), &[], 1..101);
+    rig(dir.path(), &[], None, true).flush();
+    std::fs::create_dir(&earlier).expect("made");
+    for entry in metadata.read_dir().expect("listed").flatten() {
+        std::fs::copy(entry.path(), earlier.join(entry.file_name())).expect("copied");
+    }
+    append(dir.path(), &[], 101..401);
+    rig(dir.path(), &[], None, true).flush();
+    let mut root = Root::open(dir.path(), &LakeSettings::default()).expect("opens");
+    next_log(&mut root);
+    root.retain("t", Some(1)).expect("set");
+    std::fs::remove_dir_all(&metadata).and_then(|()| std::fs::rename(&earlier, &metadata)).expect("set back");
+    assert_eq!(pass(&root, FIRST_FRAME_US + 3), cut_off(101));
+}
+
+#[test]
 fn nothing_is_cut_off_a_retired_stream_until_it_is_revived() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut root = kept_briefly(dir.path(), &[]);
