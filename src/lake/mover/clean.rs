@@ -233,7 +233,7 @@ pub(super) async fn sweep(shared: &Arc<Shared>, stream: &Arc<Moved>, dry_run: bo
     if stream.is_local() && !swept.orphans.is_empty() {
         let (worker, view) = (Arc::clone(stream), stream.view(&shared.catalog)?);
         swept = blocking(move || {
-            let missing = missing_files(&view);
+            let missing = missing_files(&worker, &view);
             let is_needed = |uri: &str| local_path(uri).is_some_and(|path| has_missed_rows(&worker, &missing, &path));
             swept.orphans.retain(|orphan| !is_needed(&orphan.uri));
             // Otherwise the next sweep would find the same ones.
@@ -279,7 +279,7 @@ pub(super) async fn sweep_here(
         known.extend(recorded_here(&shared, &stream)?);
         let view = stream.view(&shared.catalog)?;
         // Most sweeps find no file to ask about.
-        let missing = LazyCell::new(|| missing_files(&view));
+        let missing = LazyCell::new(|| missing_files(&stream, &view));
         let mut orphans = Vec::new();
         for (path, age) in listed {
             let unfinished = path.to_string_lossy().ends_with(UNFINISHED_SUFFIX);
@@ -297,10 +297,12 @@ pub(super) async fn sweep_here(
     .await
 }
 
-/// The offsets and paths of the files that the catalog names on this machine and that are not there.
-fn missing_files(view: &LogView) -> Vec<(Range<i64>, &Path)> {
+/// The offsets and paths of the files that the catalog names on this machine and that are not there; and the offsets whose
+/// files it has forgotten, with their directory.
+fn missing_files<'a>(stream: &'a Moved, view: &'a LogView) -> Vec<(Range<i64>, &'a Path)> {
     let named = view.files.iter().filter_map(|file| Some((file.start..file.end, file.path.as_deref()?)));
-    named.filter(|(_, path)| !path.exists()).collect()
+    let forgotten = stream.forgotten.get().map(|offsets| (offsets.clone(), stream.data.as_path()));
+    named.filter(|(_, path)| !path.exists()).chain(forgotten).collect()
 }
 
 /// The offsets of a file. `None` if it is gone, or is no file of the log's rows.

@@ -72,7 +72,8 @@ pub(super) fn check_catalog(shared: &Shared, stream: &Moved, record: &StreamReco
             return Err(MoverError::Forgotten { stream: stream.name.clone(), from, to, file });
         }
     }
-    // Nothing here has them; sealing says so, and the other streams are served.
+    // Nothing here has them; sealing says so, and the other streams are served. Their disk may come yet.
+    let _ = stream.forgotten.set(from..to);
     Ok(())
 }
 

@@ -1,12 +1,13 @@
 //! A stream whose rows are moved.
 
 use std::collections::HashSet;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{
     AtomicBool, AtomicI64,
     Ordering::{Acquire, Relaxed, SeqCst},
 };
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Instant;
 
 use tokio::task::JoinHandle;
@@ -82,6 +83,8 @@ pub(super) struct Moved {
     pub told_end: AtomicI64,
     /// The offset of the next row when it came into the lake; `i64::MAX` once its table was found not to be ahead of that.
     opened_end: AtomicI64,
+    /// Offsets that had left the journal when it came into the lake, for files that the catalog does not know.
+    pub forgotten: OnceLock<Range<i64>>,
     /// Whether the table could be reached when it was last tried.
     pub reachable: AtomicBool,
     /// Whether rows that are too old are to be looked for at the next turn.
@@ -171,6 +174,7 @@ impl Moved {
             table: tokio::sync::Mutex::new(None),
             told_end: AtomicI64::new(view.sealed_end),
             opened_end: AtomicI64::new(opened_end),
+            forgotten: OnceLock::new(),
             reachable: AtomicBool::new(true),
             retain_due: AtomicBool::new(false),
             sweep_due: AtomicBool::new(false),

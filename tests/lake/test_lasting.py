@@ -1,0 +1,37 @@
+"""Something is wrong for so long that expiry and sweeps come to it. They delete no file that may be the only one with its rows."""
+
+import asyncio
+import os
+import shutil
+import tempfile
+from pathlib import Path
+
+from served import Served, until
+from test_found_older import ONLY_SEALING
+from test_mover import Case
+from test_older import backed_up
+
+
+class Lasting(Case):
+    async def test_files_that_an_older_catalog_lacks_outlast_a_start_without_their_disk(self):
+        mount = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        with Served(ONLY_SEALING + ", clean_every_s = 0.1", stream=f'published = "file://{mount}"') as broker:
+            await backed_up(broker)
+            broker.start()
+            await broker.publish(3, 1)
+            await broker.comes_to("evicted", 5)
+            broker.kill()
+            (broker.root / "lake.db-wal").unlink()
+            shutil.copy(broker.home / "backup/lake.db", broker.root)
+            (later,) = mount.glob("t/t/data/sealed/4-*.parquet")
+            leftover = later.with_name("9-00000000.parquet")
+            leftover.write_text("no rows")
+            for path in later, leftover:
+                os.utime(path, (0, 0))
+            away = (mount / "t").rename(broker.home / "away")
+            broker.start()
+            away.rename(mount / "t")
+            await asyncio.to_thread(until, lambda: not leftover.exists(), "nothing is swept")
+            broker.stop()
+            self.assertTrue(later.exists(), "the only file with the row is deleted")
+            self.assertRaisesRegex(AssertionError, "files that lake.db does not know", broker.start)
