@@ -9,7 +9,7 @@ from pathlib import Path
 from served import Served, until
 from test_found_older import ONLY_SEALING
 from test_mover import Case
-from test_older import backed_up
+from test_older import backed_up, command
 
 
 class Lasting(Case):
@@ -35,3 +35,25 @@ class Lasting(Case):
             broker.stop()
             self.assertTrue(later.exists(), "the only file with the row is deleted")
             self.assertRaisesRegex(AssertionError, "files that lake.db does not know", broker.start)
+
+    async def test_the_parts_of_a_merged_file_do_not_expire_while_that_is_missing(self):
+        lake = "seal_every_s = 0.05, publish_every_s = 0.1, clean_every_s = 0.1, compact_every_s = 3600, compact_min_files = 3"
+        with Served(lake + ", target_seal_rows = 1, snapshot_retention_s = 3600") as broker:
+            for row in range(3):
+                await broker.publish(row, 1)
+                await broker.comes_to("published", row + 2)
+            broker.stop()
+            parts = list(broker.table().glob("data/sealed/*.parquet"))
+            self.assertEqual(command(broker, "maintain").returncode, 0)
+            (merged,) = broker.table().glob("data/compacted/*.parquet")
+            away = merged.rename(broker.home / "away")
+            broker.config.write_text(broker.config.read_text().replace("retention_s = 3600", "retention_s = 1"))
+            broker.start()
+            await asyncio.to_thread(until, lambda: len(list(broker.table().glob("metadata/snap-*"))) == 1, "nothing expires")
+            broker.stop()
+            self.assertEqual([part.exists() for part in parts], [True] * 3)
+            away.rename(merged)
+            for part in parts:
+                os.utime(part, (0, 0))
+            broker.start()
+            await asyncio.to_thread(until, lambda: not any(part.exists() for part in parts), "they stay")

@@ -24,7 +24,7 @@ use crate::lake::catalog::LogView;
 use crate::lake::columns::{ColumnsError, Layout, Source, UNFINISHED_SUFFIX, describe};
 use crate::lake::documents::local_path;
 use crate::lake::life::{LifeError, Passed, cutting_pass, deletion_pass, retention};
-use crate::lake::store::StoreError;
+use crate::lake::store::{StoreError, local_uri};
 use crate::lake::table::{Expire, Sweep, Swept, Table, TableError};
 use crate::telemetry::{is_obstacle_news, now_us};
 
@@ -105,12 +105,12 @@ pub(super) async fn expire(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<
     recall::find(shared, stream, &mut slot).await?;
     let Some(table) = slot.as_mut() else { return Ok(true) };
     table.check_owner(stream.owner.as_ref())?;
-    let expire = Expire {
-        retention: stream.settings.snapshot_retention,
-        keep: view.files.iter().map(|file| file.uri.clone()).collect(),
-        owner: stream.owner.clone(),
-        now_ms: None,
-    };
+    let mut keep: HashSet<String> = view.files.iter().map(|file| file.uri.clone()).collect();
+    if stream.is_local() {
+        keep.extend(with_missed_rows(shared, stream).await?);
+    }
+    let expire =
+        Expire { retention: stream.settings.snapshot_retention, keep, owner: stream.owner.clone(), now_ms: None };
     let began = Instant::now();
     let outcome = table.expire(&expire).await;
     match &outcome {
@@ -128,6 +128,28 @@ pub(super) async fn expire(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<
         tracing::debug!(stream = stream.name, ?expired, "old states of the table are gone");
     }
     Ok(true)
+}
+
+/// The URIs of the files here that may be all that is left of a missing one, such as its parts. The sweep takes them when that is back.
+async fn with_missed_rows(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<Vec<String>, MoverError> {
+    let (shared, stream) = (Arc::clone(shared), Arc::clone(stream));
+    blocking(move || {
+        let view = stream.view(&shared.catalog)?;
+        let (missing, mut uris) = (missing_files(&stream, &view), Vec::new());
+        if missing.is_empty() {
+            return Ok(uris);
+        }
+        let known = recorded_here(&shared, &stream)?;
+        for directory in stream.directories() {
+            for (path, _) in list(&directory)? {
+                if !known.contains(&path) && has_missed_rows(&stream, &missing, &path) {
+                    uris.push(local_uri(&path));
+                }
+            }
+        }
+        Ok(uris)
+    })
+    .await
 }
 
 /// The two kinds of work of retention, as a stream's figures name them when they fail.
