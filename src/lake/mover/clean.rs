@@ -131,7 +131,7 @@ pub(super) async fn expire(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<
 }
 
 /// The URIs of the files here that may be all that is left of a missing one, such as its parts. The sweep takes them when that is back.
-async fn with_missed_rows(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<Vec<String>, MoverError> {
+pub(super) async fn with_missed_rows(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<Vec<String>, MoverError> {
     let (shared, stream) = (Arc::clone(shared), Arc::clone(stream));
     blocking(move || {
         let view = stream.view(&shared.catalog)?;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use super::clean::{SAFETY_AGE, empty_trash, expire, sweep, sweep_here};
+use super::clean::{SAFETY_AGE, empty_trash, expire, sweep, sweep_here, with_missed_rows};
 use super::error::MoverError;
 use super::finished::finished;
 use super::purge::forget_emptied;
@@ -89,7 +89,8 @@ async fn clear_log(
         sweep_here(shared, &log, min_age, false).await?;
         while sweep(shared, &log, false).await?.more {}
         // Removing a tag makes no new snapshot, so the mark would hold. It takes a stop, and the next start looks again.
-        if table.is_held_back()? {
+        // Nor does the return of a missing file make one, after which those that were kept for it can go.
+        if table.is_held_back()? || !with_missed_rows(shared, &log).await?.is_empty() {
             return Ok(true);
         }
         step("remains: nothing of a finished log is left");

@@ -229,3 +229,31 @@ fn a_finished_log_that_a_tag_holds_back_is_swept_once_a_start() {
         assert_eq!([sweeps(&here), sweeps(&here)], [true, false]);
     }
 }
+
+#[test]
+fn a_finished_log_keeps_the_parts_of_a_missing_file_only_until_that_is_back() {
+    let dir = tempfile::tempdir().expect("a directory");
+    for start in (1..801).step_by(100) {
+        append(dir.path(), &[], start..start + 100);
+        rig(dir.path(), &[], None, true).flush();
+    }
+    rig(dir.path(), &[], None, true).lake.compact("t").expect("merged");
+    Root::open(dir.path(), &LakeSettings::default()).expect("opens").retire("t").expect("retired");
+    let (data, away) = (dir.path().join("t/t/published/t/data"), dir.path().join("away"));
+    let parts = data_files(&data.join("sealed"));
+    for part in &parts {
+        std::fs::File::open(part).expect("there").set_modified(std::time::UNIX_EPOCH).expect("dated");
+    }
+    let all_outlast_a_start = || {
+        let here = rig_with(dir.path(), &[], None, true, still());
+        // The table has to be unchanged for longer than no time.
+        std::thread::sleep(Duration::from_millis(20));
+        let (shared, stream) = (here.lake.shared(), here.lake.moved("t"));
+        here.lake.block_on(remains::clear_all(&shared, &stream, Duration::ZERO)).expect("looked");
+        parts.iter().all(|part| part.exists())
+    };
+    std::fs::rename(data.join("compacted"), &away).expect("taken away");
+    assert!(all_outlast_a_start());
+    std::fs::rename(&away, data.join("compacted")).expect("put back");
+    assert!(!all_outlast_a_start());
+}
