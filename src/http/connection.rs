@@ -119,8 +119,8 @@ pub async fn serve(app: Arc<App>, adopted: Adopted, stopping: watch::Receiver<Op
 async fn told_to_end(stopping: &mut watch::Receiver<Option<Duration>>) {
     // The broker is gone altogether if there is no sender.
     let _ = stopping.wait_for(Option::is_some).await;
-    // Sockets are looked at before a task that yields has its next turn.
-    tokio::task::yield_now().await;
+    // Sockets are looked at before a task that yields has its next turn, unless it is woken, as this one may just have been.
+    let _ = tokio::spawn(tokio::task::yield_now()).await;
 }
 
 /// Answers the requests of a connection from an address, which may be the control API's.
