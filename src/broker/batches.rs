@@ -320,6 +320,10 @@ impl Streams {
 }
 
 fn failed(error: &BrokerError) -> ApiError {
+    // HTTP and its background work outlast the writer at every stop. One that has ended by itself is told of elsewhere.
+    if matches!(error, BrokerError::WriterGone) {
+        return ApiError::unavailable("the broker stops");
+    }
     tracing::error!(%error, "a stream cannot be created or deleted");
     ApiError::unavailable(error.to_string())
 }

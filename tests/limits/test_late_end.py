@@ -2,7 +2,7 @@
 
 import select
 import signal
-from contextlib import closing
+from contextlib import ExitStack, closing
 from http.client import HTTPConnection
 
 from broker import PATIENCE_S, A, Broker, eventually, stream
@@ -39,3 +39,24 @@ class Stop(Late):
                 await eventually(lambda: "shard-0" not in names_of_threads(broker).values(), "it does not stop")
                 await eventually(lambda: is_in(broker, main_of(broker), FUTEX), "it does not wait for HTTP")
             self.assertEqual(kept.getresponse().status, 200)
+
+    async def test_a_deleted_stream_that_is_not_cleared_by_then_is_no_error(self):
+        async with Broker(stream("r", A), prefix=CALM_ALLOCATOR) as broker:
+            call = await self.ready_caller(broker)
+            self.assertEqual(call("POST", "/v1/streams", name="s"), 201)
+            deleter = self.enterContext(closing(HTTPConnection("127.0.0.1", broker.port, timeout=PATIENCE_S)))
+            with ExitStack() as http:
+                with held(broker, "sc-writer"):
+                    deleter.request("DELETE", "/v1/streams/s")
+                    await eventually(lambda: call("GET", "/v1/streams/s") != 200, "it is still served")
+                    bring(broker, "http", http.enter_context(held(broker, "http")), EPOLL_WAITS)
+                await eventually(lambda: not (broker.root / "s").exists(), "it is not deleted")
+                with held(broker, main_of(broker)) as step:
+                    broker.signal(signal.SIGTERM)
+                    while {"sc-writer", "shard-0"} <= set(names_of_threads(broker).values()):
+                        step()
+                    http.close()
+                    await eventually(lambda: "cannot be cleared yet" in broker.log_path.read_text(), "nobody clears it")
+            await eventually(lambda: not broker.alive, "it still runs")
+            self.assertEqual(broker.process.returncode, 0)
+            self.assertNotIn("ERROR", broker.log_path.read_text())
