@@ -29,6 +29,19 @@ class Hanging(Case):
             finally:
                 tracer.kill()
 
+    async def test_the_figures_of_the_alert_tell_of_it(self):
+        """Rows that are not published, and an end that stands still (operations.md). Their age need not tell."""
+        far = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        with Served(stream=f'published = "file://{far}"') as broker:
+            await broker.publish(0, 3)
+            await broker.comes_to("published", 4)
+            with self.hanging(broker, far / "t") as until_asked:
+                await broker.publish(3, 3)
+                until_asked()
+                await broker.publish(6, 3)
+                until(lambda: broker.metrics()["streamcast_stream_unpublished_rows"] == 6, "the rows are not counted")
+                self.assertEqual(broker.metrics()["streamcast_stream_published_end_offset"], 4)
+
     async def test_deletions_that_wait_for_it_keep_no_stream_from_being_created(self):
         far = Path(self.enterContext(tempfile.TemporaryDirectory()))
         with Served(stream=f'published = "file://{far}"') as broker, closing(Api(broker.port)) as api:
