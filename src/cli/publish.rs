@@ -198,6 +198,9 @@ fn conclude(result: Option<Result<(), FeedError>>, plan: &Feed, progress: &Progr
             "{stopped}, because numbered rows have no holes; put it right and run the same input \
              again, or set such rows aside with --refused FILE",
         )),
+        Some(Err(error @ FeedError::Unlisted { .. })) => Exit::Failed.because(format_args!(
+            "{error}; is it another input, or was another file named with --refused? Nothing was stored"
+        )),
         Some(Err(FeedError::Client(error @ ClientError::Address { .. }))) => Exit::Usage.because(error),
         Some(Err(FeedError::Client(error))) if progress.connected && (plan.continued || error.is_retryable_later()) => {
             Exit::Broker.because(format_args!("{error}; given up{}", left_open(plan, progress)))

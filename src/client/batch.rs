@@ -36,6 +36,8 @@ pub enum Next {
     Batch(Vec<Line>),
     /// A line that cannot be a row.
     Refused(Refused),
+    /// The number of such a line among the rows that are skipped, which the run that stored those has not set aside.
+    Unlisted(u64),
     /// The end.
     End,
     /// The input broke.
@@ -140,6 +142,10 @@ impl Batches {
                     self.waiting.push_front(other);
                     return Some(self.full());
                 }
+                // It is another input's. Set aside, it would leave a row of the right one out of the count, and another be skipped for it.
+                Input::Refused(Refused { line, .. }) if self.skip > 0 && !self.set_aside.contains_key(&line.number) => {
+                    return Some(Next::Unlisted(line.number));
+                }
                 Input::Refused(refused) => return Some(Next::Refused(refused)),
                 Input::Failed(error) => return Some(Next::Failed(error)),
             }
@@ -189,6 +195,7 @@ mod tests {
             seen.push(match batches.next().await {
                 Next::Batch(lines) => lines.iter().map(|line| line.number.to_string()).collect::<Vec<_>>().join(" "),
                 Next::Refused(refused) => format!("!{}", refused.line.number),
+                Next::Unlisted(line) => format!("?{line}"),
                 Next::Failed(error) => error,
                 Next::End => return seen,
             });
@@ -237,6 +244,16 @@ mod tests {
         let mut batches = Batches::new(receiver, limits(10, 1_000), set_aside);
         batches.skip(2);
         assert_eq!(all(batches).await, ["!2", "4"]);
+    }
+
+    #[tokio::test]
+    async fn only_a_line_that_was_set_aside_is_refused_among_the_skipped_rows() {
+        let (sender, receiver) = mpsc::channel(4);
+        sender.send(vec![refused(1), refused(2), row(3), refused(4)]).await.expect("room");
+        drop(sender);
+        let mut batches = Batches::new(receiver, limits(10, 1_000), SetAside::from([(1, vec!["junk".to_owned()])]));
+        batches.skip(1);
+        assert_eq!(all(batches).await, ["!1", "?2", "!4"]);
     }
 
     #[tokio::test]

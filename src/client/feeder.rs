@@ -86,6 +86,12 @@ pub enum FeedError {
         /// Where it stands in the input.
         line: u64,
     },
+    /// Among the rows that the broker has is a line that is none, and that was not set aside.
+    #[error("line {line} is no row, and the run that stored the rows behind it has not set it aside")]
+    Unlisted {
+        /// Where it stands in the input.
+        line: u64,
+    },
 }
 
 /// A run.
@@ -255,6 +261,7 @@ where
                 self.refuse(&refused);
             }
             Next::Refused(refused) => self.refuse(&[refused]),
+            Next::Unlisted(line) => self.stop(FeedError::Unlisted { line }),
             Next::End => self.ended = true,
             Next::Failed(error) => self.stop(FeedError::Input(error)),
         }

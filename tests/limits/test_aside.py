@@ -65,6 +65,14 @@ class SharedFile(Commands):
         await self.command(*self.words, given=b"no row\n" + rest)
         self.assertEqual(await ids(self.broker), [0, 1, 2])
 
+    async def test_a_run_of_the_wrong_input_takes_no_row_from_the_right_one(self):
+        await self.command(*self.words, given=lines(5))
+        said = await self.command(*self.words, code=1, given=b"id\n1\n2\n")
+        self.assertEqual(self.file.read_bytes(), b"")
+        self.assertIn("line 1 is no row", said)
+        await self.command(*self.words, given=lines(10))
+        self.assertEqual(await ids(self.broker), list(range(10)))
+
     async def test_no_line_is_set_aside_that_another_run_has_stored(self):
         """The first stands still with a refusal on its way, and the broker is made to take that row."""
         given, is_stopped = f"{row(0)}\n{row(1, 'x' * 300)}\n{row(2)}\n".encode(), False
