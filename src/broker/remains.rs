@@ -17,10 +17,7 @@ use crate::lake::life::check_own_directory;
 use crate::lake::mover::{Lake, MoverError};
 use crate::lake::store::{Store, StoreConfig};
 use crate::runtime::block_on;
-
-/// Where the directories of deleted streams wait to be removed, below the data root: `<UUID>/<name>`. No stream is
-/// called like it.
-const TRASH: &str = ".deleted";
+use crate::stream::name::TRASH;
 
 /// What such a directory is called while it is removed.
 const DOOMED: &str = ".doomed";

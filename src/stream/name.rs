@@ -21,6 +21,10 @@ pub const ROOT_FILES: [&str; 14] = [
     "lake.db-journal",
 ];
 
+/// Where the directories of deleted streams wait to be removed, below the data root: `<UUID>/<name>`. No stream is
+/// called like it. It is made by the first deletion, and stays.
+pub const TRASH: &str = ".deleted";
+
 /// The console's stream.
 const CONSOLE: &str = "_console";
 

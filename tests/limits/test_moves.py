@@ -197,6 +197,30 @@ class Moves(Case):
                 broker.tool("flush", "r")
                 self.assertEqual(published(broker), [1, 2, 3, 4])
 
+    async def test_a_journal_that_a_refused_command_has_made_in_its_mount_point_is_not_the_former_root(self):
+        broker = await self.with_rows()
+        former, heir = broker.root, broker.home / "new"
+        broker.root = heir
+        broker.tool("restore", "r", "--published", f"file://{former}")
+        await broker.start()
+        await broker.stop()
+        disk = former.rename(broker.home / "disk")
+        former.mkdir()
+        broker.root = former
+        with self.assertRaisesRegex(AssertionError, "nothing was restored"):
+            broker.tool("restore", "other", "--published", f"file://{broker.home}/nowhere")
+        broker.root = heir
+        await broker.start()
+        await broker.publish("r", row(4))
+        await broker.stop()
+        with self.assertRaisesRegex(AssertionError, "is missing; mount it"):
+            broker.tool("flush", "r")
+        self.assertEqual(list(former.rglob("*.parquet")), [])
+        shutil.rmtree(former)
+        disk.rename(former)
+        broker.tool("flush", "r")
+        self.assertEqual(published(broker), [1, 2, 3, 4])
+
     async def test_a_move_while_the_former_root_is_away_leaves_the_table_there(self):
         broker = await self.with_rows()
         former, broker.root = broker.root, broker.home / "new"

@@ -11,6 +11,7 @@ use crate::disk::may_exist;
 use crate::journal::{JOURNAL_FILE, StreamRecord, may_be_copied};
 use crate::lake::error::LakeError;
 use crate::lake::store::{Store, check_mounted, is_same};
+use crate::stream::name::TRASH;
 
 /// The file of a table by which it is known to be there.
 pub(super) const TABLE_HINT: &str = "metadata/version-hint.text";
@@ -53,7 +54,8 @@ impl Document {
     /// which is there without its disk as well, and the directory a link to a disk that is away.
     fn former_home(&self, root: &Path) -> Option<PathBuf> {
         let home = root.join(&self.stream);
-        let is_deleted = || home.symlink_metadata().is_err() && root.join(JOURNAL_FILE).exists();
+        // A journal does not tell: any start makes one in an empty mount point, also one that is refused.
+        let is_deleted = || home.symlink_metadata().is_err() && root.join(TRASH).is_dir();
         (self.owner.is_some() && !self.is_written_by(root) && !is_deleted()).then_some(home)
     }
 
