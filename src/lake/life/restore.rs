@@ -20,7 +20,7 @@ use super::take_over::{keep_deletions_out, make_last, take_documents, take_earli
 use super::time;
 use crate::disk::remove_for_good;
 use crate::journal::{Adopted, RootLock};
-use crate::lake::catalog::NewLog;
+use crate::lake::catalog::{Catalog, NewLog};
 use crate::lake::columns::{Layout, LogStatistics};
 use crate::lake::documents::{
     Change, Current, Document, Documents, LiveLog, below, check_published, has_stream, in_the_way, lies_in, local_path,
@@ -209,13 +209,7 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     let start_offset = files.first().map_or(live.start_offset, |file| file.start.min(live.start_offset));
     let range = (start_offset, next_offset);
     let holes = holes(estate.grounds.store, &layout, recorded.holes, &files, range).await?;
-    // The files that an interrupted restore has noted may have been merged by somebody else since.
-    if let Ok(begun) = estate.grounds.catalog.find(stream, &live.name)
-        && begun.is_of(&document.stream_id)
-        && begun.files.iter().all(|file| file.published)
-    {
-        estate.grounds.catalog.remove_log(begun.id)?;
-    }
+    forget_begun(estate.grounds.catalog, &document)?;
     let log = estate.grounds.catalog.ensure_log(&NewLog {
         stream,
         stream_id: &document.stream_id,
@@ -269,6 +263,22 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     let needs_former =
         former.as_ref().is_some_and(|root| document.tables().any(|(prefix, _)| lies_in(prefix, root, "")));
     Ok(Restored { log: live.name.clone(), rows, published_end, next_offset, former, needs_former, is_of_table_alone })
+}
+
+/// Forgets the files that an interrupted restore has noted. Somebody else may have merged them since, and ended or dropped their log.
+fn forget_begun(catalog: &Catalog, document: &Document) -> Result<(), LifeError> {
+    for begun in catalog.logs_of(&document.stream, &document.stream_id) {
+        if document.is_older_than(&begun.name) || begun.files.iter().any(|file| !file.published) {
+            continue;
+        }
+        if begun.name != document.live_log.name {
+            // No sweep may come to their copies.
+            let starts: Vec<i64> = begun.files.iter().filter(|file| file.local).map(|file| file.start).collect();
+            catalog.leave_local(begun.id, &starts, now_us())?;
+        }
+        catalog.remove_log(begun.id)?;
+    }
+    Ok(())
 }
 
 /// The manifest that was `found`, with the logs that were `finished` since, and with those as they were `counted` that have lost rows.

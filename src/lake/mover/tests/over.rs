@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::FutureExt as _;
 use tokio::sync::watch;
 
-use super::purge::{data_files, erase, next_log};
+use super::purge::{data_files, eager, erase, next_log};
 use super::*;
 use crate::lake::documents::Documents;
 use crate::lake::life::{Passed, Root, Wanted, cutting_pass, deletion_pass};
@@ -256,4 +256,38 @@ fn a_finished_log_keeps_the_parts_of_a_missing_file_only_until_that_is_back() {
     assert!(all_outlast_a_start());
     std::fs::rename(&away, data.join("compacted")).expect("put back");
     assert!(!all_outlast_a_start());
+}
+
+/// The data root at `path`, which has restored the stream from the directory of its tables.
+fn restore_at(path: &Path, published: &str) -> Root {
+    let mut root = Root::open(path, &LakeSettings::default()).expect("opens");
+    root.restore(&Wanted::plain("t", published)).expect("restored");
+    root
+}
+
+#[test]
+fn a_restore_that_is_repeated_after_its_log_has_ended_goes_by_the_files_that_are_there_now() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let [first, again, between] = ["first", "again", "between"].map(|name| dir.path().join(name));
+    let published = format!("file://{}/pub", dir.path().display());
+    for start in [1, 101, 201, 301] {
+        append(&first, &[], start..start + 100);
+        rig(&first, &[], Some(&published), true).flush();
+    }
+    drop(restore_at(&again, &published));
+    // As if it was cut off before its last step.
+    for entry in again.read_dir().expect("listed").flatten() {
+        if entry.file_name().to_string_lossy().starts_with(crate::journal::JOURNAL_FILE) {
+            std::fs::remove_file(entry.path()).expect("deleted");
+        }
+    }
+    drop(restore_at(&between, &published));
+    rig(&between, &[], None, true).lake.compact("t").expect("merged");
+    next_log(&mut Root::open(&between, &LakeSettings::default()).expect("opens"));
+    drop(restore_at(&again, &published));
+    erase(&again, &[], vec![7]);
+    let here = rig_with(&again, &[], None, true, eager());
+    super::purge::purge(&here.lake);
+    let log = here.lake.catalog().find("t", "t").expect("known");
+    assert_eq!((log.files.len(), log.rows()), (1, 399));
 }
