@@ -175,8 +175,11 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     // What cannot be opened is told before the other server has lost a table.
     let mut older = Vec::new();
     for (prefix, log) in document.tables().filter(|(_, log)| *log != live.name) {
-        let opened = Table::open(estate.grounds.store, &below(prefix, log)).await?;
-        older.extend(opened.inspect(tell_rollback).map(|table| table.location().to_owned()));
+        let location = below(prefix, log);
+        if let Some(table) = Table::open(estate.grounds.store, &location).await? {
+            tell_rollback(&table);
+        }
+        older.push(location);
     }
     let exhausted = || LifeError::Exhausted { stream: stream.to_owned() };
     // A log that begins now was never written by anybody else.

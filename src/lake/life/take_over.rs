@@ -11,7 +11,7 @@ use super::restore::Wanted;
 use crate::lake::LakeError;
 use crate::lake::documents::{Current, Document};
 use crate::lake::store::{Lock, Store};
-use crate::lake::table::{Commit, Table, TableError, TableSpec};
+use crate::lake::table::{Commit, Table, TableError, TableSpec, delete_last_version};
 
 /// Waits for a deletion on disk that is under way, and keeps others out while the value lasts.
 ///
@@ -71,7 +71,9 @@ pub(super) async fn take_earlier(
     commit: &Commit,
 ) -> Result<(), LifeError> {
     again_if_changed(|| async {
-        let Some(mut table) = Table::open(store, location).await? else { return Ok(()) };
+        let Some(mut table) = Table::open(store, location).await? else {
+            return Ok(delete_last_version(store, location).await?);
+        };
         check_has_last(store, document).await?;
         match table.take_over(commit).await {
             Ok(true) => Ok(()),

@@ -77,6 +77,23 @@ pub async fn delete_unnamed(store: &Store, location: &str) -> Result<(), TableEr
     delete_data(store, location, false, &mut Deletion::default()).await
 }
 
+/// Completes a deletion that has left nothing but the last version, if that has an owner. Nobody can take it over, and it would keep
+/// every later owner of the stream out.
+///
+/// # Errors
+/// As [`Table::remains`], or the store's.
+pub async fn delete_last_version(store: &Store, location: &str) -> Result<(), TableError> {
+    let is_left = |table: Table| table.lacks_hint && table.retired().is_some() && table.owner().is_some();
+    if !Table::remains(store, location).await?.is_some_and(is_left) {
+        return Ok(());
+    }
+    let mut data = store.list(&format!("{location}/data"))?;
+    if data.next_page().await?.is_empty() {
+        delete_all(store, location, false).await?;
+    }
+    Ok(())
+}
+
 /// On disk they are listed twice. A thread that waits for the disk outlives the work on its stream, and may give a file its name
 /// after that was listed by the temporary one. Afterwards it has none to rename.
 async fn delete_data(store: &Store, location: &str, dry_run: bool, deletion: &mut Deletion) -> Result<(), TableError> {

@@ -24,7 +24,7 @@ mod sweep;
 mod version;
 
 pub use commit::{Commit, Committed};
-pub use delete::{Deletion, delete_all, delete_unnamed};
+pub use delete::{Deletion, delete_all, delete_last_version, delete_unnamed};
 pub use error::TableError;
 pub use expire::{Expire, Expired};
 pub use live::Table;

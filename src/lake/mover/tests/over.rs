@@ -291,3 +291,27 @@ fn a_restore_that_is_repeated_after_its_log_has_ended_goes_by_the_files_that_are
     let log = here.lake.catalog().find("t", "t").expect("known");
     assert_eq!((log.files.len(), log.rows()), (1, 399));
 }
+
+#[test]
+fn retention_goes_on_after_a_restore_where_the_former_owner_has_left_the_last_version_of_a_table() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let (first, table) = (dir.path().join("first"), dir.path().join("pub/t/t"));
+    let published = format!("file://{}/pub", dir.path().display());
+    append(&first, &[], 1..101);
+    rig(&first, &[], Some(&published), true).flush();
+    let mut root = restore_at(&dir.path().join("former"), &published);
+    next_log(&mut root);
+    root.retain("t", Some(1)).expect("set");
+    assert!(matches!(root.retention_pass("t").expect("cut off"), Passed::CutOff { .. }));
+    let opened = root.lake().block_on(Table::open(root.lake().store(), &format!("{published}/t/t")));
+    let last = std::path::PathBuf::from(&opened.expect("read").expect("a table").metadata_uri()["file://".len()..]);
+    drop(root);
+    // As a deletion leaves it that was cut off after the hint.
+    std::fs::remove_dir_all(table.join("data")).expect("deleted");
+    for entry in table.join("metadata").read_dir().expect("listed").flatten().filter(|entry| entry.path() != last) {
+        std::fs::remove_file(entry.path()).expect("deleted");
+    }
+    let root = restore_at(&dir.path().join("next"), &published);
+    let passed = root.lake().block_on(deletion_pass(root.lake().grounds(), "t", i64::MAX)).expect("deleted");
+    assert!(matches!(passed, Passed::Deleted { .. }) && !last.exists(), "{passed:?}");
+}
