@@ -36,6 +36,20 @@ class Lasting(Case):
             self.assertTrue(later.exists(), "the only file with the row is deleted")
             self.assertRaisesRegex(AssertionError, "files that lake.db does not know", broker.start)
 
+    async def test_a_stream_that_is_restored_from_its_table_misses_the_disk_at_its_first_start(self):
+        mount = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        with Served(stream=f'published = "file://{mount}"') as broker:
+            await broker.publish(0, 3)
+            broker.stop()
+            for lost in broker.root, *mount.glob("t/.documents-*"):
+                shutil.rmtree(lost)
+            self.assertEqual(command(broker, "restore", "t", "--published", f"file://{mount}", "--table-alone").returncode, 0)
+            away = (mount / "t").rename(broker.home / "away")
+            self.assertRaisesRegex(AssertionError, "may be a copy.*mount its disk", broker.start)
+            self.assertEqual(list(mount.iterdir()), [])
+            away.rename(mount / "t")
+            broker.start()
+
     async def test_the_parts_of_a_merged_file_do_not_expire_while_that_is_missing(self):
         lake = "seal_every_s = 0.05, publish_every_s = 0.1, clean_every_s = 0.1, compact_every_s = 3600, compact_min_files = 3"
         with Served(lake + ", target_seal_rows = 1, snapshot_retention_s = 3600") as broker:

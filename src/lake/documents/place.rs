@@ -65,7 +65,7 @@ impl Document {
 
     /// The directory of the stream's tables, if it is one that was chosen and none of a data root's own. It is made with the first
     /// document and never again, so that it tells whether its disk is there.
-    pub(super) fn chosen_directory(&self) -> Option<PathBuf> {
+    pub(in crate::lake) fn chosen_directory(&self) -> Option<PathBuf> {
         let published = self.live_log.published.as_deref()?;
         local_path(published).filter(|_| root_of(published, &self.stream).is_none())
     }

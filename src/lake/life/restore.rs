@@ -203,6 +203,8 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     step("older tables taken over");
     // With the table alone the stream goes on under another UUID.
     document.take_directory(estate.grounds.root)?;
+    // It has the table. The first start may be one without its disk, and would make the directory in the mount point.
+    document.has_directory |= document.chosen_directory().is_some();
     // Only now: the other server may have published until this moment.
     let counted = follow_purges(estate.grounds.store, &document, &mut recorded.holes).await;
     let mut files = table.files().await?;
