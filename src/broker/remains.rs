@@ -12,7 +12,7 @@ use crate::disk::{may_exist, remove_for_good, sync_directory, unless_gone};
 use crate::journal::{Deleted, Journal};
 use crate::lake::LakeError;
 use crate::lake::catalog::Catalog;
-use crate::lake::documents::{Document, Documents, TABLE_PARTS, below, vacate};
+use crate::lake::documents::{Document, Documents, TABLE_PARTS, below, local_path, vacate};
 use crate::lake::life::check_own_directory;
 use crate::lake::mover::{Lake, MoverError};
 use crate::lake::store::{Store, StoreConfig};
@@ -81,6 +81,16 @@ pub(super) fn may_have_place(root: &Path, deleted: &Deleted, published: &str) ->
             Ok(None) => may_exist(&trash.join(&deleted.name)),
             Err(_) => true,
         }
+}
+
+/// Whether its deletion waits for the disk that has its tables below `published`: nothing else tells then that the place is taken.
+pub(super) fn awaits_disk(root: &Path, deleted: &Deleted, published: &str) -> bool {
+    let place = below(published, &deleted.name);
+    let had_it = |document: Document| {
+        document.has_directory && document.has_copy(root) && document.tables().any(|(prefix, _)| prefix == place)
+    };
+    local_path(&place).is_some_and(|directory| !may_exist(&directory))
+        && Documents::sound_at_home(&trash(root, deleted), &deleted.name).ok().flatten().is_some_and(had_it)
 }
 
 /// Whether its deletion is known to take the table of the next stream of its name below `published` along, whatever is there now.

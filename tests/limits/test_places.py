@@ -464,7 +464,10 @@ class Claimed(Case):
             with unmounted(broker):
                 self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/r")).code, 202)
                 await broker.stop()
-            broker.config["streams"] = declared
+                broker.config["streams"] = declared
+                # It would be made in the mount point.
+                with self.assertRaisesRegex(StartFailed, "that was deleted .* start it once without"):
+                    await broker.start()
             with self.assertRaisesRegex(StartFailed, "that was deleted .* start it once without"):
                 await broker.start()
             broker.config["streams"] = []
