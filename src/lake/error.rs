@@ -69,7 +69,7 @@ pub enum LakeError {
     },
     /// The directory of a stream is away, or looks like a mount point without its disk. Its return would hide what is written there now.
     #[error(
-        "stream {stream:?} has rows, and its directory {} is missing or is empty; mount its disk, or put it back. Only if what it had is \
+        "stream {stream:?} is not new, and its directory {} is missing or is empty; mount its disk, or put it back. Only if what it had is \
          lost, have it there with any file in it, and delete the stream after the next start, or `restore` the streams into a new data \
          root before they take rows",
         .path.display()

@@ -266,6 +266,17 @@ class InTheRoot(Case):
             await broker.start()
             self.assertEqual(await ids(broker), [1, 2, 3])
 
+    async def test_so_does_one_that_has_no_row_yet(self):
+        async with Broker(stream("r", A)) as broker:
+            await broker.stop()
+            mount = broker.root / "r"
+            disk = mount.rename(broker.home / "disk")
+            mount.mkdir()
+            with self.assertRaisesRegex(StartFailed, "is empty; mount its disk"):
+                await broker.start()
+            disk.rename(mount)
+            await broker.start()
+
     async def test_rows_wait_in_the_journal_when_the_directory_of_their_stream_goes(self):
         for is_mount_point in True, False:
             broker = Broker(stream("r", A))

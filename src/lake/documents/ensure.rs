@@ -53,7 +53,7 @@ pub struct Declared<'a> {
 ///
 /// # Errors
 /// When a place cannot be read or written, the root cannot be named in a document, documents of another stream are
-/// in the way, the tables are declared to be elsewhere, or the directory of a stream that has rows is empty or missing.
+/// in the way, the tables are declared to be elsewhere, or the directory of a stream that is not new is empty or missing.
 pub fn ensure(root: &Path, stream: &StreamRecord, declared: &Declared<'_>) -> Result<Document, LakeError> {
     ensure_within(root, stream, declared, BUCKET_PATIENCE)
 }
@@ -68,9 +68,9 @@ fn ensure_within(
     let known = declared.table.as_deref().filter(|_| home.is_none()).and_then(|table| chosen_prefix(table, stream));
     let declared = Declared { published: declared.published.or(known), ..declared.clone() };
     let work = ensure_there(root, stream, &declared);
-    if declared.misses_files
-        || stream.end_offset > stream.first_offset && disk::is_empty_directory(&root.join(&stream.name))
-    {
+    // The catalog learns of a log only when that has documents.
+    let had_documents = stream.end_offset > stream.first_offset || declared.table.is_some();
+    if declared.misses_files || had_documents && disk::is_empty_directory(&root.join(&stream.name)) {
         return Err(LakeError::Empty { stream: stream.name.clone(), path: root.join(&stream.name) });
     }
     match declared.published.filter(|prefix| home.is_none() && is_in_bucket(prefix)) {
