@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::build::{as_recorded, check_name, compile, spec};
 use super::error::BrokerError;
-use super::remains::{awaits_disk, takes_along, unfinished};
+use super::remains::{is_in_the_way, unfinished};
 use crate::config::{Config, StreamConfig};
 use crate::journal::{Journal, StreamRecord, StreamSpec};
 use crate::lake::LakeError;
@@ -69,9 +69,7 @@ pub(super) fn admit<'c>(
             None => {
                 journal.check(&spec)?;
                 if let Some(published) = published
-                    && unfinished(journal, name)?
-                        .iter()
-                        .any(|deleted| takes_along(root, deleted, published) || awaits_disk(root, deleted, published))
+                    && unfinished(journal, name)?.iter().any(|deleted| is_in_the_way(root, deleted, published))
                 {
                     return Err(BrokerError::Deleting { name: name.clone() });
                 }

@@ -68,7 +68,7 @@ pub enum BrokerError {
     /// What an earlier stream of the name has published is still being deleted.
     #[error(
         "the tables of the stream {name:?} that was deleted are still where this one's are to be; try again when they \
-         are gone. A broker deletes them while it runs: if its configuration has the name, start it once without"
+         are gone. A broker deletes them while it runs and their disk is there: if its configuration has the name, start it once without"
     )]
     Deleting {
         /// Its name.

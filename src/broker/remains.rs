@@ -83,20 +83,14 @@ pub(super) fn may_have_place(root: &Path, deleted: &Deleted, published: &str) ->
         }
 }
 
-/// Whether its deletion waits for the disk that has its tables below `published`: nothing else tells then that the place is taken.
-pub(super) fn awaits_disk(root: &Path, deleted: &Deleted, published: &str) -> bool {
+/// Whether its deletion is in the way of the next stream of its name below `published`, although nothing there need tell of that: it
+/// takes the table of that along, or waits for the disk of the same place.
+pub(super) fn is_in_the_way(root: &Path, deleted: &Deleted, published: &str) -> bool {
+    let Ok(Some(document)) = Documents::sound_at_home(&trash(root, deleted), &deleted.name) else { return false };
     let place = below(published, &deleted.name);
-    let had_it = |document: Document| {
-        document.has_directory && document.has_copy(root) && document.tables().any(|(prefix, _)| prefix == place)
-    };
-    local_path(&place).is_some_and(|directory| !may_exist(&directory))
-        && Documents::sound_at_home(&trash(root, deleted), &deleted.name).ok().flatten().is_some_and(had_it)
-}
-
-/// Whether its deletion is known to take the table of the next stream of its name below `published` along, whatever is there now.
-pub(super) fn takes_along(root: &Path, deleted: &Deleted, published: &str) -> bool {
-    let found = Documents::sound_at_home(&trash(root, deleted), &deleted.name);
-    found.ok().flatten().is_some_and(|document| encloses(&document, published))
+    let has_place =
+        document.has_directory && document.has_copy(root) && document.tables().any(|(prefix, _)| prefix == place);
+    encloses(&document, published) || has_place && local_path(&place).is_some_and(|directory| !may_exist(&directory))
 }
 
 /// Whether that table would be in a directory of a table of `document`, which is deleted with all that is in it. For a stream called
