@@ -5,7 +5,6 @@ import asyncio
 import contextlib
 import fcntl
 import json
-import os
 import signal
 import socket
 import struct
@@ -152,8 +151,7 @@ class Inbound(Case):
         async with Broker(stream("w", wide, durable=False)) as broker:
             marks, _ = await broker.attach("w", "?where=%7B%22c0%22:%5B1,2%5D%7D")
             first, second = [(await broker.attach("w", "?publish"))[0] for _ in range(2)]
-            broker.signal(signal.SIGSTOP)
-            os.waitid(os.P_PID, broker.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+            broker.freeze()
             for text in [b"{}"] * 2_000 + [b'{"c0":1}']:
                 first.send(text)
             second.send(b'{"c0":2}')

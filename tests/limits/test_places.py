@@ -403,8 +403,7 @@ class TakenOver(Case):
             former.config["maintenance"] = BRISK
             await asyncio.gather(former.restart(), heir.stop())
             # As if its machine were cut off.
-            former.signal(signal.SIGSTOP)
-            os.waitid(os.P_PID, former.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+            former.freeze()
             away = former.root.rename(former.home / "away")
             heir.tool("restore", "r", "--published", f"file://{former.home}/tables")
             await heir.start()

@@ -19,7 +19,7 @@ HERE = Path(__file__).resolve().parent
 sys.path.insert(0, str(HERE.parent / "support"))
 sys.dont_write_bytecode = True
 
-from broker import PATIENCE_S, A, Broker, eventually, http, row, stream  # noqa: E402
+from broker import PATIENCE_S, A, Broker, http, row, stream  # noqa: E402
 
 MAX_RATIO = 1.2  # most connections of a shard to fewest
 MAX_IDLE_BYTES = 8192  # resident memory of an idle subscriber; the aim is half of it
@@ -91,8 +91,7 @@ class Scale:
         # All cores run a shard; the writer shares the last one.
         cores = ("--cores", "0-1", "--writer-core", "1", "--background-cores", "1")
         async with Broker(stream("idle", A), stream("busy", A), args=cores) as broker:
-            # One shard answers while the other has yet to open its rings.
-            await eventually(lambda: "streamcast-uring listens on" in broker.log_path.read_text(), "it is not ready")
+            await broker.ready()
             await broker.publish("busy")
             files, memory = broker.open_files(), broker.resident_bytes()
             print(f"     {memory / 1e6:.1f} MB resident without connections")

@@ -115,10 +115,6 @@ class Guarded(Case):
     async def codes(self, sent: bytes) -> list[int]:
         return codes(await answers(self.port, sent))
 
-    async def ready(self):
-        """Waits for the end of the first start: shards answer a moment before `/readyz` says 200."""
-        await eventually(lambda: "streamcast-uring listens on" in self.log(), "it is not ready")
-
     async def reload(self, says: str):
         before = self.log().count(says)
         self.broker.signal(signal.SIGHUP)

@@ -44,7 +44,7 @@ class Bypass(Guarded):
         ]:
             found = await self.codes(request(method, target))
             self.assertTrue(found and found[0] in (400, 401), (method, target, found))
-        await self.ready()
+        await self.broker.ready()
         # The page and the question who asks have nothing in them that is not for everybody.
         for target in ("/healthz", "/readyz", "/", "/v1/access"):
             self.assertEqual(await self.codes(request("GET", target)), [200], target)

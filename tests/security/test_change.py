@@ -170,8 +170,7 @@ class Change(Guarded):
 
     async def guesses_that_were_reset_count_when_they_come_again(self, asking):
         guesses = [asking(basic("ann", f"{WRONG} {number}")) for number in range(8)]
-        self.broker.signal(signal.SIGSTOP)
-        os.waitid(os.P_PID, self.broker.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+        self.broker.freeze()
         for guess in guesses:
             with socket.create_connection(("127.0.0.1", self.port)) as gone:
                 gone.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))

@@ -198,7 +198,7 @@ class Rights(Guarded):
             self.assertNotEqual(await self.state(stream), before, "then it would not be seen after a refusal either")
 
     async def test_every_call_is_for_those_who_have_what_it_needs_and_changes_nothing_for_others(self):
-        await self.ready()
+        await self.broker.ready()
         self.assertEqual(set(await self.described()) - OVER_HTTP, set(), "say in CALLS what these need")
         for by, calls in ("name", CALLS), ("stream_id", BY_ID):
             streams = {state: await self.stream(state, by) for state in {"absent", *(call.stream for call in calls)}}

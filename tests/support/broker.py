@@ -177,6 +177,15 @@ class Broker(Server):
     def signal(self, number: signal.Signals) -> None:
         self.process.send_signal(number)
 
+    def freeze(self) -> None:
+        """Returns when all its threads stand still, until SIGCONT."""
+        self.signal(signal.SIGSTOP)
+        os.waitid(os.P_PID, self.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
+
+    async def ready(self) -> None:
+        """Waits for the end of its first start. One shard answers before the others have begun, and before `/readyz` says 200."""
+        await eventually(lambda: "streamcast-uring listens on" in self.log_path.read_text(), "it is not ready")
+
 
 @asynccontextmanager
 async def proxy(broker: Broker, meddle):
