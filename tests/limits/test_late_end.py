@@ -1,19 +1,30 @@
 """Threads that are in the middle of something when the process is to end."""
 
+import os
 import select
 import signal
 from contextlib import ExitStack, closing
 from http.client import HTTPConnection
+from pathlib import Path
 
 from broker import PATIENCE_S, A, Broker, eventually, stream
-from test_late_shard import CALM_ALLOCATOR, EPOLL_WAITS, Late, held, is_in, names_of_threads
+from test_late_shard import CALM_ALLOCATOR, EPOLL_WAITS, Late, held, is_in, names_of_threads, thread_of
 
 #: The number of futex.
 FUTEX = {"x86_64": ("202",), "aarch64": ("98",)}
+PF_EXITING = 4
 
 
 def main_of(broker) -> str:
     return names_of_threads(broker)[broker.process.pid]
+
+
+def is_over(thread: int) -> bool:
+    """From before whoever waits for it goes on. It is listed for a while after that."""
+    try:
+        return bool(int(Path(f"/proc/{thread}/stat").read_text().rpartition(")")[2].split()[6]) & PF_EXITING)
+    except (FileNotFoundError, ProcessLookupError):
+        return True
 
 
 def bring(broker, name: str, step, calls: dict) -> None:
@@ -23,7 +34,8 @@ def bring(broker, name: str, step, calls: dict) -> None:
 
 class Stop(Late):
     async def test_it_answers_what_was_asked_while_the_answer_before_was_being_sent(self):
-        async with Broker(stream("r", A), prefix=CALM_ALLOCATOR) as broker:
+        """HTTP has half a second for that. On a core of its own it does not stand back."""
+        async with Broker(stream("r", A), args=["--cores", str(min(os.sched_getaffinity(0)))], prefix=CALM_ALLOCATOR) as broker:
             await self.ready_caller(broker)
             kept = self.enterContext(closing(HTTPConnection("127.0.0.1", broker.port, timeout=PATIENCE_S)))
             kept.request("GET", "/healthz")
@@ -41,8 +53,8 @@ class Stop(Late):
             self.assertEqual(kept.getresponse().status, 200)
 
     async def test_a_deleted_stream_that_is_not_cleared_by_then_is_no_error(self):
-        async with Broker(stream("r", A), prefix=CALM_ALLOCATOR) as broker:
-            call = await self.ready_caller(broker)
+        async with Broker(stream("r", A), prefix=CALM_ALLOCATOR, stop_timeout_s=PATIENCE_S) as broker:
+            call, writer = await self.ready_caller(broker), thread_of(broker, "sc-writer")
             self.assertEqual(call("POST", "/v1/streams", name="s"), 201)
             deleter = self.enterContext(closing(HTTPConnection("127.0.0.1", broker.port, timeout=PATIENCE_S)))
             with ExitStack() as http:
@@ -53,7 +65,7 @@ class Stop(Late):
                 await eventually(lambda: not (broker.root / "s").exists(), "it is not deleted")
                 with held(broker, main_of(broker)) as step:
                     broker.signal(signal.SIGTERM)
-                    while {"sc-writer", "shard-0"} <= set(names_of_threads(broker).values()):
+                    while not is_over(writer):
                         step()
                     http.close()
                     await eventually(lambda: "cannot be cleared yet" in broker.log_path.read_text(), "nobody clears it")
