@@ -230,7 +230,7 @@ mod tests {
         assert!(kept.matches(&key, now));
         let (_, other) = Key::generate("etl", None, None);
         assert!(!kept.matches(&other, now) && !kept.matches(&key[..key.len() - 1], now) && !kept.matches("", now));
-        assert!(!serde_json::to_string(&kept).unwrap().contains(key.rsplit('_').next().unwrap()));
+        assert!(!serde_json::to_string(&kept).unwrap().contains(&key[PREFIX.len() + ID_DIGITS + 1..]));
         for text in ["", "sck_", "sck_a", "sk_a_b", "sck__b", "sck_a b_c"] {
             assert!(!is_key(text), "{text}");
         }
