@@ -93,7 +93,7 @@ class Records(Secured):
             for number in range(1, 10):
                 peer.sendall(ping + b"%04d" % number)
             found = b""
-            while b"0009" not in found:
+            while b"\x8a\x040009" not in found:
                 found += peer.recv(65_536)
             peer.close()
             return found
