@@ -20,7 +20,7 @@ use super::recall;
 use super::shared::{Shared, blocking};
 use super::stream::Moved;
 use crate::disk::remove_for_good;
-use crate::lake::catalog::LogView;
+use crate::lake::catalog::{LogView, Tier};
 use crate::lake::columns::{ColumnsError, Layout, Source, UNFINISHED_SUFFIX, describe};
 use crate::lake::documents::local_path;
 use crate::lake::life::{LifeError, Passed, cutting_pass, deletion_pass, retention};
@@ -135,19 +135,13 @@ pub(super) async fn with_missed_rows(shared: &Arc<Shared>, stream: &Arc<Moved>) 
     let (shared, stream) = (Arc::clone(shared), Arc::clone(stream));
     blocking(move || {
         let view = stream.view(&shared.catalog)?;
-        let (missing, mut uris) = (missing_files(&stream, &view), Vec::new());
+        let missing = missing_files(&stream, &view);
         if missing.is_empty() {
-            return Ok(uris);
+            return Ok(Vec::new());
         }
         let known = recorded_here(&shared, &stream)?;
-        for directory in stream.directories() {
-            for (path, _) in list(&directory)? {
-                if !known.contains(&path) && has_missed_rows(&stream, &missing, &path) {
-                    uris.push(local_uri(&path));
-                }
-            }
-        }
-        Ok(uris)
+        let unknown = list(&stream.data)?.into_iter().map(|(path, _)| path).filter(|path| !known.contains(path));
+        Ok(unknown.filter(|path| has_missed_rows(&stream, &missing, path)).map(|path| local_uri(&path)).collect())
     })
     .await
 }
@@ -293,10 +287,7 @@ pub(super) async fn sweep_here(
     let _table = stream.table.lock().await;
     let (shared, stream) = (Arc::clone(shared), Arc::clone(stream));
     blocking(move || {
-        let mut listed = Vec::new();
-        for directory in stream.directories() {
-            listed.extend(list(&directory)?);
-        }
+        let listed = list(&stream.data)?;
         let mut known: HashSet<PathBuf> = shared.catalog.intents()?.into_iter().map(|intent| intent.path).collect();
         known.extend(recorded_here(&shared, &stream)?);
         let view = stream.view(&shared.catalog)?;
@@ -377,8 +368,17 @@ pub(super) fn recorded_here(shared: &Shared, stream: &Moved) -> Result<HashSet<P
     Ok(paths)
 }
 
-/// The files of a directory and how long ago they were changed; none if there is no directory.
-pub(super) fn list(directory: &Path) -> Result<Vec<(PathBuf, Duration)>, MoverError> {
+/// The files of all tiers in the `data` directory of a log, and how long ago they were changed.
+pub(super) fn list(data: &Path) -> Result<Vec<(PathBuf, Duration)>, MoverError> {
+    let mut files = Vec::new();
+    for tier in [Tier::Sealed, Tier::Compacted, Tier::Ingested] {
+        files.extend(list_tier(&data.join(tier.as_str()))?);
+    }
+    Ok(files)
+}
+
+/// Those of one tier; none if it has no directory.
+fn list_tier(directory: &Path) -> Result<Vec<(PathBuf, Duration)>, MoverError> {
     let fail = |source| MoverError::Io { action: "list", path: directory.to_owned(), source };
     let entries = match std::fs::read_dir(directory) {
         Ok(entries) => entries,

@@ -66,11 +66,9 @@ pub(super) fn check_catalog(shared: &Shared, stream: &Moved, record: &StreamReco
         return Ok(());
     }
     let known = recorded_here(shared, stream)?;
-    for directory in stream.directories() {
-        let mut files = list(&directory)?.into_iter().map(|(path, _)| path);
-        if let Some(file) = files.find(|path| path.extension() == Some("parquet".as_ref()) && !known.contains(path)) {
-            return Err(MoverError::Forgotten { stream: stream.name.clone(), from, to, file });
-        }
+    let mut files = list(&stream.data)?.into_iter().map(|(path, _)| path);
+    if let Some(file) = files.find(|path| path.extension() == Some("parquet".as_ref()) && !known.contains(path)) {
+        return Err(MoverError::Forgotten { stream: stream.name.clone(), from, to, file });
     }
     // Nothing here has them; sealing says so, and the other streams are served. Their disk may come yet.
     let _ = stream.forgotten.set(from..to);

@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 
 use super::clean::{list, offsets_in};
 use super::error::MoverError;
-use super::stream::directories_in;
 use crate::lake::catalog::{Catalog, LogView};
 use crate::lake::columns::{FileName, Layout};
 
@@ -21,10 +20,7 @@ pub fn later_file(
     layout: &Layout,
     end: i64,
 ) -> Result<Option<(PathBuf, i64)>, MoverError> {
-    let mut listed = Vec::new();
-    for directory in directories_in(data) {
-        listed.extend(list(&directory)?);
-    }
+    let listed = list(data)?;
     // By their names, which have a random part: behind a link a directory is spelled in two ways.
     let noted = catalog.intents()?;
     let recorded = log.iter().flat_map(|log| &log.files).map(|file| Path::new(&file.uri));

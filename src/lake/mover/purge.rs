@@ -414,14 +414,8 @@ async fn lying_about(
     };
     if !stream.is_local() {
         let worker = Arc::clone(stream);
-        let here = blocking(move || {
-            let mut paths = Vec::new();
-            for directory in worker.directories() {
-                paths.extend(list(&directory)?.into_iter().map(|(path, _)| local_uri(&path)));
-            }
-            Ok(paths)
-        });
-        found.extend(here.await?.into_iter().filter(|uri| uri.ends_with(".parquet")));
+        let here = blocking(move || list(&worker.data)).await?;
+        found.extend(here.iter().map(|(path, _)| local_uri(path)).filter(|uri| uri.ends_with(".parquet")));
         // The upload of a merge that has failed may yet arrive. Nobody settles it while the table is held.
         found.extend(left(shared, stream)?.into_iter().filter_map(|intent| Some(intent.file?.uri)));
     }

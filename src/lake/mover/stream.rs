@@ -259,11 +259,6 @@ impl Moved {
         self.data.join(tier.as_str())
     }
 
-    /// The directories that files are written to.
-    pub(super) fn directories(&self) -> [PathBuf; 3] {
-        directories_in(&self.data)
-    }
-
     /// Where the table has the file that is at `path` here.
     pub(super) fn uri(&self, tier: Tier, path: &Path) -> String {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -300,9 +295,4 @@ impl Moved {
             properties: std::collections::BTreeMap::new(),
         })
     }
-}
-
-/// The directories that the files of a log are written to, in its `data` directory.
-pub(super) fn directories_in(data: &Path) -> [PathBuf; 3] {
-    [Tier::Sealed, Tier::Compacted, Tier::Ingested].map(|tier| data.join(tier.as_str()))
 }
