@@ -8,7 +8,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 from broker import PATIENCE_S, A, Broker, eventually, stream
-from test_late_shard import CALM_ALLOCATOR, EPOLL_WAITS, Late, held, is_in, names_of_threads, thread_of
+from test_late_shard import CALM_ALLOCATOR, EPOLL_WAITS, Late, bring, held, is_in, names_of_threads, thread_of
 
 #: The number of futex.
 FUTEX = {"x86_64": ("202",), "aarch64": ("98",)}
@@ -25,11 +25,6 @@ def is_over(thread: int) -> bool:
         return bool(int(Path(f"/proc/{thread}/stat").read_text().rpartition(")")[2].split()[6]) & PF_EXITING)
     except (FileNotFoundError, ProcessLookupError):
         return True
-
-
-def bring(broker, name: str, step, calls: dict) -> None:
-    while not is_in(broker, name, calls):
-        step()
 
 
 class Stop(Late):

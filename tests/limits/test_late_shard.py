@@ -60,6 +60,11 @@ def is_in(broker: Broker, name: str, calls: dict) -> bool:
     return Path(f"/proc/{thread_of(broker, name)}/syscall").read_text().split()[0] in calls[os.uname().machine]
 
 
+def bring(broker: Broker, name: str, step, calls: dict) -> None:
+    while not is_in(broker, name, calls):
+        step()
+
+
 def refuses(broker: Broker) -> bool:
     with socket.socket() as caller:
         caller.settimeout(1)
@@ -315,8 +320,7 @@ class LateHttp(Late):
             kept.getresponse().read()
             with held(broker, "http") as step:
                 # Not in the middle of the first answer, nor with a lock that the stop needs.
-                while not is_in(broker, "http", EPOLL_WAITS):
-                    step()
+                bring(broker, "http", step, EPOLL_WAITS)
                 for caller in callers:
                     self.enterContext(contextlib.closing(caller)).request("GET", "/healthz")
                 ports = [caller.sock.getsockname()[1] for caller in callers[1:]]
