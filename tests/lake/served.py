@@ -1,7 +1,6 @@
 """A broker with eager movers, and what readers and subscribers find of its stream `t`."""
 
 import asyncio
-import fcntl
 import json
 import os
 import re
@@ -18,8 +17,9 @@ from pathlib import Path
 import websockets
 
 REPOSITORY = Path(__file__).resolve().parents[2]
-sys.path.append(str(REPOSITORY / "tests" / "conformance"))
+sys.path += [str(REPOSITORY / "tests" / name) for name in ("conformance", "support")]
 
+from disks import locked  # noqa: E402
 from harness.server import free_port  # noqa: E402
 
 BINARY = os.environ.get("STREAMCAST_BIN", str(REPOSITORY / "target/release/streamcast-uring"))
@@ -39,14 +39,6 @@ def failing(path, call: str = "statx", error: str = "EIO") -> list:
     """Goes before a command, in which that call then fails for `path`. Empty where nothing can be traced."""
     prefix = ["strace", "-D", "-f", "--seccomp-bpf", "-o", os.devnull, "-P", path, "-e", f"trace={call}", "-e", f"inject={call}:error={error}"]
     return prefix if shutil.which("strace") and subprocess.run([*prefix, "true"], capture_output=True).returncode == 0 else []
-
-
-@contextmanager
-def locked(versions: Path):
-    """Meanwhile no broker is at work on the documents, or on the table, whose versions are in this directory."""
-    with open(versions / ".lock", "a") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        yield
 
 
 class Served:

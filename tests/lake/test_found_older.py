@@ -9,6 +9,7 @@ from contextlib import closing
 from pathlib import Path
 
 import s3
+from disks import unmounted
 from served import PATIENCE, Served, failing, offsets_of, until
 from test_copies import document
 from test_mover import Case, s3_env, s3_head
@@ -153,15 +154,11 @@ class FoundOlder(Case):
                 proxy.heal()
                 until((broker.root / "t/t.behind").exists, "it is not found out")
                 # The note is not written again where the disk of the stream is away.
-                mount = broker.root / "t"
-                disk = mount.rename(broker.home / "disk")
-                mount.mkdir()
-                failures = lambda: broker.metrics()["streamcast_stream_table_errors_total"]
-                before = failures()
-                # One of each of two tasks may have been under way.
-                until(lambda: failures() >= before + 3, "it is not found out again")
-                self.assertEqual(list(mount.iterdir()), [])
-                disk.rename(mount)
+                with unmounted(broker, broker.root / "t"):
+                    failures = lambda: broker.metrics()["streamcast_stream_table_errors_total"]
+                    before = failures()
+                    # One of each of two tasks may have been under way.
+                    until(lambda: failures() >= before + 3, "it is not found out again")
                 end(broker)
                 self.assertEqual(command(broker, "restore", "t", "--published", "s3://tables/empty").returncode, 0)
                 broker.start()

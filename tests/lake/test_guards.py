@@ -10,7 +10,8 @@ from pathlib import Path
 import crafted
 import s3
 from api import Api
-from served import EAGER, Served, locked, offsets_of, until
+from disks import locked, unmounted
+from served import EAGER, Served, offsets_of, until
 from test_copies import BucketPlaces, document
 from test_mover import s3_env, s3_head
 from test_older import OLDER, Ended, backed_up, call, command, delete, put_back, undeclare
@@ -128,12 +129,9 @@ class InDataRoot(Guards):
                 await broker.publish(0, 3)
                 await broker.comes_to("published", 4)
                 mount, table = broker.root / "t", tables / "t/t" if published else broker.table()
-                with locked(mount / "t.metadata"), locked(table / "metadata"):
-                    mount.rename(broker.home / "disk")
-                mount.mkdir()
-                # States expire, and the copy of the documents follows, every second.
-                await asyncio.sleep(2.5)
-                self.assertEqual(list(mount.iterdir()), [])
+                with unmounted(broker, mount, mount / "t.metadata", table / "metadata"):
+                    # States expire, and the copy of the documents follows, every second.
+                    await asyncio.sleep(2.5)
 
     async def test_a_damaged_hint_is_mended_in_the_way_that_is_told(self):
         with Served() as broker:
@@ -343,13 +341,9 @@ class InBucket(BucketPlaces, Anywhere, Guards):
             self.done(broker, "flush", "t", "--evict")
             broker.start()
             mount = broker.root / "t"
-            with locked(mount / "t.metadata"):
-                disk = mount.rename(broker.home / "disk")
-            mount.mkdir()
-            self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": 1}}), 200)
-            until(lambda: "mount its disk" in broker.log() or any(mount.iterdir()), "nothing comes of the erasure")
-            self.assertEqual(list(mount.iterdir()), [])
-            disk.rename(mount)
+            with unmounted(broker, mount, mount / "t.metadata"):
+                self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": 1}}), 200)
+                until(lambda: "mount its disk" in broker.log() or any(mount.iterdir()), "nothing comes of the erasure")
             until(lambda: offsets_of(f"{self.place}/t/t", self.store.pyiceberg()) == [1, 3], "the row stays in the table")
 
     async def test_a_listing_that_does_not_come_to_its_end_fails(self):

@@ -9,8 +9,9 @@ import unittest
 from contextlib import closing
 
 from broker import A, PATIENCE_S, Broker, StartFailed, http, row, stream
+from disks import unmounted
 from test_commands import Commands, carried_out, declare, lines
-from test_places import WIDER, ids, publishing, schema_file, unmounted
+from test_places import WIDER, ids, publishing, schema_file
 
 GUARD = {f"registry.history_guards.r.{key}": value for key, value in (("stream_id", "x"), ("known_offset", 1), ("known_row.id", 0))}
 

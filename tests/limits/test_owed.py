@@ -1,6 +1,5 @@
 """What an operation that was cut off or has failed leaves to do is not forgotten when something else comes first."""
 
-import fcntl
 import json
 import re
 import signal
@@ -9,9 +8,10 @@ import unittest
 from contextlib import closing
 
 from broker import A, Broker, eventually, http, row, stream
+from disks import locked, unmounted
 from stored import properties, query
 from test_commands import Commands, carried_out
-from test_places import schema_file, unmounted
+from test_places import schema_file
 
 
 class Owed(Commands):
@@ -55,8 +55,7 @@ class Owed(Commands):
             await stopped(broker, *re.findall(r"step (\d+): journal follows", twin.log_path.read_text()))
             revision = json.loads((await http(broker.port, "GET", "/control/v1/streams/r")).text)["revision"]
             # The retirement waits for the lock of its documents, so the answer comes before the kill.
-            with open(broker.root / "r/r.metadata/.lock", "a") as lock:
-                fcntl.flock(lock, fcntl.LOCK_EX)
+            with locked(broker.root / "r/r.metadata"):
                 await self.put(broker, "r/desired", revision, {"state": "retired"})
             await eventually(lambda: broker.process.poll() is not None, "the kill")
             broker.prefix = []

@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from broker import ADAPTER, A, Broker, Case, StartFailed, eventually, http, row, rows, stream
+from disks import unmounted
 
 WIDER = {**A, "properties": A["properties"] | {"venue": {"type": ["string", "null"]}}}
 BRISK = dict.fromkeys(("seal_every", "publish_every", "flush_every", "compact_every", "clean_every"), 0.1)
@@ -23,17 +24,6 @@ def publishing() -> Broker:
     broker = Broker(stream("r", A))
     broker.config["streams"][0]["published"] = f"file://{broker.home}/tables"
     return broker
-
-
-@contextmanager
-def unmounted(broker: Broker):
-    """The directory is empty meanwhile, and has to stay so."""
-    mount, disk = broker.home / "tables", broker.home / "disk"
-    mount.rename(disk)
-    mount.mkdir()
-    yield
-    mount.rmdir()
-    disk.rename(mount)
 
 
 def on(root: Path, *args) -> subprocess.CompletedProcess:
@@ -257,24 +247,16 @@ class InTheRoot(Case):
         async with Broker(stream("r", A)) as broker:
             await broker.publish("r", rows(1, 3))
             await broker.stop()
-            mount = broker.root / "r"
-            disk = mount.rename(broker.home / "disk")
-            mount.mkdir()
-            with self.assertRaisesRegex(StartFailed, "is empty; mount its disk"):
+            with unmounted(broker, broker.root / "r"), self.assertRaisesRegex(StartFailed, "is empty; mount its disk"):
                 await broker.start()
-            disk.rename(mount)
             await broker.start()
             self.assertEqual(await ids(broker), [1, 2, 3])
 
     async def test_so_does_one_that_has_no_row_yet(self):
         async with Broker(stream("r", A)) as broker:
             await broker.stop()
-            mount = broker.root / "r"
-            disk = mount.rename(broker.home / "disk")
-            mount.mkdir()
-            with self.assertRaisesRegex(StartFailed, "is empty; mount its disk"):
+            with unmounted(broker, broker.root / "r"), self.assertRaisesRegex(StartFailed, "is empty; mount its disk"):
                 await broker.start()
-            disk.rename(mount)
             await broker.start()
 
     async def test_rows_wait_in_the_journal_when_the_directory_of_their_stream_goes(self):

@@ -1,6 +1,7 @@
-"""Small disks, and what fills them."""
+"""Small disks, what fills them, and disks that are away."""
 
 import contextlib
+import fcntl
 import os
 import shutil
 import subprocess
@@ -75,3 +76,25 @@ def greedy(disk: Path):
     finally:
         over.set()
         thread.join()
+
+
+@contextlib.contextmanager
+def locked(versions: Path):
+    """Meanwhile no broker is at work on the documents, or on the table, whose versions are in this directory."""
+    with open(versions / ".lock", "a") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
+@contextlib.contextmanager
+def unmounted(broker, mount: Path | None = None, *idle: Path):
+    """The directory, or else `tables` in the broker's home, is empty meanwhile and has to stay so. It goes while those in `idle` are locked."""
+    mount = mount or broker.home / "tables"
+    with contextlib.ExitStack() as locks:
+        for versions in idle:
+            locks.enter_context(locked(versions))
+        disk = mount.rename(broker.home / "disk")
+    mount.mkdir()
+    yield
+    assert not (made := list(mount.iterdir())), f"made in the mount point: {made}"
+    disk.rename(mount)
