@@ -266,13 +266,25 @@ OUTAGE_S = float(os.environ.get("OUTAGE_S", "10"))
 
 
 class Outage(Case):
+    @classmethod
+    def setUpClass(cls):
+        import s3
+
+        cls.store = cls.enterClassContext(s3.Server("tables"))
+
+    def setUp(self):
+        self.place = self._testMethodName[5:40]
+
+    def proxied(self):
+        import s3
+
+        return s3.FaultProxy(self.store.endpoint)
+
     async def test_the_store_is_away_and_comes_back(self):
         """Capture, fan-out and replay go on without the store, the lag shows, nothing piles up, and everything follows. A
         stop meanwhile keeps to its time and says what is left."""
-        import s3
-
-        with s3.Server("tables") as store, s3.FaultProxy(store.endpoint) as proxy:
-            with Served(head=s3_head(proxy.endpoint, 5), stream='published = "s3://tables/pre"', env=s3_env()) as broker:
+        with self.proxied() as proxy:
+            with Served(head=s3_head(proxy.endpoint, 5), stream=f'published = "s3://tables/{self.place}"', env=s3_env()) as broker:
                 last = await broker.publish(0, 3_000)
                 published = "streamcast_stream_published_end_offset"
                 await asyncio.to_thread(until, lambda: broker.metrics()[published] == last + 1, "nothing is published")
@@ -315,19 +327,18 @@ class Outage(Case):
                 await asyncio.to_thread(until, lambda: not stray.exists(), "nothing is swept", 120)
                 proxy.heal()
                 await asyncio.to_thread(until, lambda: broker.metrics()[published] == last + 1, "it does not catch up", 120)
-                properties = store.pyiceberg()
-                offsets = await asyncio.to_thread(offsets_of, "s3://tables/pre/t/t", properties)
+                properties = self.store.pyiceberg()
+                offsets = await asyncio.to_thread(offsets_of, f"s3://tables/{self.place}/t/t", properties)
                 self.assertEqual(offsets, list(range(1, last + 1)))
-                self.assertNotIn(s3.SECRET_KEY, broker.log())
+                self.assertNotIn(broker.env["AWS_SECRET_ACCESS_KEY"], broker.log())
 
     async def test_a_disk_that_has_filled_meanwhile_is_made_room_on(self):
-        import s3
         from disks import fill, small_disk
 
-        with s3.Server("tables") as store, s3.FaultProxy(store.endpoint) as proxy, small_disk(64) as disk:
+        with self.proxied() as proxy, small_disk(64) as disk:
             # Nothing is merged, which would leave files to be deleted.
             lake = "seal_every_s = 0.05, publish_every_s = 0.1, clean_every_s = 0.2, target_seal_rows = 500, local_max_bytes = 1"
-            with Served(lake, s3_head(proxy.endpoint), 'published = "s3://tables/pre"', s3_env(), disk / "root") as broker:
+            with Served(lake, s3_head(proxy.endpoint), f'published = "s3://tables/{self.place}"', s3_env(), disk / "root") as broker:
                 # Each file in one frame: the flush of a full minute would cut it in two.
                 await broker.comes_to("published", await broker.publish(0, 500, per_frame=500) + 1)
                 proxy.fail("refuse")
@@ -343,10 +354,8 @@ class Outage(Case):
 
     async def test_a_start_waits_for_no_bucket(self):
         """What the data root has is served while the bucket is silent or refuses the keys."""
-        import s3
-
-        with s3.Server("tables") as store, s3.FaultProxy(store.endpoint) as proxy:
-            with Served(head=s3_head(proxy.endpoint, 5), stream='published = "s3://tables/pre"', env=s3_env()) as broker:
+        with self.proxied() as proxy:
+            with Served(head=s3_head(proxy.endpoint, 5), stream=f'published = "s3://tables/{self.place}"', env=s3_env()) as broker:
                 last = await broker.publish(0, 100)
                 await asyncio.to_thread(broker.stop)
                 # Longer than the test waits for a start.
@@ -357,7 +366,7 @@ class Outage(Case):
                 proxy.heal()
                 broker.env |= {"AWS_SECRET_ACCESS_KEY": "expired"}
                 await asyncio.to_thread(broker.start)
-                await asyncio.to_thread(until, lambda: "no access to s3://tables/pre/t" in broker.log(), "nobody is told")
+                await asyncio.to_thread(until, lambda: f"no access to s3://tables/{self.place}/t" in broker.log(), "nobody is told")
                 await asyncio.to_thread(broker.stop)
                 broker.env |= s3_env()
                 await asyncio.to_thread(broker.start)
@@ -365,12 +374,10 @@ class Outage(Case):
                 await asyncio.to_thread(until, lambda: broker.metrics()[published] == last + 1, "it does not catch up")
 
     def test_a_silent_bucket_holds_up_no_local_stream_and_requests_get_an_answer(self):
-        import s3
-
         schema = '{"type":"object","properties":{"id":{"type":"integer"}},"required":["id"]}'
         far = [f"far{number}" for number in range(20)]
-        others = "".join(f"[[stream]]\nname = '{name}'\nschema = '{schema}'\npublished = 's3://tables/pre'\n" for name in far)
-        with s3.Server("tables") as store, s3.FaultProxy(store.endpoint) as proxy:
+        others = "".join(f"[[stream]]\nname = '{name}'\nschema = '{schema}'\npublished = 's3://tables/{self.place}'\n" for name in far)
+        with self.proxied() as proxy:
             with Served("flush_every_s = 600", s3_head(proxy.endpoint, 5) + others, env=s3_env()) as broker:
 
                 def ask(method: str, path: str, body: dict) -> http.client.HTTPConnection:
@@ -389,18 +396,16 @@ class Outage(Case):
                 self.assertNotIn("panicked", broker.log())
 
     async def test_a_merge_that_reaches_the_bucket_after_a_restart_names_no_deleted_file(self):
-        import s3
-
         unmerged = served.EAGER.replace("compact_min_files = 3", "compact_min_files = 64")
-        with s3.Server("tables") as store, s3.FaultProxy(store.endpoint) as proxy:
-            with Served(unmerged, s3_head(proxy.endpoint), 'published = "s3://tables/pre"', s3_env()) as broker:
+        with self.proxied() as proxy:
+            with Served(unmerged, s3_head(proxy.endpoint), f'published = "s3://tables/{self.place}"', s3_env()) as broker:
                 # One at a time: files that wait together are gathered, and too few would be left for a merge.
                 for first in range(0, 2_000, 500):
                     last = await broker.publish(first, 500, per_frame=500)
                     await broker.comes_to("published", last + 1)
                 await asyncio.to_thread(broker.stop)
                 broker.config.write_text(broker.config.read_text().replace(unmerged, served.EAGER))
-                proxy.fail("hold", method="PUT", path=r"pre/t/t/metadata/.*metadata\.json$", times=1)
+                proxy.fail("hold", method="PUT", path=rf"{self.place}/t/t/metadata/.*metadata\.json$", times=1)
                 await asyncio.to_thread(broker.start)
                 await asyncio.to_thread(until, lambda: proxy.struck, "nothing is merged")
                 broker.kill()
@@ -412,52 +417,49 @@ class Outage(Case):
                 await asyncio.to_thread(until, lambda: proxy.late, "the request does not arrive")
                 last = await broker.publish(last, 10)
                 await asyncio.to_thread(broker.stop)
-                self.assertEqual(await asyncio.to_thread(offsets_of, "s3://tables/pre/t/t", store.pyiceberg()), list(range(1, last + 1)))
+                offsets = await asyncio.to_thread(offsets_of, f"s3://tables/{self.place}/t/t", self.store.pyiceberg())
+                self.assertEqual(offsets, list(range(1, last + 1)))
 
     async def test_no_copy_is_let_go_of_that_the_bucket_lacks(self):
-        import s3
-
-        for doomed in ("pre/t/t/data/", "pre/t/t/"):
-            with self.subTest(doomed), s3.Server("tables") as store:
-                with Served(head=s3_head(store.endpoint), stream='published = "s3://tables/pre"', env=s3_env()) as broker:
+        for place, doomed in ("no_files", "t/t/data/"), ("no_table", "t/t/"):
+            with self.subTest(doomed):
+                with Served(head=s3_head(self.store.endpoint), stream=f'published = "s3://tables/{place}"', env=s3_env()) as broker:
                     last = await broker.publish(0, 300)
                     await asyncio.to_thread(broker.stop)
-                    for key in store.keys("tables", doomed):
-                        store.client().delete_object(Bucket="tables", Key=key)
+                    for key in self.store.keys("tables", f"{place}/{doomed}"):
+                        self.store.client().delete_object(Bucket="tables", Key=key)
                     broker.config.write_text(broker.config.read_text().replace("lake = { ", "lake = { local_retention_s = 1, "))
                     await asyncio.sleep(1)
                     await asyncio.to_thread(broker.start)
                     with contextlib.closing(sqlite3.connect(broker.root / "lake.db", check_same_thread=False)) as catalog:
                         await asyncio.to_thread(until, lambda: not catalog.execute("SELECT 1 FROM files WHERE local").fetchall(), "copies stay")
-                    self.assertEqual(await asyncio.to_thread(offsets_of, "s3://tables/pre/t/t", store.pyiceberg()), list(range(1, last + 1)))
+                    offsets = await asyncio.to_thread(offsets_of, f"s3://tables/{place}/t/t", self.store.pyiceberg())
+                    self.assertEqual(offsets, list(range(1, last + 1)))
 
     async def test_a_bucket_that_was_emptied_gets_everything_again(self):
         """Nothing counts as published that no table has, while the broker runs and when it starts."""
-        import s3
-
         # A merge that is under way meanwhile would write the whole table anew, and nobody would notice that the documents have gone.
         unmerged = served.EAGER.replace("compact_min_files = 3", "compact_min_files = 64")
-        with s3.Server("tables") as store:
-            with Served(unmerged, s3_head(store.endpoint), 'published = "s3://tables/pre"', s3_env()) as broker:
-                last = await broker.publish(0, 1_000)
-                for stops in (True, False):
-                    if stops:
-                        await asyncio.to_thread(broker.stop)
-                    else:
-                        published = "streamcast_stream_published_end_offset"
-                        everything = lambda: broker.metrics()[published] == last + 1  # noqa: E731
-                        await asyncio.to_thread(until, everything, "nothing is published")
-                    client = store.client()
-                    # The documents first: they are written again as soon as the table is missed.
-                    for key in sorted(store.keys("tables")):
-                        client.delete_object(Bucket="tables", Key=key)
-                    if stops:
-                        await asyncio.to_thread(broker.start)
-                    last = await broker.publish(last, 10)
-                    there = lambda: offsets_of("s3://tables/pre/t/t", store.pyiceberg())  # noqa: E731
-                    await asyncio.to_thread(until, lambda: there() == list(range(1, last + 1)), "rows are missing")
-                documents = lambda: "pre/t/t.metadata/version-hint.text" in store.keys("tables")  # noqa: E731
-                await asyncio.to_thread(until, documents, "the documents are missing")
+        with Served(unmerged, s3_head(self.store.endpoint), f'published = "s3://tables/{self.place}"', s3_env()) as broker:
+            last = await broker.publish(0, 1_000)
+            for stops in (True, False):
+                if stops:
+                    await asyncio.to_thread(broker.stop)
+                else:
+                    published = "streamcast_stream_published_end_offset"
+                    everything = lambda: broker.metrics()[published] == last + 1  # noqa: E731
+                    await asyncio.to_thread(until, everything, "nothing is published")
+                client = self.store.client()
+                # The documents first: they are written again as soon as the table is missed.
+                for key in sorted(self.store.keys("tables", f"{self.place}/")):
+                    client.delete_object(Bucket="tables", Key=key)
+                if stops:
+                    await asyncio.to_thread(broker.start)
+                last = await broker.publish(last, 10)
+                there = lambda: offsets_of(f"s3://tables/{self.place}/t/t", self.store.pyiceberg())  # noqa: E731
+                await asyncio.to_thread(until, lambda: there() == list(range(1, last + 1)), "rows are missing")
+            documents = lambda: f"{self.place}/t/t.metadata/version-hint.text" in self.store.keys("tables", f"{self.place}/")  # noqa: E731
+            await asyncio.to_thread(until, documents, "the documents are missing")
 
 
 if __name__ == "__main__":

@@ -28,6 +28,8 @@ THEIRS = Adapter(str(HERE.parent / "conformance" / "adapter_reference.py"))
 A = {"type": "object", "properties": {"id": {"type": "integer"}, "price": {"type": "number"}}, "required": ["id", "price"]}
 B = {"type": "object", "properties": {"id": {"type": "integer"}, "extra": {"type": ["string", "null"]}}, "required": ["id"]}
 FENCE = 1 << 40
+#: The part of the bucket that the present scene has for itself.
+place = None
 
 
 def check(condition, what):
@@ -45,7 +47,7 @@ def call(*arguments, step=None):
 
 
 def serve(adapter, root, schema, **more):
-    stream = {"name": "r", "schema": schema, "durable": True, "published": "s3://bucket/pre", "max_replay": None, "replay_published": True}
+    stream = {"name": "r", "schema": schema, "durable": True, "published": f"{place}/pre", "max_replay": None, "replay_published": True}
     stream |= more
     return Server(adapter, root, {"streams": [stream]})
 
@@ -61,7 +63,7 @@ async def snapshot():
     """Offsets and ids as the official client reads them from the bucket."""
     import streamcast as sc
 
-    async with await sc.Stream.snapshot("s3://bucket/pre/r/r.metadata/version-hint.text") as found:
+    async with await sc.Stream.snapshot(f"{place}/pre/r/r.metadata/version-hint.text") as found:
         table = await found.scan().read_all()
     return list(zip(table["litelink_offset"].to_pylist(), table["id"].to_pylist()))
 
@@ -94,7 +96,7 @@ async def ours(scratch, step):
     want = [(i, i) for i in range(1, 61)]
     check(await snapshot() == want, "the bucket after the migration")
     shutil.rmtree(root)
-    call("restore", "r", "--published", "s3://bucket/pre", "--root", root, step=step)
+    call("restore", "r", "--published", f"{place}/pre", "--root", root, step=step)
     server = serve(OURS, root, B, replay_published=False)
     await server.start()
     check(await replay(server, 1, 60) == want, "catching up after the restore")
@@ -107,7 +109,7 @@ async def ours(scratch, step):
     want += list(zip(new, (61, 62)))
     check(await snapshot() == want, "the bucket after the end")
     shutil.rmtree(root)
-    call("restore", "r", "--published", "s3://bucket/pre/r", "--revive", "--root", root)
+    call("restore", "r", "--published", f"{place}/pre/r", "--revive", "--root", root)
     server = serve(OURS, root, B)
     await server.start()
     check(await publish(server, [{"id": 63}]) == [new[-1] + 1], "a revived stream goes on where it ended")
@@ -125,7 +127,7 @@ async def theirs(scratch):
     want = [(i, i) for i in range(1, 31)]
     check(await snapshot() == want, "the bucket of the package")
     root = scratch / "taken"
-    call("restore", "r", "--published", "s3://bucket/pre", "--root", root)
+    call("restore", "r", "--published", f"{place}/pre", "--root", root)
     server = serve(OURS, root, A)
     await server.start()
     check(await replay(server, 1, 30) == want, "the rows of the package")
@@ -146,7 +148,7 @@ async def lost_again(scratch):
     call("flush", "r", "--root", roots[0])
     offsets = []
     for root in roots[1:]:
-        call("restore", "r", "--published", "s3://bucket/pre", "--root", root)
+        call("restore", "r", "--published", f"{place}/pre", "--root", root)
         server = serve(OURS, root, A)
         await server.start()
         offsets += await publish(server, [{"id": 100 + len(offsets), "price": 0.5}])
@@ -225,7 +227,7 @@ async def begun_and_forgotten(scratch):
     await publish(server, [{"id": i, "price": 0.5} for i in range(1, 6)])
     await server.stop()
     call("flush", "r", "--root", server.root)
-    restore = ["restore", "r", "--published", "s3://bucket/pre", "--root"]
+    restore = ["restore", "r", "--published", f"{place}/pre", "--root"]
     code, names = cut_off("print", *restore, scratch / "whole")
     check(code == 0 and "files in the catalog" in names, f"{code}, {names}")
     root, schema = scratch / "half", scratch / "a.json"
@@ -246,7 +248,7 @@ async def begun_and_forgotten(scratch):
 async def retired_in_the_end(scratch):
     """A retirement that was cut off after any of its steps, and done again, can be taken up again from the bucket alone."""
     for step in range(1, 100):
-        root, published = scratch / f"root{step}", f"s3://bucket/p{step}"
+        root, published = scratch / f"root{step}", f"{place}/p{step}"
         server = serve(OURS, root, A, published=published)
         await server.start()
         new = await publish(server, [{"id": i, "price": 0.5} for i in range(3)])
@@ -266,13 +268,13 @@ async def retired_in_the_end(scratch):
 
 
 async def in_a_bucket(scene):
-    with s3.Server("bucket") as server:
-        os.environ.update(server.environment())
-        scratch = Path(tempfile.mkdtemp(prefix="bucket-"))
-        try:
-            await scene(scratch)
-        finally:
-            shutil.rmtree(scratch, ignore_errors=True)
+    global place
+    scratch = Path(tempfile.mkdtemp(prefix="bucket-"))
+    place = f"s3://bucket/{scratch.name}"
+    try:
+        await scene(scratch)
+    finally:
+        shutil.rmtree(scratch, ignore_errors=True)
 
 
 async def main():
@@ -296,4 +298,6 @@ async def main():
 
 
 if __name__ == "__main__":
-    asyncio.run(main())
+    with s3.Server("bucket") as store:
+        os.environ.update(store.environment())
+        asyncio.run(main())

@@ -353,12 +353,16 @@ class Interrupted(Case):
 class FailingBucket(unittest.TestCase):
     """Erasures, deletions and other changes while the bucket fails."""
 
+    @classmethod
+    def setUpClass(cls):
+        cls.store = cls.enterClassContext(s3.Server("tables"))
+
     def setUp(self):
-        self.store = self.enterContext(s3.Server("tables"))
+        self.place = self._testMethodName[5:40]
         self.proxy = self.enterContext(s3.FaultProxy(self.store.endpoint))
         env = {"AWS_ACCESS_KEY_ID": s3.ACCESS_KEY, "AWS_SECRET_ACCESS_KEY": s3.SECRET_KEY}
         self.broker = self.enterContext(
-            Served(lake=LAKE, head=s3_head(self.proxy.endpoint), stream='published = "s3://tables/pre"', env=env))
+            Served(lake=LAKE, head=s3_head(self.proxy.endpoint), stream=f'published = "s3://tables/{self.place}"', env=env))
         self.api = Api(self.broker.port)
         self.addCleanup(self.api.close)
         self.entries = self.api.insert("t", [{"id": i, "note": None} for i in range(20)]).json["entries"]
@@ -377,7 +381,7 @@ class FailingBucket(unittest.TestCase):
         self.broker.kill()
         self.proxy.heal()
         self.offline("flush", "t")
-        self.assertIn("pre/t/t.metadata/holes.json", self.store.keys("tables", "pre/t/"))
+        self.assertIn(f"{self.place}/t/t.metadata/holes.json", self.store.keys("tables", f"{self.place}/t/"))
 
     def test_the_files_of_purges_that_fail_do_not_pile_up(self):
         self.proxy.fail("deny", method="PUT", path="/data/compacted/")
@@ -412,7 +416,7 @@ class FailingBucket(unittest.TestCase):
         self.assertEqual(self.api.call("DELETE", "/v1/streams/t").status, 202)
         self.broker.kill()
         self.proxy.heal()
-        self.assertIn("another data root", self.offline("restore", "t", "--published", "s3://tables/pre", status=2))
+        self.assertIn("another data root", self.offline("restore", "t", "--published", f"s3://tables/{self.place}", status=2))
 
     def test_a_table_that_has_lost_its_hint_goes_on_and_can_be_deleted(self):
         hint = "t/metadata/version-hint.text"
@@ -424,7 +428,7 @@ class FailingBucket(unittest.TestCase):
         until(lambda: self.broker.metrics()["streamcast_stream_published_end_offset"] > 21, "it does not go on")
         self.api.close()
         self.broker.stop()
-        self.assertEqual(offsets_of("s3://tables/pre/t/t", self.store.pyiceberg()), list(range(1, 22)))
+        self.assertEqual(offsets_of(f"s3://tables/{self.place}/t/t", self.store.pyiceberg()), list(range(1, 22)))
         self.broker.config.write_text(self.broker.config.read_text().split("[[stream]]")[0])
         self.proxy.fail("refuse")
         self.broker.start()
@@ -435,21 +439,21 @@ class FailingBucket(unittest.TestCase):
         self.proxy.heal()
         self.broker.start()
         until(lambda: self.api.get(gone).json["error"]["details"]["state"] == "deleted", "it is not deleted")
-        self.assertEqual(self.store.keys("tables", "pre/t/"), [])
+        self.assertEqual(self.store.keys("tables", f"{self.place}/t/"), [])
 
     def test_the_bucket_knows_of_an_erasure_for_as_long_as_it_has_its_rows(self):
         self.proxy.fail("deny", method="PUT", path="/data/")
         self.erase()
-        is_known = lambda: "pre/t/t.metadata/holes.json" in self.store.keys("tables", "pre/t/")  # noqa: E731
+        is_known = lambda: f"{self.place}/t/t.metadata/holes.json" in self.store.keys("tables", f"{self.place}/t/")  # noqa: E731
         until(is_known, "it is not told")
         self.lose("t.metadata/holes.json")
         until(is_known, "a restore would bring the row back")
 
     def lose(self, name: str) -> None:
-        self.store.client().delete_object(Bucket="tables", Key=f"pre/t/{name}")
+        self.store.client().delete_object(Bucket="tables", Key=f"{self.place}/t/{name}")
 
     def test_a_retention_that_was_refused_does_not_stay_in_the_bucket(self):
-        until(lambda: "pre/t/t.metadata.json" in self.store.keys("tables", "pre/t/"), "the bucket has no document")
+        until(lambda: f"{self.place}/t/t.metadata.json" in self.store.keys("tables", f"{self.place}/t/"), "the bucket has no document")
         self.proxy.fail("deny", method="PUT", path=r"t\.metadata\.json")
         self.assertEqual(self.api.call("PUT", "/v1/streams/t/retention", {"maxAgeS": 1}).status, 503)
         self.proxy.heal()
@@ -473,7 +477,7 @@ class FailingBucket(unittest.TestCase):
     def document(self) -> dict:
         """The current one of the bucket."""
         def read(name: str) -> bytes:
-            return self.store.client().get_object(Bucket="tables", Key=f"pre/t/t.metadata/{name}")["Body"].read()
+            return self.store.client().get_object(Bucket="tables", Key=f"{self.place}/t/t.metadata/{name}")["Body"].read()
 
         return json.loads(read(read("version-hint.text").decode().strip()))
 
