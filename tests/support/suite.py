@@ -6,19 +6,40 @@ import unittest
 from pathlib import Path
 
 
+class Half(unittest.TestSuite):
+    """The classes of a suite that the other half has not taken. The first half begins at the front and the second at the back."""
+
+    def __init__(self, suite: unittest.TestSuite, half: int, taken: Path):
+        super().__init__(each for file in suite for each in file)
+        self.half, self.taken = half, taken
+        self._cleanup = False  # It would let go of tests by their place in the order of running.
+
+    def __iter__(self):
+        numbered = list(enumerate(super().__iter__()))
+        for number, tests in numbered if self.half == 1 else reversed(numbered):
+            try:
+                (self.taken / str(number)).mkdir()
+            except FileExistsError:
+                continue
+            yield tests
+
+
 def main(directory: Path, doc: str) -> None:
     parser = argparse.ArgumentParser(description=doc)
     parser.add_argument("-k", dest="pattern", action="append", help="only tests whose name contains this")
     parser.add_argument("-q", "--quiet", action="store_true")
-    parser.add_argument("--half", type=int, choices=(1, 2), help="only every other file, from the first or the second on")
+    parser.add_argument("--half", type=int, choices=(1, 2), help="share the tests with a run of the other half")
+    parser.add_argument("--taken", type=Path, help="an empty directory, in which both halves note what they have taken")
     args = parser.parse_args()
+    if bool(args.half) != bool(args.taken):
+        parser.error("--half and --taken go together")
     sys.path.insert(0, str(directory))
     loader = unittest.TestLoader()
     if args.pattern:
         loader.testNamePatterns = [f"*{pattern}*" for pattern in args.pattern]
     suite = loader.discover(str(directory))
     if args.half:
-        suite = unittest.TestSuite(list(suite)[args.half - 1 :: 2])
+        suite = Half(suite, args.half, args.taken)
     outcome = unittest.TextTestRunner(verbosity=1 if args.quiet else 2, stream=sys.stdout).run(suite)
     # A test counts once, however many of its subtests have failed.
     failed = len({getattr(test, "test_case", test).id() for test, _ in outcome.failures + outcome.errors}) + len(outcome.unexpectedSuccesses)
