@@ -19,6 +19,8 @@ pub(super) const TABLES: &str = "
 
 /// Receipts or batches that one step of a deletion deletes, at most.
 const STEP_BATCHES: i64 = 256;
+/// The same for marks of publishers, which are small and lie side by side.
+const STEP_MARKS: i64 = 4096;
 
 /// A stream that is no more.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,8 +66,8 @@ impl Office<'_> {
         Ok(version)
     }
 
-    /// Forgets a stream that is detached: its name is free, its number is never given again. Its rows are still there
-    /// and go with [`Office::purge_deleted`].
+    /// Forgets a stream that is detached: its name is free, its number is never given again. Its rows, receipts and marks
+    /// are still there and go with [`Office::purge_deleted`].
     ///
     /// # Errors
     /// When SQLite refuses.
@@ -77,7 +79,7 @@ impl Office<'_> {
                 "INSERT OR REPLACE INTO deleted (stream_id, stream, name, deleted_us) VALUES (?1, ?2, ?3, ?4)",
                 params![stream_id, stream, name, deleted_us],
             )?;
-            for table in ["marks", "skipped", "validators", "erasures"] {
+            for table in ["skipped", "validators", "erasures"] {
                 connection.execute(&format!("DELETE FROM {table} WHERE stream = ?1"), [stream])?;
             }
             connection.execute("DELETE FROM streams WHERE id = ?1", [stream]).map(drop)
@@ -93,7 +95,7 @@ impl Office<'_> {
         deleted(self.connection, Some(name)).map_err(fail)
     }
 
-    /// Deletes some rows and receipts of a deleted stream; true while there are more.
+    /// Deletes some rows, receipts or marks of a deleted stream; true while there are more.
     ///
     /// # Errors
     /// When SQLite refuses. The step may be repeated.
@@ -107,6 +109,11 @@ impl Office<'_> {
                 params![stream, STEP_BATCHES],
             )?;
             if receipts > 0 {
+                return Ok(true);
+            }
+            let marks = "DELETE FROM marks WHERE stream = ?1 AND publisher IN
+                         (SELECT publisher FROM marks WHERE stream = ?1 LIMIT ?2)";
+            if connection.execute(marks, params![stream, STEP_MARKS])? > 0 {
                 return Ok(true);
             }
             if !sql::has_batches(connection, stream)? {

@@ -106,6 +106,30 @@ class Gone(ApiCase):
         until(lambda: self.settled(made) == "deleted")
         self.assertEqual(self.files_with(b"GONE"), [])
 
+    async def test_the_marks_of_a_deleted_stream_go_in_steps(self):
+        made = self.api.create("m").json
+        self.api.close()
+        await self.broker.stop()
+        with closing(sqlite3.connect(self.broker.root / "journal.db")) as journal:
+            journal.executemany("INSERT INTO marks SELECT id, ?, 1, 0, 0 FROM streams WHERE name = 'm'", [(f"p{n:05}",) for n in range(20_000)])
+            # It undoes the transaction that comes to the last one.
+            journal.execute("CREATE TRIGGER last BEFORE DELETE ON marks WHEN old.publisher = 'p19999' BEGIN SELECT raise(ABORT, 'kept'); END")
+            journal.commit()
+        await self.broker.start()
+        self.assertEqual(self.api.call("DELETE", "/v1/streams/m").status, 202)
+        until(lambda: "cannot be cleared yet" in self.broker.log_path.read_text())
+        self.api.close()
+        await self.broker.stop()
+        with closing(sqlite3.connect(self.broker.root / "journal.db")) as journal:
+            self.assertLess(journal.execute("SELECT count(*) FROM marks").fetchone()[0], 5_000)
+            journal.execute("DROP TRIGGER last")
+        await self.broker.start()
+        until(lambda: self.settled(made) == "deleted")
+        self.api.close()
+        await self.broker.stop()
+        with closing(sqlite3.connect(self.broker.root / "journal.db")) as journal:
+            self.assertEqual(journal.execute("SELECT count(*) FROM marks").fetchone(), (0,))
+
     def files_with(self, text: bytes) -> list:
         return [path.name for path in self.broker.root.rglob("*") if path.is_file() and text in path.read_bytes()]
 
