@@ -59,9 +59,16 @@ pub(super) fn forget_files(catalog: &Catalog, deleted: &Deleted) -> Result<(), B
 /// Takes the directory of a deleted stream called `name` out of the way where no broker runs, and none of that name is recorded.
 ///
 /// # Errors
-/// When the disk refuses.
-pub fn clear_name(journal: &Journal, name: &str) -> Result<(), BrokerError> {
-    move_away(journal.root(), &unfinished(journal, name)?, false)
+/// When the disk refuses, and while it may have tables below `published`, where those of the next one are to be.
+pub fn clear_name(journal: &Journal, name: &str, published: Option<&str>) -> Result<(), BrokerError> {
+    let (root, deletions) = (journal.root(), unfinished(journal, name)?);
+    move_away(root, &deletions, false)?;
+    if let Some(published) = published
+        && deletions.iter().any(|deleted| may_have_place(root, deleted, published))
+    {
+        return Err(BrokerError::Deleting { name: name.to_owned() });
+    }
+    Ok(())
 }
 
 /// The deleted streams called `name` of which something may be left.

@@ -8,7 +8,7 @@ use super::place::PlaceArgs;
 use super::tell::tell;
 use crate::broker::clear_name;
 use crate::config::load_schema;
-use crate::journal::{self, JournalError, JournalSettings, StreamSpec};
+use crate::journal::{self, Journal, JournalError, JournalSettings, StreamSpec};
 use crate::lake::columns::Layout;
 use crate::lake::documents::{Declared, check_unused, prepare_new};
 use crate::lake::life::Shape;
@@ -74,14 +74,8 @@ pub fn run(args: Args) -> Exit {
         Err(error) => return Exit::File.because(error),
     };
     let known = journal.record(&spec.name).is_some();
-    if !known && let Err(exit) = check_declared(&args.place, &root, &spec) {
+    if !known && let Err(exit) = prepare(&args.place, &root, &journal, &spec) {
         return exit;
-    }
-    if !known && let Err(error) = clear_name(&journal, &spec.name) {
-        return Exit::File.because(error);
-    }
-    if !known && let Err(error) = prepare_new(journal.root(), &spec.name, &Declared::default()) {
-        return Exit::File.because(error);
     }
     match journal.declare(&spec) {
         Ok(record) => {
@@ -96,8 +90,19 @@ pub fn run(args: Args) -> Exit {
     }
 }
 
-/// Refuses to make a stream that could not be served as the configuration or the control API has declared it.
-fn check_declared(place: &PlaceArgs, root: &Path, spec: &StreamSpec) -> Result<(), Exit> {
+/// Makes sure that nothing is in the way of a new stream.
+fn prepare(place: &PlaceArgs, root: &Path, journal: &Journal, spec: &StreamSpec) -> Result<(), Exit> {
+    let published = check_declared(place, root, spec)?;
+    clear_name(journal, &spec.name, published.as_deref()).map_err(|error| Exit::File.because(error))?;
+    if let Some(published) = &published {
+        check_unused(root, &spec.name, published).map_err(|error| Exit::File.because(error))?;
+    }
+    prepare_new(journal.root(), &spec.name, &Declared::default()).map_err(|error| Exit::File.because(error))
+}
+
+/// Refuses to make a stream that could not be served as the configuration or the control API has declared it. Returns where the
+/// configuration has its tables, if it says.
+fn check_declared(place: &PlaceArgs, root: &Path, spec: &StreamSpec) -> Result<Option<String>, Exit> {
     let name = &spec.name;
     let check = |by: &str, shape: &Shape| match shape.misfit(&spec.schema_canonical, &spec.sort_by) {
         Some(how) => Err(Exit::Usage.because(format_args!(
@@ -110,11 +115,10 @@ fn check_declared(place: &PlaceArgs, root: &Path, spec: &StreamSpec) -> Result<(
     {
         check("over the control API", &Shape::new(Some(&definition.schema_value()), definition.sort_by, None))?;
     }
-    let Some(config) = place.config_if_meant()? else { return Ok(()) };
+    let Some(config) = place.config_if_meant()? else { return Ok(None) };
     refuse_guarded(&config, name)?;
-    let Some(declared) = config.streams.into_iter().find(|declared| declared.name == *name) else { return Ok(()) };
+    let Some(declared) = config.streams.into_iter().find(|declared| declared.name == *name) else { return Ok(None) };
     let shape = configured_shape(declared)?;
     check("in the configuration", &shape)?;
-    let unused = |published| check_unused(root, name, published).map_err(|error| Exit::File.because(error));
-    shape.published.as_deref().map_or(Ok(()), unused)
+    Ok(shape.published)
 }

@@ -1,0 +1,58 @@
+"""What a deleted stream may leave in the way of the next one of its name."""
+
+import re
+
+import s3
+from served import Served, offsets_of, until
+from test_mover import s3_env, s3_head
+from test_older import Ended, call, delete, undeclare
+
+
+class NameAgain(Ended):
+    @classmethod
+    def setUpClass(cls):
+        cls.store = cls.enterClassContext(s3.Server("tables"))
+
+    async def asyncSetUp(self):
+        """`broker` has published three rows, and is stopped. Its configuration was `declared`, and has no stream now."""
+        await super().asyncSetUp()
+        self.place = self._testMethodName[5:40]
+        self.published = f"s3://tables/{self.place}"
+        self.proxy = self.enterContext(s3.FaultProxy(self.store.endpoint))
+        self.broker = self.enterContext(Served(head=s3_head(self.proxy.endpoint), stream=f'published = "{self.published}"', env=s3_env()))
+        await self.broker.publish(0, 3)
+        self.broker.stop()
+        self.declared = self.broker.config.read_text()
+        undeclare(self.broker)
+
+    def deleted(self) -> None:
+        self.broker.start()
+        delete(self.broker, "t")
+        self.broker.stop()
+
+    async def goes_on(self) -> None:
+        """The next stream has the place."""
+        self.broker.config.write_text(self.declared)
+        self.broker.start()
+        await self.broker.publish(0, 1)
+        self.broker.stop()
+        self.assertEqual(offsets_of(f"{self.published}/t/t", self.store.pyiceberg()), [1])
+
+    async def test_create_waits_for_the_tables_to_be_gone(self):
+        broker, schema = self.broker, self.broker.home / "schema.json"
+        schema.write_text(re.search("schema = '(.*)'", self.declared)[1])
+        broker.start()
+        for method in "PUT", "POST":
+            self.proxy.fail("deny", method)
+        self.assertEqual(call(broker, "DELETE", "/v1/streams/t", None), 202)
+        broker.kill()
+        self.proxy.heal()
+        broker.config.write_text(self.declared)
+        self.refused(broker, "create", "t", "--schema", schema, why="start it once without")
+        undeclare(broker)
+        broker.start()
+        until(lambda: not any((broker.root / ".deleted").iterdir()), "it is not deleted")
+        broker.stop()
+        broker.config.write_text(self.declared)
+        self.done(broker, "create", "t", "--schema", schema)
+        await self.goes_on()
