@@ -41,6 +41,7 @@ impl BrokerError {
             Self::Lake(
                 LakeError::Elsewhere { stream, .. }
                 | LakeError::Taken { stream, .. }
+                | LakeError::Stray { stream, .. }
                 | LakeError::Claimed { stream, .. },
             ) => Setting::stream(stream, "published"),
             Self::Lake(LakeError::Occupied { stream, .. }) => Setting::stream(stream, "name"),

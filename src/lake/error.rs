@@ -159,6 +159,17 @@ pub enum LakeError {
         /// Where its tables were to be.
         published: String,
     },
+    /// The place of a new stream has nothing but the plain copy of another's document, which may have come after its deletion.
+    #[error(
+        "stream {stream:?} is new in this data root, and the place of its tables has a document of another one. If that stream was \
+         deleted, this is a copy that came late: delete {copy}. Otherwise go on with that stream by `restore`, or publish elsewhere"
+    )]
+    Stray {
+        /// The stream.
+        stream: String,
+        /// Where the copy is.
+        copy: String,
+    },
     /// A new stream would publish where one of another data root is going to.
     #[error(
         "stream {stream:?} is new in this data root, and one of that name has the directory of its tables, from the data root that was {} on the machine {host:?}; publish elsewhere. Only if that stream is no more, delete {}",

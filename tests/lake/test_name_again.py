@@ -56,3 +56,13 @@ class NameAgain(Ended):
         broker.config.write_text(self.declared)
         self.done(broker, "create", "t", "--schema", schema)
         await self.goes_on()
+
+    async def test_a_plain_copy_that_came_late_is_named(self):
+        client, plain = self.store.client(), {"Bucket": "tables", "Key": f"{self.place}/t/t.metadata.json"}
+        late = client.get_object(**plain)["Body"].read()
+        self.deleted()
+        client.put_object(**plain, Body=late)
+        self.broker.config.write_text(self.declared)
+        self.refused(self.broker, "serve", why=f"delete {self.published}/t/t.metadata.json")
+        client.delete_object(**plain)
+        await self.goes_on()

@@ -298,8 +298,8 @@ pub fn check_new(root: &Path, stream: &str, published: Option<&str>) -> Result<(
 /// publish, and that this place is there: none of it can be chosen anew afterwards.
 ///
 /// # Errors
-/// As [`check_new`], [`LakeError::Unrecorded`], [`LakeError::Taken`], [`LakeError::Claimed`], and when the directory cannot be made
-/// or the bucket not be read.
+/// As [`check_new`], [`LakeError::Unrecorded`], [`LakeError::Taken`], [`LakeError::Stray`], [`LakeError::Claimed`], and when the
+/// directory cannot be made or the bucket not be read.
 pub fn prepare_new(root: &Path, stream: &str, declared: &Declared<'_>) -> Result<(), LakeError> {
     check_new(root, stream, declared.published)?;
     if let Some(found) = Documents::read_home(root, stream)? {
@@ -314,6 +314,10 @@ pub fn prepare_new(root: &Path, stream: &str, declared: &Declared<'_>) -> Result
     let documents = Documents::new(root, stream, declared.bucket.clone());
     wait(root, &prefix, BUCKET_PATIENCE, async {
         match documents.current_below(&prefix).await? {
+            Some(Current { version: None, source, .. }) => {
+                check_bucket_unused(&documents, stream, published).await?;
+                Err(LakeError::Stray { stream: stream.to_owned(), copy: source })
+            }
             Some(_) => Err(LakeError::Taken { stream: stream.to_owned(), published: prefix.clone() }),
             None => check_bucket_unused(&documents, stream, published).await,
         }
