@@ -66,3 +66,14 @@ class NameAgain(Ended):
         self.refused(self.broker, "serve", why=f"delete {self.published}/t/t.metadata.json")
         client.delete_object(**plain)
         await self.goes_on()
+
+    async def test_the_table_that_a_restore_has_only_made_goes_with_the_stream(self):
+        broker = self.broker
+        self.done(broker, "retire", "t")
+        # The version that would name its owner.
+        self.proxy.fail("deny", "PUT", "/t-v2/metadata/00001-")
+        self.refused(broker, "restore", "t", "--revive", "--published", self.published, root=broker.home / "new", why="t-v2")
+        self.proxy.heal()
+        self.assertIn(f"{self.place}/t/t-v2/metadata/version-hint.text", self.store.keys("tables", self.place))
+        self.deleted()
+        self.assertEqual(self.store.keys("tables", self.place), [])
