@@ -159,6 +159,12 @@ class Sources(unittest.TestCase):
         self.is_refused(integers, as_stream(half), "no equal")
         self.is_refused(numbers, as_stream(pa.table({"a": pa.array([2**53 + 1], pa.duration("ns"))})), "no equal")
 
+    def test_a_duration_that_has_no_text_is_refused(self):
+        self.loads(TEXT, as_stream(pa.table({"a": pa.array([90, None], pa.duration("s"))})), pa.table({"a": ["PT90S", None]}))
+        for value, unit in (2**62, "s"), (-(2**63), "ms"):
+            with self.subTest(unit):
+                self.is_refused(TEXT, as_stream(pa.table({"a": pa.array([1, value], pa.duration(unit))})), "too long")
+
     def test_decimals_keep_the_digits_beyond_their_precision(self):
         texts = ["99.99", "199.98", "-199.98"]
         decimals = pa.array(map(Decimal, texts), pa.decimal128(5, 2)).view(pa.decimal128(4, 2))

@@ -133,6 +133,12 @@ fn cast(array: &ArrayRef, to: &DataType) -> Result<ArrayRef, ArrowError> {
         return strict(&strict(&with_all_digits(array)?, &DataType::Utf8)?, to);
     }
     let made = strict(array, to)?;
+    // So arrow writes a duration of more milliseconds than 63 bits count.
+    if matches!(from, DataType::Duration(_))
+        && made.as_string_opt::<i32>().is_some_and(|texts| texts.iter().any(|text| text == Some("<invalid>")))
+    {
+        return Err(ArrowError::CastError("a duration is too long to become a text".to_owned()));
+    }
     let is_rounded = from.is_decimal() && to.is_integer() || from.is_numeric() && *to == DataType::Boolean;
     if is_rounded && strict(&made, from)?.to_data() != array.to_data() {
         return Err(ArrowError::CastError(format!("a value has no equal among {to}")));
