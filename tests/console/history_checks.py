@@ -278,6 +278,25 @@ class History(checks.Page):
             expect(page.locator("#tail-status")).to_contain_text("the first that can be replayed")
             self.assertEqual([row["kind"] for row in self.rows(page)], ["new"])
 
+    def test_the_last_rows_of_the_tail_go_back_over_the_gap_of_a_restore(self):
+        former, heir = Broker(checks.BINARY, CONFIG), Broker(checks.BINARY, CONFIG)
+        for broker in former, heir:
+            self.addCleanup(broker.folder.cleanup)
+            self.addCleanup(broker.kill)
+        former.start()
+        former.call("POST", "/v1/streams", {"name": "back", "schema": COLUMNS})
+        former.insert("back", [{"id": number, "kind": "old"} for number in range(1, 151)])
+        former.stop()
+        former.command("flush", "back", "--root", str(former.path("root")))
+        heir.command("restore", "back", "--published", f"file://{former.path('root')}", "--root", str(heir.path("root")))
+        heir.start()
+        heir.insert("back", [{"id": number, "kind": "new"} for number in range(151, 154)])
+        self.address = heir.address
+        with self.page() as page:
+            self.choose(page, "back")
+            page.locator("#tail-from").select_option("recent")
+            expect(page.locator("#tail-table tbody tr td:nth-child(3)")).to_have_text([str(number) for number in range(153, 53, -1)])
+
     def test_the_row_that_is_offered_is_one_that_the_stream_takes(self):
         with self.page() as page:
             self.choose(page, "nested")

@@ -16,6 +16,46 @@ function holeText(from, until) {
   return `${which} no row: erased, the mark of an erasure, or left out after a loss`;
 }
 
+function fetchEntries(name, start, limit, where = null) {
+  const query = new URLSearchParams({ limit });
+  if (start.after) query.set("after", start.after);
+  else if (start.offset > 0) query.set("offset", start.offset);
+  if (where !== null) query.set("where", where);
+  return session.ask("GET", `${batchesPath(name)}/entries?${query}`, { exact: true });
+}
+
+/**
+ * `found` is the offset behind the last row before `end`, 0 if there is none; or there is a `refusal`. Rows are read forward only,
+ * and a restore leaves out 2^40 offsets: so it goes back in growing steps, and then halves, while it `isWanted`.
+ */
+async function rowsEnd(name, end, isWanted) {
+  let found = 0;
+  for (let low = 0, high = end, step = 1; low < high && isWanted(); step *= 16) {
+    const offset = Math.max(Math.floor((low + high) / 2), high - step);
+    const answer = await fetchEntries(name, { offset }, 1);
+    const earliest = answer.body?.error?.details?.earliestOffset;
+    if (earliest > offset) low = earliest;
+    else if (answer.status !== 200) return { refusal: answer };
+    else if (answer.body.entries[0]?.offset < high) low = found = answer.body.entries[0].offset + 1;
+    else high = offset;
+  }
+  return { found };
+}
+
+/** The offset at which the last `rows` rows before `end` begin, holes not counted; a later one where that is not to be learnt. */
+async function startOfLast(name, rows, end, isWanted) {
+  for (let look = 1; ; look += 1) {
+    const offset = Math.max(1, end - rows);
+    if (offset === 1 || look === MOST_LOOKS || name === "" || session.lacks("data.read", name)) return offset;
+    const { status, body } = await fetchEntries(name, { offset }, rows);
+    // Large rows fill an answer before its end.
+    if (status !== 200 || (body.entries.at(-1)?.offset + 1 < end && body.cursor !== body.head)) return offset;
+    rows -= body.entries.filter((entry) => entry.offset < end).length;
+    end = rows > 0 && (await rowsEnd(name, offset, isWanted)).found;
+    if (!end) return offset;
+  }
+}
+
 class Browse {
   constructor(endOffsetOf) {
     Object.assign(this, { endOffsetOf, name: null, columns: null, fields: null, turn: 0, where: null, entries: [], from: null, next: null, head: null, first: 1 });
@@ -89,31 +129,16 @@ class Browse {
     else this.load({ offset: Math.max(0, this.from - this.limit), end: this.from, before: this.from });
   }
 
-  fetchPage(start, limit, where = this.where) {
-    const query = new URLSearchParams({ limit });
-    if (start.after) query.set("after", start.after);
-    else if (start.offset > 0) query.set("offset", start.offset);
-    if (where !== null) query.set("where", where);
-    return session.ask("GET", `${batchesPath(this.name)}/entries?${query}`, { exact: true });
+  fetchPage(start, limit) {
+    return fetchEntries(this.name, start, limit, this.where);
   }
 
-  /**
-   * The offset behind the last row before `end`, 0 if there is none; null if this turn is over. Rows are read forward only, and
-   * a restore leaves out 2^40 offsets: so it goes back in growing steps, and then halves.
-   */
+  /** As `rowsEnd`; null if this turn is over. */
   async rowsEnd(end, turn) {
-    let found = 0;
-    for (let low = 0, high = end, step = 1; low < high; step *= 16) {
-      const offset = Math.max(Math.floor((low + high) / 2), high - step);
-      const answer = await this.fetchPage({ offset }, 1, null);
-      if (turn !== this.turn) return null;
-      const earliest = answer.body?.error?.details?.earliestOffset;
-      if (earliest > offset) low = earliest;
-      else if (answer.status !== 200) { this.refused(answer); return null; }
-      else if (answer.body.entries[0]?.offset < high) low = found = answer.body.entries[0].offset + 1;
-      else high = offset;
-    }
-    return found;
+    const { found, refusal } = await rowsEnd(this.name, end, () => turn === this.turn);
+    if (turn !== this.turn) return null;
+    if (refusal) this.refused(refusal);
+    return found ?? null;
   }
 
   async load(start) {

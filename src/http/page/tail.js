@@ -1,6 +1,6 @@
 // The live tail: one subscription, the newest rows on top, a filter, and what the broker says to it.
 
-const TAIL_ROWS = 200, TAIL_DRAW_MS = 200, MAX_COLUMNS = 16;
+const TAIL_ROWS = 200, RECENT_ROWS = 100, TAIL_DRAW_MS = 200, MAX_COLUMNS = 16;
 
 /** Whether a column of a JSON Schema takes text and no numbers. */
 function isText(column) {
@@ -101,7 +101,7 @@ function earliestOf(event, end) {
 
 class Tail {
   constructor(endOffsetOf, onRow) {
-    Object.assign(this, { endOffsetOf, onRow, name: null, rows: [], seen: 0, paused: false, timer: 0, subscription: null, recent: [] });
+    Object.assign(this, { endOffsetOf, onRow, name: null, rows: [], seen: 0, paused: false, timer: 0, subscription: null, recent: [], turn: 0 });
     this.table = byId("tail-table");
     byId("tail-form").addEventListener("submit", (event) => { event.preventDefault(); this.restart(); });
     byId("tail-from").addEventListener("change", () => this.restart());
@@ -116,8 +116,9 @@ class Tail {
     this.restart();
   }
 
-  restart() {
+  async restart() {
     if (this.name === null) return;
+    const turn = ++this.turn;
     this.subscription?.close();
     this.subscription = null;
     Object.assign(this, { rows: [], seen: 0, next: null, greeting: null, note: "", recent: [], cuts: 0 });
@@ -134,6 +135,15 @@ class Tail {
     input.removeAttribute("aria-invalid");
     this.where = where;
     this.from = byId("tail-from").value;
+    const end = this.endOffsetOf(this.name);
+    if (end !== null && this.from === "recent") {
+      this.idle = "Waiting for rows…";
+      this.say("Connecting…");
+      this.draw();
+      const start = await startOfLast(this.name, RECENT_ROWS, end, () => turn === this.turn);
+      if (turn !== this.turn) return;
+      this.next = start;
+    }
     this.subscribe();
     this.draw();
   }
@@ -154,7 +164,6 @@ class Tail {
     const parts = [];
     if (this.next !== null) parts.push(`offset=${this.next}`);
     else if (end !== null && this.from === "earliest") parts.push("offset=0");
-    else if (end !== null && this.from === "recent") parts.push(`offset=${Math.max(1, end - 100)}`);
     this.asked = parts.length > 0;
     if (this.where !== null) parts.push(`where=${encodeURIComponent(this.where)}`);
     return parts.length ? `?${parts.join("&")}` : "";
