@@ -59,7 +59,8 @@ impl Ledger for WritersLedger<'_> {
     }
 
     fn forget_marks(&mut self, stream: u32) -> Result<(), JournalError> {
-        self.ask(move |office| office.forget_marks(stream))
+        while self.ask(move |office| office.forget_marks(stream))? {}
+        Ok(())
     }
 
     fn adopt(&mut self, adopted: &Adopted) -> Result<(), JournalError> {

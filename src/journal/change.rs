@@ -22,6 +22,13 @@ const STEP_BATCHES: i64 = 256;
 /// The same for marks of publishers, which are small and lie side by side.
 const STEP_MARKS: i64 = 4096;
 
+/// Deletes some marks of a stream; false if it has none.
+pub(super) fn forget_some_marks(connection: &Connection, stream: u32) -> rusqlite::Result<bool> {
+    let sql = "DELETE FROM marks WHERE stream = ?1 AND publisher IN
+               (SELECT publisher FROM marks WHERE stream = ?1 LIMIT ?2)";
+    Ok(connection.execute(sql, params![stream, STEP_MARKS])? > 0)
+}
+
 /// A stream that is no more.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Deleted {
@@ -108,12 +115,7 @@ impl Office<'_> {
                  (SELECT stream, operation, key FROM receipts WHERE stream = ?1 LIMIT ?2))",
                 params![stream, STEP_BATCHES],
             )?;
-            if receipts > 0 {
-                return Ok(true);
-            }
-            let marks = "DELETE FROM marks WHERE stream = ?1 AND publisher IN
-                         (SELECT publisher FROM marks WHERE stream = ?1 LIMIT ?2)";
-            if connection.execute(marks, params![stream, STEP_MARKS])? > 0 {
+            if receipts > 0 || forget_some_marks(connection, stream)? {
                 return Ok(true);
             }
             if !sql::has_batches(connection, stream)? {

@@ -2,6 +2,7 @@
 
 use rusqlite::{Connection, OptionalExtension as _, params};
 
+use super::change::forget_some_marks;
 use super::error::JournalError;
 use super::evict::{self, End};
 use super::office::Office;
@@ -62,14 +63,12 @@ impl Office<'_> {
         }
     }
 
-    /// As [`super::Journal::forget_marks`], for a stream that is detached.
+    /// A step of [`super::Journal::forget_marks`], for a stream that is detached; true while there may be more.
     ///
     /// # Errors
     /// When SQLite refuses.
-    pub fn forget_marks(&mut self, stream: u32) -> Result<(), JournalError> {
-        self.change("forget publishers", |connection| {
-            connection.execute("DELETE FROM marks WHERE stream = ?1", [stream]).map(drop)
-        })
+    pub fn forget_marks(&mut self, stream: u32) -> Result<bool, JournalError> {
+        self.change("forget publishers", |connection| forget_some_marks(connection, stream))
     }
 
     /// The name of a stream by its number.
