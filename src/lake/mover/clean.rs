@@ -146,6 +146,17 @@ pub(super) async fn with_missed_rows(shared: &Arc<Shared>, stream: &Arc<Moved>) 
     .await
 }
 
+/// Whether the file at `path`, which the catalog has not recorded, is one of those.
+pub(super) async fn is_kept(shared: &Shared, stream: &Arc<Moved>, path: &Path) -> Result<bool, MoverError> {
+    let view = stream.view(&shared.catalog)?;
+    let (stream, path) = (Arc::clone(stream), path.to_owned());
+    blocking(move || {
+        let missing = missing_files(&stream, &view);
+        Ok(has_missed_rows(&stream, &missing, &path))
+    })
+    .await
+}
+
 /// The two kinds of work of retention, as a stream's figures name them when they fail.
 pub(super) const CUTTING: &str = "retention";
 const DELETING_CUT_OFF: &str = "deleting what retention has cut off";

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::clean::remove;
+use super::clean::{is_kept, remove};
 use super::error::MoverError;
 use super::evict::{LOCAL_GRACE, due_us};
 use super::publish::commit;
@@ -114,12 +114,14 @@ async fn settle(shared: &Arc<Shared>, stream: &Arc<Moved>, intent: &Intent) -> R
             tracing::info!(stream = stream.name, file = file.uri, "a merge that was interrupted is completed");
             return Ok(true);
         }
-        match shared.store.delete(&file.uri).await {
-            // Keys that may not delete would keep all merges and purges waiting, and each attempt would add a version.
-            Err(error) if table.is_some() && !stream.is_local() => {
-                tracing::warn!(stream = stream.name, %error, "a file that the table does not name is left to the sweep");
+        if !stream.is_local() {
+            match shared.store.delete(&file.uri).await {
+                // Keys that may not delete would keep all merges and purges waiting, and each attempt would add a version.
+                Err(error) if table.is_some() => {
+                    tracing::warn!(stream = stream.name, %error, "a file that the table does not name is left to the sweep");
+                }
+                deleted => deleted?,
             }
-            deleted => deleted?,
         }
     } else if may_be_named(stream, intent) {
         let mut table = Table::look(&shared.store, &stream.location).await?;
@@ -130,6 +132,11 @@ async fn settle(shared: &Arc<Shared>, stream: &Arc<Moved>, intent: &Intent) -> R
     }
     let recorded = stream.view(&shared.catalog)?.files.iter().any(|file| file.path.as_ref() == Some(&intent.path));
     if !recorded {
+        if is_kept(shared, stream, &intent.path).await? {
+            // The sweep takes it when what it was to replace is back.
+            shared.catalog.forget_intent(&intent.path)?;
+            return Ok(true);
+        }
         remove(&intent.path)?;
     }
     shared.catalog.forget_intent(&intent.path)?;
