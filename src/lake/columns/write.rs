@@ -83,6 +83,12 @@ impl FileName {
         }
     }
 
+    /// The first offset of a file with either kind of name.
+    #[must_use]
+    pub fn first_offset(path: &Path) -> Option<i64> {
+        path.file_name()?.to_str()?.split_once('-')?.0.parse().ok()
+    }
+
     /// The offsets of a file whose name is a [`FileName::Extent`].
     #[must_use]
     pub fn sealed_offsets(path: &Path) -> Option<std::ops::Range<i64>> {

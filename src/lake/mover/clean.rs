@@ -20,8 +20,8 @@ use super::recall;
 use super::shared::{Shared, blocking};
 use super::stream::Moved;
 use crate::disk::remove_for_good;
-use crate::lake::catalog::{LogView, Tier};
-use crate::lake::columns::{ColumnsError, Layout, Source, UNFINISHED_SUFFIX, describe};
+use crate::lake::catalog::{LogView, Tier, Trash};
+use crate::lake::columns::{ColumnsError, FileName, Layout, Source, UNFINISHED_SUFFIX, describe};
 use crate::lake::documents::local_path;
 use crate::lake::life::{LifeError, Passed, cutting_pass, deletion_pass, retention};
 use crate::lake::store::{StoreError, local_uri};
@@ -59,6 +59,10 @@ pub(super) async fn empty_trash(shared: &Arc<Shared>) -> Result<Emptied, MoverEr
     let due = shared.catalog.due_trash(MAX_TRASH)?;
     let is_full = due.len() == MAX_TRASH;
     for trash in due {
+        if is_part_of_missing(shared, &trash).await? {
+            shared.catalog.discard(&trash, due_us(REFUSED_PAUSE))?;
+            continue;
+        }
         let owner = || shared.all().into_iter().find(|stream| stream.log == trash.log);
         let Err(error) = shared.store.delete(&trash.uri).await else {
             shared.catalog.forget_trash(&trash.uri)?;
@@ -81,6 +85,29 @@ pub(super) async fn empty_trash(shared: &Arc<Shared>) -> Result<Emptied, MoverEr
         emptied.refusal.get_or_insert(error);
     }
     Ok(Emptied { more: is_full && emptied.deleted > 0, ..emptied })
+}
+
+/// Whether a file of the trash has gone into one that is missing and that no bucket has. By its name, for its stream need not be in the lake.
+async fn is_part_of_missing(shared: &Shared, trash: &Trash) -> Result<bool, MoverError> {
+    let (Some(view), Some(part)) = (shared.catalog.log(trash.log), local_path(&trash.uri)) else { return Ok(false) };
+    let Some(start) = FileName::first_offset(&part) else { return Ok(false) };
+    let whole = view.files.get(view.files.partition_point(|file| file.end <= start));
+    let only_here = whole.filter(|file| file.start <= start && (!file.published || file.is_shared()));
+    let Some(path) = only_here.and_then(|file| file.path.clone()) else { return Ok(false) };
+    blocking(move || {
+        // On a disk that is away neither is there.
+        let is_needed = !path.exists() && part.exists();
+        if is_needed && is_obstacle_news("parts", &view.location) {
+            tracing::warn!(
+                stream = view.stream,
+                kept = %part.display(),
+                missing = %path.display(),
+                "a file is missing, and its parts are kept for its rows; no erasure counts as purged meanwhile: put it back"
+            );
+        }
+        Ok(is_needed)
+    })
+    .await
 }
 
 /// An expiry that has taken so long and could not delete is followed by so many times as long without one. Each reads all that those
