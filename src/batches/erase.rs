@@ -48,9 +48,7 @@ impl ErasureBody {
                     return Ok(());
                 }
                 "entryIds" => Erasure::Entries(offsets(stream, &read(body, scanner.value().map_err(broken)?)?)?),
-                "where" => {
-                    Erasure::Matching(stream.predicate(&read(body, scanner.value().map_err(broken)?)?.to_text())?)
-                }
+                "where" => Erasure::Matching(matching(stream, &read(body, scanner.value().map_err(broken)?)?)?),
                 _ => return Err(ApiError::invalid(format!("unknown member {member:?}"))),
             };
             match erasure.replace(found) {
@@ -61,6 +59,15 @@ impl ErasureBody {
         let erasure = erasure.ok_or_else(|| ApiError::invalid("entryIds or where is missing"))?;
         Ok(Self { key, erasure })
     }
+}
+
+/// The filter of an erasure. An empty one is what an encoder leaves of a value that is not defined, and matches every entry.
+fn matching(stream: &Stream, filter: &Json) -> Result<Arc<Predicate>, ApiError> {
+    if matches!(filter, Json::Object(terms) if terms.is_empty()) {
+        let message = "where is empty, and would erase every entry; name at least one column";
+        return Err(ApiError::new(400, "invalid_where", message));
+    }
+    stream.predicate(&filter.to_text())
 }
 
 /// The offsets of entries, ascending.
