@@ -246,7 +246,7 @@ fn check_shape(value: &Json, declared: bool) -> Result<(), &'static str> {
         return Err("the stream has no such column");
     }
     match value {
-        Json::Object(_) => Err("an object is no value to compare with; give a scalar or an array of scalars"),
+        Json::Object(_) => Err("takes a scalar or an array of them, no object"),
         Json::Array(items) if items.is_empty() => Err("an empty array matches nothing; name at least one value"),
         Json::Array(items) if items.iter().any(|item| matches!(item, Json::Array(_) | Json::Object(_))) => {
             Err("an array may hold only null, booleans, numbers and strings")

@@ -6,8 +6,10 @@ import subprocess
 import tempfile
 import unittest
 from pathlib import Path
+from urllib.parse import quote
 
 import streamcast as sc
+import websockets
 
 from broker import ADAPTER, Broker, Case, stream
 
@@ -160,6 +162,12 @@ class Calls(Case):
                 self.assertIsInstance(refused, sc.Rejected)
                 self.assertIn(column, str(refused))
             self.assertEqual(await pub.send(trade(1)), 1)
+
+    async def test_a_filter_with_an_operator_is_told_the_whole_way_out(self):
+        with self.assertRaises(websockets.ConnectionClosed) as closed:
+            async with websockets.connect(f"{self.uri}?where=" + quote('{"price":{"gt":1}}')) as refused:
+                await refused.recv()
+        self.assertEqual(json.loads(closed.exception.rcvd.reason)["detail"], "where column price: takes a scalar or an array of them, no object")
 
 
 if __name__ == "__main__":
