@@ -68,7 +68,7 @@ pub(super) fn parse(path: &Path, text: &str) -> Result<Config, ConfigError> {
     for entry in streams {
         let span = entry.span();
         let DeValue::Table(entries) = entry.into_inner() else { return Err(not_a_table(span)) };
-        let table = Table::new(source, "a [[stream]]", span, entries);
+        let table = Table::new(source, "a [[stream]]", span, entries).below(&top);
         let stream = stream::read(table, directory, config.transport_max_bytes, &config.lake)?;
         if let Some(first) = seen.get(&stream.value.name) {
             let line = text[..first.start].matches('\n').count() + 1;

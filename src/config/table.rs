@@ -17,6 +17,8 @@ pub(super) struct Table<'s> {
     pub span: Range<usize>,
     entries: DeTable<'s>,
     known: Vec<&'static str>,
+    /// The keys of the file itself, which land in this table when they are written below its header.
+    above: Vec<&'static str>,
 }
 
 /// A value and the bytes it was written in.
@@ -27,7 +29,12 @@ pub(super) struct At<T> {
 
 impl<'s> Table<'s> {
     pub fn new(source: Source<'s>, what: &'static str, span: Range<usize>, entries: DeTable<'s>) -> Self {
-        Self { source, what, span, entries, known: Vec::new() }
+        Self { source, what, span, entries, known: Vec::new(), above: Vec::new() }
+    }
+
+    /// The same table, which can tell a key of `top` that stands too far down from one that there is not.
+    pub fn below(self, top: &Table<'_>) -> Self {
+        Self { above: top.known.clone(), ..self }
     }
 
     /// An error about the table as a whole.
@@ -89,6 +96,9 @@ impl<'s> Table<'s> {
         let Some((key, _)) = self.entries.iter().min_by_key(|(key, _)| key.span().start) else { return Ok(()) };
         let name = key.get_ref();
         let hint = match nearest(name, &self.known) {
+            _ if self.above.iter().any(|known| name == known) => {
+                "it is a key of the whole broker: move it above the first line in brackets".to_owned()
+            }
             Some(near) => format!("did you mean `{near}`?"),
             None => format!("known keys are {}", self.known.join(", ")),
         };

@@ -315,6 +315,7 @@ fn errors_name_the_place_and_the_way_out() {
         ("[stream]\nname = \"r\"".into(), "1:1: each stream is a table of its own: begin it with [[stream]]"),
         ("stream = [1]".into(), "1:11: each stream is a table of its own"),
         ("[[stream]]".into(), "1:1: this stream has no name; add `name ="),
+        (in_stream("compression = true"), "4:1: unknown key `compression` in a [[stream]]; it is a key of the whole"),
         ("[[stream]]\nnaem = \"x\"".into(), "2:1: unknown key `naem` in a [[stream]]; did you mean `name`?"),
         (in_stream("\n[[stream]]\nname = \"r\""), "6:8: the stream `r` is already declared in line 2"),
         (
