@@ -73,8 +73,8 @@ enum Verb {
         /// Most rows a replay may reach back, or `unbounded` [default: 100000]
         #[arg(long, value_name = "ROWS", value_parser = replay_bound)]
         max_replay: Option<Value>,
-        /// Take up a stream that is there already. Where there is none it fails, and the name takes nothing else until, on the
-        /// stopped broker's root, `create` has made the stream or `undeclare` has freed the name
+        /// Only take up a stream that is there already. Where there is none it fails, and the name takes nothing else until, on
+        /// the stopped broker's root, `create` has made the stream or `undeclare` has freed the name
         #[arg(long)]
         open_existing: bool,
         /// Declare it only
@@ -382,7 +382,7 @@ fn hint(code: &str) -> &'static str {
         "must_be_stopped" => "; stop it first, unless it is retired, which is for ever",
         "unknown_stream" => {
             "; `remote streams` lists those that are declared this way. Those of the broker's configuration never are, \
-             and those of `create` and of the batch API not until `remote create --open-existing` takes them up"
+             and those of `create` and of the batch API not until `remote create` takes them up"
         }
         "static_stream" => "; the broker's configuration declares this stream: change it there",
         "migration_required" => {
