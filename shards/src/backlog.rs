@@ -146,14 +146,8 @@ impl<S> Engine<S> {
     /// Takes back rows that are queued for this connection alone and have not begun, if the beginning of the first of them is
     /// wanted back; that is given.
     pub fn take_back_pages(&mut self, id: ConnId, is_wanted: impl FnOnce(&[u8]) -> bool) -> Option<Vec<u8>> {
-        let conn = self.conn_mut(id)?;
-        let first = conn.take_back_pages(is_wanted)?;
-        // Its own bytes may be out by that.
-        let is_idle = conn.is_idle();
-        if let (true, Some((feed, slot))) = (is_idle, conn.sub) {
-            self.feeds[feed as usize].slots[slot as usize].flags &= !OWN_BYTES;
-            self.list_feed(feed);
-        }
+        let first = self.conn_mut(id)?.take_back_pages(is_wanted)?;
+        self.after_own(id);
         Some(first)
     }
 
