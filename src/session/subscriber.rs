@@ -23,8 +23,8 @@ use crate::wire::{CloseReason, Conflate, Greeting, OffsetParam, Target};
 /// A replay of more than a socket holds by default waits in the log, not in the socket: a slow reader's pong would come too late.
 const LONG_REPLAY_BYTES: i64 = 4 << 20;
 
-/// A replay that moves is not ended by what comes live meanwhile; it goes on from the log. But a `max_backlog` up to this asks for
-/// subscribers to be dropped early, and binds a replay that was asked for until it has run for [`SETTLED_REPLAY`] (wire.md section 8).
+/// A replay is not ended by what comes live meanwhile; it goes on from the log. But a `max_backlog` up to this asks for subscribers to be
+/// dropped early: it binds a replay that stands still, and one that was asked for until it has run for [`SETTLED_REPLAY`] (wire.md section 8).
 const STRICT_BACKLOG_FRAMES: u32 = 256;
 const SETTLED_REPLAY: Duration = Duration::from_secs(1);
 
@@ -126,11 +126,13 @@ impl Subscriber {
         }
     }
 
-    /// Whether it is behind because of a replay, which is no reason to drop it as long as it reads.
-    fn is_catching_up(&self) -> bool {
+    /// Whether it is behind because of a replay, and is not to be dropped for that.
+    fn is_catching_up(&self, is_stuck: bool) -> bool {
         let is_strict = self.stream.settings.max_backlog_frames <= STRICT_BACKLOG_FRAMES;
         match &self.phase {
-            Phase::Replay(replay) => !is_strict || replay.asked.is_none_or(|at| at.elapsed() > SETTLED_REPLAY),
+            Phase::Replay(replay) => {
+                !is_strict || !is_stuck && replay.asked.is_none_or(|at| at.elapsed() > SETTLED_REPLAY)
+            }
             _ => !is_strict && self.replayed.is_some_and(|at| at.elapsed() < DRAINING_REPLAY),
         }
     }
@@ -411,8 +413,7 @@ impl SessionApp {
         let is_owed = engine.owed_bytes(id).is_some();
         let Some(Session::Subscriber(session)) = engine.session(id) else { return };
         let settings = &session.stream.settings;
-        let moving = session.is_catching_up() && !stuck;
-        if session.stream.durable() && (settings.replay_when_slow || moving || is_owed) {
+        if session.stream.durable() && (settings.replay_when_slow || session.is_catching_up(stuck) || is_owed) {
             self.demote(engine, id, None);
         } else {
             let reason = session.too_slow();

@@ -107,21 +107,6 @@ class Backlog(Case):
             self.assertEqual((offsets, end.code), (list(range(1, len(offsets) + 1)), 4429))
             self.assertLess(len(offsets), 8192)
 
-    async def test_who_was_dropped_in_its_replay_is_counted_once_when_its_stream_is_deleted(self):
-        async with Broker() as broker:
-            await http(broker.port, "POST", "/v1/streams", body=b'{"name":"r"}')
-            await self.fill(broker, "r", 150)
-            stalled, _ = await broker.attach("r", "?offset=1", receive_buffer=TINY)
-            stalled.transport.pause_reading()
-            await until_stuck(broker)
-            await until_dropped(broker, rows(0, 5_000))
-            self.assertLess((await http(broker.port, "DELETE", "/v1/streams/r")).code, 300)
-            stalled.transport.resume_reading()
-            self.assertEqual((await drain(stalled))[1].code, 4429)
-            stalled.transport.close()
-            await asyncio.sleep(0.5)
-            self.assertEqual(sum(count for name, count in (await broker.metrics()).items() if "too_slow" in name), 1)
-
     async def test_whom_erasures_send_to_the_log_is_not_dropped_for_a_large_batch(self):
         async def publish(count: int, pause_s: float):
             peer, _ = await broker.attach("r", "?publish")
@@ -292,7 +277,21 @@ class Backlog(Case):
             self.assertIsNone(end)
             self.assertEqual(seen + offsets, list(range(1, total + 1)))
 
-    async def test_a_replay_that_stands_still_is_bound_by_the_backlog_however_old_it_is(self):
+    async def test_a_replay_that_pauses_goes_on_from_the_log(self):
+        """With the default backlog: while the broker still reads the log for it, and when all of that is in its socket."""
+        for frames in 150, 8:
+            with self.subTest(frames):
+                async with Broker(stream("r", A)) as broker:
+                    before = await self.fill(broker, "r", frames)
+                    peer, _ = await Stalled.open(broker, "r?offset=1")
+                    await until_stuck(broker)
+                    await broker.publish("r", *[rows(0, 1_000, "x" * 300)] * 40)
+                    Stalled.wake(peer)
+                    offsets, end = await drain(peer, before + 40_000)
+                    self.assertIsNone(end)
+                    self.assertEqual(offsets, list(range(1, before + 40_001)))
+
+    async def test_a_replay_that_stands_still_is_bound_by_a_small_backlog_however_old_it_is(self):
         async with Broker(stream("r", A, max_backlog=16, max_replay=None)) as broker:
             before = await self.fill(broker, "r", 150)
             peer, _ = await Stalled.open(broker, "r?offset=1")

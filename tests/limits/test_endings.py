@@ -6,9 +6,10 @@ import signal
 import socket
 import unittest
 
-from broker import A, PATIENCE_S, TWO_CORES, Broker, Conn, eventually, row, rows, stream
+from broker import A, PATIENCE_S, TWO_CORES, Broker, Conn, eventually, http, row, rows, stream
 from harness.ws import CLOSE, TEXT, frame
 from test_backlog import WIDE, Stalled, drain, until_dropped, until_stuck
+from test_commands import carried_out
 from test_causes import comes_to
 from test_late_shard import QUEUED_ROWS, Late, held
 
@@ -54,6 +55,33 @@ class Endings(Late):
             Stalled.wake(stalled)
             offsets, end = await drain(stalled)
             self.assertEqual((offsets, end.code), (list(range(1, len(offsets) + 1)), 4429))
+
+    async def test_who_was_dropped_in_its_replay_is_counted_once_when_its_stream_is_stopped(self):
+        async with Broker(registry={}) as broker:
+            path = "/control/v1/streams/r"
+
+            async def put(below: str, key: str, condition: dict, body: dict) -> None:
+                headers = condition | {"Idempotency-Key": key, "Content-Type": "application/json"}
+                self.assertLess((await http(broker.port, "PUT", path + below, headers=headers, body=json.dumps(body).encode())).code, 300)
+                await carried_out(broker, "r")
+
+            async def becomes(state: str) -> None:
+                revision = json.loads((await http(broker.port, "GET", path)).text)["revision"]
+                await put("/desired", state, {"If-Match": f'"{revision}"'}, {"state": state})
+
+            definition = {"schema": A, "storage_profile": "local", "initialization": "create_if_absent", "limits": {"max_backlog": 64}}
+            await put("", "declared", {"If-None-Match": "*"}, definition)
+            await becomes("serving")
+            await broker.publish("r", *[rows(0, 200, WIDE)] * 40)
+            stalled, _ = await Stalled.open(broker, "r?offset=1")
+            await until_stuck(broker)
+            await until_dropped(broker, rows(0, 50))
+            await becomes("stopped")
+            Stalled.wake(stalled)
+            self.assertEqual((await drain(stalled))[1].code, 4429)
+            stalled.transport.close()
+            await asyncio.sleep(0.5)
+            self.assertEqual(sum(count for name, count in (await broker.metrics()).items() if "too_slow" in name), 1)
 
     async def test_who_was_dropped_and_closes_gets_no_backlog_before_the_end(self):
         async with Broker(stream("r", A)) as broker:
