@@ -75,7 +75,7 @@ pub(super) fn admit<'c>(
                 }
                 let declared = Declared { published, bucket: Some(Arc::new(store.clone())), ..Declared::default() };
                 match prepare_new(root, name, &declared) {
-                    Err(LakeError::Taken { .. } | LakeError::Claimed { .. })
+                    Err(LakeError::Taken { .. } | LakeError::Stray { .. } | LakeError::Claimed { .. })
                         if !unfinished(journal, name)?.is_empty() =>
                     {
                         return Err(BrokerError::Deleting { name: name.clone() });

@@ -30,6 +30,15 @@ class NameAgain(Ended):
         delete(self.broker, "t")
         self.broker.stop()
 
+    def half_deleted(self) -> None:
+        """The journal has the deletion, and the bucket all of the stream."""
+        self.broker.start()
+        for method in "PUT", "POST":
+            self.proxy.fail("deny", method)
+        self.assertEqual(call(self.broker, "DELETE", "/v1/streams/t", None), 202)
+        self.broker.kill()
+        self.proxy.heal()
+
     async def goes_on(self) -> None:
         """The next stream has the place."""
         self.broker.config.write_text(self.declared)
@@ -41,12 +50,7 @@ class NameAgain(Ended):
     async def test_create_waits_for_the_tables_to_be_gone(self):
         broker, schema = self.broker, self.broker.home / "schema.json"
         schema.write_text(re.search("schema = '(.*)'", self.declared)[1])
-        broker.start()
-        for method in "PUT", "POST":
-            self.proxy.fail("deny", method)
-        self.assertEqual(call(broker, "DELETE", "/v1/streams/t", None), 202)
-        broker.kill()
-        self.proxy.heal()
+        self.half_deleted()
         broker.config.write_text(self.declared)
         self.refused(broker, "create", "t", "--schema", schema, why="start it once without")
         undeclare(broker)
@@ -66,6 +70,14 @@ class NameAgain(Ended):
         self.refused(self.broker, "serve", why=f"delete {self.published}/t/t.metadata.json")
         client.delete_object(**plain)
         await self.goes_on()
+
+    async def test_a_plain_copy_is_left_to_a_deletion_that_is_not_through(self):
+        self.half_deleted()
+        for key in self.store.keys("tables", f"{self.place}/"):
+            if not key.endswith("/t.metadata.json"):
+                self.store.client().delete_object(Bucket="tables", Key=key)
+        self.broker.config.write_text(self.declared)
+        self.refused(self.broker, "serve", why="start it once without")
 
     async def test_the_table_that_a_restore_has_only_made_goes_with_the_stream(self):
         broker = self.broker
