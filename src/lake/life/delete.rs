@@ -96,8 +96,10 @@ pub async fn delete_published(store: &Store, gone: &Gone<'_>) -> Result<(), Life
             is_whole = false;
         }
     }
-    let has_last = document.has_copy(gone.root) && own.contains(&document.live_log.table());
-    if has_last && !forestall_restores(store, document).await? {
+    if document.has_copy(gone.root)
+        && own.contains(&document.live_log.table())
+        && !forestall_restores(store, document).await?
+    {
         let published = document.live_log.published.as_deref();
         tracing::warn!(
             stream = gone.stream,
@@ -105,13 +107,6 @@ pub async fn delete_published(store: &Store, gone: &Gone<'_>) -> Result<(), Life
             "a restore has begun to take its tables, which stay; finish that, and delete it there"
         );
         return Ok(());
-    }
-    // A restore that was cut off has made it and not taken it. The next stream of the name would meet it when it is migrated.
-    if has_last
-        && let Some(next) = next_table(store, document).await?
-        && next.snapshots().is_empty()
-    {
-        own.insert(0, next.location().to_owned());
     }
     for location in own {
         if mark_if_own(store, &location, document.owner.as_ref()).await? {
@@ -150,21 +145,25 @@ pub(super) async fn is_of_successor(
 }
 
 /// Marks the last table of `document` before any is deleted: a restore takes that first, and refuses one that is marked. False if one
-/// has taken it, or the next where it revives the stream, and needs the others and the documents.
+/// has taken it, or the next where it revives the stream, and needs the others and the documents. A next one that nobody has taken goes.
 async fn forestall_restores(store: &Store, document: &Document) -> Result<bool, LifeError> {
     let (live, owner) = (&document.live_log, document.owner.as_ref());
-    if next_table(store, document).await?.is_some_and(|next| next.check_owner(owner).is_err()) {
+    let next = match live.published.as_deref().filter(|_| document.retirement.is_some()) {
+        Some(published) => Table::remains(store, &below(published, &document.next_log_name())).await?,
+        None => None,
+    };
+    let is_revived = next.as_ref().is_some_and(|next| next.check_owner(owner).is_err());
+    if is_revived || !mark_if_own(store, &live.table(), owner).await? {
         return Ok(false);
     }
-    mark_if_own(store, &live.table(), owner).await
-}
-
-/// The table in which a retired stream would go on, if somebody has made it.
-async fn next_table(store: &Store, document: &Document) -> Result<Option<Table>, LifeError> {
-    match document.live_log.published.as_deref().filter(|_| document.retirement.is_some()) {
-        Some(published) => Ok(Table::remains(store, &below(published, &document.next_log_name())).await?),
-        None => Ok(None),
+    // A restore has made it and not taken it. The next stream of the name would meet it when it is migrated.
+    if let Some(next) = next.filter(|next| next.snapshots().is_empty()) {
+        if !mark_if_own(store, next.location(), owner).await? {
+            return Ok(false);
+        }
+        delete_all(store, next.location(), false).await?;
     }
+    Ok(true)
 }
 
 /// Makes a table ready to be deleted, for which it needs the mark. False if it has another owner.
