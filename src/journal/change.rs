@@ -19,14 +19,24 @@ pub(super) const TABLES: &str = "
 
 /// Receipts or batches that one step of a deletion deletes, at most.
 const STEP_BATCHES: i64 = 256;
-/// The same for marks of publishers, which are small and lie side by side.
-const STEP_MARKS: i64 = 4096;
+/// The same for marks of publishers, holes and erasures, which are small and lie side by side.
+const STEP_RECORDS: i64 = 4096;
 
 /// Deletes some marks of a stream; false if it has none.
 pub(super) fn forget_some_marks(connection: &Connection, stream: u32) -> rusqlite::Result<bool> {
     let sql = "DELETE FROM marks WHERE stream = ?1 AND publisher IN
                (SELECT publisher FROM marks WHERE stream = ?1 LIMIT ?2)";
-    Ok(connection.execute(sql, params![stream, STEP_MARKS])? > 0)
+    Ok(connection.execute(sql, params![stream, STEP_RECORDS])? > 0)
+}
+
+/// Deletes some erasures or holes of a stream; false if it has none.
+fn forget_some_holes(connection: &Connection, stream: u32) -> rusqlite::Result<bool> {
+    let erasures = "DELETE FROM erasures WHERE stream = ?1 AND marker IN
+                    (SELECT marker FROM erasures WHERE stream = ?1 LIMIT ?2)";
+    let holes = "DELETE FROM skipped WHERE stream = ?1 AND first_offset IN
+                 (SELECT first_offset FROM skipped WHERE stream = ?1 LIMIT ?2)";
+    let delete = |sql: &str| connection.execute(sql, params![stream, STEP_RECORDS]);
+    Ok(delete(erasures)? > 0 || delete(holes)? > 0)
 }
 
 /// A stream that is no more.
@@ -73,8 +83,8 @@ impl Office<'_> {
         Ok(version)
     }
 
-    /// Forgets a stream that is detached: its name is free, its number is never given again. Its rows, receipts and marks
-    /// are still there and go with [`Office::purge_deleted`].
+    /// Forgets a stream that is detached: its name is free, its number is never given again. Its rows, receipts, marks,
+    /// holes and erasures are still there and go with [`Office::purge_deleted`].
     ///
     /// # Errors
     /// When SQLite refuses.
@@ -86,9 +96,7 @@ impl Office<'_> {
                 "INSERT OR REPLACE INTO deleted (stream_id, stream, name, deleted_us) VALUES (?1, ?2, ?3, ?4)",
                 params![stream_id, stream, name, deleted_us],
             )?;
-            for table in ["skipped", "validators", "erasures"] {
-                connection.execute(&format!("DELETE FROM {table} WHERE stream = ?1"), [stream])?;
-            }
+            connection.execute("DELETE FROM validators WHERE stream = ?1", [stream])?;
             connection.execute("DELETE FROM streams WHERE id = ?1", [stream]).map(drop)
         })
     }
@@ -102,7 +110,7 @@ impl Office<'_> {
         deleted(self.connection, Some(name)).map_err(fail)
     }
 
-    /// Deletes some rows, receipts or marks of a deleted stream; true while there are more.
+    /// Deletes some rows, receipts, marks, holes or erasures of a deleted stream; true while there are more.
     ///
     /// # Errors
     /// When SQLite refuses. The step may be repeated.
@@ -126,6 +134,10 @@ impl Office<'_> {
                  (SELECT first_offset FROM batches_{stream} ORDER BY first_offset LIMIT ?1)"
             );
             if connection.execute(&sql, [batches_of_step(connection, stream)?])? > 0 {
+                return Ok(true);
+            }
+            // After the rows: a reader that is still at it would give those that were erased.
+            if forget_some_holes(connection, stream)? {
                 return Ok(true);
             }
             connection.execute_batch(&format!("DROP TABLE batches_{stream}"))?;

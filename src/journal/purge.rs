@@ -65,14 +65,14 @@ pub enum Renewal {
 
 impl Office<'_> {
     /// The markers of the oldest and the newest erasure of a stream that are not purged, and the stamp of the oldest, in
-    /// microseconds. Who knows that all before one are purged gives it as `from`.
+    /// microseconds. Who knows that all before one are purged gives it as `from`. A deleted stream has none: its rows go anyway.
     ///
     /// # Errors
     /// When SQLite refuses.
     pub fn unpurged(&self, stream: u32, from: Option<i64>) -> Result<Option<(i64, i64, i64)>, JournalError> {
         // They are purged in their order and kept for ever, so the last one that is purged is looked for from the end.
         let sql = "SELECT marker, (SELECT max(marker) FROM erasures WHERE stream = ?1), ts_us FROM erasures
-                   WHERE stream = ?1 AND purged_us IS NULL AND marker >= coalesce(?2,
+                   WHERE stream = (SELECT id FROM streams WHERE id = ?1) AND purged_us IS NULL AND marker >= coalesce(?2,
                    (SELECT marker FROM erasures WHERE stream = ?1 AND purged_us IS NOT NULL ORDER BY marker DESC LIMIT 1), 0)
                    ORDER BY marker LIMIT 1";
         let read = || self.connection.prepare_cached(sql)?.query_row(params![stream, from], |row| row.try_into());

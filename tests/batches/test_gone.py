@@ -130,6 +130,35 @@ class Gone(ApiCase):
         with closing(sqlite3.connect(self.broker.root / "journal.db")) as journal:
             self.assertEqual(journal.execute("SELECT count(*) FROM marks").fetchone(), (0,))
 
+    async def test_the_holes_and_erasures_of_a_deleted_stream_go_in_steps(self):
+        made = self.api.create("h").json
+        self.api.close()
+        await self.broker.stop()
+        with closing(sqlite3.connect(self.broker.root / "journal.db")) as journal:
+            markers = [(marker,) for marker in range(1, 20_001)]
+            journal.executemany("INSERT INTO skipped SELECT id, ?1, ?1 + 1, ?1 FROM streams WHERE name = 'h'", markers)
+            journal.executemany("INSERT INTO erasures SELECT id, ?, 0, 1, 2 FROM streams WHERE name = 'h'", markers)
+            journal.execute("UPDATE streams SET end_offset = 20001 WHERE name = 'h'")
+            for table in ("erasures", "skipped"):
+                # It undoes the transaction that comes to the last one.
+                journal.execute(f"CREATE TRIGGER last_{table} BEFORE DELETE ON {table} WHEN old.marker = 20000 BEGIN SELECT raise(ABORT, 'kept {table}'); END")
+            journal.commit()
+        await self.broker.start()
+        self.assertEqual(self.api.call("DELETE", "/v1/streams/h").status, 202)
+        for table in ("erasures", "skipped"):
+            until(lambda: f"kept {table}" in self.broker.log_path.read_text())
+            self.api.close()
+            await self.broker.stop()
+            with closing(sqlite3.connect(self.broker.root / "journal.db")) as journal:
+                self.assertLess(journal.execute(f"SELECT count(*) FROM {table}").fetchone()[0], 5_000)
+                journal.execute(f"DROP TRIGGER last_{table}")
+            await self.broker.start()
+        until(lambda: self.settled(made) == "deleted")
+        self.api.close()
+        await self.broker.stop()
+        with closing(sqlite3.connect(self.broker.root / "journal.db")) as journal:
+            self.assertEqual(journal.execute("SELECT stream FROM erasures UNION SELECT stream FROM skipped").fetchall(), [])
+
     def files_with(self, text: bytes) -> list:
         return [path.name for path in self.broker.root.rglob("*") if path.is_file() and text in path.read_bytes()]
 

@@ -6,7 +6,7 @@ use proptest::prelude::*;
 use rusqlite::Connection;
 
 use super::support::{Event, Rig, errand, settings, spec, texts};
-use crate::journal::{Erased, JOURNAL_FILE, Job, Keyed, Marker, Operation, PurgeAt, Renewal, RowReader, open};
+use crate::journal::{Deleted, Erased, JOURNAL_FILE, Job, Keyed, Marker, Operation, PurgeAt, Renewal, RowReader, open};
 use crate::stream::replay::{NotReplayable, Requested, Resolution, ResolveRequest};
 
 fn erase(rig: &Rig, offsets: &[i64], key: Option<(&str, u8)>) -> Marker {
@@ -111,6 +111,20 @@ fn the_rows_end_before_any_number_of_holes() {
     rig.stop();
     let rig = Rig::start(dir.path(), &[spec("a")]);
     assert_eq!(rig.counters[0].rows_end(24_006), 2, "after a start");
+    rig.stop();
+}
+
+#[test]
+fn nothing_waits_to_be_purged_of_a_deleted_stream() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let rig = Rig::start(dir.path(), &[spec("a")]);
+    publish(&rig, &mut 1, &[5]);
+    erase(&rig, &[2], None);
+    let waits = || errand(&rig, |office| office.unpurged(1, None)).expect("read").is_some();
+    assert!(waits());
+    let gone = Deleted { stream_id: "x".to_owned(), stream: 1, name: "a".to_owned(), deleted_us: 1, purged_us: None };
+    errand(&rig, move |office| office.delete(&gone)).expect("deleted");
+    assert!(!waits());
     rig.stop();
 }
 

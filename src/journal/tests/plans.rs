@@ -20,8 +20,7 @@ const MAY_SCAN: &[&str] = &[
 ];
 
 /// What the statements are filled in with.
-const BLANKS: [(&str, &str); 6] =
-    [("_{stream}", "_1"), ("_{0}", "_1"), ("_{}", "_1"), ("{table}", "skipped"), ("{COLUMNS}", "*"), ("{}", "*")];
+const BLANKS: [(&str, &str); 5] = [("_{stream}", "_1"), ("_{0}", "_1"), ("_{}", "_1"), ("{COLUMNS}", "*"), ("{}", "*")];
 
 #[test]
 fn no_statement_reads_a_whole_table_unless_it_is_meant_to() {
