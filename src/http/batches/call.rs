@@ -30,6 +30,16 @@ pub struct Call {
     pub stream: String,
 }
 
+impl Call {
+    /// Refuses a query on a call that destroys rows and knows none: it may have been meant to spare them.
+    pub fn refuse_query(&self, way_out: &str) -> Result<(), ApiError> {
+        match self.query.as_deref() {
+            None | Some("") => Ok(()),
+            Some(_) => Err(ApiError::invalid(format!("this call takes no query, and has done nothing; {way_out}"))),
+        }
+    }
+}
+
 impl FromRequestParts<Arc<Service>> for Call {
     type Rejection = Response<Body>;
 

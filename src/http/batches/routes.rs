@@ -73,8 +73,8 @@ pub async fn change(call: Call, body: Body) -> Answer {
 #[utoipa::path(delete, path = "/v1/streams/{stream}", operation_id = "delete_stream", tag = "batches",
     params(("stream" = String, Path, description = "A name or an id")),
     responses((status = 202, description = "It is being deleted", body = DeletedStream), refusals::Delete))]
-pub async fn delete(call: Call) -> Answer {
-    streams::delete(call).await
+pub async fn delete(call: Call, body: Body) -> Answer {
+    streams::delete(call, body).await
 }
 
 #[utoipa::path(get, path = "/v1/streams/{stream}/erasures", operation_id = "list_erasures", tag = "batches",
