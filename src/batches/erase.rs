@@ -13,14 +13,14 @@ use super::follow::Follower;
 use super::limits::{INLINE_BODY_BYTES, MAX_ERASED, MAX_PAGE_ROWS};
 use super::read::Wanted;
 use super::render;
-use super::scan::Scanner;
+use super::scan::{Scanner, Span};
 use super::service::{Service, Stream};
 use super::signature::Signature;
 use super::time::iso_millis;
 use crate::journal::reader::RowFilter;
 use crate::journal::{Erased, Keyed, Marker, Operation};
 use crate::schema::Predicate;
-use crate::schema::json::Json;
+use crate::schema::json::{Json, parse_unique};
 use crate::telemetry::now_us;
 
 /// What is to be erased.
@@ -48,7 +48,7 @@ impl ErasureBody {
                     return Ok(());
                 }
                 "entryIds" => Erasure::Entries(offsets(stream, &read(body, scanner.value().map_err(broken)?)?)?),
-                "where" => Erasure::Matching(matching(stream, &read(body, scanner.value().map_err(broken)?)?)?),
+                "where" => Erasure::Matching(matching(stream, body, scanner.value().map_err(broken)?)?),
                 _ => return Err(ApiError::invalid(format!("unknown member {member:?}"))),
             };
             match erasure.replace(found) {
@@ -62,8 +62,13 @@ impl ErasureBody {
 }
 
 /// The filter of an erasure. An empty one is what an encoder leaves of a value that is not defined, and matches every entry.
-fn matching(stream: &Stream, filter: &Json) -> Result<Arc<Predicate>, ApiError> {
-    if matches!(filter, Json::Object(terms) if terms.is_empty()) {
+fn matching(stream: &Stream, body: &[u8], span: Span) -> Result<Arc<Predicate>, ApiError> {
+    let filter = read(body, span)?;
+    if parse_unique(&body[span.start..span.end]).is_err() {
+        let message = "where has a key twice, and only the last would count; name a column once, with a list of values";
+        return Err(ApiError::new(400, "invalid_where", message));
+    }
+    if matches!(&filter, Json::Object(terms) if terms.is_empty()) {
         let message = "where is empty, and would erase every entry; name at least one column";
         return Err(ApiError::new(400, "invalid_where", message));
     }

@@ -59,6 +59,7 @@ async def what_was_sent() -> None:
         for body, status, code in [
             (b"{", 400, "invalid_json"), (b"{}", 400, "invalid_request"), (b'{"entryIds":["x"]}', 400, "invalid_entry_id"),
             (b'{"where":{"nope":1}}', 400, "invalid_where"), (b'{"where":{}}', 400, "invalid_where"),
+            (b'{"where":{"id":1,"id":2}}', 400, "invalid_where"),
         ]:
             await broker.wants(status, code, "POST", f"{S}/t/erasures", raw=body)
         for target in (f"{S}/t/entries", f"{S}/t/erasures"):
