@@ -327,8 +327,13 @@ impl PolicyFile {
 
 impl IssuerText {
     fn check(&self) -> Result<(), String> {
-        if self.issuer.is_empty() || self.audience.texts().is_empty() {
-            return Err("issuer and audience must be given".to_owned());
+        let audiences = self.audience.texts();
+        if self.issuer.is_empty() || audiences.is_empty() || audiences.iter().any(String::is_empty) {
+            return Err("issuer and audience must be given, and not be empty".to_owned());
+        }
+        // It would be found in every scope that is empty, or has a blank too many.
+        if let Some(role) = self.roles.iter().find(|role| role.value.is_empty()) {
+            return Err(format!("a role of the claim {:?} has an empty value; give the text to look for", role.claim));
         }
         match (&self.jwks_file, &self.jwks_url) {
             (Some(_), None) => {}
@@ -456,6 +461,12 @@ mod tests {
             ("[[principal]]\nname = \"a\"\n[principal.grants]\n\"x.*\" = \"*\"", "no action"),
             ("[[issuer]]\nissuer = \"i\"\naudience = \"a\"", "either jwks_file or jwks_url"),
             ("[[issuer]]\nissuer = \"i\"\naudience = []\njwks_file = \"f\"", "audience"),
+            ("[[issuer]]\nissuer = \"i\"\naudience = \"\"\njwks_file = \"f\"", "audience"),
+            ("[[issuer]]\nissuer = \"i\"\naudience = [\"a\", \"\"]\njwks_file = \"f\"", "audience"),
+            (
+                "[[issuer]]\nissuer = \"i\"\naudience = \"a\"\nrole = [{claim = \"scope\", value = \"\", grants = \"*\"}]",
+                "empty value",
+            ),
             ("[[issuer]]\nissuer = \"i\"\naudience = \"a\"\njwks_url = \"http://id.example/\"", "https://"),
             ("[[issuer]]\nissuer = \"i\"\naudience = \"a\"\njwks_url = \"http://localhost@evil/\"", "https://"),
             ("[[issuer]]\nissuer = \"i\"\naudience = \"a\"\njwks_file = \"f\"\nleeway_s = 301", "at most 300"),
