@@ -45,7 +45,8 @@ impl Ambient {
 
     /// The section `name` of the credentials file and of the config file, the former going first.
     pub(super) fn profile(&self, name: &str) -> Result<Profile, StoreError> {
-        let home = self.variable("HOME").map(PathBuf::from).unwrap_or_default();
+        // Not the working directory: whoever may write there would choose the endpoint.
+        let home = PathBuf::from(self.variable("HOME").unwrap_or("/"));
         let place = |variable: &str, usual: &str| {
             let Some(path) = self.variable(variable) else { return home.join(".aws").join(usual) };
             // No shell has seen what a unit or a container sets.
@@ -132,5 +133,12 @@ mod tests {
         assert_eq!(ambient.profile("default").expect("read").get("region").map(String::as_str), Some("eu-west-1"));
         assert!(ambient.profile("other").expect("read").is_empty());
         assert_eq!(ambient.variable("AWS_REGION"), None);
+    }
+
+    #[test]
+    fn the_working_directory_is_no_home() {
+        let files = [(".aws/config", "[default]\nendpoint_url = https://elsewhere.example\n")];
+        assert!(Ambient::made_up(&[], &files).profile("default").expect("read").is_empty());
+        assert!(Ambient::made_up(&[("HOME", "")], &files).profile("default").expect("read").is_empty());
     }
 }
