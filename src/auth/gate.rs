@@ -124,12 +124,16 @@ impl Gate {
         Self(Arc::new(Inner::new(PolicySources::default(), None, local)))
     }
 
-    /// The gate of a policy; [`Gate::public`] if there is no source for one. Credentials are checked on `cores`, anywhere if
-    /// there are none.
+    /// The gate of a policy; [`Gate::public`] if there is no source for one. Credentials are checked on threads that
+    /// call `settle` first.
     ///
     /// # Errors
     /// When the policy cannot be read, or its threads do not start.
-    pub fn open(sources: &PolicySources, cores: &[usize], vitals: &Vitals) -> Result<Self, AuthError> {
+    pub fn open(
+        sources: &PolicySources,
+        settle: impl Fn() + Send + Clone + 'static,
+        vitals: &Vitals,
+    ) -> Result<Self, AuthError> {
         if !sources.any() {
             return Ok(Self::public());
         }
@@ -140,7 +144,7 @@ impl Gate {
             let mut inner = Inner::new(sources.clone(), Some(Arc::new(policy)), Principal::public());
             let weak = Weak::clone(weak);
             let current = move || weak.upgrade().and_then(|inner| inner.policy());
-            match Pool::start(threads, cores, vitals, Arc::clone(&inner.limiter), current) {
+            match Pool::start(threads, settle, vitals, Arc::clone(&inner.limiter), current) {
                 Ok(pool) => inner.pool = Some(pool),
                 Err(error) => failed = Some(error),
             }

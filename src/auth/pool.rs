@@ -7,7 +7,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use crossbeam_channel::{Receiver, Sender, bounded, select_biased};
-use streamcast_shards::cores::pin_to;
 
 use super::credential::{Credential, Fingerprint};
 use super::error::AuthError;
@@ -81,13 +80,13 @@ struct Shared {
 }
 
 impl Pool {
-    /// Starts the threads on `cores`, anywhere if there are none. `current` gives the policy whose issuers' keys are kept fresh.
+    /// Starts the threads, each of which calls `settle` first. `current` gives the policy whose issuers' keys are kept fresh.
     ///
     /// # Errors
     /// When the system gives no thread.
     pub fn start(
         threads: u32,
-        cores: &[usize],
+        settle: impl Fn() + Send + Clone + 'static,
         vitals: &Vitals,
         limiter: Arc<Limiter>,
         current: impl Fn() -> Option<Arc<Policy>> + Send + Clone + 'static,
@@ -98,13 +97,13 @@ impl Pool {
         let shared = Arc::new(Shared { waiting, limiter, guesses, turned_away: Limiter::new(), parked });
         for number in 0..threads {
             let (queues, shared, current) = (queues.clone(), Arc::clone(&shared), current.clone());
-            let (name, cores) = (format!("auth-{number}"), cores.to_vec());
+            let (name, settle) = (format!("auth-{number}"), settle.clone());
             let vital = vitals.of("a thread that checks credentials");
             std::thread::Builder::new()
                 .name(name)
                 .spawn(move || {
                     let _vital = vital;
-                    pin_to(&cores);
+                    settle();
                     run(&queues, &shared, &current);
                 })
                 .map_err(AuthError::Thread)?;
@@ -256,7 +255,7 @@ impl Shared {
 mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
-    use streamcast_shards::cores::allowed_cores;
+    use streamcast_shards::cores::{allowed_cores, pin_to};
 
     use super::super::policy::PolicySources;
     use super::*;
@@ -264,7 +263,7 @@ mod tests {
     #[test]
     fn tokens_have_room_of_their_own_and_go_before_passwords() {
         let policy = Arc::new(Policy::load(&PolicySources::default()).unwrap());
-        let pool = Pool::start(1, &[], &Vitals::default(), Arc::new(Limiter::new()), || None).unwrap();
+        let pool = Pool::start(1, || (), &Vitals::default(), Arc::new(Limiter::new()), || None).unwrap();
         // The thread waits until it is heard.
         let (tell, told) = bounded(0);
         let check = |credential, number: usize| {
@@ -291,7 +290,7 @@ mod tests {
             counted.fetch_add(1, Ordering::Relaxed);
             None
         };
-        let pool = Pool::start(1, &[], &Vitals::default(), Arc::new(Limiter::new()), current).unwrap();
+        let pool = Pool::start(1, || (), &Vitals::default(), Arc::new(Limiter::new()), current).unwrap();
         for number in 0..CHECKS {
             let tell = told.0.clone();
             let done: Done = Box::new(move |checked| tell.send(checked.clone()).unwrap());
@@ -306,7 +305,7 @@ mod tests {
     #[test]
     fn a_thread_that_dies_leaves_word() {
         let (policy, vitals) = (Arc::new(Policy::load(&PolicySources::default()).unwrap()), Vitals::default());
-        let pool = Pool::start(1, &[], &vitals, Arc::new(Limiter::new()), || None).unwrap();
+        let pool = Pool::start(1, || (), &vitals, Arc::new(Limiter::new()), || None).unwrap();
         let done: Done = Box::new(|_| panic!("for this test"));
         assert!(pool.check(&policy, Credential::Token(String::new()), [0; 32], None, done));
         assert_eq!(vitals.wait_for_death(), "a thread that checks credentials");
@@ -319,7 +318,8 @@ mod tests {
             let _ = tell.try_send(allowed_cores());
             None
         };
-        let _pool = Pool::start(1, &[core], &Vitals::default(), Arc::new(Limiter::new()), current).unwrap();
+        let settle = move || pin_to(&[core]);
+        let _pool = Pool::start(1, settle, &Vitals::default(), Arc::new(Limiter::new()), current).unwrap();
         assert_eq!(told.recv().unwrap(), [core]);
     }
 }

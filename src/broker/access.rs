@@ -14,13 +14,17 @@ use crate::telemetry::{Telemetry, Vitals};
 use crate::tls::{Certificates, Handshaken, KernelTls, Record, TlsFiles};
 
 /// The gate that a configuration asks for. A registry without a policy is this very host's to manage. It checks
-/// credentials on `cores`, anywhere if there are none.
-pub(super) fn gate(config: &Config, cores: &[usize], vitals: &Vitals) -> Result<Gate, BrokerError> {
+/// credentials on threads that call `settle` first.
+pub(super) fn gate(
+    config: &Config,
+    settle: impl Fn() + Send + Clone + 'static,
+    vitals: &Vitals,
+) -> Result<Gate, BrokerError> {
     let sources = PolicySources { policy: config.auth.policy.clone(), keys: config.auth.keys.clone() };
     if config.registry.is_some() && !sources.any() {
         return Ok(Gate::public_with_local_control());
     }
-    Ok(Gate::open(&sources, cores, vitals)?)
+    Ok(Gate::open(&sources, settle, vitals)?)
 }
 
 /// Whether these addresses may be served: beyond this host only with a policy, or when somebody has said that none is

@@ -21,7 +21,7 @@ use crate::telemetry::Vitals;
 pub fn check(config: &Config) -> Result<(), BrokerError> {
     directories::check(config)?;
     report_ignored(config);
-    access::gate(config, &[], &Vitals::default())?;
+    access::gate(config, || (), &Vitals::default())?;
     access::certificates(config, false)?;
     let root = resolved(&config.root);
     // Its documents name it, whatever streams there will be.

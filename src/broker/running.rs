@@ -97,9 +97,8 @@ impl Broker {
         report_cores(&plan, &allowed);
         let shards = plan.shards.len();
         let telemetry = Arc::new(Telemetry::new(shards));
-        // All on the writer's core, the guesses of strangers would hold up every commit.
-        let gate =
-            access::gate(config, if plan.shares_background() { &[] } else { &plan.background }, &telemetry.vitals)?;
+        let for_gate = plan.clone();
+        let gate = access::gate(config, move || settle(&for_gate, Distance::Near), &telemetry.vitals)?;
         let kernel = access::kernel(config);
         let certificates = access::certificates(config, kernel.is_some())?;
         let config = &Config { memory: memory::bounds(config, shards), ..config.clone() };

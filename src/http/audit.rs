@@ -135,7 +135,7 @@ mod tests {
         let path = directory.path().join("policy.toml");
         std::fs::write(&path, "trusted_proxies = [\"10.0.0.5\"]").expect("written");
         let gate =
-            Gate::open(&PolicySources { policy: Some(path), keys: None }, &[], &crate::telemetry::Vitals::default())
+            Gate::open(&PolicySources { policy: Some(path), keys: None }, || (), &crate::telemetry::Vitals::default())
                 .expect("a policy");
         for (proxy, logged) in [("10.0.0.5", "203.0.113.9"), ("10.0.0.6", "10.0.0.6")] {
             let mut request = Request::delete("/v1/streams/a").header("x-forwarded-for", "203.0.113.9");

@@ -181,7 +181,7 @@ mod tests {
         std::fs::write(&path, "[anonymous.grants]\n\"data.read\" = \"r\"\n").expect("written");
         let gate = Gate::open(
             &PolicySources { policy: Some(path.clone()), keys: None },
-            &[],
+            || (),
             &crate::telemetry::Vitals::default(),
         )
         .expect("a policy");

@@ -35,7 +35,7 @@ fn rig(more: &str) -> Rig {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("policy.toml"), policy(more)).unwrap();
     KeyFile::default().save(&directory.path().join("keys.json")).unwrap();
-    let gate = Gate::open(&sources(&directory), &[], &crate::telemetry::Vitals::default()).unwrap();
+    let gate = Gate::open(&sources(&directory), || (), &crate::telemetry::Vitals::default()).unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     Rig { directory, gate, runtime }
 }
