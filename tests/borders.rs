@@ -46,7 +46,7 @@ const ROOMS: &[Room] = &[
     room("tls", &[], &["Cipher", "Encryption"]),
     room("logging", &["config", "telemetry"], &[]),
     room("config", &["schema", "stream", "wire"], &["cores"]),
-    room("auth", &["runtime", "schema", "telemetry", "tls"], &["cores"]),
+    room("auth", &["runtime", "schema", "telemetry", "tls"], &[]),
     room("batches", &["journal", "lake", "runtime", "schema", "session", "stream", "telemetry", "wire"], &["frame"]),
     room(
         "http",
