@@ -5,6 +5,7 @@ use std::rc::Rc;
 use streamcast_shards::{Charge, Meter};
 
 use crate::schema::{Filter, Predicate};
+use crate::wire::CloseReason;
 
 /// What the filters of a shard may take, and do.
 pub(super) struct FilterRoom {
@@ -27,14 +28,19 @@ impl FilterRoom {
         filter: &Filter,
         predicate: &Predicate,
         left: Option<&Rc<Charge>>,
-    ) -> Result<Rc<Charge>, String> {
+    ) -> Result<Rc<Charge>, CloseReason> {
         // The text may be long of a value that it repeats.
         let bytes = filter.text().len() + predicate.memory_bytes();
         if let Some(left) = left.filter(|left| left.bytes() >= bytes) {
             return Ok(Rc::clone(left));
         }
         if bytes > Predicate::SMALL_BYTES && self.taken_bytes() + bytes as u64 > self.most_bytes {
-            return Err("no room for so long a where now; name fewer values, or ask again later".to_owned());
+            // Clients take a 4400 for final, so it is for a filter that never fits.
+            return Err(if bytes as u64 > self.most_bytes {
+                CloseReason::BadRequest { detail: "no room for so long a where; name fewer values".to_owned() }
+            } else {
+                CloseReason::NoRoomForFilter
+            });
         }
         Ok(Rc::new(self.taken.charge(bytes)))
     }

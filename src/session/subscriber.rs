@@ -162,7 +162,7 @@ impl SessionApp {
         }
         if let Some((filter, predicate)) = filter.as_ref().zip(wanted.predicate.as_ref()) {
             let room = self.filter_room.take(filter, predicate, self.hubs[stream.index as usize].room_left(&wanted));
-            wanted.room = Some(room.map_err(|detail| CloseReason::BadRequest { detail })?);
+            wanted.room = Some(room?);
         }
         let filter = filter.map(|filter| filter.text().into());
         let place = stream.index;

@@ -86,6 +86,8 @@ pub enum CloseReason {
     Unexpected,
     /// 1013: the rest of a large message does not come, and others wait for the room that it takes.
     Unfinished,
+    /// 1013: the filters of others have the memory that this one needs.
+    NoRoomForFilter,
 }
 
 impl CloseReason {
@@ -98,7 +100,7 @@ impl CloseReason {
             CloseReason::InvalidUtf8 => 1007,
             CloseReason::TooBig { .. } | CloseReason::FrameTooLarge => 1009,
             CloseReason::Unexpected => 1011,
-            CloseReason::Unfinished => 1013,
+            CloseReason::Unfinished | CloseReason::NoRoomForFilter => 1013,
             CloseReason::BadRequest { .. } => 4400,
             CloseReason::CredentialsExpired => 4401,
             CloseReason::NoSuchStream { .. } => 4404,
@@ -164,6 +166,9 @@ impl CloseReason {
             ),
             CloseReason::Unexpected => "stream unavailable".to_owned(),
             CloseReason::Unfinished => "a message was left unfinished while memory is short".to_owned(),
+            CloseReason::NoRoomForFilter => {
+                "no room for so long a where now; come back, or name fewer values".to_owned()
+            }
             CloseReason::StreamStopping => "stream stopping".to_owned(),
             CloseReason::ProtocolError => "protocol error".to_owned(),
             CloseReason::InvalidUtf8 => String::new(),

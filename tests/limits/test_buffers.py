@@ -139,7 +139,7 @@ class Filters(Case):
             with self.assertRaises(Closed) as end:
                 while len(peers) < 100:
                     peers.append((await broker.attach("r", where(f"c{len(peers)}", 5_000)))[0])
-            self.assertEqual(end.exception.code, 4400)
+            self.assertEqual(end.exception.code, 1013)
             self.assertIn("fewer values", end.exception.reason)
             self.assertGreater(await settled(broker, "filter_bytes"), 29 << 20)
             self.assertLess(broker.resident_bytes() - before, 48 << 20, "they take much more than is counted")
@@ -152,6 +152,14 @@ class Filters(Case):
                 while await figure(broker, "filter_bytes") > 1 << 20:
                     await asyncio.sleep(0.05)
             await broker.attach("r", where("again", 5_000))
+
+    async def test_one_that_never_fits_is_refused_for_good(self):
+        query = "?where=" + quote(json.dumps({"c": list(range(5_000))}, separators=(",", ":")), safe=",")
+        async with Broker(stream("r"), args=ONE_SHARD, max_shard_filter_bytes=1 << 20) as broker:
+            with self.assertRaises(Closed) as end:
+                await broker.attach("r", query)
+            self.assertEqual(end.exception.code, 4400)
+            self.assertIn("fewer values", end.exception.reason)
 
     async def test_one_that_has_most_of_the_room_can_come_back(self):
         query = "?where=" + quote(json.dumps({"c": list(range(2_000))}, separators=(",", ":")), safe=",")

@@ -104,7 +104,7 @@ const CAUSES = {
   refused: ["refused (44xx)", "The request could not be served", "warn"],
   superseded: ["superseded (4409)", "A newer publisher took the id over", ""],
   stopping: ["stopping (1001)", "The stream or the broker stopped", ""],
-  unfinished: ["unfinished message (1013)", "A peer sat on half a message while others waited for room", "warn"],
+  unfinished: ["no room (1013)", "A peer sat on half a message while others waited for room, or its long filter found none", "warn"],
   failed: ["failed (1011)", "The log could not be read; the broker's own log says why", "bad"],
 };
 
