@@ -52,6 +52,8 @@ fn a_wrong_command_line_ends_with_2() {
         (&["subscribe", "ws://127.0.0.1/r", "--offset", "first"], "or `earliest`"),
         (&["publish", "ws://127.0.0.1/r", "--publisher", ""], "1 to 128 bytes"),
         (&["publish", "ws://127.0.0.1/r", "--continue"], "--publisher"),
+        (&["publish", "ws://127.0.0.1/r?offset=7"], "are for subscribers"),
+        (&["publish", "ws://127.0.0.1/r?where={}"], "are for subscribers"),
         (&["demo", "--rate", "0"], "is not between"),
         (&["demo", "--listen", "0.0.0.0:0"], "--insecure"),
     ] {
