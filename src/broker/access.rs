@@ -89,15 +89,18 @@ pub(super) fn can_reload(gate: &Gate, certificates: &Option<Certificates>) -> bo
     gate.has_policy() || certificates.is_some()
 }
 
-/// Reloads on a thread, which a directory that hangs may keep; on this one if there is no other.
+/// Reloads on a thread that calls `settle` first, and which a directory that hangs may keep; on this one if there is no other.
 pub(super) fn begin_reload(
     gate: &Gate,
     certificates: &Option<Certificates>,
     telemetry: &Arc<Telemetry>,
+    settle: impl FnOnce() + Send + 'static,
 ) -> Option<JoinHandle<()>> {
     let given = (gate.clone(), certificates.clone(), Arc::clone(telemetry));
-    let begun =
-        std::thread::Builder::new().name("reload".to_owned()).spawn(move || reload(&given.0, &given.1, &given.2));
+    let begun = std::thread::Builder::new().name("reload".to_owned()).spawn(move || {
+        settle();
+        reload(&given.0, &given.1, &given.2);
+    });
     begun.inspect_err(|_| reload(gate, certificates, telemetry)).ok()
 }
 

@@ -402,8 +402,10 @@ pub fn run(config: &Config) -> Result<(), BrokerError> {
         broker = broker.while_on_its_disk().inspect_err(|_| notify::notify("STOPPING=1"))?;
         // A reload may take long. One does for all that were asked for meanwhile, and a stop waits for none of them.
         if is_reload_due && reloading.as_ref().is_none_or(JoinHandle::is_finished) {
+            let plan = broker.plan.clone();
+            let settle = move || settle(&plan, Distance::Near);
             (is_reload_due, reloading) =
-                (false, access::begin_reload(&broker.gate, &broker.certificates, &broker.telemetry));
+                (false, access::begin_reload(&broker.gate, &broker.certificates, &broker.telemetry, settle));
         }
         match signals.recv_timeout(LOOK_EVERY) {
             Ok(signals::RELOAD) if access::can_reload(&broker.gate, &broker.certificates) => is_reload_due = true,
