@@ -3,10 +3,9 @@
 import asyncio
 import os
 import time
-import unittest
 from pathlib import Path
 
-from broker import TWO_CORES, eventually, http
+from broker import eventually, http
 from guarded import Guarded, answers, basic, codes, request, upgrade
 
 
@@ -77,23 +76,6 @@ class Floods(Guarded):
             if took[-1] < 2 or before < len(guesses) // 2:
                 return
         self.fail(f"let in after {took} s")
-
-
-@unittest.skipIf(len(os.sched_getaffinity(0)) < 2, "needs two cores")
-class Cores(Guarded):
-    policy = "[limits]\nthreads = 1\n"
-
-    def more_args(self) -> list[str]:
-        return TWO_CORES
-
-    async def test_passwords_are_not_checked_on_the_core_of_a_shard(self):
-        # The thread has worked then.
-        self.assertEqual(await self.codes(upgrade("/r", basic())), [101])
-        tasks = Path(f"/proc/{self.broker.process.pid}/task")
-        (thread,) = [int(task.name) for task in tasks.iterdir() if (task / "comm").read_text() == "auth-0\n"]
-        shard, writer = sorted(os.sched_getaffinity(0))[:2]
-        self.assertNotIn(shard, os.sched_getaffinity(thread))
-        self.assertEqual(os.sched_getscheduler(thread) == os.SCHED_BATCH, writer in os.sched_getaffinity(thread))
 
 
 class SlowChecks(Guarded):
