@@ -41,17 +41,21 @@ class Keeping(ApiCase):
         self.assertEqual(api.get(kept).json["maxAgeS"], 86_400)
         self.assertIsNone(self.set("t", {"maxAgeS": None}).json["maxAgeS"])
 
-    async def test_nothing_is_destroyed_by_a_call_of_which_a_part_would_be_passed_over(self):
+    async def test_nothing_is_changed_by_a_call_of_which_a_part_would_be_passed_over(self):
         api, path = self.api, "/v1/streams/e"
         api.create("e")
         api.insert("e", [{"user": "a"}, {"user": "b"}])
-        for method, more, body in [
-            ("POST", "/erasures?dryRun=true", {"where": {"user": "a"}}), ("PUT", "/retention?dryRun=true", {"maxAgeS": 1}),
-            ("DELETE", "?where=%7B%22user%22:%22a%22%7D", None), ("DELETE", "?entryId=", None), ("DELETE", "", {"where": {"user": "a"}}),
+        before, some = api.get(path).json, {"where": {"user": "a"}}
+        for method, target, body in [
+            ("POST", "/v1/streams", {"name": "f"}), ("PATCH", path, {"validator": "false"}), ("POST", f"{path}/entries", {"entries": [{}]}),
+            ("POST", f"{path}/erasures", some), ("PUT", f"{path}/retention", {"maxAgeS": 1}), ("DELETE", path, None),
         ]:
-            self.assertEqual(api.call(method, path + more, body).code, (400, "invalid_request"), (method, more))
-        self.assertEqual((api.get(path).json["entryCount"], api.get(RETENTION.format("e")).json["maxAgeS"]), (2, None))
-        self.assertEqual(api.call("DELETE", path + "?", b"2\r\n{}\r\n0\r\n\r\n", {"Transfer-Encoding": "chunked"}).status, 202)
+            for query, headers in ("?dryRun=true", {}), ("", {"If-Match": '"7"'}), ("", {"If-None-Match": "*"}):
+                self.assertEqual(api.call(method, target + query, body, headers).code, (400, "invalid_request"), (method, target, query, headers))
+        self.assertEqual(api.call("DELETE", path, some).code, (400, "invalid_request"))
+        self.assertEqual((api.get(path).json, api.get(RETENTION.format("e")).json["maxAgeS"], api.get("/v1/streams/f").status), (before, None, 404))
+        # These say nothing.
+        self.assertEqual(api.call("DELETE", path + "?", b"2\r\n{}\r\n0\r\n\r\n", {"Transfer-Encoding": "chunked", "If-Match": "*"}).status, 202)
 
     async def test_what_is_too_old_is_cut_off_soon(self):
         api = self.api

@@ -6,7 +6,7 @@ use axum::body::Body;
 use axum::extract::rejection::RawPathParamsRejection;
 use axum::extract::{FromRequestParts, RawPathParams};
 use axum::http::Response;
-use axum::http::header::HeaderMap;
+use axum::http::header::{HeaderMap, IF_MATCH, IF_NONE_MATCH};
 use axum::http::request::Parts;
 use axum::response::IntoResponse as _;
 
@@ -30,14 +30,21 @@ pub struct Call {
     pub stream: String,
 }
 
-impl Call {
-    /// Refuses a query on a call that destroys rows and knows none: it may have been meant to spare them.
-    pub fn refuse_query(&self, way_out: &str) -> Result<(), ApiError> {
-        match self.query.as_deref() {
-            None | Some("") => Ok(()),
-            Some(_) => Err(ApiError::invalid(format!("this call takes no query, and has done nothing; {way_out}"))),
-        }
+/// Refuses a change that comes with a query or a condition. None knows either, and they may have been meant as a safeguard.
+fn check_change(parts: &Parts) -> Result<(), ApiError> {
+    if parts.uri.query().is_some_and(|query| !query.is_empty()) {
+        return Err(ApiError::invalid(
+            "this call takes no query, and has done nothing; options go into the body, and there is no dry run",
+        ));
     }
+    // Nothing here has an entity tag, so these are false (RFC 9110, section 13.1).
+    let values = |name| parts.headers.get_all(name).iter();
+    if values(IF_MATCH).any(|value| value != "*") || values(IF_NONE_MATCH).any(|value| value == "*") {
+        return Err(ApiError::invalid(
+            "this call takes no If-Match or If-None-Match, and has done nothing; to be sure of a stream, name it by its id",
+        ));
+    }
+    Ok(())
 }
 
 impl FromRequestParts<Arc<Service>> for Call {
@@ -51,6 +58,9 @@ impl FromRequestParts<Arc<Service>> for Call {
             }
             Err(_) => String::new(),
         };
+        if !parts.method.is_safe() {
+            check_change(parts).map_err(ApiError::into_response)?;
+        }
         let Ok(caller) = Caller::from_request_parts(parts, service).await;
         Ok(Self {
             service: Arc::clone(service),

@@ -18,7 +18,6 @@ use crate::http::lookout::Lookout;
 /// Erases entries.
 pub async fn erase(call: Call, body: Body) -> Answer {
     let stream = find_managed(&call)?;
-    call.refuse_query("say in the body what is to be erased, or read with ?where= to see what a filter matches")?;
     let mut lookout = Lookout::new(&call.caller, Action::ControlMutate);
     let (_room, body) = collect_large(&call, body).await?;
     lookout.look(&stream.served.name)?;

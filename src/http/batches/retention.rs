@@ -81,7 +81,6 @@ pub async fn set(call: Call, body: Body) -> Answer {
 
 async fn change(call: &Call, body: Body) -> Answer {
     let stream = find_managed(call)?;
-    call.refuse_query("give maxAgeS in the body, and nothing else")?;
     let mut lookout = Lookout::new(&call.caller, Action::ControlMutate);
     let body = collect(call, body, MAX_BYTES).await?;
     lookout.look(&stream.served.name)?;

@@ -110,15 +110,15 @@ pub async fn change(call: Call, body: Body) -> Answer {
 
 /// Deletes a stream.
 pub async fn delete(call: Call, body: Body) -> Answer {
-    const WAY_OUT: &str = "leave that out to delete the whole stream, or POST to its /erasures to erase some entries";
     let stream = find_managed(&call)?;
-    call.refuse_query(WAY_OUT)?;
     let mut lookout = Lookout::new(&call.caller, Action::ControlMutate);
     let body = read_all(body, MAX_SMALL_BYTES).await;
     lookout.look(&stream.served.name)?;
     // Some clients always send one.
     if !body.is_ok_and(|body| matches!(body.trim_ascii(), b"" | b"{}" | b"null")) {
-        return Err(ApiError::invalid(format!("this call takes no body, and has done nothing; {WAY_OUT}")));
+        return Err(ApiError::invalid(
+            "a deletion takes no body, and has done nothing; to erase some entries, POST to /erasures",
+        ));
     }
     call.service.delete(&stream).await?;
     let answer = json!({"id": stream.id, "name": stream.served.name, "state": "deleting"});
