@@ -95,6 +95,7 @@ impl App {
         plain::make_plain(request.uri_mut());
         let route = self.route(&request);
         let page = cors::Page::of(&request, &self.settings.gate);
+        let put_off = upgrade::PutOff::of(&request);
         let mut response = match page.as_ref().and_then(|_| cors::preflight(&request)) {
             Some(permission) => permission,
             None => self.answer(request).await,
@@ -103,7 +104,10 @@ impl App {
             page.let_read(&mut response);
         }
         self.answers.with_label_values(&[route, response.status().as_str()]).inc();
-        response
+        match put_off {
+            Some(put_off) if response.status() == StatusCode::SERVICE_UNAVAILABLE => put_off.answer(),
+            _ => response,
+        }
     }
 
     /// The label of a request, one of few.

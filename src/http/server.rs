@@ -15,6 +15,7 @@ use super::errors::HttpError;
 use super::health::Readiness;
 use super::routes::App;
 use super::settings::HttpSettings;
+use super::upgrade::put_off_at_once;
 use crate::telemetry::{Reminder, Telemetry};
 
 /// Told to a connection over the limit; the socket's buffer is empty, so this never waits.
@@ -81,7 +82,8 @@ impl HttpHandle {
     /// Takes a connection over, with the bytes read from it so far. Does not block; safe on a shard core.
     ///
     /// # Errors
-    /// If it was refused. The socket is closed then, after a short 503 in clear if there are too many.
+    /// If it was refused. The socket is closed then, after a short 503 in clear if there are too many; a request for a
+    /// WebSocket gets 101 and a close in its place.
     pub fn adopt(&self, socket: TcpStream, already_read: Vec<u8>) -> Result<(), AdoptRefused> {
         self.take(socket, already_read, false)
     }
@@ -96,7 +98,7 @@ impl HttpHandle {
             // Without blocking, whatever mode the socket came in; a peer that gets nothing sees the close, and so does one that
             // waits for a handshake.
             if !is_encrypted && socket.set_nonblocking(true).is_ok() {
-                let _ = socket.write(BUSY);
+                let _ = socket.write(put_off_at_once(&already_read).as_deref().unwrap_or(BUSY));
             }
             return Err(AdoptRefused::Full { max_http_connections: places.max });
         };

@@ -2,6 +2,7 @@
 
 use std::io::Read;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::header::{
@@ -13,8 +14,10 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use rustls::ServerConnection;
 use streamcast_shards::extension;
+use tokio::io::AsyncWriteExt;
 use tokio_rustls::server::TlsStream;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
+use tokio_tungstenite::tungstenite::handshake::machine::TryParse;
 
 use super::caller::Caller;
 use super::errors::{method_not_allowed, text, with_header};
@@ -24,7 +27,10 @@ use super::settings::{self, HttpSettings};
 use super::spelled::Spelled;
 use crate::auth::{Action, Pass, Resource, without_ticket};
 use crate::tls::Handshaken;
-use crate::wire;
+use crate::wire::{self, CloseReason};
+
+/// How long a peer that is put off may take to make room for the close.
+const CLOSE_PATIENCE: Duration = Duration::from_secs(1);
 
 /// Whether a request asks for a WebSocket, well-formed or not. `Upgrade` counts only where `Connection` names it (RFC 9110
 /// section 7.8).
@@ -69,15 +75,64 @@ pub fn answer<B>(mut request: Request<B>, caller: &Caller, settings: &HttpSettin
         handed_back.await;
         drop(place);
     });
+    let mut response = switching(accept);
+    if let Some(extension) = extension {
+        response.headers_mut().insert(SEC_WEBSOCKET_EXTENSIONS, HeaderValue::from_static(extension));
+    }
+    response
+}
+
+fn switching(accept: HeaderValue) -> Response<Body> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("Upgrade"));
     response.headers_mut().insert(UPGRADE, HeaderValue::from_static("websocket"));
     response.headers_mut().insert(SEC_WEBSOCKET_ACCEPT, accept);
-    if let Some(extension) = extension {
-        response.headers_mut().insert(SEC_WEBSOCKET_EXTENSIONS, HeaderValue::from_static(extension));
-    }
     response
+}
+
+/// What it takes to answer a request for a WebSocket with 101 and a close in place of 503: clients take any status for final
+/// (wire.md section 9.3). Nothing is read from such a peer, and no shard hears of it.
+pub struct PutOff {
+    accept: HeaderValue,
+    upgrade: OnUpgrade,
+    place: Option<Arc<Place>>,
+}
+
+impl PutOff {
+    /// `None` unless it is a well-formed request for a WebSocket.
+    pub fn of<B>(request: &Request<B>) -> Option<Self> {
+        let upgrade = request.extensions().get::<OnUpgrade>().filter(|_| asks_for_websocket(request))?.clone();
+        let accept = judge(request.method(), request.version(), request.headers()).ok()?;
+        Some(Self { accept, upgrade, place: request.extensions().get::<Arc<Place>>().cloned() })
+    }
+
+    /// The 101; the close follows when that is written.
+    pub fn answer(self) -> Response<Body> {
+        let Self { accept, upgrade, place } = self;
+        tokio::spawn(async move {
+            if let Ok(upgraded) = upgrade.await {
+                let (mut socket, close) = (TokioIo::new(upgraded), CloseReason::NotNow.frame());
+                let told = async {
+                    socket.write_all(&close).await?;
+                    socket.shutdown().await
+                };
+                let _ = tokio::time::timeout(CLOSE_PATIENCE, told).await;
+            }
+            drop(place);
+        });
+        switching(accept)
+    }
+}
+
+/// The same as bytes, for a connection that is not served at all; `None` unless `sent` is a well-formed request for a WebSocket.
+pub fn put_off_at_once(sent: &[u8]) -> Option<Vec<u8>> {
+    let (_, request) = <Request<()> as TryParse>::try_parse(sent).ok()??;
+    let accept = judge(request.method(), request.version(), request.headers()).ok()?;
+    let head =
+        b"HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Accept: ";
+    let close = CloseReason::NotNow.frame();
+    asks_for_websocket(&request).then(|| [&head[..], accept.as_bytes(), &b"\r\n\r\n"[..], &close[..]].concat())
 }
 
 /// Why a request gets no WebSocket.
@@ -246,6 +301,18 @@ mod tests {
         let post = request(Method::POST, ("x", None));
         let refusal = judge(post.method(), post.version(), post.headers()).expect_err("refused").response();
         assert_eq!((refusal.status().as_u16(), &refusal.headers()["allow"]), (405, &HeaderValue::from_static("GET")));
+    }
+
+    #[test]
+    fn only_a_whole_request_for_a_websocket_is_put_off_at_once() {
+        let fields: String = GOOD.iter().map(|(name, value)| [*name, ": ", *value, "\r\n"].concat()).collect();
+        let sent = format!("GET /r HTTP/1.1\r\nhost: x\r\n{fields}\r\n");
+        let answer = put_off_at_once(sent.as_bytes()).expect("an answer");
+        let head = answer.strip_suffix(&CloseReason::NotNow.frame()[..]).expect("a close");
+        assert!(head.starts_with(b"HTTP/1.1 101 ") && head.ends_with(b": s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n\r\n"));
+        for other in ["", &sent[..sent.len() - 2], sent.replace("WebSocket", "h2c").as_str()] {
+            assert_eq!(put_off_at_once(other.as_bytes()), None, "{other}");
+        }
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! Close codes and their reasons (wire.md section 9).
 
+use streamcast_shards::frame::push_close;
+
 use super::target::OffsetParam;
 use crate::schema::json::{push_i64, push_string};
 
@@ -88,6 +90,8 @@ pub enum CloseReason {
     Unfinished,
     /// 1013: the filters of others have the memory that this one needs.
     NoRoomForFilter,
+    /// 1013: there is no place for the caller now, or who it is cannot be found out now.
+    NotNow,
 }
 
 impl CloseReason {
@@ -100,7 +104,7 @@ impl CloseReason {
             CloseReason::InvalidUtf8 => 1007,
             CloseReason::TooBig { .. } | CloseReason::FrameTooLarge => 1009,
             CloseReason::Unexpected => 1011,
-            CloseReason::Unfinished | CloseReason::NoRoomForFilter => 1013,
+            CloseReason::Unfinished | CloseReason::NoRoomForFilter | CloseReason::NotNow => 1013,
             CloseReason::BadRequest { .. } => 4400,
             CloseReason::CredentialsExpired => 4401,
             CloseReason::NoSuchStream { .. } => 4404,
@@ -113,6 +117,14 @@ impl CloseReason {
             | CloseReason::Evicted { .. } => 4416,
             CloseReason::TooSlow { .. } => 4429,
         }
+    }
+
+    /// The whole close frame.
+    #[must_use]
+    pub fn frame(&self) -> Vec<u8> {
+        let mut frame = Vec::new();
+        push_close(&mut frame, self.code(), &self.reason());
+        frame
     }
 
     /// The reason text, at most [`MAX_REASON_BYTES`].
@@ -169,6 +181,7 @@ impl CloseReason {
             CloseReason::NoRoomForFilter => {
                 "no room for so long a where now; come back, or name fewer values".to_owned()
             }
+            CloseReason::NotNow => "no place, or credentials cannot be checked now; come back".to_owned(),
             CloseReason::StreamStopping => "stream stopping".to_owned(),
             CloseReason::ProtocolError => "protocol error".to_owned(),
             CloseReason::InvalidUtf8 => String::new(),

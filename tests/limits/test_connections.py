@@ -52,8 +52,10 @@ class Connections(Case):
                 peer = await Peer.open(port, "/r")
                 self.addCleanup(peer.abort)
                 await peer.first()
-            with self.assertRaisesRegex(Refused, "503"):
-                await Peer.open(control, "/r")
+            late = await Peer.open(control, "/r")
+            self.addCleanup(late.abort)
+            with self.assertRaisesRegex(Closed, "1013"):
+                await late.first()
 
     async def test_a_connection_waits_while_the_process_gets_no_descriptor(self):
         async with Broker(stream("r", A)) as broker:

@@ -3,6 +3,7 @@
 import asyncio
 import base64
 import json
+import re
 import signal
 import subprocess
 import time
@@ -78,7 +79,9 @@ async def answers(
 
 
 def codes(answer: bytes) -> list[int]:
-    return [int(part[:3]) for part in answer.split(b"HTTP/1.1 ")[1:] if part[:3].isdigit()]
+    """The statuses; 1013 for a 101 that is only there to say "come back"."""
+    parts = [part for part in answer.split(b"HTTP/1.1 ")[1:] if part[:3].isdigit()]
+    return [1013 if re.match(rb"101 [^\x80-\xff]*\r\n\r\n\x88[\x00-\x7d]\x03\xf5", part) else int(part[:3]) for part in parts]
 
 
 class Guarded(Case):

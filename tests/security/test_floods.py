@@ -1,12 +1,17 @@
 """Strangers who take time and places without ever showing anything."""
 
 import asyncio
+import contextlib
+import json
 import os
+import resource
 import time
 from pathlib import Path
 
-from broker import eventually, http
-from guarded import Guarded, answers, basic, codes, request, upgrade
+import streamcast
+
+from broker import PATIENCE_S, eventually, http
+from guarded import GREETING, Guarded, answers, basic, codes, request, upgrade
 
 
 class Floods(Guarded):
@@ -49,6 +54,17 @@ class Floods(Guarded):
             writer.close()
         await self.well()
 
+    async def test_a_websocket_that_finds_no_place_of_http_is_told_to_come_back(self):
+        resource.setrlimit(resource.RLIMIT_NOFILE, [resource.getrlimit(resource.RLIMIT_NOFILE)[1]] * 2)
+        ticket = json.loads((await http(self.port, "POST", "/v1/tickets", headers=basic())).text)["ticket"]
+        status = [200]
+        while status == [200]:
+            reader, writer = await asyncio.open_connection("127.0.0.1", self.port)
+            self.addCleanup(writer.transport.abort)
+            writer.write(request("GET", "/healthz"))
+            status = codes(await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), PATIENCE_S))
+        self.assertEqual((status, await self.codes(upgrade(f"/r?ticket={ticket}"))), ([503], [1013]))
+
     async def test_large_fields(self):
         for length in (20_000, 60_000, 200_000):
             found = await self.codes(upgrade("/r", {"Authorization": "Basic " + "a" * length}))
@@ -71,7 +87,7 @@ class Floods(Guarded):
             before = sum(guess.done() for guess in guesses)
             # One whose turn does not come in time is told so.
             found = await asyncio.gather(*guesses)
-            self.assertTrue([401] in found and all(codes in ([401], [503]) for codes in found), found)
+            self.assertTrue([401] in found and all(codes in ([401], [1013]) for codes in found), found)
             # Soon, or at least long before its turn would have come. Again, if the machine stood still in that moment.
             if took[-1] < 2 or before < len(guesses) // 2:
                 return
@@ -101,7 +117,30 @@ class SlowChecks(Guarded):
         await eventually(lambda: self.busy_s("auth-0") > 0.1, "the thread does nothing")
         asked = [request("GET", "/v1/streams", basic()), upgrade("/r", basic()), upgrade("/r?publish", basic())]
         found = await asyncio.gather(first, *(answers(self.port, sent) for sent in asked))
-        for answer in found:
-            self.assertEqual(codes(answer), [503], answer)
+        self.assertEqual([codes(answer) for answer in found], [[503], [503], [1013], [1013]], found)
+        self.assertFalse(any(GREETING in answer for answer in found))
+        for answer in found[:2]:
             self.assertIn(b"retry-after: 1", answer.lower())
             self.assertIn(b"broker_unavailable", answer)
+
+    async def test_an_outbox_that_finds_no_room_to_wait_tries_again(self):
+        resource.setrlimit(resource.RLIMIT_NOFILE, [resource.getrlimit(resource.RLIMIT_NOFILE)[1]] * 2)
+        first = asyncio.create_task(answers(self.port, request("GET", "/v1/streams", basic("slow"))))
+        self.addCleanup(first.cancel)
+        await eventually(lambda: self.busy_s("auth-0") > 0.1, "the thread does nothing")
+        # One more than may wait.
+        others = [asyncio.create_task(self.codes(upgrade("/r", basic("ann", f"guess {number}")))) for number in range(513)]
+        self.addCleanup(lambda: [other.cancel() for other in others])
+        await asyncio.wait(others, return_when=asyncio.FIRST_COMPLETED)
+        store, said = await streamcast.SqliteStore.open(str(self.broker.home / "outbox.db")), []
+        self.addAsyncCleanup(store.close)
+        address = f"ws://127.0.0.1:{self.port}/r"
+        async with streamcast.outbox(address, publisher="p", store=store, notice=said.append, additional_headers=basic("ops")) as out:
+            async with store.transaction() as tx:
+                await out.send({"id": 1}, tx=tx)
+            async with asyncio.timeout(PATIENCE_S):
+                while not said:
+                    # It raises what has ended the outbox, if something has.
+                    with contextlib.suppress(TimeoutError):
+                        await out.flush(0.1)
+        self.assertRegex(said[0], "1013.*retrying")
