@@ -25,7 +25,7 @@ pub struct Cache {
 
 #[derive(Default)]
 struct Known {
-    entries: HashMap<Fingerprint, (Option<Principal>, Instant)>,
+    entries: HashMap<Fingerprint, (Result<Principal, Unfit>, Instant)>,
     order: VecDeque<Fingerprint>,
 }
 
@@ -35,8 +35,8 @@ impl Cache {
         Self { known: Mutex::default(), right_for }
     }
 
-    /// The principal of a credential, `Some(None)` for one that is wrong, `None` for one that must be checked.
-    pub fn get(&self, fingerprint: &Fingerprint, now: Instant) -> Option<Option<Principal>> {
+    /// The principal of a credential, or why it has none; `None` for one that must be checked.
+    pub fn get(&self, fingerprint: &Fingerprint, now: Instant) -> Option<Result<Principal, Unfit>> {
         let known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         let (found, until) = known.iter().find_map(|known| known.entries.get(fingerprint))?;
         (now < *until).then(|| found.clone())
@@ -47,12 +47,12 @@ impl Cache {
         let keep = match &found {
             Ok(_) => self.right_for,
             Err(Unfit::Wrong | Unfit::Stale) => WRONG_FOR,
-            Err(Unfit::KeyUnknown | Unfit::KeysAwaited) => UNKNOWN_FOR,
+            Err(Unfit::KeyUnknown | Unfit::KeysAwaited | Unfit::KeysAway) => UNKNOWN_FOR,
         };
         let [right, wrong] = &mut *self.known.lock().unwrap_or_else(PoisonError::into_inner);
         let (known, other) = if found.is_ok() { (right, wrong) } else { (wrong, right) };
         other.entries.remove(&fingerprint);
-        if known.entries.insert(fingerprint, (found.ok(), now + keep)).is_none() {
+        if known.entries.insert(fingerprint, (found, now + keep)).is_none() {
             known.order.push_back(fingerprint);
         }
         while known.order.len() > MAX_REMEMBERED {
@@ -73,12 +73,13 @@ mod tests {
         cache.put([1; 32], Ok(Principal::public()), now);
         cache.put([2; 32], Err(Unfit::Wrong), now);
         cache.put([4; 32], Err(Unfit::KeyUnknown), now);
-        assert_eq!(cache.get(&[1; 32], now + Duration::from_secs(299)), Some(Some(Principal::public())));
+        assert_eq!(cache.get(&[1; 32], now + Duration::from_secs(299)), Some(Ok(Principal::public())));
         assert_eq!(cache.get(&[1; 32], now + Duration::from_secs(300)), None);
-        assert_eq!(cache.get(&[2; 32], now), Some(None));
+        assert_eq!(cache.get(&[2; 32], now), Some(Err(Unfit::Wrong)));
         assert_eq!(cache.get(&[2; 32], now + WRONG_FOR), None);
         assert_eq!(cache.get(&[3; 32], now), None);
-        assert_eq!((cache.get(&[4; 32], now), cache.get(&[4; 32], now + UNKNOWN_FOR)), (Some(None), None));
+        assert_eq!(cache.get(&[4; 32], now), Some(Err(Unfit::KeyUnknown)));
+        assert_eq!(cache.get(&[4; 32], now + UNKNOWN_FOR), None);
     }
 
     #[test]
@@ -92,7 +93,7 @@ mod tests {
             cache.put(fingerprint, Err(Unfit::Wrong), now);
             cache.put(fingerprint, Err(Unfit::Wrong), now);
         }
-        assert_eq!(cache.get(&[1; 32], now), Some(Some(Principal::public())));
+        assert_eq!(cache.get(&[1; 32], now), Some(Ok(Principal::public())));
         let [_, known] = &*cache.known.lock().unwrap();
         assert_eq!((known.entries.len(), known.order.len()), (MAX_REMEMBERED, MAX_REMEMBERED));
     }

@@ -44,7 +44,8 @@ pub enum Refusal {
     Origin,
     /// Its address has failed too often.
     TooManyFailures,
-    /// Too many others are being checked: there was no room to wait, or it took too long.
+    /// Too many others are being checked: there was no room to wait, or it took too long. Or the keys of a token's issuer
+    /// cannot be read.
     Busy,
 }
 
@@ -272,6 +273,7 @@ impl Gate {
             return match checked {
                 Checked::Right(principal) => Outcome::Principal(principal),
                 Checked::Wrong => wrong,
+                Checked::Undecided => Outcome::Refused(Refusal::Busy),
                 Checked::Blocked => Outcome::Refused(Refusal::TooManyFailures),
             };
         }
@@ -331,8 +333,11 @@ impl Inner {
         let peer = client(head, &policy);
         let fingerprint = credential.fingerprint(&self.salt);
         let known = policy.cache.get(&fingerprint, now);
+        if matches!(&known, Some(Err(unfit)) if unfit.is_undecided()) {
+            return Look::Done(Outcome::Refused(Refusal::Busy));
+        }
         let is_good = |found: &Principal| found.expires().is_none_or(|expires| SystemTime::now() < expires);
-        if known.as_ref().is_some_and(|found| !found.as_ref().is_some_and(is_good)) {
+        if known.as_ref().is_some_and(|found| !found.as_ref().is_ok_and(is_good)) {
             // It was counted when it was checked, and the same one again is no new guess.
             return Look::Done(Outcome::Refused(Refusal::Credentials));
         }
@@ -347,7 +352,7 @@ impl Inner {
         }
         let is_held =
             guesses > 0.0 && peer.is_some_and(|peer| self.limiter.would_block(peer, guesses, policy.pace(), now));
-        match known.flatten().filter(|_| !is_held) {
+        match known.and_then(Result::ok).filter(|_| !is_held) {
             Some(principal) => Look::Done(Outcome::Principal(principal)),
             None => Look::Check(Check { policy, credential, fingerprint, peer }),
         }

@@ -32,6 +32,14 @@ pub enum Checked {
     Wrong,
     /// The address it came from has failed too often; it was not looked at.
     Blocked,
+    /// The keys that would tell are not to be had now.
+    Undecided,
+}
+
+impl Checked {
+    fn of(unfit: Unfit) -> Self {
+        if unfit.is_undecided() { Self::Undecided } else { Self::Wrong }
+    }
 }
 
 /// Told when a check is done.
@@ -231,8 +239,8 @@ impl Shared {
         let is_blocked = job.peer.is_some_and(|peer| self.limiter.blocks(peer, policy.pace(), now));
         let is_password = matches!(job.credential, Credential::Password { .. });
         match policy.cache.get(&fingerprint, now) {
-            Some(None) => return Some(Checked::Wrong),
-            Some(Some(principal)) if !(is_blocked && is_password) => return Some(Checked::Right(principal)),
+            Some(Err(unfit)) => return Some(Checked::of(unfit)),
+            Some(Ok(principal)) if !(is_blocked && is_password) => return Some(Checked::Right(principal)),
             _ if is_blocked => return Some(Checked::Blocked),
             _ => {}
         }
@@ -247,7 +255,7 @@ impl Shared {
             self.limiter.count(peer, policy.pace(), now);
         }
         policy.cache.put(fingerprint, found.clone(), Instant::now());
-        Some(found.map_or(Checked::Wrong, Checked::Right))
+        Some(found.map_or_else(Checked::of, Checked::Right))
     }
 }
 

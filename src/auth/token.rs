@@ -26,6 +26,15 @@ pub enum Unfit {
     KeyUnknown,
     /// The same, but the issuer's keys are being fetched: it is to be checked again when they are there.
     KeysAwaited,
+    /// The same, but the issuer's keys could not be read: it may be as good as any.
+    KeysAway,
+}
+
+impl Unfit {
+    /// Whether it says nothing about the credential, only that it cannot be judged now.
+    pub fn is_undecided(self) -> bool {
+        matches!(self, Self::KeysAwaited | Self::KeysAway)
+    }
 }
 
 /// An issuer whose tokens are accepted.
@@ -78,7 +87,7 @@ impl Issuer {
             }
             keys = self.keyring.keys();
             if !keys.iter().any(fits) {
-                return Err(Unfit::KeyUnknown);
+                return Err(if self.keyring.has_failed() { Unfit::KeysAway } else { Unfit::KeyUnknown });
             }
         }
         let mut validation = Validation::new(algorithm);

@@ -13,9 +13,10 @@ import subprocess
 import time
 from unittest import mock
 
+import streamcast
 import websockets
 
-from broker import A, PATIENCE_S, eventually, http
+from broker import A, PATIENCE_S, eventually, http, row
 from certificates import certificate
 from guarded import PASSWORD, REGISTRY, WRONG, Guarded, answers, basic, codes, conditions, request, tool, upgrade
 
@@ -233,11 +234,33 @@ class Tokens(Guarded):
             await self.broker.restart()
             await eventually(lambda: "invalid peer certificate" in self.log(), "the log says why there are no keys")
             self.assertEqual(await self.metric("streamcast_failing_issuers"), 1)
-            self.assertEqual(await self.codes(upgrade("/r", self.token())), [401])
+            self.assertEqual(await self.codes(upgrade("/r", self.token())), [1013])
             with mock.patch.dict(os.environ, SSL_CERT_FILE=str(cert)):
                 await self.broker.restart()
             self.assertEqual(await self.codes(upgrade("/r", self.token())), [101])
             self.assertEqual(await self.metric("streamcast_failing_issuers"), 0)
+
+    async def test_an_outbox_outlasts_a_start_at_which_the_issuer_is_away(self):
+        keys, away = self.broker.home / "jwks.json", self.broker.home / "away.json"
+        keys.rename(away)
+        self.broker.config["streams"][0]["exactly_once"] = True
+        await self.broker.restart()
+        token = self.token(exp=time.time() + 3600)
+        store, said = await streamcast.SqliteStore.open(str(self.broker.home / "outbox.db")), []
+        self.addAsyncCleanup(store.close)
+        async with streamcast.outbox(self.broker.uri("r"), publisher="p", store=store, notice=said.append, additional_headers=token) as out:
+            async with store.transaction() as tx:
+                await out.send(json.loads(row(1)), tx=tx)
+            async with asyncio.timeout(PATIENCE_S):
+                while not said:
+                    # It raises what has ended the outbox, if something has.
+                    with contextlib.suppress(TimeoutError):
+                        await out.flush(0.1)
+            self.assertEqual(await self.codes(request("GET", "/v1/streams", token)), [503])
+            self.assertEqual(await self.codes(upgrade("/r", self.token(iss="x"))), [401])
+            away.rename(keys)
+            await out.flush(PATIENCE_S)
+            self.assertEqual(await out.landed(1), 1)
 
     async def test_a_stop_does_not_wait_for_a_reload_that_never_ends(self):
         """As from a directory that hangs."""

@@ -449,6 +449,17 @@ fn keys_that_cannot_be_read_with_another_policy_stay() {
 }
 
 #[test]
+fn a_token_is_not_called_wrong_while_the_keys_of_its_issuer_cannot_be_read() {
+    let rig = rig("");
+    rig.change(&with_issuer(""));
+    let token = token("ann");
+    // As it is checked, and as it is remembered.
+    for _ in 0..2 {
+        assert_eq!(rig.show(&token, ""), Outcome::Refused(Refusal::Busy));
+    }
+}
+
+#[test]
 fn what_a_token_may_do_changes_with_the_policy() {
     let rig = rig("");
     std::fs::write(rig.directory.path().join("jwks.json"), super::super::token::tests::KEYS).unwrap();
