@@ -51,7 +51,7 @@ const ROOMS: &[Room] = &[
     room(
         "http",
         &["auth", "batches", "registry", "schema", "telemetry", "tls", "wire"],
-        &["cores", "extension", "manner"],
+        &["cores", "extension", "head", "manner"],
     ),
     room("client", &["schema", "tls", "wire"], &[]),
     room("demo", &["broker", "client", "config", "schema", "wire"], &[]),

@@ -14,10 +14,10 @@ use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
 use rustls::ServerConnection;
 use streamcast_shards::extension;
+use streamcast_shards::head::{self, Head};
 use tokio::io::AsyncWriteExt;
 use tokio_rustls::server::TlsStream;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
-use tokio_tungstenite::tungstenite::handshake::machine::TryParse;
 
 use super::caller::Caller;
 use super::errors::{method_not_allowed, text, with_header};
@@ -127,12 +127,8 @@ impl PutOff {
 
 /// The same as bytes, for a connection that is not served at all; `None` unless `sent` is a well-formed request for a WebSocket.
 pub fn put_off_at_once(sent: &[u8]) -> Option<Vec<u8>> {
-    let (_, request) = <Request<()> as TryParse>::try_parse(sent).ok()??;
-    let accept = judge(request.method(), request.version(), request.headers()).ok()?;
-    let head =
-        b"HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Accept: ";
-    let close = CloseReason::NotNow.frame();
-    asks_for_websocket(&request).then(|| [&head[..], accept.as_bytes(), &b"\r\n\r\n"[..], &close[..]].concat())
+    let Head::Upgrade { response, .. } = head::parse(sent) else { return None };
+    Some([response, CloseReason::NotNow.frame()].concat())
 }
 
 /// Why a request gets no WebSocket.
@@ -306,7 +302,7 @@ mod tests {
     #[test]
     fn only_a_whole_request_for_a_websocket_is_put_off_at_once() {
         let fields: String = GOOD.iter().map(|(name, value)| [*name, ": ", *value, "\r\n"].concat()).collect();
-        let sent = format!("GET /r HTTP/1.1\r\nhost: x\r\n{fields}\r\n");
+        let sent = format!("GET /r?where={{\"a\":1}} HTTP/1.1\r\nhost: x\r\n{fields}\r\n");
         let answer = put_off_at_once(sent.as_bytes()).expect("an answer");
         let head = answer.strip_suffix(&CloseReason::NotNow.frame()[..]).expect("a close");
         assert!(head.starts_with(b"HTTP/1.1 101 ") && head.ends_with(b": s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n\r\n"));
