@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::header::{
-    CONNECTION, HeaderName, RETRY_AFTER, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_EXTENSIONS, SEC_WEBSOCKET_KEY,
-    SEC_WEBSOCKET_VERSION, UPGRADE,
+    CONNECTION, HeaderName, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_EXTENSIONS, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION,
+    UPGRADE,
 };
 use axum::http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version};
 use hyper::upgrade::OnUpgrade;
@@ -52,8 +52,8 @@ pub fn answer<B>(mut request: Request<B>, caller: &Caller, settings: &HttpSettin
         Err(refusal) => return refusal.response(),
     };
     if !(settings.has_room)() {
-        let refusal = text(StatusCode::SERVICE_UNAVAILABLE, "max_connections are open; try again later\n");
-        return with_header(refusal, RETRY_AFTER, HeaderValue::from_static("1"));
+        // Only for the metrics: the peer gets what `PutOff` says.
+        return text(StatusCode::SERVICE_UNAVAILABLE, "");
     }
     let offers = request.headers().get_all(SEC_WEBSOCKET_EXTENSIONS).into_iter().map(HeaderValue::as_bytes);
     let extension = if settings.compression && !publish { extension::agree(offers) } else { None };
