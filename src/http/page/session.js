@@ -6,7 +6,7 @@ const ACCESS = "/v1/access", TICKETS = "/v1/tickets", SIGN_IN_AGAIN_MS = 2000, L
 const REFUSED = {
   401: "That is wrong, unknown, expired or revoked.",
   429: "Too much that was wrong came from this address. Wait a while; even what is right has to wait.",
-  503: "The broker is busy checking others. Try again.",
+  503: "The broker is busy checking others, or cannot read the keys of the token's issuer. Try again.",
   0: "The broker cannot be reached.",
 };
 
