@@ -266,6 +266,12 @@ impl<S> Engine<S> {
         self.conn(id).is_some_and(|conn| conn.phase == Phase::Closing)
     }
 
+    /// The code of the peer's close, if one has come.
+    #[must_use]
+    pub fn peer_close_code(&self, id: ConnId) -> Option<u16> {
+        self.conn(id)?.peer_close
+    }
+
     /// Every upgraded connection that is not closing.
     #[must_use]
     pub fn open_connections(&self) -> Vec<ConnId> {

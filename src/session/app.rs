@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use streamcast_shards::inbound::Violation;
 use streamcast_shards::inbox::InboxSender;
@@ -22,7 +22,7 @@ use crate::auth::Gate;
 use crate::journal::reader::ReaderHandle;
 use crate::journal::{Append, Job, JobSender};
 use crate::schema::RowIndex;
-use crate::telemetry::{CloseCause, ShardCounters, Telemetry};
+use crate::telemetry::{CloseCause, Reminder, ShardCounters, Telemetry};
 use crate::wire::close::MAX_REASON_BYTES;
 use crate::wire::{BadTarget, CloseReason, FrameParser, RUN_HEADER, Run, Target, target};
 
@@ -100,6 +100,8 @@ pub struct SessionApp {
     pub(super) in_arrears: Vec<u32>,
     /// Bytes of conflated rows that waited when the last second began.
     conflated_bytes: u64,
+    /// Of subscribers that find a message too large.
+    too_large: Reminder,
     outbox: Outbox,
 }
 
@@ -123,6 +125,7 @@ impl SessionApp {
             scratch: Vec::new(),
             stopping: false,
             passes: Passes::default(),
+            too_large: Reminder::default(),
             in_arrears: Vec::new(),
             conflated_bytes: 0,
         };
@@ -418,6 +421,17 @@ impl App for SessionApp {
     }
 
     fn peer_closed(&mut self, engine: &mut Engine<Session>, id: ConnId) {
+        // An inbox comes back to the same row for ever, and tells nobody.
+        if engine.peer_close_code(id) == Some(1009)
+            && let Some(Session::Subscriber(subscriber)) = engine.session(id)
+            && self.too_large.is_due(Instant::now())
+        {
+            let stream = subscriber.stream().name.as_str();
+            tracing::warn!(
+                stream,
+                "a subscriber has left because a row is too large for it (1009); it needs a larger max_size"
+            );
+        }
         match engine.session(id) {
             Some(Session::Publisher(_)) => self.publisher_leaves(engine, id),
             _ => engine.echo_close(id),

@@ -1,9 +1,14 @@
 """Connections that the broker ends are counted, when it does and by its reason: docs/operations.md says to alert on that."""
 
 import asyncio
+import json
+import time
 import unittest
 
-from broker import A, PATIENCE_S, Broker, Case, Closed, row, rows, stream
+import streamcast
+from websockets import ConnectionClosed
+
+from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, Closed, row, rows, stream
 from test_backlog import WIDE, Stalled
 
 
@@ -44,6 +49,25 @@ class Causes(Case):
             publisher.abort()
             await self.closed(broker, "protocol", 1)
             await self.closed(broker, "peer", 0)
+
+    async def test_the_log_tells_of_a_row_that_is_too_large_for_a_subscriber(self):
+        async with Broker(stream("r", A), args=TWO_CORES) as broker:
+            # It may come in, and grows on its way out.
+            await broker.publish("r", row(1, "x" * ((1 << 20) - len(row(1, "")))))
+            async with streamcast.connect(broker.uri("r"), offset=streamcast.EARLIEST, max_size=2 << 20) as subscriber:
+                await subscriber.recv()
+            await self.closed(broker, "peer", 2)
+            self.assertNotIn("too large", broker.log_path.read_text())
+            began = time.monotonic()
+            for _ in range(3):
+                with self.assertRaises(ConnectionClosed) as end:
+                    async with streamcast.connect(broker.uri("r"), offset=streamcast.EARLIEST) as subscriber:
+                        await subscriber.recv()
+                self.assertEqual(end.exception.sent.code, 1009)
+            await self.closed(broker, "peer", 5)
+            told = [json.loads(line)["stream"] for line in broker.log_path.read_text().splitlines() if "too large" in line]
+            self.assertEqual(set(told), {"r"})
+            self.assertLessEqual(len(told), 1 + (time.monotonic() - began) // 60)
 
 
 if __name__ == "__main__":
