@@ -185,7 +185,7 @@ impl<A: App> Shard<A> {
                 self.start(adopted);
             }
             if let Some(done) = self.core.close_listener.take() {
-                self.listeners.clear();
+                self.close_listeners()?;
                 drop(done);
             }
             self.accept()?;
@@ -330,6 +330,17 @@ impl<A: App> Shard<A> {
                 self.accept_from(place)?;
             }
         }
+        Ok(())
+    }
+
+    /// Accepts those who wait before: the kernel would reset them, and clients take that for final where they come back after a
+    /// refusal or a close.
+    fn close_listeners(&mut self) -> io::Result<()> {
+        self.core.accept = true;
+        for _ in 0..crate::listen::BACKLOG_CONNECTIONS as usize / ACCEPTS_IN_A_ROW {
+            self.accept()?;
+        }
+        self.listeners.clear();
         Ok(())
     }
 
