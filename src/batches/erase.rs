@@ -63,16 +63,18 @@ impl ErasureBody {
 
 /// The filter of an erasure. An empty one is what an encoder leaves of a value that is not defined, and matches every entry.
 fn matching(stream: &Stream, body: &[u8], span: Span) -> Result<Arc<Predicate>, ApiError> {
-    let filter = read(body, span)?;
-    if parse_unique(&body[span.start..span.end]).is_err() {
-        let message = "where has a key twice, and only the last would count; name a column once, with a list of values";
-        return Err(ApiError::new(400, "invalid_where", message));
-    }
-    if matches!(&filter, Json::Object(terms) if terms.is_empty()) {
-        let message = "where is empty, and would erase every entry; name at least one column";
-        return Err(ApiError::new(400, "invalid_where", message));
-    }
-    stream.predicate(&filter.to_text())
+    let message = match parse_unique(&body[span.start..span.end]) {
+        Ok(Json::Object(terms)) if terms.is_empty() => {
+            "where is empty, and would erase every entry; name at least one column"
+        }
+        Ok(filter) => return stream.predicate(&filter.to_text()),
+        Err(_) => {
+            // It may be no JSON at all.
+            read(body, span)?;
+            "where has a key twice, and only the last would count; name a column once, with a list of values"
+        }
+    };
+    Err(ApiError::new(400, "invalid_where", message))
 }
 
 /// The offsets of entries, ascending.
