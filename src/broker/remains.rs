@@ -63,9 +63,17 @@ pub(super) fn forget_files(catalog: &Catalog, deleted: &Deleted) -> Result<(), B
 pub fn clear_name(journal: &Journal, name: &str, published: Option<&str>) -> Result<(), BrokerError> {
     let (root, deletions) = (journal.root(), unfinished(journal, name)?);
     move_away(root, &deletions, false)?;
-    if let Some(published) = published
-        && deletions.iter().any(|deleted| may_have_place(root, deleted, published))
-    {
+    check_place(root, &deletions, name, published)
+}
+
+/// Refuses the next stream called `name` while one of its `deletions` may have tables below `published`.
+pub(super) fn check_place(
+    root: &Path,
+    deletions: &[Deleted],
+    name: &str,
+    published: Option<&str>,
+) -> Result<(), BrokerError> {
+    if published.is_some_and(|published| deletions.iter().any(|deleted| may_have_place(root, deleted, published))) {
         return Err(BrokerError::Deleting { name: name.to_owned() });
     }
     Ok(())
@@ -78,7 +86,7 @@ pub(super) fn unfinished(journal: &Journal, name: &str) -> Result<Vec<Deleted>, 
 }
 
 /// Whether a deleted stream whose directory is out of the way may still have tables below `published`. Its documents go after them.
-pub(super) fn may_have_place(root: &Path, deleted: &Deleted, published: &str) -> bool {
+fn may_have_place(root: &Path, deleted: &Deleted, published: &str) -> bool {
     let (trash, place) = (trash(root, deleted), below(published, &deleted.name));
     deleted.purged_us.is_none()
         && match Documents::sound_at_home(&trash, &deleted.name) {

@@ -264,11 +264,7 @@ impl Streams {
         }
         let (deletions, is_new) =
             if declared.durable { self.clear_the_way(&declared.name)? } else { (Vec::new(), false) };
-        if let Some(published) = &declared.published
-            && deletions.iter().any(|deleted| remains::may_have_place(&self.root, deleted, published))
-        {
-            return Err(BrokerError::Deleting { name: declared.name.clone() });
-        }
+        remains::check_place(&self.root, &deletions, &declared.name, declared.published.as_deref())?;
         if is_new {
             check_new(&self.root, &declared.name, declared.published.as_deref())?;
         }
