@@ -22,6 +22,7 @@ use crate::doorbell::Doorbell;
 use crate::engine::{Engine, Settings};
 use crate::inbox::Inbox;
 use crate::kernel::{self, Received};
+use crate::listen::BACKLOG_CONNECTIONS;
 use crate::reactor::{Event, Reactor};
 use crate::sender::Sent;
 use crate::shared::SharedCore;
@@ -333,11 +334,10 @@ impl<A: App> Shard<A> {
         Ok(())
     }
 
-    /// Accepts those who wait before: the kernel would reset them, and clients take that for final where they come back after a
-    /// refusal or a close.
+    /// Closes the listeners, but first accepts those who wait there: the kernel would reset them, and clients take that for final.
     fn close_listeners(&mut self) -> io::Result<()> {
         self.core.accept = true;
-        for _ in 0..crate::listen::BACKLOG_CONNECTIONS as usize / ACCEPTS_IN_A_ROW {
+        for _ in 0..BACKLOG_CONNECTIONS as usize / ACCEPTS_IN_A_ROW {
             self.accept()?;
         }
         self.listeners.clear();
