@@ -1,5 +1,6 @@
 """Threads that are in the middle of something when the process is to end."""
 
+import asyncio
 import os
 import select
 import signal
@@ -8,7 +9,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 from broker import PATIENCE_S, A, Broker, eventually, stream
-from test_late_shard import CALM_ALLOCATOR, EPOLL_WAITS, Late, bring, held, is_in, names_of_threads, thread_of
+from test_late_shard import CALM_ALLOCATOR, EPOLL_WAITS, Late, held, is_in, names_of_threads, thread_of, unread_bytes
 
 #: The number of futex.
 FUTEX = {"x86_64": ("202",), "aarch64": ("98",)}
@@ -25,6 +26,31 @@ def is_over(thread: int) -> bool:
         return bool(int(Path(f"/proc/{thread}/stat").read_text().rpartition(")")[2].split()[6]) & PF_EXITING)
     except (FileNotFoundError, ProcessLookupError):
         return True
+
+
+def bring(broker: Broker, name: str, step, calls: dict) -> None:
+    while not is_in(broker, name, calls):
+        step()
+
+
+class LateHttp(Late):
+    async def test_a_stop_answers_what_was_asked_while_it_had_no_core(self):
+        """On a connection that it has, and on those that a shard has handed over. On a core of its own it does not stand back."""
+        async with Broker(stream("r", A), args=["--cores", str(min(os.sched_getaffinity(0)))]) as broker:
+            kept, *_ = callers = [HTTPConnection("127.0.0.1", broker.port, timeout=PATIENCE_S) for _ in range(9)]
+            kept.request("GET", "/healthz")
+            kept.getresponse().read()
+            with held(broker, "http") as step:
+                # Not in the middle of the first answer, nor with a lock that the stop needs.
+                bring(broker, "http", step, EPOLL_WAITS)
+                for caller in callers:
+                    self.enterContext(closing(caller)).request("GET", "/healthz")
+                ports = [caller.sock.getsockname()[1] for caller in callers[1:]]
+                await eventually(lambda: not any(unread_bytes(broker.port, port) for port in ports), "they are not read")
+                broker.signal(signal.SIGTERM)
+                await eventually(lambda: "sc-writer" not in names_of_threads(broker).values(), "it does not stop")
+                await asyncio.sleep(0.7)  # Longer than requests get at the end.
+            self.assertEqual([caller.getresponse().status for caller in callers], [200] * len(callers))
 
 
 class Stop(Late):

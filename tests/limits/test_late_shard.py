@@ -60,11 +60,6 @@ def is_in(broker: Broker, name: str, calls: dict) -> bool:
     return Path(f"/proc/{thread_of(broker, name)}/syscall").read_text().split()[0] in calls[os.uname().machine]
 
 
-def bring(broker: Broker, name: str, step, calls: dict) -> None:
-    while not is_in(broker, name, calls):
-        step()
-
-
 def refuses(broker: Broker) -> bool:
     with socket.socket() as caller:
         caller.settimeout(1)
@@ -309,26 +304,6 @@ class LateShard(Late):
                     hasty.shutdown(socket.SHUT_WR)
                 with hasty.makefile("rb") as said:
                     self.assertIn(b'"publisher":{"id":"p","last_seq":0', said.read())
-
-
-class LateHttp(Late):
-    async def test_a_stop_answers_what_was_asked_while_it_had_no_core(self):
-        """On a connection that it has, and on those that a shard has handed over. On a core of its own it does not stand back."""
-        async with Broker(stream("r", A), args=["--cores", str(min(os.sched_getaffinity(0)))]) as broker:
-            kept, *_ = callers = [HTTPConnection("127.0.0.1", broker.port, timeout=PATIENCE_S) for _ in range(9)]
-            kept.request("GET", "/healthz")
-            kept.getresponse().read()
-            with held(broker, "http") as step:
-                # Not in the middle of the first answer, nor with a lock that the stop needs.
-                bring(broker, "http", step, EPOLL_WAITS)
-                for caller in callers:
-                    self.enterContext(contextlib.closing(caller)).request("GET", "/healthz")
-                ports = [caller.sock.getsockname()[1] for caller in callers[1:]]
-                await eventually(lambda: not any(unread_bytes(broker.port, port) for port in ports), "they are not read")
-                broker.signal(signal.SIGTERM)
-                await eventually(lambda: "sc-writer" not in names_of_threads(broker).values(), "it does not stop")
-                await asyncio.sleep(0.7)  # Longer than requests get at the end.
-            self.assertEqual([caller.getresponse().status for caller in callers], [200] * len(callers))
 
 
 class LateReader(Late):
