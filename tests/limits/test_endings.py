@@ -9,8 +9,8 @@ import unittest
 from broker import A, PATIENCE_S, TWO_CORES, Broker, Conn, eventually, http, row, rows, stream
 from harness.ws import CLOSE, TEXT, frame
 from test_backlog import WIDE, Stalled, drain, until_dropped, until_stuck
-from test_commands import carried_out
 from test_causes import comes_to
+from test_commands import carried_out
 from test_late_shard import QUEUED_ROWS, Late, held
 
 GOODBYE = frame(CLOSE, (1000).to_bytes(2, "big"))
