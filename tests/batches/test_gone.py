@@ -4,7 +4,7 @@ import json
 import socket
 import sqlite3
 import time
-from contextlib import closing
+from contextlib import asynccontextmanager, closing
 
 from api import until
 from api_case import ApiCase
@@ -24,6 +24,15 @@ def ask_and_leave(port: int, method: str, path: str, body=None, after_s: float =
 
 
 class Gone(ApiCase):
+    @asynccontextmanager
+    async def stopped(self):
+        """The journal, while no broker serves it."""
+        self.api.close()
+        await self.broker.stop()
+        with closing(sqlite3.connect(self.broker.root / "journal.db")) as journal, journal:
+            yield journal
+        await self.broker.start()
+
     async def test_a_validator_that_was_recorded_is_the_one_that_is_used(self):
         self.api.create("v")
         for number, after_s in enumerate(LEAVES_S):
@@ -48,12 +57,8 @@ class Gone(ApiCase):
     async def test_a_validator_of_another_version_can_be_replaced(self):
         self.api.create("v", validator="entry.n > 1")
         self.assertEqual(self.api.insert("v", [{"n": 2}]).status, 200)
-        self.api.close()
-        await self.broker.stop()
-        with closing(sqlite3.connect(self.broker.root / "journal.db")) as journal:
+        async with self.stopped() as journal:
             journal.execute("UPDATE validators SET source = 'entry.n.isOld()'")
-            journal.commit()
-        await self.broker.start()
         self.assertEqual(self.api.get("/v1/streams/v").json["validator"], "entry.n.isOld()")
         self.assertEqual(len(self.api.everything("v")), 1)
         self.assertEqual(self.api.get("/v1/streams").json["streams"][0]["validatorVersion"], 1)
@@ -108,33 +113,22 @@ class Gone(ApiCase):
 
     async def test_the_marks_of_a_deleted_stream_go_in_steps(self):
         made = self.api.create("m").json
-        self.api.close()
-        await self.broker.stop()
-        with closing(sqlite3.connect(self.broker.root / "journal.db")) as journal:
+        async with self.stopped() as journal:
             journal.executemany("INSERT INTO marks SELECT id, ?, 1, 0, 0 FROM streams WHERE name = 'm'", [(f"p{n:05}",) for n in range(20_000)])
             # It undoes the transaction that comes to the last one.
             journal.execute("CREATE TRIGGER last BEFORE DELETE ON marks WHEN old.publisher = 'p19999' BEGIN SELECT raise(ABORT, 'kept'); END")
-            journal.commit()
-        await self.broker.start()
         self.assertEqual(self.api.call("DELETE", "/v1/streams/m").status, 202)
         until(lambda: "cannot be cleared yet" in self.broker.log_path.read_text())
-        self.api.close()
-        await self.broker.stop()
-        with closing(sqlite3.connect(self.broker.root / "journal.db")) as journal:
+        async with self.stopped() as journal:
             self.assertLess(journal.execute("SELECT count(*) FROM marks").fetchone()[0], 5_000)
             journal.execute("DROP TRIGGER last")
-        await self.broker.start()
         until(lambda: self.settled(made) == "deleted")
-        self.api.close()
-        await self.broker.stop()
-        with closing(sqlite3.connect(self.broker.root / "journal.db")) as journal:
+        async with self.stopped() as journal:
             self.assertEqual(journal.execute("SELECT count(*) FROM marks").fetchone(), (0,))
 
     async def test_the_holes_and_erasures_of_a_deleted_stream_go_in_steps(self):
         made = self.api.create("h").json
-        self.api.close()
-        await self.broker.stop()
-        with closing(sqlite3.connect(self.broker.root / "journal.db")) as journal:
+        async with self.stopped() as journal:
             markers = [(marker,) for marker in range(1, 20_001)]
             journal.executemany("INSERT INTO skipped SELECT id, ?1, ?1 + 1, ?1 FROM streams WHERE name = 'h'", markers)
             journal.executemany("INSERT INTO erasures SELECT id, ?, 0, 1, 2 FROM streams WHERE name = 'h'", markers)
@@ -142,21 +136,14 @@ class Gone(ApiCase):
             for table in ("erasures", "skipped"):
                 # It undoes the transaction that comes to the last one.
                 journal.execute(f"CREATE TRIGGER last_{table} BEFORE DELETE ON {table} WHEN old.marker = 20000 BEGIN SELECT raise(ABORT, 'kept {table}'); END")
-            journal.commit()
-        await self.broker.start()
         self.assertEqual(self.api.call("DELETE", "/v1/streams/h").status, 202)
         for table in ("erasures", "skipped"):
             until(lambda: f"kept {table}" in self.broker.log_path.read_text())
-            self.api.close()
-            await self.broker.stop()
-            with closing(sqlite3.connect(self.broker.root / "journal.db")) as journal:
+            async with self.stopped() as journal:
                 self.assertLess(journal.execute(f"SELECT count(*) FROM {table}").fetchone()[0], 5_000)
                 journal.execute(f"DROP TRIGGER last_{table}")
-            await self.broker.start()
         until(lambda: self.settled(made) == "deleted")
-        self.api.close()
-        await self.broker.stop()
-        with closing(sqlite3.connect(self.broker.root / "journal.db")) as journal:
+        async with self.stopped() as journal:
             self.assertEqual(journal.execute("SELECT stream FROM erasures UNION SELECT stream FROM skipped").fetchall(), [])
 
     def files_with(self, text: bytes) -> list:
