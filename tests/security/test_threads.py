@@ -50,6 +50,8 @@ class Cores(Guarded):
         await self.broker.ready()
         how = {"ssl": ssl.create_default_context(cafile=self.cert), "server_hostname": "localhost"}
         self.assertEqual(codes(await answers(self.port, upgrade("/r", basic()), **how)), [101])
+        # Or the first look of the thread for credentials might open the pipe, before there is one that reloads.
+        await eventually(lambda: "keys of a token issuer cannot be read" in self.log(), "the keys are not looked for")
         await self.hold_a_reload()
 
         def beside_the_shard() -> set[str]:
