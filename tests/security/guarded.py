@@ -2,8 +2,11 @@
 
 import asyncio
 import base64
+import contextlib
 import json
+import os
 import re
+import resource
 import signal
 import subprocess
 import time
@@ -24,6 +27,10 @@ def tool(*args, **how) -> str:
     done = subprocess.run([str(ADAPTER.program()), *map(str, args)], capture_output=True, text=True, timeout=60, **how)
     assert done.returncode == 0, done.stderr
     return done.stdout.strip()
+
+
+def allow_many_sockets() -> None:
+    resource.setrlimit(resource.RLIMIT_NOFILE, [resource.getrlimit(resource.RLIMIT_NOFILE)[1]] * 2)
 
 
 def basic(user: str = "ann", password: str = PASSWORD) -> dict:
@@ -122,6 +129,20 @@ class Guarded(Case):
         before = self.log().count(says)
         self.broker.signal(signal.SIGHUP)
         await eventually(lambda: self.log().count(says) > before, f"no {says!r} in the log")
+
+    async def hold_a_reload(self):
+        """Begins one that never gets the keys of the issuer."""
+        keys = self.broker.home / "jwks.json"
+        keys.unlink(missing_ok=True)
+        os.mkfifo(keys)
+        self.broker.signal(signal.SIGHUP)
+
+        def opened() -> int | None:
+            """Only once somebody reads it."""
+            with contextlib.suppress(OSError):
+                return os.open(keys, os.O_WRONLY | os.O_NONBLOCK)
+
+        self.addCleanup(os.close, await eventually(opened, "the keys are not read again"))
 
     async def metric(self, name: str) -> float:
         return metrics((await http(self.port, "GET", "/metrics", headers=basic("ops"))).text)[name]

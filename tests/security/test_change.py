@@ -2,7 +2,6 @@
 
 import asyncio
 import base64
-import contextlib
 import json
 import os
 import signal
@@ -13,12 +12,12 @@ import subprocess
 import time
 from unittest import mock
 
-import streamcast
 import websockets
 
-from broker import A, PATIENCE_S, eventually, http, row
+from broker import A, PATIENCE_S, eventually, http
 from certificates import certificate
 from guarded import PASSWORD, REGISTRY, WRONG, Guarded, answers, basic, codes, conditions, request, tool, upgrade
+from outboxes import put_off
 
 
 class Change(Guarded):
@@ -246,16 +245,7 @@ class Tokens(Guarded):
         self.broker.config["streams"][0]["exactly_once"] = True
         await self.broker.restart()
         token = self.token(exp=time.time() + 3600)
-        store, said = await streamcast.SqliteStore.open(str(self.broker.home / "outbox.db")), []
-        self.addAsyncCleanup(store.close)
-        async with streamcast.outbox(self.broker.uri("r"), publisher="p", store=store, notice=said.append, additional_headers=token) as out:
-            async with store.transaction() as tx:
-                await out.send(json.loads(row(1)), tx=tx)
-            async with asyncio.timeout(PATIENCE_S):
-                while not said:
-                    # It raises what has ended the outbox, if something has.
-                    with contextlib.suppress(TimeoutError):
-                        await out.flush(0.1)
+        async with put_off(self.broker, token) as (out, _):
             self.assertEqual(await self.codes(request("GET", "/v1/streams", token)), [503])
             self.assertEqual(await self.codes(upgrade("/r", self.token(iss="x"))), [401])
             away.rename(keys)
@@ -264,17 +254,7 @@ class Tokens(Guarded):
 
     async def test_a_stop_does_not_wait_for_a_reload_that_never_ends(self):
         """As from a directory that hangs."""
-        keys = self.broker.home / "jwks.json"
-        keys.unlink()
-        os.mkfifo(keys)
-        self.broker.signal(signal.SIGHUP)
-
-        def opened() -> int | None:
-            """Only once somebody reads it."""
-            with contextlib.suppress(OSError):
-                return os.open(keys, os.O_WRONLY | os.O_NONBLOCK)
-
-        self.addCleanup(os.close, await eventually(opened, "the keys are not read again"))
+        await self.hold_a_reload()
         self.assertEqual(await self.broker.stop(), 0)
 
     async def test_a_token_lets_in_until_it_expires(self):

@@ -1,17 +1,14 @@
 """Strangers who take time and places without ever showing anything."""
 
 import asyncio
-import contextlib
 import json
 import os
-import resource
 import time
 from pathlib import Path
 
-import streamcast
-
 from broker import PATIENCE_S, eventually, http
-from guarded import GREETING, Guarded, answers, basic, codes, request, upgrade
+from guarded import GREETING, Guarded, allow_many_sockets, answers, basic, codes, request, upgrade
+from outboxes import put_off
 
 
 class Floods(Guarded):
@@ -55,7 +52,7 @@ class Floods(Guarded):
         await self.well()
 
     async def test_a_websocket_that_finds_no_place_of_http_is_told_to_come_back(self):
-        resource.setrlimit(resource.RLIMIT_NOFILE, [resource.getrlimit(resource.RLIMIT_NOFILE)[1]] * 2)
+        allow_many_sockets()
         ticket = json.loads((await http(self.port, "POST", "/v1/tickets", headers=basic())).text)["ticket"]
         status = [200]
         while status == [200]:
@@ -124,7 +121,7 @@ class SlowChecks(Guarded):
             self.assertIn(b"broker_unavailable", answer)
 
     async def test_an_outbox_that_finds_no_room_to_wait_tries_again(self):
-        resource.setrlimit(resource.RLIMIT_NOFILE, [resource.getrlimit(resource.RLIMIT_NOFILE)[1]] * 2)
+        allow_many_sockets()
         first = asyncio.create_task(answers(self.port, request("GET", "/v1/streams", basic("slow"))))
         self.addCleanup(first.cancel)
         await eventually(lambda: self.busy_s("auth-0") > 0.1, "the thread does nothing")
@@ -132,15 +129,5 @@ class SlowChecks(Guarded):
         others = [asyncio.create_task(self.codes(upgrade("/r", basic("ann", f"guess {number}")))) for number in range(513)]
         self.addCleanup(lambda: [other.cancel() for other in others])
         await asyncio.wait(others, return_when=asyncio.FIRST_COMPLETED)
-        store, said = await streamcast.SqliteStore.open(str(self.broker.home / "outbox.db")), []
-        self.addAsyncCleanup(store.close)
-        address = f"ws://127.0.0.1:{self.port}/r"
-        async with streamcast.outbox(address, publisher="p", store=store, notice=said.append, additional_headers=basic("ops")) as out:
-            async with store.transaction() as tx:
-                await out.send({"id": 1}, tx=tx)
-            async with asyncio.timeout(PATIENCE_S):
-                while not said:
-                    # It raises what has ended the outbox, if something has.
-                    with contextlib.suppress(TimeoutError):
-                        await out.flush(0.1)
-        self.assertRegex(said[0], "1013.*retrying")
+        async with put_off(self.broker, basic("ops")) as (_, notice):
+            self.assertRegex(notice, "1013.*retrying")

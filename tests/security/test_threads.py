@@ -2,7 +2,6 @@
 
 import contextlib
 import os
-import signal
 import ssl
 import unittest
 from pathlib import Path
@@ -33,18 +32,6 @@ class Cores(Guarded):
                 if (thread := int(task.name)) != process:
                     found.append(((task / "comm").read_text().strip(), os.sched_getaffinity(thread), os.sched_getscheduler(thread)))
         return found
-
-    async def hold_a_reload(self):
-        keys = self.broker.home / "jwks.json"
-        os.mkfifo(keys)
-        self.broker.signal(signal.SIGHUP)
-
-        def opened() -> int | None:
-            """Only once somebody reads it."""
-            with contextlib.suppress(OSError):
-                return os.open(keys, os.O_WRONLY | os.O_NONBLOCK)
-
-        self.addCleanup(os.close, await eventually(opened, "the keys are not read again"))
 
     async def test_nothing_works_on_the_core_of_a_shard_but_the_shard(self):
         await self.broker.ready()

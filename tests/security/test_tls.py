@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import json
 import os
-import resource
 import shutil
 import signal
 import socket
@@ -16,7 +15,7 @@ import websockets
 
 from broker import A, ADAPTER, PATIENCE_S, Broker, eventually, metrics, row, rows, stream
 from certificates import certificate, revocation
-from guarded import GREETING, PASSWORD, REGISTRY, Guarded, answers, basic, codes, greeting, request, tool, upgrade
+from guarded import GREETING, PASSWORD, REGISTRY, Guarded, allow_many_sockets, answers, basic, codes, greeting, request, tool, upgrade
 from harness.ws import CLOSE, TEXT, frame
 
 ROWS = 30_000
@@ -258,7 +257,7 @@ class Handshakes(Secured):
     """Connections that are encrypted and have not said what they want."""
 
     async def shaken(self, count: int) -> list[tuple]:
-        resource.setrlimit(resource.RLIMIT_NOFILE, [resource.getrlimit(resource.RLIMIT_NOFILE)[1]] * 2)
+        allow_many_sockets()
         peers = [await asyncio.open_connection("127.0.0.1", self.port, ssl=self.context) for _ in range(count)]
         self.addCleanup(lambda: [writer.transport.abort() for _, writer in peers])
         return peers
