@@ -37,6 +37,8 @@ pub struct Settings {
     /// Connections that all shards together hold at once; more wait in the kernel's queue. Several may take the last place
     /// in the same moment.
     pub max_connections: usize,
+    /// The same when those who still wait are let in before the listeners are closed. `None` where they lose nothing by staying out.
+    pub max_last_connections: Option<usize>,
     /// Bytes that all its feeds may keep together; see [`Engine::shed`].
     pub max_shard_backlog_bytes: u64,
     /// Bytes that all its connections may hold together of what they have read, and again of what is queued for each alone.
@@ -54,6 +56,7 @@ impl Default for Settings {
             head_timeout_s: 10,
             close_timeout_s: 10,
             max_connections: 1 << 20,
+            max_last_connections: Some(1 << 20),
             max_shard_backlog_bytes: u64::MAX,
             max_shard_buffer_bytes: u64::MAX,
             secure: false,

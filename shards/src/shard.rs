@@ -336,9 +336,12 @@ impl<A: App> Shard<A> {
 
     /// Closes the listeners, but first accepts those who wait there: the kernel would reset them, and clients take that for final.
     fn close_listeners(&mut self) -> io::Result<()> {
-        self.core.accept = true;
-        for _ in 0..BACKLOG_CONNECTIONS as usize / ACCEPTS_IN_A_ROW {
-            self.accept()?;
+        if let Some(most) = self.core.engine.settings.max_last_connections {
+            self.core.engine.settings.max_connections = most;
+            self.core.accept = true;
+            for _ in 0..BACKLOG_CONNECTIONS as usize / ACCEPTS_IN_A_ROW {
+                self.accept()?;
+            }
         }
         self.listeners.clear();
         Ok(())

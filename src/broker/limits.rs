@@ -77,8 +77,12 @@ pub fn try_threads(config: &Config, plan: &CorePlan) -> Result<(), BrokerError> 
 
 /// How many connections may be open: `max_connections`, or as many as leave descriptors for the journal, for files and for buckets.
 pub(super) fn connections(config: &Config, shards: usize) -> usize {
-    let within = raise_one(Resource::Nofile).map(|descriptors| connections_within(descriptors, shards));
-    within.unwrap_or(usize::MAX).min(config.max_connections as usize)
+    possible_connections(shards).min(config.max_connections as usize)
+}
+
+/// How many connections leave these descriptors.
+pub(super) fn possible_connections(shards: usize) -> usize {
+    raise_one(Resource::Nofile).map_or(usize::MAX, |descriptors| connections_within(descriptors, shards))
 }
 
 fn connections_within(descriptors: u64, shards: usize) -> usize {

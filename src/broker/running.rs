@@ -54,6 +54,7 @@ type ShardThread = JoinHandle<std::io::Result<()>>;
 /// Where a shard lets peers in, and where it says that it does.
 struct Door {
     listeners: Vec<TcpListener>,
+    are_passed: bool,
     doorbell: Doorbell,
     begun: mpsc::Sender<()>,
 }
@@ -245,8 +246,9 @@ impl Broker {
         let vital = self.telemetry.vitals.of("the doorbell");
         let doorbell = Doorbell::start(senders, self.plan.background.clone(), vital).map_err(BrokerError::Thread)?;
         let (begun, all_begun) = mpsc::channel();
+        let are_passed = listening.are_passed;
         for (index, (listeners, receiver)) in listening.shards.into_iter().zip(inboxes).enumerate() {
-            let door = Door { listeners, doorbell: doorbell.clone(), begun: begun.clone() };
+            let door = Door { listeners, are_passed, doorbell: doorbell.clone(), begun: begun.clone() };
             self.start_shard(config, index, door, receiver, catalog)?;
         }
         drop(begun);
@@ -289,6 +291,8 @@ impl Broker {
             telemetry: Arc::clone(&self.telemetry),
         };
         let http = self.http.clone();
+        // Clients come back after a reset in their TLS handshake, and not if a stop has time for that but none for their request.
+        let lets_last_in = !door.are_passed && self.certificates.is_none();
         let setup = shard::Setup {
             index,
             core: self.plan.shards[index],
@@ -299,6 +303,7 @@ impl Broker {
                 ping_s: seconds(config.keepalive.ping),
                 pong_timeout_s: seconds(config.keepalive.timeout),
                 max_connections: limits::connections(config, self.plan.shards.len()),
+                max_last_connections: lets_last_in.then(|| limits::possible_connections(self.plan.shards.len())),
                 max_shard_backlog_bytes: config.memory.max_shard_backlog_bytes(),
                 max_shard_buffer_bytes: config.memory.max_shard_buffer_bytes(),
                 secure: self.certificates.is_some(),

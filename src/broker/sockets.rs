@@ -30,6 +30,8 @@ pub(super) struct Listening {
     pub(super) shards: Vec<Vec<TcpListener>>,
     /// That of the control API, if it has an address of its own.
     pub(super) control: Option<TcpListener>,
+    /// Whether those of the shards are a service manager's, where callers wait for the next broker.
+    pub(super) are_passed: bool,
 }
 
 impl Sockets {
@@ -77,12 +79,13 @@ impl Sockets {
     /// # Errors
     /// When somebody else was faster.
     pub(super) fn listen(self, shards: usize) -> Result<Listening, BrokerError> {
+        let are_passed = matches!(self.served, Served::Passed(_));
         let listeners = match self.served {
             Served::Passed(listeners) => listeners,
             Served::Bound(bound) => bound.listen()?,
         };
         let control = self.control.map(Bound::listen).transpose().map_err(BrokerError::ControlAddress)?;
-        Ok(Listening { shards: divided(listeners, shards), control: control.and_then(|mut one| one.pop()) })
+        Ok(Listening { shards: divided(listeners, shards), control: control.and_then(|mut one| one.pop()), are_passed })
     }
 }
 

@@ -1,10 +1,15 @@
 """Who has connected when a stop begins gets an answer: a reset ends the official client for good."""
 
+import contextlib
 import signal
 import socket
+import subprocess
+import tempfile
 import unittest
+from http.client import HTTPConnection
+from pathlib import Path
 
-from broker import A, PATIENCE_S, TWO_CORES, Broker, eventually, stream
+from broker import A, ADAPTER, PATIENCE_S, TWO_CORES, Broker, eventually, stream
 from harness.ws import upgrade
 from test_late_shard import CALM_ALLOCATOR, Late, held
 
@@ -21,6 +26,37 @@ class LastCallers(Late):
                 broker.signal(signal.SIGTERM)
                 await eventually(lambda: call("GET", "/readyz") != 200, "it does not stop")
             self.assertEqual([caller.recv(12) for caller in callers], [b"HTTP/1.1 101"] * len(callers))
+
+    def fill(self, port: int, places: int) -> None:
+        for _ in range(places):
+            api = self.enterContext(contextlib.closing(HTTPConnection("127.0.0.1", port, timeout=PATIENCE_S)))
+            api.request("GET", "/healthz")
+            api.getresponse().read()
+
+    async def test_so_are_those_who_wait_for_a_place(self):
+        async with Broker(stream("r", A), args=TWO_CORES, max_connections=20, stop_timeout_s=4 * PATIENCE_S) as broker:
+            self.fill(broker.port, 20)
+            callers = [self.enterContext(socket.create_connection(("127.0.0.1", broker.port), PATIENCE_S)) for _ in range(100)]
+            for caller in callers:
+                caller.sendall(upgrade("/r?publish", broker.port))
+            broker.signal(signal.SIGTERM)
+            self.assertEqual([caller.recv(12) for caller in callers], [b"HTTP/1.1 101"] * len(callers))
+
+    async def test_at_the_socket_of_a_service_manager_they_wait_for_the_next_broker(self):
+        home = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        (home / "streamcast.toml").write_text("max_connections = 20\n")
+        listener = self.enterContext(socket.create_server(("127.0.0.1", 0)))
+        handed = "sh", "-c", 'LISTEN_PID=$$ LISTEN_FDS=1 exec "$@" 3<&0 </dev/null >log 2>&1', "sh"
+        process = self.enterContext(subprocess.Popen([*handed, ADAPTER.program(), *TWO_CORES], stdin=listener, cwd=home))
+        self.addCleanup(process.kill)
+        self.fill(listener.getsockname()[1], 20)
+        caller = self.enterContext(socket.create_connection(listener.getsockname(), PATIENCE_S))
+        process.terminate()
+        self.assertEqual(process.wait(PATIENCE_S), 0)
+        listener.settimeout(PATIENCE_S)
+        waiting, address = listener.accept()
+        waiting.close()
+        self.assertEqual(address, caller.getsockname())
 
 
 if __name__ == "__main__":

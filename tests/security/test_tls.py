@@ -296,6 +296,15 @@ class Handshakes(Secured):
             writer.transport.abort()
         await asyncio.wait_for(late, PATIENCE_S)
 
+    async def test_a_stop_begins_none_for_those_who_wait(self):
+        """Clients come back after this reset, and not after one that follows the handshake."""
+        self.broker.adapter.settings["max_connections"] = 20
+        await self.broker.restart()
+        await self.shaken(20)
+        with socket.create_connection(("127.0.0.1", self.port), PATIENCE_S) as late:
+            self.broker.signal(signal.SIGTERM)
+            self.assertRaises(ConnectionResetError, late.recv, 1)
+
     async def test_one_that_asks_while_the_broker_stops_is_told_so(self):
         for _ in range(5):  # it has a second for that, which a busy machine may miss
             [(reader, writer)] = await self.shaken(1)
