@@ -1,6 +1,6 @@
 //! Whether the broker takes work: starting, ready, or draining.
 
-use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
+use tokio::sync::watch;
 
 /// Where the broker is in its life.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,21 +25,29 @@ impl Readiness {
 }
 
 /// The readiness, told by the broker and read by requests.
-#[derive(Default)]
-pub struct Health(AtomicU8);
+pub struct Health(watch::Sender<Readiness>);
+
+impl Default for Health {
+    fn default() -> Self {
+        Self(watch::channel(Readiness::Starting).0)
+    }
+}
 
 impl Health {
     /// What was told last; starting before that.
     pub fn readiness(&self) -> Readiness {
-        match self.0.load(Relaxed) {
-            0 => Readiness::Starting,
-            1 => Readiness::Ready,
-            _ => Readiness::Draining,
-        }
+        *self.0.borrow()
     }
 
     /// Tells it.
     pub fn set(&self, readiness: Readiness) {
-        self.0.store(readiness as u8, Relaxed);
+        self.0.send_replace(readiness);
+    }
+
+    /// Ends when the broker is draining.
+    pub async fn draining(&self) {
+        let mut told = self.0.subscribe();
+        // The sender is here, so it does not fail.
+        let _ = told.wait_for(|readiness| *readiness == Readiness::Draining).await;
     }
 }

@@ -98,7 +98,12 @@ impl App {
         let put_off = upgrade::PutOff::of(&request);
         let mut response = match page.as_ref().and_then(|_| cors::preflight(&request)) {
             Some(permission) => permission,
-            None => self.answer(request).await,
+            None => tokio::select! {
+                biased;
+                response = self.answer(request) => response,
+                // A stop does not wait for the check of its credentials, and would leave it without an answer.
+                () = self.health.draining(), if put_off.is_some() => text(StatusCode::SERVICE_UNAVAILABLE, ""),
+            },
         };
         if let Some(page) = page {
             page.let_read(&mut response);

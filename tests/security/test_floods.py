@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import signal
 import time
 from pathlib import Path
 
@@ -119,6 +120,12 @@ class SlowChecks(Guarded):
         for answer in found[:2]:
             self.assertIn(b"retry-after: 1", answer.lower())
             self.assertIn(b"broker_unavailable", answer)
+
+    async def test_who_waits_for_a_check_at_a_stop_is_told_to_come_back(self):
+        waiting = asyncio.create_task(self.codes(upgrade("/r", basic("slow"))))
+        await eventually(lambda: self.busy_s("auth-0") > 0.1, "the thread does nothing")
+        self.broker.signal(signal.SIGTERM)
+        self.assertEqual(await waiting, [1013])
 
     async def test_an_outbox_that_finds_no_room_to_wait_tries_again(self):
         allow_many_sockets()
