@@ -332,15 +332,13 @@ impl Inner {
         let now = Instant::now();
         let peer = client(head, &policy);
         let fingerprint = credential.fingerprint(&self.salt);
-        let known = policy.cache.get(&fingerprint, now);
-        if matches!(&known, Some(Err(unfit)) if unfit.is_undecided()) {
-            return Look::Done(Outcome::Refused(Refusal::Busy));
-        }
-        let is_good = |found: &Principal| found.expires().is_none_or(|expires| SystemTime::now() < expires);
-        if known.as_ref().is_some_and(|found| !found.as_ref().is_ok_and(is_good)) {
+        let known = match policy.cache.get(&fingerprint, now) {
+            Some(Ok(found)) if found.expires().is_none_or(|expires| SystemTime::now() < expires) => Some(found),
+            Some(Err(unfit)) if unfit.is_undecided() => return Look::Done(Outcome::Refused(Refusal::Busy)),
             // It was counted when it was checked, and the same one again is no new guess.
-            return Look::Done(Outcome::Refused(Refusal::Credentials));
-        }
+            Some(_) => return Look::Done(Outcome::Refused(Refusal::Credentials)),
+            None => None,
+        };
         // Passwords can be guessed: whoever has to wait does not learn whether this one is right.
         let is_password = matches!(credential, Credential::Password { .. });
         // Nor does one that is remembered overtake guesses that may block it. Read first: these are counted before they leave.
@@ -352,7 +350,7 @@ impl Inner {
         }
         let is_held =
             guesses > 0.0 && peer.is_some_and(|peer| self.limiter.would_block(peer, guesses, policy.pace(), now));
-        match known.and_then(Result::ok).filter(|_| !is_held) {
+        match known.filter(|_| !is_held) {
             Some(principal) => Look::Done(Outcome::Principal(principal)),
             None => Look::Check(Check { policy, credential, fingerprint, peer }),
         }
