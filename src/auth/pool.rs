@@ -16,7 +16,7 @@ use super::principal::Principal;
 use super::token::Unfit;
 use crate::telemetry::Vitals;
 
-/// Different passwords that may wait to be checked: about as many as are through before their peers give up.
+/// Different passwords that may wait to be checked. With costly hashes or few threads the peers of the last give up before their turn.
 const MAX_PASSWORDS: usize = 512;
 /// The same for tokens, which take a hundredth of the time and go first. Every client may have its own, and all come after a restart.
 const MAX_TOKENS: usize = 16_384;
