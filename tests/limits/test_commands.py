@@ -295,10 +295,15 @@ class Subscribe(Commands):
             self.assertEqual((broker.home / "cursor").read_text(), kept)
 
 
-def declare(broker: Broker, name: str, schema: dict):
-    body = json.dumps({"schema": schema, "storage_profile": "local", "initialization": "create_if_absent"})
+def declare(broker: Broker, name: str, schema: dict, **more):
+    body = json.dumps({"schema": schema, "storage_profile": "local", "initialization": "create_if_absent"} | more)
     headers = {"If-None-Match": "*", "Idempotency-Key": name, "Content-Type": "application/json"}
     return http(broker.port, "PUT", f"/control/v1/streams/{name}", headers=headers, body=body.encode())
+
+
+def revise(broker: Broker, path: str, revision: int, body: dict):
+    headers = {"If-Match": f'"{revision}"', "Idempotency-Key": f"k{revision}", "Content-Type": "application/json"}
+    return http(broker.port, "PUT", f"/control/v1/streams/{path}", headers=headers, body=json.dumps(body).encode())
 
 
 async def carried_out(broker: Broker, name: str) -> None:
@@ -320,9 +325,7 @@ class Remote(Commands):
             self.assertIn("takes no numbered rows", await self.command(*publish, code=3))
             await self.command(*remote, "stop", "r")
             view = json.loads(await self.command(*remote, "streams", "r"))
-            headers = {"If-Match": f'"{view["revision"]}"', "Idempotency-Key": "k", "Content-Type": "application/json"}
-            body = json.dumps(view["definition"] | {"exactly_once": True}).encode()
-            self.assertEqual((await http(broker.port, "PUT", "/control/v1/streams/r", headers=headers, body=body)).code, 202)
+            self.assertEqual((await revise(broker, "r", view["revision"], view["definition"] | {"exactly_once": True})).code, 202)
             while json.loads((await http(broker.port, "GET", "/control/v1/streams/r")).text)["pending"]:
                 pass
             await self.command(*remote, "serve", "r")

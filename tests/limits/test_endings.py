@@ -10,7 +10,7 @@ from broker import A, PATIENCE_S, TWO_CORES, Broker, Conn, eventually, http, row
 from harness.ws import CLOSE, TEXT, frame
 from test_backlog import WIDE, Stalled, drain, until_dropped, until_stuck
 from test_causes import comes_to
-from test_commands import carried_out
+from test_commands import carried_out, declare, revise
 from test_late_shard import QUEUED_ROWS, Late, held
 
 GOODBYE = frame(CLOSE, (1000).to_bytes(2, "big"))
@@ -58,19 +58,14 @@ class Endings(Late):
 
     async def test_who_was_dropped_in_its_replay_is_counted_once_when_its_stream_is_stopped(self):
         async with Broker(registry={}) as broker:
-            path = "/control/v1/streams/r"
-
-            async def put(below: str, key: str, condition: dict, body: dict) -> None:
-                headers = condition | {"Idempotency-Key": key, "Content-Type": "application/json"}
-                self.assertLess((await http(broker.port, "PUT", path + below, headers=headers, body=json.dumps(body).encode())).code, 300)
-                await carried_out(broker, "r")
 
             async def becomes(state: str) -> None:
-                revision = json.loads((await http(broker.port, "GET", path)).text)["revision"]
-                await put("/desired", state, {"If-Match": f'"{revision}"'}, {"state": state})
+                revision = json.loads((await http(broker.port, "GET", "/control/v1/streams/r")).text)["revision"]
+                self.assertEqual((await revise(broker, "r/desired", revision, {"state": state})).code, 202)
+                await carried_out(broker, "r")
 
-            definition = {"schema": A, "storage_profile": "local", "initialization": "create_if_absent", "limits": {"max_backlog": 64}}
-            await put("", "declared", {"If-None-Match": "*"}, definition)
+            self.assertEqual((await declare(broker, "r", A, limits={"max_backlog": 64})).code, 202)
+            await carried_out(broker, "r")
             await becomes("serving")
             await broker.publish("r", *[rows(0, 200, WIDE)] * 40)
             stalled, _ = await Stalled.open(broker, "r?offset=1")

@@ -10,14 +10,13 @@ from contextlib import closing
 from broker import A, Broker, eventually, http, row, stream
 from disks import locked, unmounted
 from stored import properties, query
-from test_commands import Commands, carried_out
+from test_commands import Commands, carried_out, revise
 from test_places import schema_file
 
 
 class Owed(Commands):
     async def put(self, broker: Broker, path: str, revision: int, body: dict) -> None:
-        headers = {"If-Match": f'"{revision}"', "Idempotency-Key": f"k{revision}", "Content-Type": "application/json"}
-        answer = await http(broker.port, "PUT", f"/control/v1/streams/{path}", headers=headers, body=json.dumps(body).encode())
+        answer = await revise(broker, path, revision, body)
         self.assertEqual(answer.code, 202, answer.text)
 
     async def test_a_stop_that_a_declaration_takes_the_place_of_publishes_the_last_rows(self):
