@@ -47,6 +47,20 @@ class Case(unittest.IsolatedAsyncioTestCase):
         await asyncio.sleep(0)
 
 
+class WithBucket:
+    """The tests of a class share `store`. Each has a `place` of its own in the bucket `tables`."""
+
+    @classmethod
+    def setUpClass(cls):
+        import s3
+
+        cls.store = cls.enterClassContext(s3.Server("tables"))
+
+    @property
+    def place(self) -> str:
+        return self._testMethodName[5:40]
+
+
 class Unmaintained(Case):
     async def test_a_journal_that_nothing_leaves_is_seen_to_grow_and_to_age(self):
         with Served("maintain = false, clean_every_s = 0.1") as broker:
@@ -265,16 +279,7 @@ class Reading(Case):
 OUTAGE_S = float(os.environ.get("OUTAGE_S", "10"))
 
 
-class Outage(Case):
-    @classmethod
-    def setUpClass(cls):
-        import s3
-
-        cls.store = cls.enterClassContext(s3.Server("tables"))
-
-    def setUp(self):
-        self.place = self._testMethodName[5:40]
-
+class Outage(WithBucket, Case):
     def proxied(self):
         import s3
 

@@ -4,19 +4,14 @@ import re
 
 import s3
 from served import Served, offsets_of, until
-from test_mover import s3_env, s3_head
+from test_mover import WithBucket, s3_env, s3_head
 from test_older import Ended, call, delete, undeclare
 
 
-class NameAgain(Ended):
-    @classmethod
-    def setUpClass(cls):
-        cls.store = cls.enterClassContext(s3.Server("tables"))
-
+class NameAgain(WithBucket, Ended):
     async def asyncSetUp(self):
         """`broker` has published three rows, and is stopped. Its configuration was `declared`, and has no stream now."""
         await super().asyncSetUp()
-        self.place = self._testMethodName[5:40]
         self.published = f"s3://tables/{self.place}"
         self.proxy = self.enterContext(s3.FaultProxy(self.store.endpoint))
         self.broker = self.enterContext(Served(head=s3_head(self.proxy.endpoint), stream=f'published = "{self.published}"', env=s3_env()))

@@ -7,21 +7,16 @@ from contextlib import contextmanager
 
 import s3
 from served import Served, until
-from test_mover import s3_env, s3_head
+from test_mover import WithBucket, s3_env, s3_head
 from test_older import Ended, call, command, delete, undeclare, ways_to_end
 
 TABLE_VERSION, HINT = r"/metadata/\d+.*json$", "/t.metadata/version-hint.text$"
 
 
-class Races(Ended):
-    @classmethod
-    def setUpClass(cls):
-        cls.store = cls.enterClassContext(s3.Server("tables"))
-
+class Races(WithBucket, Ended):
     async def asyncSetUp(self):
         """`former` has published three rows. It and `rival` get to the bucket through `proxy`, and `heir` without."""
         await super().asyncSetUp()
-        self.place = self._testMethodName[5:40]
         self.restore = "restore", "t", "--published", f"s3://tables/{self.place}"
         self.proxy = self.enterContext(s3.FaultProxy(self.store.endpoint))
         self.former = self.enterContext(Served(head=s3_head(self.proxy.endpoint), stream=f'published = "{self.restore[-1]}"', env=s3_env()))

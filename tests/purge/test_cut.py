@@ -12,22 +12,17 @@ import s3
 from api import Api
 from served import Served, until
 from stored import properties, query
-from test_mover import s3_env, s3_head
+from test_mover import WithBucket, s3_env, s3_head
 from test_older import Ended, call, is_purged, killed_at, undeclare, ways_to_end
 
 UNMERGED = "flush_every_s = 0.1, seal_every_s = 0.05, publish_every_s = 0.1, clean_every_s = 0.2, compact_min_files = 50, " \
            "snapshot_retention_s = 2"
 
 
-class Faults(Ended):
-    @classmethod
-    def setUpClass(cls):
-        cls.store = cls.enterClassContext(s3.Server("tables"))
-
+class Faults(WithBucket, Ended):
     async def asyncSetUp(self):
         """`broker` has published the ids 0 to 2, and gets to the bucket through `proxy`."""
         await super().asyncSetUp()
-        self.place = self._testMethodName[5:40]
         self.proxy = self.enterContext(s3.FaultProxy(self.store.endpoint))
         published = f'published = "s3://tables/{self.place}"'
         self.broker = self.enterContext(Served(UNMERGED, s3_head(self.proxy.endpoint), published, s3_env()))

@@ -22,7 +22,7 @@ import pyarrow.parquet
 import readers
 import served
 from served import EAGER, Served, offsets_of, until, version_of
-from test_mover import Case, s3_head
+from test_mover import Case, WithBucket, s3_head
 
 TESTS = Path(__file__).resolve().parents[1]
 sys.path[:0] = [str(TESTS / "support"), str(TESTS / "batches")]
@@ -350,15 +350,10 @@ class Interrupted(Case):
                     break
 
 
-class FailingBucket(unittest.TestCase):
+class FailingBucket(WithBucket, unittest.TestCase):
     """Erasures, deletions and other changes while the bucket fails."""
 
-    @classmethod
-    def setUpClass(cls):
-        cls.store = cls.enterClassContext(s3.Server("tables"))
-
     def setUp(self):
-        self.place = self._testMethodName[5:40]
         self.proxy = self.enterContext(s3.FaultProxy(self.store.endpoint))
         env = {"AWS_ACCESS_KEY_ID": s3.ACCESS_KEY, "AWS_SECRET_ACCESS_KEY": s3.SECRET_KEY}
         self.broker = self.enterContext(
