@@ -88,9 +88,7 @@ class Shards(Case):
         async with wide(stream("r", A, exactly_once=True)) as broker:
             given_up = socket.create_connection(("127.0.0.1", broker.port))
             publisher, _ = await broker.attach("r", "?publish&publisher=p")
-            broker.signal(signal.SIGSTOP)
-            tasks = list(Path(f"/proc/{broker.process.pid}/task").iterdir())
-            await eventually(lambda: all(") T " in (task / "stat").read_text() for task in tasks if task.exists()), "it runs")
+            broker.freeze()
             given_up.sendall(upgrade("/r?publish&publisher=p", broker.port))
             given_up.shutdown(socket.SHUT_WR)
             broker.signal(signal.SIGCONT)
