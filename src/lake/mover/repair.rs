@@ -131,16 +131,12 @@ async fn settle(shared: &Arc<Shared>, stream: &Arc<Moved>, intent: &Intent) -> R
         }
     }
     let recorded = stream.view(&shared.catalog)?.files.iter().any(|file| file.path.as_ref() == Some(&intent.path));
-    if !recorded {
-        if is_kept(shared, stream, &intent.path).await? {
-            // The sweep takes it when what it was to replace is back.
-            shared.catalog.forget_intent(&intent.path)?;
-            return Ok(true);
-        }
+    // The sweep takes one that is kept when what it was to replace is back.
+    if !recorded && !is_kept(shared, stream, &intent.path).await? {
         remove(&intent.path)?;
+        tracing::info!(stream = stream.name, path = %intent.path.display(), "a file that was left over is deleted");
     }
     shared.catalog.forget_intent(&intent.path)?;
-    tracing::info!(stream = stream.name, path = %intent.path.display(), "a file that was left over is deleted");
     Ok(true)
 }
 
