@@ -33,6 +33,15 @@ async def sealed_later(broker: Served) -> None:
     broker.kill()
 
 
+async def set_back_in_place(broker: Served) -> None:
+    """The table has the rows at offsets 4 and 5. The data root lacks them, and its files are still the same ones."""
+    await backed_up(broker)
+    broker.start()
+    await broker.publish(3, 2)
+    broker.stop()
+    shutil.copytree(broker.home / "backup", broker.root, dirs_exist_ok=True)
+
+
 async def without_logs(broker: Served) -> None:
     """Both databases lose the row at offset 4, which is sealed."""
     await sealed_later(broker)
@@ -250,6 +259,26 @@ class CutOff(Case):
 
 
 class Snapshot(Case):
+    async def test_one_that_starts_without_the_disk_of_its_tables_is_found_out_when_that_comes(self):
+        with tempfile.TemporaryDirectory() as tables, Served(stream=f'published = "file://{tables}"') as broker:
+            await set_back_in_place(broker)
+            with unmounted(broker, Path(tables)):
+                broker.start()
+                await broker.publish(5, 3)
+            until((broker.root / "t/t.behind").exists, "it is not found out")
+            broker.kill()
+            self.assertRaisesRegex(AssertionError, OLDER, broker.start)
+            self.assertEqual(offsets_of(f"{tables}/t/t"), [1, 2, 3, 4, 5])
+
+    async def test_one_whose_file_of_ends_is_replaced_by_a_copy_waits_for_that_disk(self):
+        with tempfile.TemporaryDirectory() as tables, Served(stream=f'published = "file://{tables}"') as broker:
+            await set_back_in_place(broker)
+            shutil.copy2(broker.root / "journal.ends", broker.root / "ends").rename(broker.root / "journal.ends")
+            with unmounted(broker, Path(tables)):
+                for _ in "by hand", "by the service manager":
+                    self.assertRaisesRegex(AssertionError, "may be a copy.*mount its disk", broker.start)
+            self.assertRaisesRegex(AssertionError, OLDER, broker.start)
+
     async def test_one_from_the_middle_of_a_seal_deletes_no_file_that_the_table_names_by_now(self):
         with tempfile.TemporaryDirectory() as tables, Served("flush_every_s = 0", stream=f'published = "file://{tables}"') as broker:
             await backed_up(broker)
