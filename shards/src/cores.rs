@@ -50,6 +50,17 @@ pub enum CoreUse {
     Background,
 }
 
+impl CoreUse {
+    /// Its key in the file, and its option.
+    const fn names(self) -> &'static str {
+        match self {
+            Self::Shards => "`cores` (--cores)",
+            Self::Writer => "`writer_core` (--writer-core)",
+            Self::Background => "`background_cores` (--background-cores)",
+        }
+    }
+}
+
 /// Why no plan could be made.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CoreError {
@@ -63,7 +74,8 @@ pub enum CoreError {
     },
     /// Nothing that was asked for is available.
     #[error(
-        "none of the cores {asked} is available to this process, which may use {allowed}; widen its cpuset (taskset, cgroup) or name others"
+        "none of the cores {asked} is available to this process, which may use {allowed}; widen its cpuset (taskset, cgroup) or change {}",
+        .wanted_for.names()
     )]
     NoneAvailable {
         /// Which part of the request it was.

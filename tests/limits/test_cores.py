@@ -27,6 +27,10 @@ class Cores(Commands):
             self.assertEqual([line["unavailable"] for line in told if "unavailable" in line], ["8000"])
             self.assertEqual([(line["shards"], line["writer"]) for line in told if line["message"] == "cores"], [(str(core), core)])
 
+    async def test_an_option_with_no_core_that_is_there_is_named(self):
+        for option in "--cores", "--writer-core", "--background-cores":
+            self.assertRegex(await self.command("--check", option, 8000, code=2), rf"none of the cores 8000 .*\({option}\)")
+
     @unittest.skipIf(len(ALLOWED) < 2, "needs two cores")
     async def test_threads_are_where_they_were_asked_to_be(self):
         first, second = ALLOWED[:2]

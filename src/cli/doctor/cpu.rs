@@ -10,11 +10,8 @@ pub fn check(host: &Host, request: &CoreRequest, allowed: &[usize]) -> Vec<Findi
     let plan = match plan(request, allowed) {
         Ok(plan) => plan,
         Err(error) => {
-            return vec![Finding::fail(
-                "cores",
-                error.to_string(),
-                "name others with --cores, or reach isolated ones with taskset -c",
-            )];
+            let advice = "name others, or reach isolated ones with taskset -c";
+            return vec![Finding::fail("cores", error.to_string(), advice)];
         }
     };
     let busy = busy(&plan);
