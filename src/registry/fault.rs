@@ -9,6 +9,8 @@ pub enum Fault {
     Forbidden,
     /// Starting or ending, or the system refuses a write or a thread.
     BrokerUnavailable,
+    /// A mutation with a query. None knows one, and it may have been meant as a safeguard.
+    QueryNotAllowed,
     /// A mutation without a key.
     IdempotencyKeyRequired,
     /// A key outside 1 to 128 visible ASCII characters.
@@ -79,10 +81,11 @@ pub enum Fault {
 
 impl Fault {
     /// Every refusal.
-    pub const ALL: [Self; 36] = [
+    pub const ALL: [Self; 37] = [
         Self::AuthenticationRequired,
         Self::Forbidden,
         Self::BrokerUnavailable,
+        Self::QueryNotAllowed,
         Self::IdempotencyKeyRequired,
         Self::InvalidIdempotencyKey,
         Self::JsonRequired,
@@ -125,6 +128,7 @@ impl Fault {
             Self::AuthenticationRequired => (401, "authentication_required"),
             Self::Forbidden => (403, "forbidden"),
             Self::BrokerUnavailable => (503, "broker_unavailable"),
+            Self::QueryNotAllowed => (400, "query_not_allowed"),
             Self::IdempotencyKeyRequired => (428, "idempotency_key_required"),
             Self::InvalidIdempotencyKey => (400, "invalid_idempotency_key"),
             Self::JsonRequired => (415, "json_required"),

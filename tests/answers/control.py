@@ -91,7 +91,7 @@ async def what_a_stream_allows() -> None:
 
         async def change(code, target: str, body, name="a", status=None):
             view = (await broker.ask("GET", f"/control/v1/streams/{name}")).json
-            method = "POST" if target == migrations else "PUT"
+            method = "POST" if target.startswith(migrations) else "PUT"
             status = status or (200 if code is None else 409)
             return await broker.wants(status, code, method, target.format(name), body, headers={"If-Match": f'"{view["revision"]}"'})
 
@@ -112,6 +112,11 @@ async def what_a_stream_allows() -> None:
         await change("invalid_migration", migrations, {}, status=422)
         await change("identity_mismatch", migrations, migration | {"stream_id": "x"})
         await change("invalid_declaration", migrations, migration | {"schema": {}}, status=422)
+        # Each would be accepted without its query. The revision is the same after them.
+        await change("query_not_allowed", desired + "?dryRun=true", {"state": "retired"}, status=400)
+        await change("query_not_allowed", put + "?dryRun", declaration(max_replay=7), status=400)
+        await change("query_not_allowed", migrations + "?x=1", migration, status=400)
+        await change(None, desired + "?", {"state": "stopped"})
         await broker.desire("a", "retired", 3)
         await change("retired_stream", desired, {"state": "serving"})
         # A stream whose history is not to be begun anew.

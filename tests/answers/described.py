@@ -25,7 +25,8 @@ CONTRACTS = {
         (409, "transition_pending"), (409, "must_be_stopped"), (409, "migration_required"), (409, "immutable_storage"),
         (422, "invalid_desired"), (409, "retired_stream"), (409, "unbound_stream"), (422, "invalid_migration"),
         (409, "identity_mismatch"), (429, "operation_queue_full"), (500, "internal_error"), (400, "invalid_pagination"),
-        (409, "collection_changed"), (409, "profile_revision_changed"), (404, "unknown_operation"), (200, None), (202, None),
+        (409, "collection_changed"), (409, "profile_revision_changed"), (404, "unknown_operation"), (400, "query_not_allowed"),
+        (200, None), (202, None),
     },
     "/v1/streams": {
         (400, "invalid_request"), (400, "invalid_json"), (400, "invalid_cursor"), (400, "invalid_where"), (400, "invalid_entry_id"),

@@ -346,6 +346,7 @@ macro_rules! refusals {
 
 /// What every change can be refused with.
 const CHANGE: &[Fault] = &[
+    Fault::QueryNotAllowed,
     Fault::IdempotencyKeyRequired,
     Fault::InvalidIdempotencyKey,
     Fault::JsonRequired,

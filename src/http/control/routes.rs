@@ -234,6 +234,9 @@ async fn mutate(control: Control, caller: &Caller, request: Request<Body>, kind:
         let action = if kind == Kind::Migration { Action::ControlMigrate } else { Action::ControlMutate };
         require(caller, action, Resource::Stream(&name))?;
         control.registry.check_open()?;
+        if request.uri().query().is_some_and(|query| !query.is_empty()) {
+            return Err(Fault::QueryNotAllowed);
+        }
         let key = idempotency_key(request.headers())?;
         let if_match = field(request.headers(), IF_MATCH);
         let if_none_match = field(request.headers(), IF_NONE_MATCH);
