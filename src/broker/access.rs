@@ -9,7 +9,7 @@ use streamcast_shards::Encryption;
 
 use super::error::BrokerError;
 use crate::auth::{Gate, PolicySources};
-use crate::config::{Config, KernelUse};
+use crate::config::{Config, ConfigFile, KernelUse};
 use crate::telemetry::{Telemetry, Vitals};
 use crate::tls::{Certificates, Handshaken, KernelTls, Record, TlsFiles};
 
@@ -94,14 +94,29 @@ pub(super) fn begin_reload(
     gate: &Gate,
     certificates: &Option<Certificates>,
     telemetry: &Arc<Telemetry>,
+    file: Option<ConfigFile>,
     settle: impl FnOnce() + Send + 'static,
 ) -> Option<JoinHandle<()>> {
     let given = (gate.clone(), certificates.clone(), Arc::clone(telemetry));
     let begun = std::thread::Builder::new().name("reload".to_owned()).spawn(move || {
         settle();
         reload(&given.0, &given.1, &given.2);
+        // Last, for its directory may hang.
+        if let Some(file) = &file {
+            warn_of_change(file);
+        }
     });
     begun.inspect_err(|_| reload(gate, certificates, telemetry)).ok()
+}
+
+/// Whoever has edited the configuration may think that a reload has put that in force.
+fn warn_of_change(file: &ConfigFile) {
+    if file.has_changed() {
+        tracing::warn!(
+            file = %file.path().display(),
+            "the configuration file has changed since the start; SIGHUP does not put that in force, a restart does"
+        );
+    }
 }
 
 /// Reads policy and certificates again; what cannot be read leaves the old in force.

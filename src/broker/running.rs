@@ -29,7 +29,7 @@ use super::streams::Streams;
 use super::{access, awake, check, clock, directories, limits, managed, memory, notify, remains, signals, tables};
 use crate::auth::{Action, Gate};
 use crate::batches::{Answers, Directory, HTTP_SHARD, Service};
-use crate::config::Config;
+use crate::config::{Config, ConfigFile};
 use crate::http::console::is_internal;
 use crate::http::{self, HttpHandle, HttpSettings};
 use crate::journal::reader::Readers;
@@ -388,11 +388,11 @@ pub fn announce(text: &str) {
 }
 
 /// Serves until SIGTERM or SIGINT. SIGHUP reads the policy again; where there is none, it ends the broker as well, but not
-/// under `nohup`.
+/// under `nohup`. A reload warns if the `file` that the configuration came from has changed.
 ///
 /// # Errors
 /// Whatever keeps the broker from starting, serving or stopping in order.
-pub fn run(config: &Config) -> Result<(), BrokerError> {
+pub fn run(config: &Config, file: Option<&ConfigFile>) -> Result<(), BrokerError> {
     let serves = Arc::new(AtomicBool::new(false));
     let signals = signals::listen(&serves).map_err(BrokerError::Thread)?;
     let mut broker = Broker::start(config)?;
@@ -409,8 +409,9 @@ pub fn run(config: &Config) -> Result<(), BrokerError> {
         if is_reload_due && reloading.as_ref().is_none_or(JoinHandle::is_finished) {
             let plan = broker.plan.clone();
             let settle = move || settle(&plan, Distance::Near);
+            let file = file.cloned();
             (is_reload_due, reloading) =
-                (false, access::begin_reload(&broker.gate, &broker.certificates, &broker.telemetry, settle));
+                (false, access::begin_reload(&broker.gate, &broker.certificates, &broker.telemetry, file, settle));
         }
         match signals.recv_timeout(LOOK_EVERY) {
             Ok(signals::RELOAD) if access::can_reload(&broker.gate, &broker.certificates) => is_reload_due = true,

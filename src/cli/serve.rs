@@ -55,7 +55,7 @@ pub fn run(args: Args) -> Exit {
     }
     if !args.check {
         let failed = |error: BrokerError| Exit::broker(&error, error.refusal(&config).map(placed).as_ref());
-        return broker::run(&config).map_or_else(failed, |()| Exit::Done);
+        return broker::run(&config, file.as_ref()).map_or_else(failed, |()| Exit::Done);
     }
     match broker::check(&config).and_then(|()| Ok(core_plan(&config)?)) {
         Ok(cores) => {

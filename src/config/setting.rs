@@ -106,7 +106,7 @@ pub struct Refusal {
     pub message: String,
 }
 
-/// A configuration file as it was read. It is not read again: it may have been a pipe.
+/// A configuration file as it was read. What it says is not read again: it may have been a pipe.
 #[derive(Debug, Clone)]
 pub struct ConfigFile {
     path: PathBuf,
@@ -134,6 +134,12 @@ impl ConfigFile {
     #[must_use]
     pub fn config(&self) -> &Config {
         &self.said
+    }
+
+    /// Whether it has another text by now. False for a pipe, and for a file that cannot be read any more.
+    #[must_use]
+    pub fn has_changed(&self) -> bool {
+        self.path.is_file() && file::read_text(&self.path).is_ok_and(|text| text != self.text)
     }
 
     /// A refusal at the line and column of its setting; `None` if the `finished` configuration does not have that from this file.

@@ -49,6 +49,13 @@ class Change(Guarded):
         self.assertEqual(await self.codes(upgrade("/r?publish", {"Authorization": f"Bearer {self.key}"})), [401])
         self.assertEqual(await self.codes(upgrade("/r", basic())), [101])
 
+    async def test_a_reload_warns_of_a_configuration_that_it_does_not_put_in_force(self):
+        await self.reload("policy was read again")
+        self.assertNotIn("configuration file has changed", self.log())
+        config = self.broker.home / "streamcast.toml"
+        config.write_text("stats = false\n" + config.read_text())
+        await self.reload("configuration file has changed")
+
     async def test_readers_over_http_get_no_more_either(self):
         target = "/v1/streams/r/entries?after=head"
         asked = [
