@@ -7,7 +7,7 @@ from pathlib import Path
 
 from served import PATIENCE, Served, until
 from test_mover import Case
-from test_older import killed_at
+from test_older import command, killed_at
 
 LAKE = "seal_every_s = 0.05, target_seal_rows = 1, clean_every_s = 0.1, compact_every_s = 3600, compact_min_files = 3"
 
@@ -50,6 +50,8 @@ class Parts(Case):
             other.touch()
             in_catalog(broker, "UPDATE trash SET due_us = 1")
             in_catalog(broker, "INSERT INTO trash (uri, log, due_us) SELECT ?, log, 2 FROM trash LIMIT 1", f"file://{other}")
+            dry = command(broker, "maintain", "--dry-run")
+            self.assertEqual((dry.returncode, dry.stdout), (0, f"file://{other} is read no more and would be deleted\n"), dry.stderr)
             broker.start()
             until(lambda: not other.exists(), "the trash is not emptied")
             broker.stop()

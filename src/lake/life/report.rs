@@ -200,7 +200,7 @@ impl Root {
     /// # Errors
     /// When the catalog cannot be read.
     pub fn due_trash(&self) -> Result<Vec<String>, LifeError> {
-        Ok(self.lake.catalog().due_trash(isize::MAX as usize)?.into_iter().map(|trash| trash.uri).collect())
+        Ok(self.lake.due_trash()?)
     }
 }
 

@@ -87,6 +87,18 @@ pub(super) async fn empty_trash(shared: &Arc<Shared>) -> Result<Emptied, MoverEr
     Ok(Emptied { more: is_full && emptied.deleted > 0, ..emptied })
 }
 
+/// The URIs of all files that [`empty_trash`] would delete now.
+pub(super) async fn due_trash(shared: &Shared) -> Result<Vec<String>, MoverError> {
+    let mut uris = Vec::new();
+    let due = shared.catalog.due_trash(isize::MAX as usize)?;
+    for trash in due {
+        if !is_part_of_missing(shared, &trash).await? {
+            uris.push(trash.uri);
+        }
+    }
+    Ok(uris)
+}
+
 /// Whether a file of the trash has gone into one that is missing and that no bucket has. By its name, for its stream need not be in the lake.
 async fn is_part_of_missing(shared: &Shared, trash: &Trash) -> Result<bool, MoverError> {
     let (Some(view), Some(part)) = (shared.catalog.log(trash.log), local_path(&trash.uri)) else { return Ok(false) };

@@ -501,6 +501,14 @@ impl Lake {
         self.block_on(clean::sweep_all(&self.shared, &stream, dry_run))
     }
 
+    /// The URIs of the files in the trash, of all streams, that would be deleted now.
+    ///
+    /// # Errors
+    /// When the catalog cannot be read.
+    pub fn due_trash(&self) -> Result<Vec<String>, MoverError> {
+        self.block_on(clean::due_trash(&self.shared))
+    }
+
     /// Runs something on the lake's threads and waits for it.
     pub fn block_on<F: Future>(&self, future: F) -> F::Output {
         // Without a result the runtime's part is compiled once.
