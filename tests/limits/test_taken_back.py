@@ -12,8 +12,8 @@ from pathlib import Path
 
 import websockets
 
-from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, http, metrics, row, stream, tcp_queues
-from harness.ws import upgrade
+from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, eventually, http, metrics, row, stream, tcp_queues
+from harness.ws import PING, frame, upgrade
 from test_backlog import Stalled, drain
 from test_late_shard import CALM_ALLOCATOR, held, thread_of
 
@@ -36,6 +36,13 @@ def held_bytes(port: int) -> dict[int, int]:
             peer, size = (remote, unsent) if local == port else (local, unread)
             found[peer] = found.get(peer, 0) + size
     return found
+
+
+async def settled(broker: Broker) -> None:
+    """Waits until nothing moves in sockets any more."""
+    before = None
+    while before != (before := held_bytes(broker.port)):
+        await asyncio.sleep(0.2)
 
 
 def until_pages_are_read(broker: Broker, pages: int) -> Iterator[None]:
@@ -107,9 +114,7 @@ class TakenBack(Case):
 
     async def erase_odd(self, broker: Broker) -> dict[int, int]:
         """Once nothing moves any more. What sockets hold afterwards."""
-        before = None
-        while before != (before := held_bytes(broker.port)):
-            await asyncio.sleep(0.2)
+        await settled(broker)
         self.assertEqual(await erased(broker, entryIds=self.ids[::2]), ROWS // 2)
         # The shard has heard of the erasure when it answers this.
         self.assertEqual(await broker.publish("r", row(0)), [{"ok": [LAST]}])
@@ -143,6 +148,29 @@ class TakenBack(Case):
             step()
             in_sockets = await self.erase_odd(broker)
         self.little_comes(1, peer, in_sockets)
+
+    async def test_who_was_not_read_for_its_queued_pages_is_read_again(self):
+        """A page with a large row waits behind one of which little is left, for some of the starts."""
+        async with Broker(stream("r", A), args=TWO_CORES, keepalive_ping_s=3600) as broker:
+            small, large = ({"id": 1, "price": 1, "name": "x" * size} for size in (ROW_BYTES, 1_000_000))
+            ids = [found for rows in ([small] * 150, [large], *[[small] * 200] * 30) for found in await inserted(broker, rows)]
+            peers = [(await Stalled.open(broker, f"r?offset={start}"))[0] for start in range(1, 100, 10)]
+            ports = [peer.transport.get_extra_info("sockname")[1] for peer in peers]
+
+            def unread() -> int:
+                queues = tcp_queues()
+                return sum(queues[broker.port, port][1] > 0 for port in ports)
+
+            await settled(broker)
+            # After the first one it is noticed that too much is queued.
+            for _ in range(2):
+                for peer in peers:
+                    peer.transport.write(frame(PING, b"p"))
+                await settled(broker)
+            before = unread()
+            self.assertGreater(before, 0)
+            await erased(broker, entryIds=ids[:1000])
+            await eventually(lambda: unread() < before, "nobody is read again")
 
     async def test_so_are_compressed_ones(self):
         broker = await self.filled(compression=True)
