@@ -8,7 +8,7 @@ import sqlite3
 import unittest
 from contextlib import closing
 
-from broker import A, PATIENCE_S, Broker, StartFailed, http, row, stream
+from broker import A, PATIENCE_S, Broker, StartFailed, eventually, http, row, stream
 from disks import unmounted
 from test_commands import Commands, carried_out, declare, lines
 from test_places import WIDER, ids, publishing, schema_file
@@ -31,6 +31,31 @@ class Declared(Commands):
             await self.command(words[0], "r", *words[1:], "--root", broker.root, code=code)
         await broker.start()
         self.assertEqual(await broker.publish("r", row(0)), [{"ok": [1]}])
+
+    async def test_the_marks_of_a_retired_stream_go_in_steps_and_none_is_left_for_its_revival(self):
+        async with Broker(registry={}) as broker:
+
+            def in_journal(sql: str) -> list[tuple]:
+                with closing(sqlite3.connect(broker.root / "journal.db")) as journal, journal:
+                    return journal.execute(sql).fetchall()
+
+            remote = "remote", "--broker", f"http://127.0.0.1:{broker.port}"
+            await self.command(*remote, "create", "r", "--schema", schema_file(broker, A), "--exactly-once")
+            await self.command("publish", broker.uri("r"), "--publisher", "z", given=lines(1))
+            await broker.stop()
+            numbers = "WITH RECURSIVE numbers(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < 20000)"
+            in_journal(f"{numbers} INSERT INTO marks SELECT id, 'p' || n, 1, 1, 0 FROM streams, numbers")
+            # It undoes the transaction that comes to the last one.
+            in_journal("CREATE TRIGGER last BEFORE DELETE ON marks WHEN old.publisher = 'z' BEGIN SELECT raise(ABORT, 'kept'); END")
+            await broker.start()
+            await self.begin(*remote, "retire", "r")
+            await eventually(lambda: "cannot forget publishers" in broker.log_path.read_text(), "the last mark is not reached")
+            broker.kill()
+            self.assertIn(in_journal("SELECT count(*) FROM marks")[0][0], range(1, 5_000))
+            in_journal("DROP TRIGGER last")
+            for verb in "undeclare", "revive":
+                await self.offline(broker, verb, "r")
+            self.assertEqual(in_journal("SELECT count(*) FROM marks"), [(0,)])
 
     async def test_a_command_that_fails_behind_its_change_says_that_the_change_holds(self):
         async with publishing() as broker:
