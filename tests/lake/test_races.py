@@ -142,6 +142,26 @@ class Races(WithBucket, Ended):
         self.assertEqual(restored.result().returncode, 0, restored.result().stderr)
         await self.goes_on(self.rival)
 
+    async def test_also_to_one_that_takes_the_next_table_just_before_that_is_marked(self):
+        former, self.restore = self.former, (*self.restore, "--revive")
+        self.done(former, "retire", "t")
+        # The version that would name its owner.
+        self.proxy.fail("deny", "PUT", "/t-v2/metadata/00001-")
+        self.refused(self.rival, *self.restore, why="t-v2")
+        self.proxy.heal()
+        self.proxy.struck.clear()
+        former.start()
+        with self.slow("/t-v2" + TABLE_VERSION, lambda: call(former, "DELETE", "/v1/streams/t", None)):
+            self.assertEqual(self.restored().returncode, 0)
+            restored = self.objects()
+        until(lambda: "cannot be cleared yet" in former.log(), "the mark is not refused")
+        # It would try again in half a minute.
+        former.stop()
+        former.start()
+        until(lambda: not any((former.root / ".deleted").iterdir()), "it is not deleted")
+        self.assertLessEqual(restored.items(), self.objects().items())
+        await self.goes_on(self.heir)
+
     async def test_the_restored_document_is_not_taken_for_the_oldest(self):
         for days in range(1, 12):
             self.done(self.former, "retain", "t", "--max-age", f"{days}d")
