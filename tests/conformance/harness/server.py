@@ -11,12 +11,13 @@ import socket
 import subprocess
 import sys
 import time
-from functools import cache
+from functools import cache, partial
 from importlib.machinery import SourceFileLoader
 from importlib.util import module_from_spec, spec_from_loader
 from pathlib import Path
 
 UNSUPPORTED = 64
+DIE_WITH_PARENT = ("setpriv", "--pdeathsig", "KILL", "--")
 OWN_ADAPTER = Path(__file__).resolve().parents[1] / "adapter"
 
 #: A socket named after each of the last ports that this process has chosen, so that no other that chooses meanwhile takes the same.
@@ -71,9 +72,22 @@ class VerbFailed(Exception):
     """An offline verb ended with an error."""
 
 
+@cache
+def has_setpriv() -> bool:
+    try:
+        return subprocess.run([*DIE_WITH_PARENT, "true"], capture_output=True).returncode == 0
+    except OSError:
+        return False
+
+
 def spawn(command: list[str], log: Path) -> subprocess.Popen:
     """Start a server in a process group of its own, which does not outlive this process however it ends."""
-    die_with_parent = getattr(ctypes.CDLL(None), "prctl", lambda *_: 0)
+    if has_setpriv():
+        # With a `preexec_fn` this whole process is forked, which costs more than the start of a server.
+        command, prepare = [*DIE_WITH_PARENT, *command], None
+    else:
+        prctl = getattr(ctypes.CDLL(None), "prctl", lambda *_: 0)
+        prepare = partial(prctl, 1, signal.SIGKILL, 0, 0, 0)
     with open(log, "ab") as out:
         return subprocess.Popen(
             command,
@@ -81,7 +95,7 @@ def spawn(command: list[str], log: Path) -> subprocess.Popen:
             stdout=out,
             stderr=out,
             start_new_session=True,
-            preexec_fn=lambda: die_with_parent(1, signal.SIGKILL, 0, 0, 0),
+            preexec_fn=prepare,
         )
 
 
