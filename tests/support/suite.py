@@ -1,6 +1,7 @@
 """Runs the `test_*.py` files of a directory and ends with the line that tests/run counts."""
 
 import argparse
+import gc
 import sys
 import unittest
 from pathlib import Path
@@ -24,6 +25,14 @@ class Half(unittest.TestSuite):
             yield tests
 
 
+class Tidy(unittest.TextTestResult):
+    """Closes the sockets that a test has left to the collector before the next one begins."""
+
+    def startTest(self, test):
+        gc.collect(1)
+        super().startTest(test)
+
+
 def main(directory: Path, doc: str) -> None:
     parser = argparse.ArgumentParser(description=doc)
     parser.add_argument("-k", dest="pattern", action="append", help="only tests whose name contains this")
@@ -33,6 +42,8 @@ def main(directory: Path, doc: str) -> None:
     args = parser.parse_args()
     if bool(args.half) != bool(args.taken):
         parser.error("--half and --taken go together")
+    # By default the collector takes much of the time of large imports and of long lists of rows.
+    gc.set_threshold(100_000)
     sys.path.insert(0, str(directory))
     loader = unittest.TestLoader()
     if args.pattern:
@@ -40,7 +51,7 @@ def main(directory: Path, doc: str) -> None:
     suite = loader.discover(str(directory))
     if args.half:
         suite = Half(suite, args.half, args.taken)
-    outcome = unittest.TextTestRunner(verbosity=1 if args.quiet else 2, stream=sys.stdout).run(suite)
+    outcome = unittest.TextTestRunner(verbosity=1 if args.quiet else 2, stream=sys.stdout, resultclass=Tidy).run(suite)
     # A test counts once, however many of its subtests have failed.
     failed = len({getattr(test, "test_case", test).id() for test, _ in outcome.failures + outcome.errors}) + len(outcome.unexpectedSuccesses)
     if loader.errors:
