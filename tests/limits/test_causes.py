@@ -5,7 +5,6 @@ import json
 import time
 import unittest
 
-import streamcast
 from websockets import ConnectionClosed
 
 from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, Closed, row, rows, stream
@@ -51,6 +50,8 @@ class Causes(Case):
             await self.closed(broker, "peer", 0)
 
     async def test_the_log_tells_of_a_row_that_is_too_large_for_a_subscriber(self):
+        import streamcast
+
         async with Broker(stream("r", A), args=TWO_CORES) as broker:
             # It may come in, and grows on its way out.
             await broker.publish("r", row(1, "x" * ((1 << 20) - len(row(1, "")))))

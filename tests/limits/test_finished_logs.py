@@ -5,11 +5,7 @@ import shutil
 import sqlite3
 import unittest
 
-import pyarrow.parquet
-import streamcast
 from broker import A, Broker, Case, http, rows, stream
-from pyiceberg.expressions import EqualTo
-from pyiceberg.table import StaticTable
 from test_loss import flushed
 from test_places import WIDER, an_hour_passes, publishing, schema_file
 
@@ -18,7 +14,9 @@ def columns(**properties: dict) -> dict:
     return {"type": "object", "properties": properties, "required": list(properties)}
 
 
-def table(directory) -> StaticTable:
+def table(directory):
+    from pyiceberg.table import StaticTable
+
     version = (directory / "metadata/version-hint.text").read_text()
     return StaticTable.from_metadata(f"{directory}/metadata/{version}.metadata.json")
 
@@ -33,6 +31,8 @@ async def in_files(broker: Broker, *frames: str) -> None:
 
 
 async def snapshot(broker: Broker, *filters: tuple, **as_of: int) -> list[int]:
+    import streamcast
+
     async with await streamcast.Stream.snapshot(f"file://{broker.root}/r/r.metadata.json", **as_of) as taken:
         return (await taken.scan(filters=filters).read_all())["litelink_offset"].to_pylist()
 
@@ -104,6 +104,8 @@ class Finished(Case):
             self.assertEqual([await snapshot(broker, as_of_ts=stamps[at]) for at in (0, 2)], [[1, 2], [1, 2, 3, 4]])
 
     async def test_its_statistics_of_narrow_numbers_outlast_the_next_migration(self):
+        import pyarrow.parquet
+
         narrow = {"i": {"type": "integer", "format": "int32"}, "f": {"type": "number", "format": "float"}}
         async with Broker(stream("r", columns(**narrow))) as broker:
             await in_files(broker, '{"i":0,"f":-0.0}', '{"i":-2147483648,"f":0.5}', '{"i":2147483647,"f":-1.5}')
@@ -116,6 +118,8 @@ class Finished(Case):
 
 class Bounds(Case):
     async def test_no_file_is_left_out_that_has_a_long_value(self):
+        from pyiceberg.expressions import EqualTo
+
         texts = ["a" + "€" * 40, "\U0010ffff" * 17, "\ud7ff" * 40, "\b\f" * 40]
         blobs = [b"a" + b"\xff" * 70, b"\xff" * 17, b"\x7f" * 17, bytes(70)]
         async with Broker(stream("r", columns(s={"type": "string"}, b={"type": "string", "contentEncoding": "base16"}))) as broker:
