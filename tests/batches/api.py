@@ -4,6 +4,7 @@ import asyncio
 import http.client
 import json
 import time
+from functools import cached_property
 from urllib.parse import quote, urlencode
 
 ENTRIES = "/v1/streams/{}/entries"
@@ -13,7 +14,7 @@ class Answer:
     def __init__(self, status: int, headers, body: bytes):
         self.status, self.headers, self.body = status, headers, body
 
-    @property
+    @cached_property
     def json(self):
         return json.loads(self.body)
 

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import random
+import re
 import sqlite3
 import threading
 import time
@@ -98,7 +99,7 @@ class History(ApiCase):
         until(lambda: api.erase("t", **body).json["purgedAt"])
         # At that moment, and in the write-ahead log as well, which a stop takes away.
         on_disk = b"".join(path.read_bytes() for path in self.broker.root.glob("*.db*"))
-        self.assertEqual([i for i in sorted(gone) if f'"secret-{i}"'.encode() in on_disk], [])
+        self.assertEqual(gone & {int(i) for i in re.findall(rb'"secret-(\d+)(?=")', on_disk)}, set())
         self.assertTrue(b'"secret-2"' in on_disk, "the test would find nothing")
         again = api.erase("t", **body).json
         self.assertEqual((again["duplicate"], again["batchId"], again["cursor"]),

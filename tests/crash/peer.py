@@ -138,7 +138,7 @@ class Peer(asyncio.Protocol):
         return True
 
     def _frames(self) -> None:
-        buffer, at, size = self.buffer, 0, len(self.buffer)
+        buffer, at, size = memoryview(self.buffer), 0, len(self.buffer)
         while size - at >= 2:
             opcode, length, start = buffer[at] & 0x0F, buffer[at + 1], at + 2
             if length == 126:
@@ -151,7 +151,7 @@ class Peer(asyncio.Protocol):
                 length = int.from_bytes(buffer[at + 2 : start], "big")
             if size < start + length:
                 break
-            payload = bytes(buffer[start : start + length])
+            payload = buffer[start : start + length].tobytes()
             at = start + length
             if opcode == TEXT:
                 self.frames.append(payload)
@@ -162,7 +162,8 @@ class Peer(asyncio.Protocol):
                 self._end(Closed(code, payload[2:].decode("utf-8", "replace")))
                 self.transport.write(frame(CLOSE, payload[:2]))
                 self.transport.close()
-        del buffer[:at]
+        buffer.release()
+        del self.buffer[:at]
 
 
 def rng(seed: int | None):

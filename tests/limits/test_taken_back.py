@@ -12,7 +12,7 @@ from pathlib import Path
 
 import websockets
 
-from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, eventually, http, metrics, row, stream, tcp_queues
+from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, eventually, http, metrics, row, soon, stream, tcp_queues
 from harness.ws import PING, frame, upgrade
 from test_backlog import Stalled, drain
 from test_late_shard import CALM_ALLOCATOR, held, thread_of
@@ -100,7 +100,7 @@ async def received(peer: websockets.ClientConnection, last: int = LAST) -> list[
     await peer.recv()
     offsets = []
     while last not in offsets[-1:]:
-        offsets.append(json.loads(await asyncio.wait_for(peer.recv(), PATIENCE_S))[0])
+        offsets.append(json.loads(await soon(peer.recv()))[0])
     return offsets
 
 

@@ -13,7 +13,7 @@ import unittest
 
 import websockets
 
-from broker import A, ADAPTER, PATIENCE_S, Broker, eventually, metrics, row, rows, stream
+from broker import A, ADAPTER, PATIENCE_S, Broker, eventually, metrics, row, rows, soon, stream
 from certificates import certificate, revocation
 from guarded import GREETING, PASSWORD, REGISTRY, Guarded, allow_many_sockets, answers, basic, codes, greeting, request, tool, upgrade
 from harness.ws import CLOSE, TEXT, frame
@@ -103,7 +103,7 @@ class Tls(Secured):
                 await pub.send(rows(start, 1000, "x" * 100))
             for _ in range(ROWS // 1000):
                 self.assertIn("ok", json.loads(await pub.recv()))
-            found = [json.loads(await asyncio.wait_for(live.recv(), PATIENCE_S)) for _ in range(ROWS)]
+            found = [json.loads(await soon(live.recv())) for _ in range(ROWS)]
             self.assertEqual([offset for offset, _, _ in found], list(range(1, ROWS + 1)))
             self.assertEqual(json.loads(await filtered.recv())[2]["id"], 7)
             await pub.send(b"x" * 5)
@@ -114,7 +114,7 @@ class Tls(Secured):
             for expected in range(1, ROWS + 1):
                 if expected % 5000 == 0:
                     await asyncio.sleep(0.3)
-                offset, _, found = json.loads(await asyncio.wait_for(slow.recv(), PATIENCE_S))
+                offset, _, found = json.loads(await soon(slow.recv()))
                 self.assertEqual((offset, found["name"]), (expected, "x" * 100))
             await (await slow.ping())
         self.assertEqual((slow.close_code, slow.close_reason), (1000, ""))

@@ -16,8 +16,9 @@ import sys
 import tempfile
 import unittest
 from contextlib import asynccontextmanager, closing
+from functools import lru_cache
 from pathlib import Path
-from typing import Callable
+from typing import Awaitable, Callable
 
 TESTS = Path(__file__).resolve().parents[1]
 sys.path[:0] = [str(TESTS / "conformance"), str(TESTS / "crash")]
@@ -30,8 +31,8 @@ from harness.ws import Conn  # noqa: E402
 from peer import Closed, Peer, Refused  # noqa: E402
 
 __all__ = [
-    "A", "PATIENCE_S", "TWO_CORES", "Broker", "Case", "Closed", "Conn", "Peer", "Refused", "StartFailed", "eventually", "http", "metrics", "proxy", "row", "rows",
-    "stream", "tcp_queues",
+    "A", "PATIENCE_S", "TWO_CORES", "Broker", "Case", "Closed", "Conn", "Peer", "Refused", "StartFailed", "eventually", "http", "metrics", "parsed", "proxy",
+    "row", "rows", "soon", "stream", "tcp_queues",
 ]
 
 #: Ends a wait that is hopeless. A machine may stand still for seconds, of a test, of the broker or of both: nothing is
@@ -51,6 +52,20 @@ async def eventually(condition: Callable, what: str):
         assert asyncio.get_running_loop().time() < deadline, f"{what} after {PATIENCE_S} s"
         await asyncio.sleep(0.02)
     return value
+
+
+async def soon(coming: Awaitable):
+    """As `asyncio.wait_for` with PATIENCE_S, without a task: that would cost more than a message does."""
+    async with asyncio.timeout(PATIENCE_S):
+        return await coming
+
+
+def parsed(payloads: list[bytes]) -> list:
+    """`json.loads` of each, in one call. The marks between them are all in their places only if each is exactly one value."""
+    mark = -918_273_645
+    values = json.loads(b"[%b]" % (b",%d," % mark).join(payloads))
+    assert len(values) == 2 * len(payloads) - 1 and values[1::2] == [mark] * (len(payloads) - 1), "a payload is not one value"
+    return values[::2]
 
 
 class Case(unittest.IsolatedAsyncioTestCase):
@@ -159,7 +174,7 @@ class Broker(Server):
         start, end = hello["replay"]
         found: list[list] = []
         while (found[-1][0] + 1 if found else start) < end:
-            found += map(json.loads, await peer.take())
+            found += parsed(await peer.take())
         peer.close()
         return found
 
@@ -222,11 +237,15 @@ def tcp_queues() -> dict[tuple[int, int], tuple[int, int]]:
     return {(int(at[1][-4:], 16), int(at[2][-4:], 16)): (int(at[4][:8], 16), int(at[4][9:], 16)) for at in found}
 
 
+#: Long names come again and again.
+quoted = lru_cache(maxsize=4)(json.dumps)
+
+
 def row(i: int, name: str | None = None) -> str:
     return rows(i, 1, name)[1:-1]
 
 
 def rows(start: int, count: int, name: str | None = None) -> str:
     """One batch frame."""
-    text = json.dumps(name)
+    text = quoted(name)
     return "[" + ",".join([f'{{"id":{i},"price":{i + 0.5},"name":{text}}}' for i in range(start, start + count)]) + "]"
