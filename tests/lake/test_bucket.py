@@ -123,7 +123,7 @@ class Failing(Case):
     async def test_a_directory_bucket_is_sent_no_md5(self):
         bucket = "fast--use1-az4--x-s3"
         # For such a name boto3 would ask for a session, which this server does not know.
-        client = self.store.client()
+        client = self.store.new_client()
         client.meta.events.register("before-sign", lambda request, **_: setattr(request, "url", f"{self.store.endpoint}/{bucket}"))
         client.create_bucket(Bucket="renamed")
         # As S3 Express One Zone answers.

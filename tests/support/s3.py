@@ -50,6 +50,9 @@ START_SECONDS = 60
 #: nearly all the time that a broker gives a bucket at its start. None is held that comes so long after the first.
 WARM_UP_SECONDS = 15
 VERSION = "4.18"
+#: Goes before its command. It looks for news by several timers a hundred times a second: with a slack of 50 ms and one thread
+#: that costs a tenth. Requests wake it at once all the same.
+THRIFTY = ["sh", "-c", 'echo 50000000 >/proc/self/timerslack_ns; GOMAXPROCS=1 exec "$@"', "sh"]
 
 
 class Server:
@@ -59,6 +62,7 @@ class Server:
         self.directory = None
         self.buckets = buckets or ("bucket",)
         self.process = None
+        self._client = None
         self.ports = [free_port() for _ in range(9)]
         self.endpoint = f"http://127.0.0.1:{self.ports[0]}"
 
@@ -83,8 +87,8 @@ class Server:
             f"-s3.port.iceberg={iceberg}", f"-s3.config={self.directory}/s3.json", *sockets]
         self.log = open(self.directory / "log", "ab")
         weed = programs("seaweedfs", VERSION) / "weed"
-        self.process = subprocess.Popen([weed, f"-logdir={self.directory}", "server", *options], stdout=self.log,
-                                        stderr=self.log, cwd=self.directory)
+        self.process = subprocess.Popen([*THRIFTY, weed, f"-logdir={self.directory}", "server", *options],
+                                        stdout=self.log, stderr=self.log, cwd=self.directory)
         deadline = time.monotonic() + START_SECONDS
         for bucket in self.buckets:
             while not self._bucket_is_there(bucket):
@@ -125,15 +129,23 @@ class Server:
                 self.process.wait()
         self.process = None
 
-    def client(self, endpoint: str | None = None):
+    def client(self):
+        """The boto3 client that all share: to make one costs as much as dozens of requests."""
+        self._client = self._client or self.new_client()
+        return self._client
+
+    def new_client(self):
         """A boto3 client that fails at once."""
         import boto3
         from botocore.config import Config
 
         config = Config(retries={"total_max_attempts": 1}, connect_timeout=2, read_timeout=20,
                         s3={"addressing_style": "path"})
-        return boto3.client("s3", endpoint_url=endpoint or self.endpoint, aws_access_key_id=ACCESS_KEY,
-                            aws_secret_access_key=SECRET_KEY, region_name="us-east-1", config=config)
+        client = boto3.client("s3", endpoint_url=self.endpoint, aws_access_key_id=ACCESS_KEY,
+                              aws_secret_access_key=SECRET_KEY, region_name="us-east-1", config=config)
+        # It keeps no connection, which the server might close just when the next request is sent.
+        client.meta.events.register("before-send", lambda request, **_: request.headers.update(Connection="close"))
+        return client
 
     def environment(self, endpoint: str | None = None) -> dict:
         """Variables for a program that is to use the server, directly or by a proxy at `endpoint`."""
