@@ -11,16 +11,17 @@ import sys
 import tempfile
 import time
 import urllib.request
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, asynccontextmanager, closing, contextmanager
 from pathlib import Path
 
 import websockets
 
 REPOSITORY = Path(__file__).resolve().parents[2]
-sys.path += [str(REPOSITORY / "tests" / name) for name in ("conformance", "support")]
+sys.path += [str(REPOSITORY / "tests" / name) for name in ("conformance", "crash", "support")]
 
 from disks import locked  # noqa: E402
 from harness.server import free_port  # noqa: E402
+from peer import Peer  # noqa: E402
 
 BINARY = os.environ.get("STREAMCAST_BIN", str(REPOSITORY / "target/release/streamcast-uring"))
 EAGER = "flush_every_s = 0.4, seal_every_s = 0.05, publish_every_s = 0.1, compact_every_s = 0.1, clean_every_s = 0.2, " \
@@ -149,36 +150,23 @@ max_replay = "unbounded"
         async with websockets.connect(f"ws://127.0.0.1:{self.port}/t?publish=1", max_size=None) as socket:
             await socket.recv()
             for start in range(first, first + count, per_frame):
-                rows = [{"id": each, "note": f"n{each}"} for each in range(start, min(start + per_frame, first + count))]
-                await socket.send(json.dumps(rows))
+                ids = range(start, min(start + per_frame, first + count))
+                # By hand, in a third of the time that json takes.
+                await socket.send("[" + ", ".join([f'{{"id": {each}, "note": "n{each}"}}' for each in ids]) + "]")
                 answer = json.loads(await socket.recv())
                 assert "ok" in answer, answer
-                first_done = start + len(rows)
-        return first_done
+        return ids.stop
+
+    @asynccontextmanager
+    async def subscriber(self, query: str = ""):
+        """One that has been greeted, and the end offset that it was told."""
+        with closing(await asyncio.wait_for(Peer.open(self.port, f"/t{query}"), PATIENCE)) as peer:
+            yield peer, json.loads(await asyncio.wait_for(peer.first(), PATIENCE))["end_offset"]
 
     async def replay(self, offset: int = 1) -> list[tuple[int, int]]:
         """Offset and id of every row from `offset` to the end."""
-        uri = f"ws://127.0.0.1:{self.port}/t?offset={offset}"
-        async with websockets.connect(uri, max_size=None, ping_interval=None) as socket:
-            end = json.loads(await socket.recv())["end_offset"]
-            rows = []
-            while len(rows) < end - offset:
-                found = json.loads(await asyncio.wait_for(socket.recv(), PATIENCE))
-                assert found[2]["note"] == f"n{found[2]['id']}", found
-                rows.append((found[0], found[2]["id"]))
-            return rows
-
-    async def live(self, seconds: float) -> list[int]:
-        """Offsets of the rows that a subscriber without an offset gets within a time."""
-        async with websockets.connect(f"ws://127.0.0.1:{self.port}/t", max_size=None, ping_interval=None) as socket:
-            await socket.recv()
-            until, offsets = time.monotonic() + seconds, []
-            while (left := until - time.monotonic()) > 0:
-                try:
-                    offsets.append(json.loads(await asyncio.wait_for(socket.recv(), left))[0])
-                except TimeoutError:
-                    break
-            return offsets
+        async with self.subscriber(f"?offset={offset}") as (peer, end):
+            return await received(peer, end - offset)
 
     def table(self) -> Path:
         return self.root / "t/t/published/t"
@@ -186,6 +174,19 @@ max_replay = "unbounded"
     def published(self) -> list[int]:
         """Offsets of the published table, as PyIceberg reads it; none before there is one."""
         return offsets_of(self.table())
+
+
+async def received(peer: Peer, count: int) -> list[tuple[int, int]]:
+    """Offset and id of the rows that a subscriber gets until it has so many."""
+    rows = []
+    while len(rows) < count:
+        frames = await asyncio.wait_for(peer.take(), PATIENCE)
+        messages = json.loads(b"[%s]" % b",".join(frames))
+        assert len(messages) == len(frames), "a frame is not one message"
+        for found in messages:
+            assert found[2]["note"] == f"n{found[2]['id']}", found
+            rows.append((found[0], found[2]["id"]))
+    return rows
 
 
 def offsets_of(table, properties: dict | None = None) -> list[int]:

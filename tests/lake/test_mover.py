@@ -18,7 +18,7 @@ import unittest
 from pathlib import Path
 
 import served
-from served import PATIENCE, Served, offsets_of, until
+from served import PATIENCE, Served, offsets_of, received, until
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "support"))
 
@@ -294,17 +294,15 @@ class Outage(WithBucket, Case):
                 published = "streamcast_stream_published_end_offset"
                 await asyncio.to_thread(until, lambda: broker.metrics()[published] == last + 1, "nothing is published")
                 proxy.fail("refuse")
-                went, live = last, asyncio.create_task(broker.live(OUTAGE_S))
-                began, lag = time.monotonic(), 0
-                while time.monotonic() - began < OUTAGE_S:
-                    last = await broker.publish(last, 1_000)
-                    now = await asyncio.to_thread(broker.metrics)
-                    lag = max(lag, now["streamcast_stream_unpublished_seconds"])
-                    # The subscriber shares this thread.
-                    await asyncio.sleep(max(0.0, began + (last - went) / 8_000 - time.monotonic()))
-                seen = await live
-                self.assertEqual(seen, list(range(seen[0], seen[0] + len(seen))))
-                self.assertGreater(seen[-1], went + (last - went) // 2, "the fan-out stood still")
+                async with broker.subscriber() as (live, _):
+                    went, began, lag = last, time.monotonic(), 0
+                    while time.monotonic() - began < OUTAGE_S:
+                        last = await broker.publish(last, 1_000)
+                        now = await asyncio.to_thread(broker.metrics)
+                        lag = max(lag, now["streamcast_stream_unpublished_seconds"])
+                        # The subscriber shares this thread.
+                        await asyncio.sleep(max(0.0, began + (last - went) / 8_000 - time.monotonic()))
+                    self.assertEqual(await received(live, last - went), [(each + 1, each) for each in range(went, last)])
                 self.assertGreater(lag, OUTAGE_S / 2)
                 # Sealed and merged here, and out of the journal, although the table gets nothing.
                 few = lambda now: now["streamcast_stream_sealed_files"] < 60 and now["streamcast_journal_bytes"] < 64 << 20  # noqa: E731
