@@ -11,7 +11,6 @@ from contextlib import closing
 from pathlib import Path
 
 import s3
-import streamcast
 from api import Api
 from served import BINARY, PATIENCE, Served, offsets_of, until
 from test_mover import Case, s3_env, s3_head
@@ -174,6 +173,8 @@ class OnDisk(Ended):
             await self.leaves_the_place_alone(former, f"file://{tables}", listed, heir, False)
 
     async def test_it_is_refused_if_its_log_has_ended_since_and_a_restore_finds_the_next(self):
+        import streamcast  # It takes seconds, and the tests of purges import this file too.
+
         for way, later in ("migrate", 2), ("migrate", 0), ("retire", 0):
             with (self.subTest(way, later=later), tempfile.TemporaryDirectory() as tables,
                   Served(stream=f'published = "file://{tables}"') as broker):
