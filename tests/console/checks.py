@@ -380,6 +380,8 @@ class Console(Page):
         """Between two pictures while all rows come, in ms. Asked twice before it counts: the machine may have stood still."""
         page.reload()
         expect(page.locator("#link")).to_have_text("live")
+        # Out of sight it is drawn less often.
+        page.locator("#tail-rows").scroll_into_view_if_needed()
         page.locator("#tail-from").select_option("earliest")
         return page.evaluate("""() => new Promise((done) => {
               let last = performance.now(), longest = 0;

@@ -43,7 +43,8 @@ function span(seconds) {
 
 function clock(milliseconds, fraction) {
   const date = new Date(milliseconds);
-  const text = date.toLocaleTimeString("en-GB", { hour12: false });
+  // Not toLocaleTimeString, which makes a formatter for each call: this is called for every row.
+  const text = date.toTimeString().slice(0, 8);
   return fraction ? `${text}.${String(date.getMilliseconds()).padStart(3, "0")}` : text;
 }
 

@@ -1,6 +1,6 @@
 // The live tail: one subscription, the newest rows on top, a filter, and what the broker says to it.
 
-const TAIL_ROWS = 200, RECENT_ROWS = 100, TAIL_DRAW_MS = 200, MAX_COLUMNS = 16;
+const TAIL_ROWS = 200, RECENT_ROWS = 100, TAIL_DRAW_MS = 200, UNSEEN_DRAW_MS = 1000, MAX_COLUMNS = 16;
 
 /** Whether a column of a JSON Schema takes text and no numbers. */
 function isText(column) {
@@ -106,6 +106,7 @@ class Tail {
     byId("tail-form").addEventListener("submit", (event) => { event.preventDefault(); this.restart(); });
     byId("tail-from").addEventListener("change", () => this.restart());
     byId("tail-pause").addEventListener("click", () => this.pause(!this.paused));
+    new IntersectionObserver((changes) => { this.unseen = !changes.at(-1).isIntersecting; }).observe(byId("tail-rows"));
     setInterval(() => this.showRate(), 1000);
   }
 
@@ -227,7 +228,9 @@ class Tail {
     if (this.rows.length > 2 * TAIL_ROWS) this.rows.splice(0, this.rows.length - TAIL_ROWS);
     const offset = /^\[(\d+),/.exec(text);
     if (offset) this.next = Number(offset[1]) + 1;
-    if (!this.paused && !this.timer) this.timer = setTimeout(() => { this.timer = 0; this.draw(); }, TAIL_DRAW_MS);
+    if (this.paused || this.timer) return;
+    // The browser lays out and paints the table also where it is scrolled out of the window.
+    this.timer = setTimeout(() => { this.timer = 0; this.draw(); }, this.unseen && this.drawn ? UNSEEN_DRAW_MS : TAIL_DRAW_MS);
   }
 
   pause(paused) {
@@ -255,16 +258,28 @@ class Tail {
   draw() {
     if (this.paused) return;
     if (this.name === null) {
+      this.drawn = null;
       this.table.replaceChildren(el("tbody", {}, el("tr", {}, el("td", { class: "empty", text: "Choose a stream." }))));
       return;
     }
     const fields = this.fields ?? null;
     const newest = this.rows.slice(-TAIL_ROWS).reverse();
     const fresh = this.seen - (this.drawnSeen ?? 0);
-    const body = newest.map((text, index) => this.drawRow(text, fields, index < fresh && fresh < 50));
-    if (!body.length) body.push(el("tr", {}, el("td", { class: "empty", colspan: 2 + (fields?.length ?? 1), text: this.idle })));
+    const marked = fresh < 50 && !this.unseen ? fresh : 0;
+    // Rows that are there stay, unless the list was begun anew or another greeting may have changed the columns.
+    const stay = this.drawn?.rows === this.rows && this.drawn.greeting === this.greeting;
+    const added = (stay ? newest.slice(0, fresh) : newest).map((text, index) => this.drawRow(text, fields, index < marked));
+    if (stay) {
+      const body = this.table.tBodies[0];
+      for (const row of body.querySelectorAll(".fresh")) row.classList.remove("fresh");
+      body.prepend(...added);
+      for (let over = body.childElementCount - TAIL_ROWS; over > 0; over -= 1) body.lastElementChild.remove();
+    } else {
+      if (!added.length) added.push(el("tr", {}, el("td", { class: "empty", colspan: 2 + (fields?.length ?? 1), text: this.idle })));
+      this.table.replaceChildren(el("thead", {}, rowHead(fields, this.columns)), el("tbody", {}, ...added));
+    }
+    this.drawn = newest.length ? { rows: this.rows, greeting: this.greeting } : null;
     this.drawnSeen = this.seen;
-    this.table.replaceChildren(el("thead", {}, rowHead(fields, this.columns)), el("tbody", {}, ...body));
     if (newest.length) this.onRow(this.name, newest[0]);
   }
 
