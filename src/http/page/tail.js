@@ -106,7 +106,10 @@ class Tail {
     byId("tail-form").addEventListener("submit", (event) => { event.preventDefault(); this.restart(); });
     byId("tail-from").addEventListener("change", () => this.restart());
     byId("tail-pause").addEventListener("click", () => this.pause(!this.paused));
-    new IntersectionObserver((changes) => { this.unseen = !changes.at(-1).isIntersecting; }).observe(byId("tail-rows"));
+    new IntersectionObserver((changes) => {
+      this.unseen = !changes.at(-1).isIntersecting;
+      if (!this.unseen && this.timer) this.drawDue();
+    }).observe(byId("tail-rows"));
     setInterval(() => this.showRate(), 1000);
   }
 
@@ -230,7 +233,14 @@ class Tail {
     if (offset) this.next = Number(offset[1]) + 1;
     if (this.paused || this.timer) return;
     // The browser lays out and paints the table also where it is scrolled out of the window.
-    this.timer = setTimeout(() => { this.timer = 0; this.draw(); }, this.unseen && this.drawn ? UNSEEN_DRAW_MS : TAIL_DRAW_MS);
+    this.timer = setTimeout(() => this.drawDue(), this.unseen && this.drawn ? UNSEEN_DRAW_MS : TAIL_DRAW_MS);
+  }
+
+  /** Draws the rows that wait for the timer. */
+  drawDue() {
+    clearTimeout(this.timer);
+    this.timer = 0;
+    this.draw();
   }
 
   pause(paused) {
