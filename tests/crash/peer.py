@@ -5,6 +5,7 @@ thousands of frames a second and only wants their payloads.
 """
 
 import asyncio
+import json
 import os
 import struct
 import sys
@@ -164,6 +165,14 @@ class Peer(asyncio.Protocol):
                 self.transport.close()
         buffer.release()
         del self.buffer[:at]
+
+
+def parsed(payloads: list[bytes]) -> list:
+    """`json.loads` of each, in one call. The marks between them are all in their places only if each is exactly one value."""
+    mark = -918_273_645
+    values = json.loads(b"[%b]" % (b",%d," % mark).join(payloads))
+    assert len(values) == 2 * len(payloads) - 1 and values[1::2] == [mark] * (len(payloads) - 1), "a payload is not one value"
+    return values[::2]
 
 
 def rng(seed: int | None):

@@ -21,7 +21,7 @@ sys.path += [str(REPOSITORY / "tests" / name) for name in ("conformance", "crash
 
 from disks import locked  # noqa: E402
 from harness.server import free_port  # noqa: E402
-from peer import Peer  # noqa: E402
+from peer import Peer, parsed  # noqa: E402
 
 BINARY = os.environ.get("STREAMCAST_BIN", str(REPOSITORY / "target/release/streamcast-uring"))
 EAGER = "flush_every_s = 0.4, seal_every_s = 0.05, publish_every_s = 0.1, compact_every_s = 0.1, clean_every_s = 0.2, " \
@@ -180,10 +180,7 @@ async def received(peer: Peer, count: int) -> list[tuple[int, int]]:
     """Offset and id of the rows that a subscriber gets until it has so many."""
     rows = []
     while len(rows) < count:
-        frames = await asyncio.wait_for(peer.take(), PATIENCE)
-        messages = json.loads(b"[%s]" % b",".join(frames))
-        assert len(messages) == len(frames), "a frame is not one message"
-        for found in messages:
+        for found in parsed(await asyncio.wait_for(peer.take(), PATIENCE)):
             assert found[2]["note"] == f"n{found[2]['id']}", found
             rows.append((found[0], found[2]["id"]))
     return rows

@@ -28,7 +28,7 @@ from harness.core import http, stream  # noqa: E402
 from harness.schemas import A  # noqa: E402
 from harness.server import Adapter, Server, StartFailed, own_adapter, spawn  # noqa: E402
 from harness.ws import Conn  # noqa: E402
-from peer import Closed, Peer, Refused  # noqa: E402
+from peer import Closed, Peer, Refused, parsed  # noqa: E402
 
 __all__ = [
     "A", "PATIENCE_S", "TWO_CORES", "Broker", "Case", "Closed", "Conn", "Peer", "Refused", "StartFailed", "eventually", "http", "metrics", "parsed", "proxy",
@@ -58,14 +58,6 @@ async def soon(coming: Awaitable):
     """As `asyncio.wait_for` with PATIENCE_S, without a task: that would cost more than a message does."""
     async with asyncio.timeout(PATIENCE_S):
         return await coming
-
-
-def parsed(payloads: list[bytes]) -> list:
-    """`json.loads` of each, in one call. The marks between them are all in their places only if each is exactly one value."""
-    mark = -918_273_645
-    values = json.loads(b"[%b]" % (b",%d," % mark).join(payloads))
-    assert len(values) == 2 * len(payloads) - 1 and values[1::2] == [mark] * (len(payloads) - 1), "a payload is not one value"
-    return values[::2]
 
 
 class Case(unittest.IsolatedAsyncioTestCase):
