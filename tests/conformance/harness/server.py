@@ -2,22 +2,21 @@
 
 import asyncio
 import contextlib
-import ctypes
 import json
 import os
 import random
+import shutil
 import signal
 import socket
 import subprocess
 import sys
 import time
-from functools import cache, partial
+from functools import cache
 from importlib.machinery import SourceFileLoader
 from importlib.util import module_from_spec, spec_from_loader
 from pathlib import Path
 
 UNSUPPORTED = 64
-DIE_WITH_PARENT = ("setpriv", "--pdeathsig", "KILL", "--")
 OWN_ADAPTER = Path(__file__).resolve().parents[1] / "adapter"
 
 #: A socket named after each of the last ports that this process has chosen, so that no other that chooses meanwhile takes the same.
@@ -73,30 +72,16 @@ class VerbFailed(Exception):
 
 
 @cache
-def has_setpriv() -> bool:
-    try:
-        return subprocess.run([*DIE_WITH_PARENT, "true"], capture_output=True).returncode == 0
-    except OSError:
-        return False
+def dying_with_parent() -> list[str]:
+    """Goes before a command; empty without util-linux. A `preexec_fn` would fork this whole process, which costs more than a server's start."""
+    prefix = ["setpriv", "--pdeathsig", "KILL", "--"]
+    return prefix if shutil.which("setpriv") and subprocess.run([*prefix, "true"], capture_output=True).returncode == 0 else []
 
 
 def spawn(command: list[str], log: Path) -> subprocess.Popen:
     """Start a server in a process group of its own, which does not outlive this process however it ends."""
-    if has_setpriv():
-        # With a `preexec_fn` this whole process is forked, which costs more than the start of a server.
-        command, prepare = [*DIE_WITH_PARENT, *command], None
-    else:
-        prctl = getattr(ctypes.CDLL(None), "prctl", lambda *_: 0)
-        prepare = partial(prctl, 1, signal.SIGKILL, 0, 0, 0)
     with open(log, "ab") as out:
-        return subprocess.Popen(
-            command,
-            stdin=subprocess.DEVNULL,
-            stdout=out,
-            stderr=out,
-            start_new_session=True,
-            preexec_fn=prepare,
-        )
+        return subprocess.Popen([*dying_with_parent(), *command], stdin=subprocess.DEVNULL, stdout=out, stderr=out, start_new_session=True)
 
 
 def free_port() -> int:
