@@ -50,7 +50,9 @@ class Change(Guarded):
         self.assertEqual(await self.codes(upgrade("/r", basic())), [101])
 
     async def test_a_reload_warns_of_a_configuration_that_it_does_not_put_in_force(self):
-        await self.reload("policy was read again")
+        # The warning is the last thing that a reload says, and the second begins when the first has ended.
+        for _ in range(2):
+            await self.reload("policy was read again")
         self.assertNotIn("configuration file has changed", self.log())
         config = self.broker.home / "streamcast.toml"
         config.write_text("stats = false\n" + config.read_text())
