@@ -36,7 +36,7 @@ const tick = (text) => text.replace(/(\.\d*?)0+(?=\D|$)/, "$1").replace(/\.(?=\D
 class Chart {
   /** `series(samples)` gives [{name, color, values}], one value a sample, null where there is none. */
   constructor(parent, { title, unit, format, series, stacked, logarithmic, least, empty }) {
-    Object.assign(this, { title, format, series, stacked, logarithmic, least, empty, samples: [], cursor: null });
+    Object.assign(this, { title, format, series, stacked, logarithmic, least, empty, samples: [], cursor: null, width: 0, height: 0 });
     this.legend = el("div", { class: "legend" });
     this.canvas = el("canvas", { tabindex: "0", role: "img", "aria-label": title });
     parent.append(el("figure", { class: "panel chart" },
@@ -45,7 +45,11 @@ class Chart {
     this.canvas.addEventListener("pointerleave", () => this.moveTo(null));
     this.canvas.addEventListener("blur", () => this.moveTo(null));
     this.canvas.addEventListener("keydown", (event) => this.key(event));
-    new ResizeObserver(() => this.draw()).observe(this.canvas);
+    // The size is kept: asked for when drawing, it has the page laid out once for every chart.
+    new ResizeObserver(() => {
+      Object.assign(this, { width: this.canvas.clientWidth, height: this.canvas.clientHeight });
+      this.draw();
+    }).observe(this.canvas);
     matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => this.draw());
   }
 
@@ -92,7 +96,7 @@ class Chart {
     return Math.min(WINDOW_S, Math.max(FIRST_WINDOW_S, last - first));
   }
 
-  plotWidth() { return Math.max(10, this.canvas.clientWidth - MARGIN.left - MARGIN.right); }
+  plotWidth() { return Math.max(10, this.width - MARGIN.left - MARGIN.right); }
 
   /** Bottom and top of every point: stacked on the series before, or from zero. */
   bands() {
@@ -106,8 +110,9 @@ class Chart {
   }
 
   draw() {
-    const { canvas } = this;
-    const width = canvas.clientWidth, height = canvas.clientHeight, ratio = devicePixelRatio || 1;
+    this.drawLegend();
+    const { canvas, width, height } = this;
+    const ratio = devicePixelRatio || 1;
     if (!width || !height) return;
     if (canvas.width !== Math.round(width * ratio) || canvas.height !== Math.round(height * ratio)) {
       canvas.width = Math.round(width * ratio);
@@ -146,7 +151,6 @@ class Chart {
       pen.fillText(this.samples.length < 2 ? "collecting…" : this.empty, MARGIN.left + plotWidth / 2, (bottomY + MARGIN.top) / 2);
     }
     this.drawCursor(pen, { bands, color, x, y, bottomY });
-    this.drawLegend(color);
   }
 
   drawGrid(pen, { color, marks, now, seconds, x, y, width, bottomY, font }) {
@@ -223,11 +227,11 @@ class Chart {
   }
 
   /** The legend tells the values under the cursor, the newest without one. */
-  drawLegend(color) {
+  drawLegend() {
     const index = this.cursor ?? this.samples.length - 1;
     const entries = (this.drawn ?? []).map(({ name, color: tone, values }) => {
       const swatch = el("i");
-      swatch.style.background = color(tone);
+      swatch.style.background = `var(--${tone})`;
       return el("span", {}, swatch, `${name} `, el("b", { text: values[index] === null || values[index] === undefined ? "–" : this.format(values[index]) }));
     });
     if (this.cursor !== null && this.samples[index]) entries.unshift(el("span", { class: "time", text: clock(this.samples[index].at * 1000) }));
