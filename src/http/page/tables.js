@@ -39,7 +39,8 @@ class Grid {
 function sparkline(svg, values) {
   const highest = Math.max(1e-9, ...values);
   const points = values.map((value, index) => `${((index / Math.max(1, values.length - 1)) * 92).toFixed(1)},${(19 - (value / highest) * 17).toFixed(1)}`);
-  svg.firstChild.setAttribute("points", points.join(" "));
+  const text = points.join(" ");
+  if (svg.firstChild.getAttribute("points") !== text) svg.firstChild.setAttribute("points", text);
 }
 
 function makeSparkline() {
