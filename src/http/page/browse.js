@@ -1,6 +1,6 @@
 // The history of a stream by the batch API: a page at a time, forward and backward, from any offset, filtered.
 
-const BATCHES = "/v1/streams", LOOK_BACK_ROWS = 10000, MOST_LOOKS = 20;
+const BATCHES = "/v1/streams", LOOK_BACK_ROWS = 10000, MOST_LOOKS = 20, LOOK_WAIT_MS = 15000;
 
 const batchesPath = (name) => `${BATCHES}/${encodeURIComponent(name)}`;
 
@@ -16,23 +16,23 @@ function holeText(from, until) {
   return `${which} no row: erased, the mark of an erasure, or left out after a loss`;
 }
 
-function fetchEntries(name, start, limit, where = null) {
+function fetchEntries(name, start, limit, { where = null, within = null } = {}) {
   const query = new URLSearchParams({ limit });
   if (start.after) query.set("after", start.after);
   else if (start.offset > 0) query.set("offset", start.offset);
   if (where !== null) query.set("where", where);
-  return session.ask("GET", `${batchesPath(name)}/entries?${query}`, { exact: true });
+  return session.ask("GET", `${batchesPath(name)}/entries?${query}`, { exact: true, within });
 }
 
 /**
  * `found` is the offset behind the last row before `end`, 0 if there is none; or there is a `refusal`. Rows are read forward only,
  * and a restore leaves out 2^40 offsets: so it goes back in growing steps, and then halves, while it `isWanted`.
  */
-async function rowsEnd(name, end, isWanted) {
+async function rowsEnd(name, end, isWanted, within = null) {
   let found = 0;
   for (let low = 0, high = end, step = 1; low < high && isWanted(); step *= 16) {
     const offset = Math.max(Math.floor((low + high) / 2), high - step);
-    const answer = await fetchEntries(name, { offset }, 1);
+    const answer = await fetchEntries(name, { offset }, 1, { within });
     const earliest = answer.body?.error?.details?.earliestOffset;
     if (earliest > offset) low = earliest;
     else if (answer.status !== 200) return { refusal: answer };
@@ -47,11 +47,11 @@ async function startOfLast(name, rows, end, isWanted) {
   for (let look = 1; ; look += 1) {
     const offset = Math.max(1, end - rows);
     if (offset === 1 || look === MOST_LOOKS || name === "" || session.lacks("data.read", name)) return offset;
-    const { status, body } = await fetchEntries(name, { offset }, rows);
+    const { status, body } = await fetchEntries(name, { offset }, rows, { within: LOOK_WAIT_MS });
     // Large rows fill an answer before its end.
     if (status !== 200 || (body.entries.at(-1)?.offset + 1 < end && body.cursor !== body.head)) return offset;
     rows -= body.entries.filter((entry) => entry.offset < end).length;
-    end = rows > 0 && (await rowsEnd(name, offset, isWanted)).found;
+    end = rows > 0 && (await rowsEnd(name, offset, isWanted, LOOK_WAIT_MS)).found;
     if (!end) return offset;
   }
 }
@@ -130,7 +130,7 @@ class Browse {
   }
 
   fetchPage(start, limit) {
-    return fetchEntries(this.name, start, limit, this.where);
+    return fetchEntries(this.name, start, limit, { where: this.where });
   }
 
   /** As `rowsEnd`; null if this turn is over. */

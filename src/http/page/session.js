@@ -2,6 +2,8 @@
 // carry it in a header, WebSockets get a ticket for it.
 
 const ACCESS = "/v1/access", TICKETS = "/v1/tickets", SIGN_IN_AGAIN_MS = 2000, LONGEST_TIMER_MS = 2 ** 31 - 1;
+/** Longer than the broker takes for any answer. */
+const TICKET_WAIT_MS = 50000;
 
 const REFUSED = {
   401: "That is wrong, unknown, expired or revoked.",
@@ -129,10 +131,14 @@ class Session {
   /** The same for changes over the batch API, which a broker without a policy takes from its own host. */
   lacksManaging(name) { return this.access && !this.access.policy ? "" : this.lacks("control.mutate", name); }
 
-  /** One request as it is. Resolves to {status, body}; status 0 when there was no answer. `exact` keeps large integers. */
-  async call(method, path, { headers = {}, body, exact = false } = {}) {
+  /**
+   * One request as it is. Resolves to {status, body}; status 0 when there was no answer, or none `within` so many milliseconds.
+   * `exact` keeps large integers.
+   */
+  async call(method, path, { headers = {}, body, exact = false, within = null } = {}) {
     try {
-      const answer = await fetch(path, { method, headers, body, credentials: "omit", cache: "no-store" });
+      const signal = within === null ? null : AbortSignal.timeout(within);
+      const answer = await fetch(path, { method, headers, body, signal, credentials: "omit", cache: "no-store" });
       const text = await answer.text();
       let parsed = null;
       try { parsed = exact ? parseRow(text) : JSON.parse(text); } catch { /* some answers have no body */ }
@@ -156,7 +162,7 @@ class Session {
   async query(query) {
     await this.opened;
     if (!this.authorization) return query;
-    const { status, body } = await this.ask("POST", TICKETS);
+    const { status, body } = await this.ask("POST", TICKETS, { within: TICKET_WAIT_MS });
     // Tickets need no grant, so this is for the page's origin, which GETs do not name.
     this.isForeign = status === 403;
     if (status !== 201) return null;
