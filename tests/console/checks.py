@@ -222,8 +222,23 @@ class Console(Page):
             self.assertEqual(list(found[0]), ["offset", "committed", "event_ts", "symbol", "venue", "price", "amount", "side"])
             offsets = [int(row["offset"]) for row in found]
             self.assertEqual(offsets, list(range(offsets[0], offsets[0] - len(offsets), -1)), "a gap, or another order")
-            page.wait_for_function("last => Number(document.querySelector('#tail-table tbody td').textContent) > last", arg=offsets[0])
+            # New rows are put on top of those that stay, and push the oldest out.
+            page.locator("#tail-rows").scroll_into_view_if_needed()
+            page.wait_for_function("last => Number(document.querySelector('#tail-table tbody td').textContent) > last", arg=offsets[0] + 400)
+            offsets = [int(row["offset"]) for row in self.rows(page)]
+            self.assertEqual(offsets, list(range(offsets[0], offsets[0] - 200, -1)))
             expect(page.locator("#tail-status")).to_have_text("Subscribed")
+
+    def test_the_tail_begins_although_the_look_for_the_last_rows_is_not_answered(self):
+        held = []
+
+        def prepare(page):
+            page.add_init_script("{ const timeout = AbortSignal.timeout; AbortSignal.timeout = () => timeout.call(AbortSignal, 500); }")
+            page.route("**/entries?*", lambda route: held.append(route))
+
+        with self.page(prepare=prepare) as page:
+            self.rows(page, 60)
+            self.assertTrue(held, "it has not looked")
 
     def test_another_stream_can_be_chosen(self):
         with self.page() as page:
