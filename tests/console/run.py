@@ -6,11 +6,12 @@
     tests/console/run --screenshots DIR                leaves pictures of what it saw
     tests/console/run --pictures docs/images           makes the pictures of docs/console.md and tests nothing
 
-Needs /usr/bin/chromium (or $CHROMIUM) and Playwright.
+Needs chromium-headless-shell or chromium (or $CHROMIUM) and Playwright.
 """
 
 import argparse
 import os
+import shutil
 import sys
 import unittest
 from pathlib import Path
@@ -35,7 +36,7 @@ def main() -> None:
     args = parser.parse_args()
     checks.ADDRESS, checks.SCREENSHOTS = args.address, args.screenshots
     checks.BINARY = os.environ.get("STREAMCAST_BIN", str(HERE.parents[1] / "target/release/streamcast-uring"))
-    checks.CHROMIUM = os.environ.get("CHROMIUM", "/usr/bin/chromium")
+    checks.CHROMIUM = os.environ.get("CHROMIUM") or shutil.which("chromium-headless-shell") or shutil.which("chromium")
     if args.pictures:
         pictures.take(checks.BINARY, checks.CHROMIUM, checks.FLAGS, args.pictures)
         return
