@@ -10,17 +10,11 @@ from contextlib import closing
 
 from api import Api
 from served import EAGER, PATIENCE, Served, offsets_of, until
-from test_mover import Case, s3_env, s3_head
+from test_mover import Case, WithBucket, s3_env, s3_head
 from test_older import call, command, delete, undeclare
 
 
-class Failing(Case):
-    @classmethod
-    def setUpClass(cls):
-        import s3
-
-        cls.store = cls.enterClassContext(s3.Server("tables"))
-
+class Failing(WithBucket, Case):
     def setUp(self):
         import s3
 

@@ -6,7 +6,7 @@ import json
 import time
 import unittest
 
-from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, Closed, http, parsed, row, rows, stream
+from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, Closed, http, parsed, row, rows, soon, stream
 
 TINY = 4096  # bytes of receive buffer: a peer that does not read blocks the broker's socket soon
 WIDE = "x" * 2000
@@ -17,8 +17,7 @@ async def drain(peer, last: int | None = None, soon_s: float = 0.5) -> tuple[lis
     offsets: list[int] = []
     try:
         while last is None or not offsets or offsets[-1] < last:
-            async with asyncio.timeout(PATIENCE_S):
-                offsets += [message[0] for message in parsed(await peer.take())]
+            offsets += [message[0] for message in parsed(await soon(peer.take()))]
         async with asyncio.timeout(soon_s):
             while True:
                 offsets += [message[0] for message in parsed(await peer.take())]
