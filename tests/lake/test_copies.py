@@ -8,11 +8,10 @@ import unittest
 from contextlib import closing
 from pathlib import Path
 
-import s3
 import streamcast
 from api import Api
 from served import Served, offsets_of, until
-from test_mover import s3_env, s3_head
+from test_mover import WithBucket, s3_env, s3_head
 from test_older import OLDER, Ended, backed_up, call, command, put_back, ways_to_end
 
 
@@ -26,7 +25,7 @@ async def ids(broker: Served) -> list[int]:
 
 
 class Anywhere:
-    """What holds wherever the tables are. `served` gives a broker that publishes to `self.place`."""
+    """What holds wherever the tables are. `served` gives a broker that publishes there."""
 
     async def migrated(self, broker: Served) -> None:
         """A backup with three rows, and two more in a second log."""
@@ -109,18 +108,18 @@ class Anywhere:
                     self.assertEqual(api.get("/v1/streams/t/retention").json["maxAgeS"], now)
 
 
-class BucketPlaces:
+class BucketPlaces(WithBucket):
     """Gives each broker a place of its own in one bucket."""
 
     @classmethod
     def setUpClass(cls):
-        cls.store = cls.enterClassContext(s3.Server("tables"))
+        super().setUpClass()
         cls.prefixes = map(str, range(100))
 
     def served(self) -> Served:
         self.prefix = next(self.prefixes)
-        self.place = f"s3://tables/{self.prefix}"
-        return Served(head=s3_head(self.store.endpoint), stream=f'published = "{self.place}"', env=s3_env())
+        self.published = f"s3://tables/{self.prefix}"
+        return Served(head=s3_head(self.store.endpoint), stream=f'published = "{self.published}"', env=s3_env())
 
     def put(self, name: str, text: str) -> None:
         self.store.client().put_object(Bucket="tables", Key=f"{self.prefix}/t/{name}", Body=text)

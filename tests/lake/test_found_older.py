@@ -12,7 +12,7 @@ import s3
 from disks import unmounted
 from served import PATIENCE, Served, failing, offsets_of, until
 from test_copies import document
-from test_mover import Case, s3_env, s3_head
+from test_mover import Case, WithBucket, s3_env, s3_head
 from test_older import OLDER, backed_up, call, command, killed_at, put_back, ways_to_end
 
 ONLY_SEALING = "flush_every_s = 0.2, seal_every_s = 0.05, publish_every_s = 3600"
@@ -50,11 +50,7 @@ async def without_logs(broker: Served) -> None:
         shutil.copy(broker.home / "backup" / name, broker.root)
 
 
-class FoundOlder(Case):
-    @classmethod
-    def setUpClass(cls):
-        cls.store = cls.enterClassContext(s3.Server("tables"))
-
+class FoundOlder(WithBucket, Case):
     def published(self) -> tuple:
         """The offsets in the table, and the holes."""
         holes = self.store.client().get_object(Bucket="tables", Key="older/t/t.metadata/holes.json")["Body"].read()

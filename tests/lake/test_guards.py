@@ -147,7 +147,7 @@ class InDataRoot(Guards):
 
 
 class Anywhere:
-    """`served` gives a broker that publishes to `self.place`; `put` writes a file of the copy of its documents."""
+    """`served` gives a broker that publishes to `self.published`; `put` writes a file of the copy of its documents."""
 
     async def test_a_former_data_root_deletes_no_table_of_the_next_stream_whose_place_is_not_told(self):
         for is_damaged in False, True:
@@ -159,7 +159,7 @@ class Anywhere:
                 undeclare(heir)
                 former.start()
                 with former.cut_off(former.root / "t/t.metadata", *self.lockable_tables()):
-                    self.done(heir, "restore", "t", "--published", self.place)
+                    self.done(heir, "restore", "t", "--published", self.published)
                     heir.start()
                     delete(heir, "t")
                     heir.stop()
@@ -212,8 +212,8 @@ class Anywhere:
 class OnDisk(Anywhere, Guards):
     def served(self) -> Served:
         self.tables = Path(self.enterContext(tempfile.TemporaryDirectory()))
-        self.place = f"file://{self.tables}"
-        return Served(stream=f'published = "{self.place}"')
+        self.published = f"file://{self.tables}"
+        return Served(stream=f'published = "{self.published}"')
 
     def put(self, name: str, text: str) -> None:
         (copy,) = self.tables.glob("t/.documents-*")
@@ -263,7 +263,7 @@ class OnDisk(Anywhere, Guards):
             whole = listed.read_bytes()
             # The header and every block end with the same 16 bytes.
             listed.write_bytes(whole[: whole.index(whole[-16:]) + 16])
-            words = "restore", "t", "--published", self.place
+            words = "restore", "t", "--published", self.published
             self.refused(broker, *words, why=f"{listed.name} is damaged")
             # One bit, at which the library panics.
             listed.write_bytes(whole.replace(b'"manifest_file"', b'"manifest_fi,e"'))
@@ -313,7 +313,7 @@ class InBucket(BucketPlaces, Anywhere, Guards):
                 undeclare(heir)
                 late = (former.root / "t/t.metadata.json").read_text()
                 with former.cut_off():
-                    self.done(heir, "restore", "t", "--published", self.place)
+                    self.done(heir, "restore", "t", "--published", self.published)
                     heir.start()
                     delete(heir, "t")
                     heir.stop()
@@ -344,7 +344,7 @@ class InBucket(BucketPlaces, Anywhere, Guards):
             with unmounted(broker, mount, mount / "t.metadata"):
                 self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": 1}}), 200)
                 until(lambda: "mount its disk" in broker.log() or any(mount.iterdir()), "nothing comes of the erasure")
-            until(lambda: offsets_of(f"{self.place}/t/t", self.store.pyiceberg()) == [1, 3], "the row stays in the table")
+            until(lambda: offsets_of(f"{self.published}/t/t", self.store.pyiceberg()) == [1, 3], "the row stays in the table")
 
     async def test_a_listing_that_does_not_come_to_its_end_fails(self):
         with self.served() as former, s3.FaultProxy(self.store.endpoint) as proxy:
@@ -356,7 +356,7 @@ class InBucket(BucketPlaces, Anywhere, Guards):
                 with self.subTest(fault):
                     proxy.heal()
                     proxy.fail(fault, path="list-type=2")
-                    self.refused(heir, "restore", "t", "--published", self.place, why=why)
+                    self.refused(heir, "restore", "t", "--published", self.published, why=why)
 
 
 class Answers(Guards):

@@ -13,7 +13,7 @@ from pathlib import Path
 import s3
 from api import Api
 from served import BINARY, PATIENCE, Served, offsets_of, until
-from test_mover import Case, s3_env, s3_head
+from test_mover import Case, WithBucket, s3_env, s3_head
 
 OLDER = "put back from an older copy"
 
@@ -461,11 +461,7 @@ class OnDisk(Ended):
             self.done(broker, "retire", "t")
 
 
-class InBucket(Ended):
-    @classmethod
-    def setUpClass(cls):
-        cls.store = cls.enterClassContext(s3.Server("tables"))
-
+class InBucket(WithBucket, Ended):
     def served(self, prefix: str, endpoint: str | None = None) -> Served:
         return Served(head=s3_head(endpoint or self.store.endpoint), stream=f'published = "s3://tables/{prefix}"', env=s3_env())
 

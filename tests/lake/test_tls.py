@@ -9,17 +9,17 @@ from pathlib import Path
 from certificates import certificate
 from served import Served, offsets_of, until
 from test_keys import ONLY_LOOPBACK
-from test_mover import Case, s3_env, s3_head
+from test_mover import Case, WithBucket, s3_env, s3_head
 
 
 @unittest.skipUnless(shutil.which("openssl"), "makes its certificates with openssl")
-class Authorities(Case):
+class Authorities(WithBucket, Case):
     @classmethod
     def setUpClass(cls):
         import s3
 
+        super().setUpClass()
         cls.home = Path(cls.enterClassContext(tempfile.TemporaryDirectory()))
-        cls.store = cls.enterClassContext(s3.Server("tables"))
         cls.tls = certificate(cls.home, "store")
         cls.secure = cls.enterClassContext(s3.FaultProxy(cls.store.endpoint, cls.tls))
         (cls.home / "none").mkdir()
