@@ -1,20 +1,14 @@
 """Of a merged file and its parts, the one is not deleted while the other is missing."""
 
-import contextlib
-import sqlite3
 import time
 from pathlib import Path
 
 from served import PATIENCE, Served, until
+from stored import execute
 from test_mover import Case
 from test_older import command, killed_at
 
 LAKE = "seal_every_s = 0.05, target_seal_rows = 1, clean_every_s = 0.1, compact_every_s = 3600, compact_min_files = 3"
-
-
-def in_catalog(broker: Served, sql: str, *values) -> list[tuple]:
-    with contextlib.closing(sqlite3.connect(broker.root / "lake.db")) as catalog, catalog:
-        return catalog.execute(sql, values).fetchall()
 
 
 class Parts(Case):
@@ -37,19 +31,20 @@ class Parts(Case):
 
     async def test_the_parts_of_a_gathered_file_stay_while_that_is_missing(self):
         with Served(LAKE + ", publish_every_s = 0.5") as broker:
+            catalog = broker.root / "lake.db"
             rows, deadline = 0, time.monotonic() + PATIENCE
-            while not in_catalog(broker, "SELECT * FROM trash"):
+            while not execute(catalog, "SELECT * FROM trash"):
                 self.assertLess(time.monotonic(), deadline, "nothing is gathered")
                 rows = await broker.publish(rows, 1)
             broker.stop()
-            parts = [Path(uri.removeprefix("file://")) for (uri,) in in_catalog(broker, "SELECT uri FROM trash")]
+            parts = [Path(uri.removeprefix("file://")) for (uri,) in execute(catalog, "SELECT uri FROM trash")]
             gathered = broker.table() / "data/compacted"
             aside = gathered.rename(broker.home / "aside")
             # Their minute is over, and that of another file right after.
             other = parts[0].with_name("other")
             other.touch()
-            in_catalog(broker, "UPDATE trash SET due_us = 1")
-            in_catalog(broker, "INSERT INTO trash (uri, log, due_us) SELECT ?, log, 2 FROM trash LIMIT 1", f"file://{other}")
+            execute(catalog, "UPDATE trash SET due_us = 1")
+            execute(catalog, "INSERT INTO trash (uri, log, due_us) SELECT ?, log, 2 FROM trash LIMIT 1", f"file://{other}")
             dry = command(broker, "maintain", "--dry-run")
             self.assertEqual((dry.returncode, dry.stdout), (0, f"file://{other} is read no more and would be deleted\n"), dry.stderr)
             broker.start()
@@ -58,7 +53,7 @@ class Parts(Case):
             self.assertTrue(all(part.exists() for part in parts), "the only files with the rows are deleted")
             self.assertIn("its parts are kept", broker.log())
             aside.rename(gathered)
-            in_catalog(broker, "UPDATE trash SET due_us = 1")
+            execute(catalog, "UPDATE trash SET due_us = 1")
             broker.start()
             until(lambda: not any(part.exists() for part in parts), "the parts stay")
             self.assertEqual(broker.published(), list(range(1, rows + 1)))

@@ -4,12 +4,11 @@ import asyncio
 import json
 import re
 import shutil
-import sqlite3
 import unittest
-from contextlib import closing
 
 from broker import A, PATIENCE_S, Broker, StartFailed, eventually, http, row, stream
 from disks import unmounted
+from stored import execute
 from test_commands import Commands, carried_out, declare, lines
 from test_places import WIDER, ids, publishing, schema_file
 
@@ -34,28 +33,24 @@ class Declared(Commands):
 
     async def test_the_marks_of_a_retired_stream_go_in_steps_and_none_is_left_for_its_revival(self):
         async with Broker(registry={}) as broker:
-
-            def in_journal(sql: str) -> list[tuple]:
-                with closing(sqlite3.connect(broker.root / "journal.db")) as journal, journal:
-                    return journal.execute(sql).fetchall()
-
+            journal = broker.root / "journal.db"
             remote = "remote", "--broker", f"http://127.0.0.1:{broker.port}"
             await self.command(*remote, "create", "r", "--schema", schema_file(broker, A), "--exactly-once")
             await self.command("publish", broker.uri("r"), "--publisher", "z", given=lines(1))
             await broker.stop()
             numbers = "WITH RECURSIVE numbers(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < 20000)"
-            in_journal(f"{numbers} INSERT INTO marks SELECT id, 'p' || n, 1, 1, 0 FROM streams, numbers")
+            execute(journal, f"{numbers} INSERT INTO marks SELECT id, 'p' || n, 1, 1, 0 FROM streams, numbers")
             # It undoes the transaction that comes to the last one.
-            in_journal("CREATE TRIGGER last BEFORE DELETE ON marks WHEN old.publisher = 'z' BEGIN SELECT raise(ABORT, 'kept'); END")
+            execute(journal, "CREATE TRIGGER last BEFORE DELETE ON marks WHEN old.publisher = 'z' BEGIN SELECT raise(ABORT, 'kept'); END")
             await broker.start()
             await self.begin(*remote, "retire", "r")
             await eventually(lambda: "cannot forget publishers" in broker.log_path.read_text(), "the last mark is not reached")
             broker.kill()
-            self.assertIn(in_journal("SELECT count(*) FROM marks")[0][0], range(1, 5_000))
-            in_journal("DROP TRIGGER last")
+            self.assertIn(execute(journal, "SELECT count(*) FROM marks")[0][0], range(1, 5_000))
+            execute(journal, "DROP TRIGGER last")
             for verb in "undeclare", "revive":
                 await self.offline(broker, verb, "r")
-            self.assertEqual(in_journal("SELECT count(*) FROM marks"), [(0,)])
+            self.assertEqual(execute(journal, "SELECT count(*) FROM marks"), [(0,)])
 
     async def test_a_command_that_fails_behind_its_change_says_that_the_change_holds(self):
         async with publishing() as broker:
@@ -84,8 +79,7 @@ class Declared(Commands):
             await self.remote(broker, "migrate", "r", "--schema", schema_file(broker, WIDER), code=3)
             plain.rmdir()
             await self.remote(broker, "migrate", "r", "--schema", schema_file(broker, WIDER))
-            with closing(sqlite3.connect(broker.root / "lake.db")) as catalog:
-                self.assertEqual(catalog.execute("SELECT local FROM files").fetchall(), [(0,)])
+            self.assertEqual(execute(broker.root / "lake.db", "SELECT local FROM files"), [(0,)])
 
     async def test_what_can_never_succeed_is_given_up_with_its_declaration(self):
         async with Broker(registry={}) as broker:
@@ -130,8 +124,7 @@ class Declared(Commands):
         async with Broker(registry={}) as broker:
             await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
             await broker.stop()
-            with closing(sqlite3.connect(broker.root / "registry.db")) as registry, registry:
-                registry.execute("UPDATE streams SET definition = '{'")
+            execute(broker.root / "registry.db", "UPDATE streams SET definition = '{'")
             self.assertIn('declaration of stream "r" cannot be read', await self.offline(broker, "retire", "r", code=4))
 
     async def test_rows_are_loaded_where_the_profile_of_a_stream_says(self):

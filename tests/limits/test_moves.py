@@ -2,21 +2,15 @@
 
 import json
 import shutil
-import sqlite3
-from contextlib import closing
 from pathlib import Path
 
 from broker import A, Broker, Case, eventually, http, row, rows, stream
+from stored import execute
 from test_places import WIDER, an_hour_passes, document_of, has_any, schema_file
 
 
 def move_and_link(broker: Broker) -> None:
     broker.root.symlink_to(broker.root.rename(broker.home / "disk"))
-
-
-def in_catalog(broker: Broker, sql: str) -> list:
-    with closing(sqlite3.connect(broker.root / "lake.db")) as catalog, catalog:
-        return catalog.execute(sql).fetchall()
 
 
 def load(broker: Broker, number: int) -> None:
@@ -62,7 +56,7 @@ class Moves(Case):
                 move_and_link(broker)
                 broker.tool(verb, "r", *{"migrate": ["--schema", schema_file(broker, WIDER)], "flush": ["--evict"]}.get(verb, []))
                 broker.tool("maintain")
-                self.assertEqual(in_catalog(broker, "SELECT uri FROM trash"), [])
+                self.assertEqual(execute(broker.root / "lake.db", "SELECT uri FROM trash"), [])
                 self.assertEqual(published(broker), [1, 2, 3])
 
     async def test_files_that_were_sealed_before_a_move_are_published_where_they_are(self):
@@ -70,7 +64,7 @@ class Moves(Case):
         broker.config["maintenance"] = {"flush_every": 0.1, "publish_every": 3600}
         async with broker:
             await broker.publish("r", row(1))
-            await eventually(lambda: in_catalog(broker, "SELECT uri FROM files"), "a sealed file")
+            await eventually(lambda: execute(broker.root / "lake.db", "SELECT uri FROM files"), "a sealed file")
             broker.kill()
             old, broker.root = broker.root, broker.root.rename(broker.home / "disk")
             broker.tool("flush", "r")
@@ -317,8 +311,7 @@ class Moves(Case):
         # As if the stop had come before anything was cleared away.
         shutil.rmtree(remains, ignore_errors=True)
         shutil.copytree(broker.home / "kept", broker.root / "r", dirs_exist_ok=True)
-        with closing(sqlite3.connect(broker.root / "journal.db")) as journal, journal:
-            journal.execute("UPDATE deleted SET purged_us = NULL")
+        execute(broker.root / "journal.db", "UPDATE deleted SET purged_us = NULL")
         broker.tool("create", "r", "--schema", schema_file(broker, A))
         self.assertTrue(remains.exists())
         load(broker, 7)

@@ -1,4 +1,4 @@
-"""What a data root and a table on disk hold, read past the broker."""
+"""What a data root and a table on disk hold, read and changed past the broker."""
 
 import json
 import sqlite3
@@ -9,6 +9,12 @@ from pathlib import Path
 def query(database: Path, sql: str) -> list:
     with closing(sqlite3.connect(f"file:{database}?mode=ro", uri=True)) as connection:
         return connection.execute(sql).fetchall()
+
+
+def execute(database: Path, sql: str, *values) -> list:
+    """As `query`, but it may write, and commits."""
+    with closing(sqlite3.connect(database)) as connection, connection:
+        return connection.execute(sql, values).fetchall()
 
 
 def properties(table: Path) -> dict:
