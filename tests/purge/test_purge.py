@@ -22,7 +22,7 @@ import pyarrow.parquet
 import readers
 import served
 from served import EAGER, Served, offsets_of, until, version_of
-from test_mover import Case, WithBucket, s3_head
+from test_mover import Case, WithBucket, s3_env, s3_head
 
 TESTS = Path(__file__).resolve().parents[1]
 sys.path[:0] = [str(TESTS / "support"), str(TESTS / "batches")]
@@ -80,9 +80,8 @@ class Purged(Case):
         secret = "S" + secrets.token_hex(7) + "x"
         with s3.Server("tables") as store:
             head = f'[s3]\nendpoint = "{store.endpoint}"\nregion = "us-east-1"\npath_style = true\n'
-            env = {"AWS_ACCESS_KEY_ID": s3.ACCESS_KEY, "AWS_SECRET_ACCESS_KEY": s3.SECRET_KEY}
             stream = 'published = "s3://tables/pre"\nreplay_published = true'
-            with Served(lake=LAKE, head=head, stream=stream, env=env) as broker:
+            with Served(lake=LAKE, head=head, stream=stream, env=s3_env()) as broker:
                 await asyncio.to_thread(self.erase_all, broker, store, secret)
                 left = await self.replay(broker)
                 self.assertEqual(len(left), self.rows)
@@ -355,9 +354,8 @@ class FailingBucket(WithBucket, unittest.TestCase):
 
     def setUp(self):
         self.proxy = self.enterContext(s3.FaultProxy(self.store.endpoint))
-        env = {"AWS_ACCESS_KEY_ID": s3.ACCESS_KEY, "AWS_SECRET_ACCESS_KEY": s3.SECRET_KEY}
         self.broker = self.enterContext(
-            Served(lake=LAKE, head=s3_head(self.proxy.endpoint), stream=f'published = "s3://tables/{self.place}"', env=env))
+            Served(lake=LAKE, head=s3_head(self.proxy.endpoint), stream=f'published = "s3://tables/{self.place}"', env=s3_env()))
         self.api = Api(self.broker.port)
         self.addCleanup(self.api.close)
         self.entries = self.api.insert("t", [{"id": i, "note": None} for i in range(20)]).json["entries"]
@@ -504,8 +502,7 @@ class Deleted(Case):
         with s3.Server("tables") as store:
             head = f'[s3]\nendpoint = "{store.endpoint}"\nregion = "us-east-1"\npath_style = true\n'
             declared = "".join(self.declaration(name) for name in ("gone", "gone-v2"))
-            env = {"AWS_ACCESS_KEY_ID": s3.ACCESS_KEY, "AWS_SECRET_ACCESS_KEY": s3.SECRET_KEY}
-            with Served(lake=EAGER, head=head + declared, env=env) as broker:
+            with Served(lake=EAGER, head=head + declared, env=s3_env()) as broker:
                 api = Api(broker.port)
                 for name in ("gone", "gone-v2"):
                     until(lambda: api.get(f"/v1/streams/{name}").status == 200, "it is not served")
