@@ -16,14 +16,10 @@ sys.path[:0] = [str(HERE.parent / "conformance")]
 sys.dont_write_bytecode = True
 
 from harness.lake import duck, metadata_file, static_table  # noqa: E402
+from harness.schemas import schema  # noqa: E402
 from harness.server import Adapter, Server  # noqa: E402
 
 PROGRAM = os.environ["STREAMCAST_BIN"]
-
-
-def schema(**properties):
-    required = [name for name, property_ in properties.items() if "null" not in property_["type"]]
-    return {"type": "object", "properties": properties, "required": required}
 
 
 def nested(levels):

@@ -20,18 +20,13 @@ sys.path[:0] = [str(HERE.parent / "conformance")]
 sys.dont_write_bytecode = True
 
 from harness.lake import duck, metadata_file, static_table  # noqa: E402
+from harness.schemas import schema  # noqa: E402
 from harness.server import Adapter, Server  # noqa: E402
 
 PROGRAM = os.environ["STREAMCAST_BIN"]
 OURS = Adapter(str(HERE.parent / "conformance" / "adapter"))
 THEIRS = Adapter(str(HERE.parent / "conformance" / "adapter_reference.py"))
 N = ["null"]
-
-
-def schema(**properties):
-    required = [name for name, property_ in properties.items() if "null" not in property_["type"]]
-    return {"type": "object", "properties": properties, "required": required}
-
 
 FIRST = schema(id={"type": "integer"}, old={"type": "string"})
 SECOND = schema(
