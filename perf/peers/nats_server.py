@@ -1,7 +1,5 @@
 """Shared by the NATS peers."""
 
-import os
-
 from lib import HOME, arguments, describe, program, version
 
 

@@ -10,7 +10,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
-from api import Api, apart, until
+from api import Api, until
 from api_case import ApiCase
 from broker import A, PATIENCE_S, Peer, stream
 

@@ -7,7 +7,6 @@
 Needs the Python environment of tests/requirements.txt.
 """
 
-import os
 import sys
 from pathlib import Path
 

@@ -17,7 +17,7 @@ from api import Api, until
 from broker import A, row
 from order import STRACE, Trace
 from served import BINARY, EAGER, PATIENCE, Served
-from test_mover import s3_env, s3_head
+from test_mover import s3_env
 
 OTHER = {"type": "object", "properties": {"id": {"type": "integer"}}, "required": ["id"]}
 

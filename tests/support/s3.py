@@ -26,7 +26,6 @@ after it has answered 500. `mismatch` answers 412, `unknown` 501, `flip` changes
 import http.client
 import http.server
 import json
-import os
 import re
 import shutil
 import signal
