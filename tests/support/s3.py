@@ -50,7 +50,7 @@ START_SECONDS = 60
 WARM_UP_SECONDS = 15
 VERSION = "4.18"
 #: Goes before its command. It looks for news by several timers a hundred times a second: with a slack of 50 ms and one thread
-#: that costs a tenth. Requests wake it at once all the same.
+#: that costs a tenth. A request wakes it at once if it is idle; if it is busy, the request may have to wait.
 THRIFTY = ["sh", "-c", 'echo 50000000 >/proc/self/timerslack_ns; GOMAXPROCS=1 exec "$@"', "sh"]
 
 
