@@ -5,7 +5,7 @@
 
 use std::fs::{self, File, OpenOptions, TryLockError};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
@@ -108,7 +108,7 @@ impl Cursor {
     pub fn lock(&self) -> Result<CursorLock, CursorError> {
         let failed = |source| CursorError::Write { path: self.path.clone(), source };
         loop {
-            let file = OpenOptions::new().write(true).create(true).truncate(false).open(&self.lock).map_err(failed)?;
+            let file = writing().open(&self.lock).map_err(failed)?;
             match file.try_lock() {
                 Err(TryLockError::WouldBlock) => return Err(CursorError::InUse { path: self.path.clone() }),
                 // A file system without locks keeps nobody out.
@@ -153,12 +153,19 @@ impl Cursor {
     }
 
     fn replace(&self, path: &Path, line: &str) -> io::Result<()> {
-        let mut file = File::create(&self.temporary)?;
+        let mut file = writing().truncate(true).open(&self.temporary)?;
         file.write_all(format!("{line}\n").as_bytes())?;
         file.sync_data()?;
         fs::rename(&self.temporary, path)?;
         sync_name(path)
     }
+}
+
+/// Options for a file beside a cursor. They open no link: whoever else has the directory could lead to any file with one.
+fn writing() -> OpenOptions {
+    let mut options = OpenOptions::new();
+    options.write(true).create(true).truncate(false).custom_flags(libc::O_NOFOLLOW);
+    options
 }
 
 /// Waits until the name of a file is on disk, unless its directory cannot be synced: one that may be written and not read, or
@@ -196,6 +203,20 @@ mod tests {
         Cursor::new(&link).save(&position).expect("saved");
         assert!(link.is_symlink());
         assert_eq!(Cursor::new(&directory.path().join("c")).load().expect("read"), Some(position));
+    }
+
+    #[test]
+    fn nothing_is_written_by_way_of_a_link_beside_it() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let (cursor, other) = (Cursor::new(&directory.path().join("c")), directory.path().join("other"));
+        for link in [&cursor.lock, &cursor.temporary] {
+            std::os::unix::fs::symlink(&other, link).expect("linked");
+        }
+        assert!(matches!(cursor.lock(), Err(CursorError::Write { .. })));
+        assert!(!other.exists());
+        fs::write(&other, "kept").expect("written");
+        assert!(matches!(cursor.save(&Position { offset: 1, stream_id: None }), Err(CursorError::Write { .. })));
+        assert_eq!(fs::read_to_string(&other).expect("read"), "kept");
     }
 
     #[test]
