@@ -162,6 +162,25 @@ class Races(WithBucket, Ended):
         self.assertLessEqual(restored.items(), self.objects().items())
         await self.goes_on(self.heir)
 
+    async def test_a_revival_that_a_deletion_has_overtaken_leaves_no_table(self):
+        self.done(self.former, "retire", "t")
+        with self.slow("/t-v2" + TABLE_VERSION, lambda: command(self.rival, *self.restore, "--revive")) as restored:
+            self.former.start()
+            delete(self.former, "t")
+        self.assertNotEqual(restored.result().returncode, 0)
+        self.assertEqual(list(self.objects()), [], restored.result().stderr)
+
+    async def test_it_deletes_no_file_that_waits_for_that_table(self):
+        self.done(self.former, "retire", "t")
+        waiting = f"{self.place}/t/t-v2/data/sealed/4-5-00000000.parquet"
+        with self.slow("/t-v2" + TABLE_VERSION, lambda: command(self.rival, *self.restore, "--revive")) as restored:
+            self.former.start()
+            delete(self.former, "t")
+            # As the next stream of the name uploads it.
+            self.store.client().put_object(Bucket="tables", Key=waiting, Body=b"rows")
+        self.assertNotEqual(restored.result().returncode, 0)
+        self.assertIn(waiting, self.objects())
+
     async def test_the_restored_document_is_not_taken_for_the_oldest(self):
         for days in range(1, 12):
             self.done(self.former, "retain", "t", "--max-age", f"{days}d")

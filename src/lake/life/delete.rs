@@ -109,11 +109,7 @@ pub async fn delete_published(store: &Store, gone: &Gone<'_>) -> Result<(), Life
         return Ok(());
     }
     for location in own {
-        if mark_if_own(store, &location, document.owner.as_ref()).await? {
-            delete_all(store, &location, false).await?;
-        } else {
-            is_whole = false;
-        }
+        is_whole &= delete_if_own(store, &location, document.owner.as_ref()).await?;
         step("delete: a table is deleted");
     }
     // Until here the copy of the documents has told whose the place is.
@@ -157,13 +153,17 @@ async fn forestall_restores(store: &Store, document: &Document) -> Result<bool, 
         return Ok(false);
     }
     // A restore has made it and not taken it. The next stream of the name would meet it when it is migrated.
-    if let Some(next) = next.filter(|next| next.snapshots().is_empty()) {
-        if !mark_if_own(store, next.location(), owner).await? {
-            return Ok(false);
-        }
-        delete_all(store, next.location(), false).await?;
+    let Some(next) = next.filter(|next| next.snapshots().is_empty()) else { return Ok(true) };
+    delete_if_own(store, next.location(), owner).await
+}
+
+/// Deletes a table. False if it has another owner, and stays.
+pub(super) async fn delete_if_own(store: &Store, location: &str, owner: Option<&Owner>) -> Result<bool, LifeError> {
+    let is_own = mark_if_own(store, location, owner).await?;
+    if is_own {
+        delete_all(store, location, false).await?;
     }
-    Ok(true)
+    Ok(is_own)
 }
 
 /// Makes a table ready to be deleted, for which it needs the mark. False if it has another owner.

@@ -4,14 +4,15 @@
 //! table is still this restore's, and then it is written only if it is as it was read.
 
 use super::again::again_if_changed;
+use super::delete::delete_if_own;
 use super::error::LifeError;
 use super::estate::Grounds;
 use super::origin::find;
 use super::restore::Wanted;
-use crate::lake::LakeError;
 use crate::lake::documents::{Current, Document};
 use crate::lake::store::{Lock, Store};
 use crate::lake::table::{Commit, Table, TableError, TableSpec, delete_last_version};
+use crate::lake::{LakeError, Owner};
 
 /// Waits for a deletion on disk that is under way, and keeps others out while the value lasts.
 ///
@@ -24,7 +25,7 @@ pub(super) async fn keep_deletions_out(
 ) -> Result<Option<Lock>, LifeError> {
     let lock = found.lock_claim(grounds.root).await?;
     if lock.is_some() {
-        check_as_found(grounds, wanted, found).await?;
+        check_as_found(found, &find(grounds, wanted).await?.current.document)?;
     }
     Ok(lock)
 }
@@ -40,7 +41,8 @@ pub(super) async fn make_last(store: &Store, found: &Document, spec: &TableSpec)
     }
 }
 
-/// Takes over the `table` of the last log.
+/// Takes over the `table` of the last log. Where the stream turns out to be deleted, one that has never told of an offset goes: the
+/// deletion may not have seen it, and with its owner it would keep the next stream of the name out.
 ///
 /// # Errors
 /// [`LakeError::Changed`] if the stream is no longer as it was `found`: its data root has ended the log or deleted the stream.
@@ -51,16 +53,38 @@ pub(super) async fn take_last(
     table: &mut Table,
     commit: &Commit,
 ) -> Result<(), LifeError> {
+    let was_unused = table.issued_through().is_none();
     if !table.take_over(commit).await? {
         return Err(changed(found));
     }
     // A log ends in the document first.
-    check_as_found(grounds, wanted, found).await
+    let now = find(grounds, wanted).await.map(|origin| origin.current.document);
+    let is_deleted = match &now {
+        Ok(now) => now.stream_id != found.stream_id,
+        Err(error) => matches!(error, LifeError::NothingThere { .. }),
+    };
+    if is_deleted
+        && was_unused
+        && table.snapshots().is_empty()
+        && let Err(error) = delete_if_bare(grounds.store, table.location(), commit.owner.as_ref()).await
+    {
+        tracing::warn!(table = table.location(), %error, "the empty table of a deleted stream is left; delete it by hand");
+    }
+    check_as_found(found, &now?)
 }
 
-async fn check_as_found(grounds: Grounds<'_>, wanted: &Wanted<'_>, found: &Document) -> Result<(), LifeError> {
-    let now = find(grounds, wanted).await?.current.document;
-    if now.stream_id != found.stream_id || found.has_ended_in(&now) { Err(changed(found)) } else { Ok(()) }
+/// Deletes a table unless it has data files. They are there before it names them, and may be those of the next stream of the name, or
+/// of this one, if its documents were only out of sight.
+async fn delete_if_bare(store: &Store, location: &str, owner: Option<&Owner>) -> Result<(), LifeError> {
+    let mut data = store.list(&format!("{location}/data"))?;
+    if data.next_page().await?.is_empty() {
+        delete_if_own(store, location, owner).await?;
+    }
+    Ok(())
+}
+
+fn check_as_found(found: &Document, now: &Document) -> Result<(), LifeError> {
+    if now.stream_id != found.stream_id || found.has_ended_in(now) { Err(changed(found)) } else { Ok(()) }
 }
 
 /// Takes over the table at `location`, of an earlier log of `document`: rows are purged and cut off there, and it is deleted in time.
