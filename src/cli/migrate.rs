@@ -6,7 +6,8 @@ use super::common::OrderArgs;
 use super::exit::Exit;
 use super::life::{RootArgs, failed};
 use super::tell::tell;
-use crate::config::load_schema;
+use crate::config::{StreamConfig, load_schema};
+use crate::lake::life::{Root, Shape};
 use crate::schema::Schema;
 
 /// Give a stream other columns: its rows so far are finished as a table of their own, and the next row begins a new one
@@ -44,11 +45,31 @@ pub fn run(args: Args) -> Exit {
     if let Err(exit) = args.root.refuse_declared(&args.name, "migrate") {
         return exit;
     }
-    match root.migrate(&args.name, &schema, args.order.columns().as_deref()) {
+    let declared = match args.root.stream_config(&args.name) {
+        Ok(declared) => declared,
+        Err(exit) => return exit,
+    };
+    let done = match root.migrate(&args.name, &schema, args.order.columns().as_deref()) {
         Ok(migrated) if migrated.changed => {
-            tell(format_args!("{} goes on in log {} from offset {}", args.name, migrated.log, migrated.start_offset))
+            format!("{} goes on in log {} from offset {}", args.name, migrated.log, migrated.start_offset)
         }
-        Ok(migrated) => tell(format_args!("{} has these columns already, in log {}", args.name, migrated.log)),
-        Err(error) => failed(&error),
+        Ok(migrated) => format!("{} has these columns already, in log {}", args.name, migrated.log),
+        Err(error) => return failed(&error),
+    };
+    match declared.and_then(|declared| left_behind(declared, &root)) {
+        Some(hint) => tell(format_args!("{done}\n{hint}")),
+        None => tell(done),
     }
+}
+
+/// What has to be done before the next start, if the configuration declares a stream otherwise than it is by now.
+fn left_behind(declared: StreamConfig, root: &Root) -> Option<String> {
+    let record = root.journal().record(&declared.name)?;
+    let start = if declared.may_migrate() { "migrates it to what is declared" } else { "is refused" };
+    let shape = Shape::new(declared.schema.as_ref(), declared.sort_by, None);
+    let how = shape.misfit(&record.schema_canonical, &record.sort_by)?;
+    Some(format!(
+        "stream {:?} is still declared in the configuration {how}; declare it there as it is now, or the next start {start}",
+        record.name
+    ))
 }

@@ -187,6 +187,18 @@ class Declared(Commands):
             config.write_text(re.sub("(?m)^schema(_file)? = .*$", lambda _: wider, before))
             self.assertIn("is guarded", await self.offline(broker, "serve", "--listen", "127.0.0.1:0", code=2))
 
+    async def test_a_migration_says_what_a_start_would_make_of_the_old_declaration(self):
+        async with Broker(stream("r", A)) as broker:
+            await broker.stop()
+            config = broker.home / "streamcast.toml"
+            before = config.read_text()
+            migrate = "migrate", "r", "--schema", schema_file(broker, WIDER)
+            self.assertRegex(await self.offline(broker, *migrate), "still declared .* with other columns; .* is refused")
+            config.write_text(re.sub("(?m)^schema(_file)? = .*$", r"\g<0>\nmigrate = true", before))
+            self.assertIn("the next start migrates it", await self.offline(broker, *migrate))
+            config.write_text(re.sub("(?m)^schema(_file)? = .*$", 'schema_file = "schema.json"', before))
+            self.assertNotIn("still declared", await self.offline(broker, *migrate))
+
     async def test_a_retention_from_before_its_guard_cuts_nothing_off_and_can_be_taken_back(self):
         async with Broker(registry={}) as broker:
             await http(broker.port, "POST", "/v1/streams", body=json.dumps({"name": "r", "schema": A}).encode())
