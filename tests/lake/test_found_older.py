@@ -10,7 +10,7 @@ from pathlib import Path
 
 import s3
 from disks import unmounted
-from served import PATIENCE, Served, failing, offsets_of, until
+from served import EAGER, PATIENCE, Served, failing, offsets_of, until
 from test_copies import document
 from test_mover import Case, WithBucket, s3_env, s3_head
 from test_older import OLDER, backed_up, call, command, killed_at, put_back, ways_to_end
@@ -265,6 +265,50 @@ class Snapshot(Case):
             broker.kill()
             self.assertRaisesRegex(AssertionError, OLDER, broker.start)
             self.assertEqual(offsets_of(f"{tables}/t/t"), [1, 2, 3, 4, 5])
+
+    async def test_it_is_found_out_by_rows_that_were_only_sealed_as_well(self):
+        with tempfile.TemporaryDirectory() as tables, Served(ONLY_SEALING, stream=f'published = "file://{tables}"') as broker:
+            await sealed_later(broker)
+            (later,) = Path(tables).glob("t/t/data/sealed/4-*.parquet")
+            shutil.copytree(broker.home / "backup", broker.root, dirs_exist_ok=True)
+            broker.config.write_text(broker.config.read_text().replace(ONLY_SEALING, EAGER))
+            with unmounted(broker, Path(tables)):
+                broker.start()
+                await broker.publish(4, 3)
+            until((broker.root / "t/t.behind").exists, "it is not found out")
+            broker.kill()
+            (broker.home / "log").unlink()
+            self.assertRaisesRegex(AssertionError, f"{later.name} has offsets up to 4.*{OLDER}", broker.start)
+            self.assertEqual(offsets_of(f"{tables}/t/t"), [1, 2, 3])
+
+    async def test_one_that_such_rows_have_refused_does_not_start_without_their_disk(self):
+        with tempfile.TemporaryDirectory() as tables, Served(ONLY_SEALING, stream=f'published = "file://{tables}"') as broker:
+            await sealed_later(broker)
+            (later,) = Path(tables).glob("t/t/data/sealed/4-*.parquet")
+            put_back(broker)
+            self.assertRaisesRegex(AssertionError, OLDER, broker.start)
+            with unmounted(broker, Path(tables)):
+                self.assertRaisesRegex(AssertionError, "may be a copy.*mount its disk", broker.start)
+            later.rename(broker.home / later.name)
+            broker.start()
+            self.assertFalse((broker.root / "t/t.behind").exists())
+
+    async def test_files_that_are_gathered_before_the_table_can_be_read_are_no_later_ones(self):
+        with Served() as broker:
+            await broker.publish(0, 3)
+            broker.stop()
+            versions = {path: path.read_bytes() for path in broker.table().glob("metadata/*.json")}
+            for path in versions:
+                path.write_bytes(b"{")
+            broker.start()
+            for first in 3, 4:
+                await broker.publish(first, 1)
+                await broker.comes_to("sealed", first + 2)
+            until(lambda: broker.metrics()["streamcast_stream_merged_files_total"], "nothing is gathered")
+            for path, whole in versions.items():
+                path.write_bytes(whole)
+            broker.stop()
+            self.assertEqual(offsets_of(str(broker.table())), [1, 2, 3, 4, 5])
 
     async def test_one_whose_file_of_ends_is_replaced_by_a_copy_waits_for_that_disk(self):
         with tempfile.TemporaryDirectory() as tables, Served(stream=f'published = "file://{tables}"') as broker:

@@ -67,7 +67,8 @@ pub(super) async fn mend(
     let is_anothers = local_path(&live.table()).is_some()
         && table.as_ref().is_some_and(|table| table.check_owner(current.document.owner.as_ref()).is_err());
     if !is_anothers
-        && let Some((file, last)) = later_file(grounds.catalog, log.as_deref(), &data, &layout, from.max(sealed_end))?
+        && let Some((file, last)) =
+            later_file(grounds.catalog, log.as_ref().map(|log| log.id), &data, &layout, from.max(sealed_end))?
     {
         return Err(LifeError::SealedUnknown { stream: record.name.clone(), file, last });
     }

@@ -274,11 +274,13 @@ pub enum MoverError {
 }
 
 impl MoverError {
-    /// Whether it says that the data root is of an earlier time than the table.
+    /// Whether it says that the data root is of an earlier time than the table, or than a file for it.
     pub(super) fn is_of_older_copy(&self) -> bool {
         match self {
             Self::Displaced(why) => matches!(**why, LakeError::Replaced { .. }),
-            _ => matches!(self, Self::Behind { .. } | Self::Ended { .. } | Self::Restored { .. }),
+            _ => {
+                matches!(self, Self::Behind { .. } | Self::Outlived { .. } | Self::Ended { .. } | Self::Restored { .. })
+            }
         }
     }
 

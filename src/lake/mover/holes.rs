@@ -42,7 +42,7 @@ pub(super) async fn complete_documents(shared: &Arc<Shared>, stream: &Arc<Moved>
     Ok(())
 }
 
-async fn complete_copy(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {
+async fn complete_copy(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), MoverError> {
     super::in_step::check_copy(shared, stream).await?;
     let places = stream.bucket().map(|bucket| shared.places_of(bucket));
     let _place = OptionFuture::from(places.as_ref().map(|places| places.completing.acquire())).await;
@@ -50,7 +50,7 @@ async fn complete_copy(shared: &Shared, stream: &Moved) -> Result<(), MoverError
 }
 
 /// Has a copy on disk follow: nothing waits for one that cannot be written, so it may lack any change.
-pub(super) async fn follow_on_disk(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {
+pub(super) async fn follow_on_disk(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), MoverError> {
     if stream.has_copy && stream.is_local() { complete_copy(shared, stream).await } else { Ok(()) }
 }
 

@@ -2,8 +2,8 @@
 //! or deleted it, is told before an offset is given out again or a file is taken for nobody's.
 
 use std::path::Path;
-use std::sync::PoisonError;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
 use tokio::runtime::Handle;
@@ -75,14 +75,9 @@ pub(super) fn check_catalog(shared: &Shared, stream: &Moved, record: &StreamReco
     Ok(())
 }
 
-/// No file that would be taken for a leftover has offsets that are still to be given out.
-pub(super) fn check_left_over(shared: &Shared, stream: &Moved, record: &StreamRecord) -> Result<(), MoverError> {
-    // Beside a table that is somebody else's, or cannot tell whose it is, they may be those of a data root that has restored the stream.
-    if stream.is_local() && !stream.is_compared() {
-        return Ok(());
-    }
-    let (view, end) = (stream.view(&shared.catalog)?, record.end_offset);
-    let later = later_file(&shared.catalog, Some(&*view), &stream.data, &stream.layout, end)?;
+/// No file that would be taken for a leftover has offsets from `end` on.
+pub(super) fn check_left_over(shared: &Shared, stream: &Moved, end: i64) -> Result<(), MoverError> {
+    let later = later_file(&shared.catalog, Some(stream.log), &stream.data, &stream.layout, end)?;
     later.map_or(Ok(()), |(file, issued)| Err(MoverError::Outlived { file, issued, end }))
 }
 
@@ -159,7 +154,11 @@ pub(super) fn check_table(shared: &Shared, stream: &Moved, table: &Table) -> Res
 
 /// The same of whatever is at the place of the table, unless that has been compared; and no later stream of the name has the place. A
 /// table that is somebody else's by now is for publishing to tell of, unless this data root is a copy in the place of that one.
-pub(super) async fn compare(shared: &Shared, stream: &Moved, table: Option<&Table>) -> Result<(), MoverError> {
+pub(super) async fn compare(
+    shared: &Arc<Shared>,
+    stream: &Arc<Moved>,
+    table: Option<&Table>,
+) -> Result<(), MoverError> {
     if stream.is_compared() {
         return Ok(());
     }
@@ -172,6 +171,7 @@ pub(super) async fn compare(shared: &Shared, stream: &Moved, table: Option<&Tabl
     table.map_or(Ok(()), |table| check_table(shared, stream, table))?;
     compare_versions(shared, stream, table).await?;
     compare_documents(shared, stream).await?;
+    compare_files(shared, stream).await?;
     let (root, name, log) = (&shared.root, &stream.name, &stream.log_name);
     if note_of(root, name, log).exists() && (table.is_some() || noted_end(root, name, log)?.is_none()) {
         // The table was set back as well, or a later backup has come. Without a table this may be the wrong bucket, so a note with
@@ -236,6 +236,26 @@ async fn compare_documents(shared: &Shared, stream: &Moved) -> Result<(), MoverE
     Ok(())
 }
 
+/// Rows are sealed into the directory of a table on disk before that knows of them. Such files tell only once the table is known to be
+/// nobody else's: they may be those of a data root that has restored the stream.
+async fn compare_files(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), MoverError> {
+    if !stream.is_local() {
+        return Ok(());
+    }
+    let (lake, worker, end) = (Arc::clone(shared), Arc::clone(stream), stream.undisputed_end());
+    let checked = blocking(move || check_left_over(&lake, &worker, end)).await;
+    // Another task was first, and the catalog does not know what was published and merged away since.
+    if stream.is_compared() {
+        return Ok(());
+    }
+    checked.inspect_err(|error| {
+        // As in `behind`. One that is only coming into the lake is refused, and takes no rows.
+        if error.is_of_older_copy() && shared.stream(stream.id).is_some() {
+            write_note(shared, stream, &format!("{end}\n"));
+        }
+    })
+}
+
 /// The place of the tables is still the stream's: another data root may have restored and deleted it while this one was running.
 pub(super) async fn check_place(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {
     if !stream.has_copy {
@@ -250,7 +270,7 @@ pub(super) async fn check_place(shared: &Shared, stream: &Moved) -> Result<(), M
     if is_local { blocking(move || Handle::current().block_on(check)).await } else { check.await }
 }
 
-async fn look_and_compare(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {
+async fn look_and_compare(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), MoverError> {
     let error = match Table::look(&shared.store, &stream.location).await {
         Ok(table) => return compare(shared, stream, table.as_ref()).await,
         Err(error) => error,
@@ -269,7 +289,7 @@ async fn look_and_compare(shared: &Shared, stream: &Moved) -> Result<(), MoverEr
 
 /// The same before the copy gets documents of this data root. A table that is damaged, or a disk that is away, is for publishing to tell of.
 /// Without a copy its own documents are those that a restore goes by, and are not changed once the tables are somebody else's.
-pub(super) async fn check_copy(shared: &Shared, stream: &Moved) -> Result<(), MoverError> {
+pub(super) async fn check_copy(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), MoverError> {
     if !stream.has_copy {
         return Ok(Table::check_owner_at(&shared.store, &stream.location, stream.owner.as_ref()).await?);
     }
@@ -286,8 +306,8 @@ pub(super) async fn check_copy(shared: &Shared, stream: &Moved) -> Result<(), Mo
 /// for one; and only such a root needs the disk of its tables to be mounted. A table that cannot be read is for publishing to
 /// tell of.
 pub(super) async fn check_table_first(
-    shared: &Shared,
-    stream: &Moved,
+    shared: &Arc<Shared>,
+    stream: &Arc<Moved>,
     record: &StreamRecord,
 ) -> Result<(), MoverError> {
     let note = note_of(&shared.root, &stream.name, &stream.log_name);
@@ -326,6 +346,10 @@ pub(super) async fn check_table_first(
             if stream.has_tasks() {
                 write_note(shared, stream, "");
             }
+            return Err(error);
+        }
+        // The look for later files has failed.
+        Some(Err(error @ (MoverError::Unread { .. } | MoverError::Io { .. } | MoverError::Catalog(_)))) => {
             return Err(error);
         }
         // What was found once holds until the table says otherwise.

@@ -93,7 +93,10 @@ impl Lake {
         seal::measure(&self.shared, &moved)?;
         self.block_on(async {
             in_step::check_table_first(&self.shared, &moved, stream.record).await?;
-            in_step::check_left_over(&self.shared, &moved, stream.record)?;
+            // Those of a table on disk are compared together with it.
+            if !moved.is_local() {
+                in_step::check_left_over(&self.shared, &moved, stream.record.end_offset)?;
+            }
             clean::sweep_here(&self.shared, &moved, Duration::ZERO, false).await?;
             let asks = if moved.has_tasks() && !moved.is_local() { Asks::Nobody } else { Asks::Table };
             // Neither a damaged table nor a full disk keeps a stream from being served: the task that merges tries again.
