@@ -234,6 +234,19 @@ class Control(checks.Page):
             self.declare(page, "fixed")
             expect(page.locator("#operations li").first).to_contain_text("declared in the configuration file")
 
+    def test_an_operation_that_is_not_to_be_seen_is_asked_after_no_more(self):
+        statuses = []
+        with self.page(calm=False) as page:
+            page.route("**/operations/*", lambda route: route.fulfill(status=statuses.pop(0) if statuses else 500))
+            expect(page.locator("#control-body")).to_be_visible()
+            for lasting in (403, 404):
+                statuses[:] = [503, lasting, 200]
+                self.declare(page, f"unseen{lasting}")
+                expect(page.locator("#operations li").first).to_contain_text(f"cannot be followed: HTTP {lasting}")
+                # The time of two more questions.
+                page.wait_for_timeout(500)
+                self.assertEqual(statuses, [200])
+
     def test_it_works_by_keyboard_in_the_dark(self):
         with self.page(scheme="dark", reduced_motion="reduce") as page:
             expect(page.locator("#control-body")).to_be_visible()

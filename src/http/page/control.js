@@ -34,13 +34,14 @@ function refusalText({ status, body }) {
   return code ? `${status} ${code.replaceAll("_", " ")}${WORDS[code] ? ` (${WORDS[code]})` : ""}` : `HTTP ${status}`;
 }
 
-/** What is being done, newest first; each entry is asked after until it has ended. */
+/** What is being done, newest first; each entry is asked after until it has ended, or is not to be seen. */
 class Operations {
   constructor(list, ended) {
     Object.assign(this, { list, ended });
   }
 
-  follow(what, answer) {
+  /** Resolves to whether an operation was begun and has been seen to succeed. */
+  async follow(what, answer) {
     const state = el("span", { class: "tag", text: "sent" });
     const line = el("li", {}, el("span", { text: what }), state);
     this.list.prepend(line);
@@ -50,16 +51,17 @@ class Operations {
       line.setAttribute("data-tone", tone);
       setText(byId("said"), `${what}: ${text}`);
     };
-    if (answer.status !== 200 && answer.status !== 202) { say(refusalText(answer), "bad"); return; }
-    if (answer.status === 200) { say("is so already", "good"); return; }
-    const ask = async () => {
+    if (answer.status !== 200 && answer.status !== 202) { say(refusalText(answer), "bad"); return false; }
+    if (answer.status === 200) { say("is so already", "good"); return false; }
+    for (;;) {
       const { status, body } = await callControl("GET", `/operations/${answer.body.operation_id}`);
-      if (status === 200 && body.status === "succeeded") { say("done", "good"); this.ended(); return; }
-      if (status === 200 && body.status === "failed") { say("failed; the broker's log says why", "bad"); this.ended(); return; }
+      if (status === 200 && body.status === "succeeded") { say("done", "good"); this.ended(); return true; }
+      if (status === 200 && body.status === "failed") { say("failed; the broker's log says why", "bad"); this.ended(); return false; }
+      // Asking again does not change these.
+      if (status === 403 || status === 404) { say(`accepted, but cannot be followed: ${refusalText({ status, body })}`, "warn"); return false; }
       say(status === 200 ? body.status : refusalText({ status, body }), "warn");
-      setTimeout(ask, OPERATION_POLL_MS);
-    };
-    ask();
+      await new Promise((done) => setTimeout(done, OPERATION_POLL_MS));
+    }
   }
 }
 
@@ -182,21 +184,10 @@ class ControlPanel {
     // As it was typed: an object would put names that are numbers first, and drop one that is there twice.
     const declaration = `{"schema":${byId("declare-schema").value},${choices.slice(1)}`;
     const answer = await callControl("PUT", path, declaration, null);
-    this.operations.follow(`Declare ${name}`, answer);
-    if (answer.status === 202 && byId("declare-serve").checked) this.serveWhenDeclared(name, answer.body);
+    const declared = this.operations.follow(`Declare ${name}`, answer);
     this.refresh();
-  }
-
-  async serveWhenDeclared(name, receipt) {
-    for (let tries = 0; tries < 100; tries += 1) {
-      const { status, body } = await callControl("GET", `/operations/${receipt.operation_id}`);
-      if (status === 200 && body.status === "failed") return;
-      if (status === 200 && body.status === "succeeded") {
-        const answer = await callControl("PUT", `/streams/${encodeURIComponent(name)}/desired`, JSON.stringify({ state: "serving" }), receipt.revision);
-        this.operations.follow(`Serve ${name}`, answer);
-        return;
-      }
-      await new Promise((done) => setTimeout(done, OPERATION_POLL_MS));
+    if (byId("declare-serve").checked && await declared) {
+      this.operations.follow(`Serve ${name}`, await callControl("PUT", `${path}/desired`, JSON.stringify({ state: "serving" }), answer.body.revision));
     }
   }
 }
