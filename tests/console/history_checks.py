@@ -113,6 +113,19 @@ class History(checks.Page):
             self.status(page, "to 44$")
         self.broker.call("DELETE", "/v1/streams/large")
 
+    def test_a_page_that_does_not_come_is_given_up(self):
+        held = []
+        with self.page() as page:
+            self.choose(page, "orders")
+            self.status(page, "offsets 301 to 400")
+            page.route("**/entries?limit=100&offset=201", lambda route: held.append(route))
+            page.evaluate("() => { window.timeout = AbortSignal.timeout; AbortSignal.timeout = () => timeout.call(AbortSignal, 200); }")
+            page.locator("#browse-previous").click()
+            self.status(page, "cannot be reached")
+            page.evaluate("() => { AbortSignal.timeout = timeout; }")
+            page.locator("#browse-first").click()
+            self.status(page, "offsets 1 to 100$")
+
     def test_rows_that_come_later_are_the_next_page(self):
         self.broker.call("POST", "/v1/streams", {"name": "growing"})
         self.broker.insert("growing", [{"n": 1}])

@@ -16,7 +16,7 @@ function holeText(from, until) {
   return `${which} no row: erased, the mark of an erasure, or left out after a loss`;
 }
 
-function fetchEntries(name, start, limit, { where = null, within = null } = {}) {
+function fetchEntries(name, start, limit, { where = null, within } = {}) {
   const query = new URLSearchParams({ limit });
   if (start.after) query.set("after", start.after);
   else if (start.offset > 0) query.set("offset", start.offset);
@@ -28,7 +28,7 @@ function fetchEntries(name, start, limit, { where = null, within = null } = {}) 
  * `found` is the offset behind the last row before `end`, 0 if there is none; or there is a `refusal`. Rows are read forward only,
  * and a restore leaves out 2^40 offsets: so it goes back in growing steps, and then halves, while it `isWanted`.
  */
-async function rowsEnd(name, end, isWanted, within = null) {
+async function rowsEnd(name, end, isWanted, within) {
   let found = 0;
   for (let low = 0, high = end, step = 1; low < high && isWanted(); step *= 16) {
     const offset = Math.max(Math.floor((low + high) / 2), high - step);

@@ -3,7 +3,7 @@
 
 const ACCESS = "/v1/access", TICKETS = "/v1/tickets", SIGN_IN_AGAIN_MS = 2000, LONGEST_TIMER_MS = 2 ** 31 - 1;
 /** Longer than the broker takes for any answer. */
-const TICKET_WAIT_MS = 50000;
+const ANSWER_WAIT_MS = 50000;
 
 const REFUSED = {
   401: "That is wrong, unknown, expired or revoked.",
@@ -135,9 +135,9 @@ class Session {
    * One request as it is. Resolves to {status, body}; status 0 when there was no answer, or none `within` so many milliseconds.
    * `exact` keeps large integers.
    */
-  async call(method, path, { headers = {}, body, exact = false, within = null } = {}) {
+  async call(method, path, { headers = {}, body, exact = false, within = ANSWER_WAIT_MS } = {}) {
     try {
-      const signal = within === null ? null : AbortSignal.timeout(within);
+      const signal = AbortSignal.timeout(within);
       const answer = await fetch(path, { method, headers, body, signal, credentials: "omit", cache: "no-store" });
       const text = await answer.text();
       let parsed = null;
@@ -162,7 +162,7 @@ class Session {
   async query(query) {
     await this.opened;
     if (!this.authorization) return query;
-    const { status, body } = await this.ask("POST", TICKETS, { within: TICKET_WAIT_MS });
+    const { status, body } = await this.ask("POST", TICKETS);
     // Tickets need no grant, so this is for the page's origin, which GETs do not name.
     this.isForeign = status === 403;
     if (status !== 201) return null;
