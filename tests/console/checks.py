@@ -56,6 +56,8 @@ class Samples:
     held = False
     #: A stream that they leave out, as if there were too many and it were not among the busiest.
     without = None
+    #: By how many seconds the broker's clock seems to be ahead.
+    ahead_s = 0
     #: How many messages the page has been given.
     given = 0
 
@@ -77,8 +79,9 @@ class Samples:
     def changed(self, message: str) -> str:
         self.given += 1
         frame = json.loads(message)
-        if self.without is None or not isinstance(frame, list):
+        if not isinstance(frame, list):
             return message
+        frame[2]["at"] += self.ahead_s
         frame[2]["streams"] = [stream for stream in frame[2]["streams"] if stream["name"] != self.without]
         return json.dumps(frame)
 
@@ -179,6 +182,15 @@ class Console(Page):
             expect(value).not_to_have_text(value.text_content())
             expect(page.locator("[data-tile=commit] .value")).to_have_text(re.compile(r"^[\d.]+ ?(µs|ms)$"))
             expect(page).to_have_title(re.compile("rows/s"))
+
+    def test_figures_go_on_when_the_clock_steps_back(self):
+        samples = Samples()
+        samples.ahead_s = 1_000 * 86_400
+        with self.page(prepare=samples.watch) as page:
+            up, years = page.locator("#vitals dd").first, re.compile(r"^\d{4} d")
+            expect(up).to_have_text(years)
+            samples.ahead_s = 0
+            expect(up).not_to_have_text(years)
 
     def test_charts_move_and_can_be_read_by_keyboard(self):
         with self.page() as page:

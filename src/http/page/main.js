@@ -97,17 +97,15 @@ function choose(name, byHand) {
   showTables(latest());
 }
 
+/** Takes a sample as the newest. Those that are not dated before it go: they come again, or the broker's clock has stepped back. */
 function keep(sample) {
   if (!Array.isArray(sample?.streams) || !Array.isArray(sample.shards) || !sample.writer) return;
-  if (state.samples.some((kept) => kept.at === sample.at)) return;
   // A page may outlive its broker and meet an earlier version.
   sample.unlisted ??= { rows_per_s: 0, subscribers: 0, publishers: 0 };
   sample.rates = new Map(sample.streams.map((stream) => [stream.name, stream.rows_per_s]));
-  state.samples.push(sample);
-  state.samples.sort((one, other) => one.at - other.at);
-  const newest = state.samples.at(-1).at;
+  state.samples = [...state.samples.filter((kept) => kept.at < sample.at), sample];
   // The first sample of a broker has no rates.
-  const told = (kept) => kept.at > newest - WINDOW_S - 5 && (kept.elapsed_s !== null || state.samples.length === 1);
+  const told = (kept) => kept.at > sample.at - WINDOW_S - 5 && (kept.elapsed_s !== null || state.samples.length === 1);
   state.samples = state.samples.filter(told).slice(-KEPT_SAMPLES);
 }
 
@@ -202,9 +200,11 @@ function showLink(link, text) {
 
 async function loadHistory() {
   if (!session.mayAll("stats.read")) return;
+  const last = latest();
   const { status, body } = await session.ask("GET", HISTORY);
+  const meanwhile = state.samples.slice(state.samples.indexOf(last) + 1);
   // Without them the charts fill from now on.
-  if (status === 200) body.forEach(keep);
+  if (status === 200) [...body, ...meanwhile].forEach(keep);
   show();
 }
 
