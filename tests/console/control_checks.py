@@ -247,6 +247,20 @@ class Control(checks.Page):
                 page.wait_for_timeout(500)
                 self.assertEqual(statuses, [200])
 
+    def test_a_list_that_is_late_does_not_replace_a_newer_one(self):
+        held = []
+        with self.page() as page:
+            expect(page.locator("#control-aside")).to_have_text(re.compile(r"^\d+ streams? declared$"))
+            page.route("**/control/v1/streams?*", lambda route: held.append(route))
+            self.declare(page, "newer")
+            expect(page.locator("#operations li", has_text="Serve newer").locator(".tag")).to_have_text("done")
+            # It has asked three times at least, and the last stays under way.
+            held[1].continue_()
+            expect(self.row_of(page, "newer")).to_be_visible()
+            held[0].fulfill(json={"streams": [], "next_cursor": None})
+            page.wait_for_timeout(300)
+            self.assertEqual(self.row_of(page, "newer").count(), 1)
+
     def test_it_works_by_keyboard_in_the_dark(self):
         with self.page(scheme="dark", reduced_motion="reduce") as page:
             expect(page.locator("#control-body")).to_be_visible()

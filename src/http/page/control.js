@@ -82,7 +82,7 @@ class ControlPanel {
         .map(([text, wish]) => el("button", { type: "button", "aria-label": `${text} ${name}`, text, click: () => this.wish(name, wish) }))),
         fill: (cell, view) => this.enable(cell, view) },
     ], "No stream is declared yet. The form below declares one.");
-    this.views = new Map();
+    Object.assign(this, { views: new Map(), turn: 0, shownTurn: 0 });
     byId("declare").addEventListener("submit", (event) => { event.preventDefault(); this.declare(); });
     for (const id of ["declare-name", "declare-schema"]) byId(id).addEventListener("input", () => this.validate());
     session.onChange(() => this.start());
@@ -111,15 +111,21 @@ class ControlPanel {
   }
 
   async refresh() {
-    const views = [];
+    const views = [], turn = ++this.turn;
     for (let query = "?limit=200"; query; ) {
       const { status, body } = await callControl("GET", `/streams${query}`);
+      // It gives way to a later one that is shown, not to one that is under way: over a slow line there always is one.
+      if (turn < this.shownTurn) return;
       // Unlike other refusals it lasts.
-      if (body?.error?.code === "profile_revision_changed") setText(byId("control-aside"), refusalText({ status, body }));
+      if (body?.error?.code === "profile_revision_changed") {
+        this.shownTurn = turn;
+        setText(byId("control-aside"), refusalText({ status, body }));
+      }
       if (status !== 200) return;
       views.push(...body.streams);
       query = body.next_cursor ? `?limit=200&cursor=${encodeURIComponent(body.next_cursor)}` : "";
     }
+    this.shownTurn = turn;
     this.views = new Map(views.map((view) => [view.name, view]));
     setText(byId("control-aside"), `${counted(views.length, "stream")} declared`);
     this.grid.update(views, (view) => view.name);
