@@ -17,7 +17,7 @@ pub(crate) enum Chunk {
     Spliced(Box<Spliced>),
     /// A page of a replay; control frames may overtake it while it has not begun.
     Page(Vec<u8>),
-    /// Frames of a feed that this connection has left, for good or for another.
+    /// Frames of a feed that this connection has left, for good or for another; they may be overtaken like a page.
     Shared(Run),
 }
 

@@ -170,6 +170,41 @@ fn a_frame_that_has_begun_is_completed_before_a_close() {
 }
 
 #[test]
+fn who_was_dropped_gets_pongs_between_its_last_frames_and_none_behind_its_close() {
+    let mut engine = Engine::new(Settings::default()).unwrap();
+    let feed = engine.create_feed(LIMITS);
+    let (id, mut socket) = connected(&mut engine);
+    engine.subscribe(id, feed, false);
+    // More than a socket takes, which ends in the middle of a frame.
+    append(&mut engine, feed, 2_000);
+    flush(&mut engine);
+    let begun = (engine.counts.sent_bytes_total as usize).div_ceil(FRAME_BYTES);
+    engine.close_behind_feed(id, 4429, "slow");
+    engine.push_control(id, crate::frame::opcode::PONG, b"");
+    let rows = |frames: usize| vec![b'x'; frames * FRAME_BYTES];
+    let expected = [rows(begun), vec![0x8a, 0], rows(2_000 - begun), close(4429, "slow")].concat();
+    assert!(heard(&mut engine, id, &mut socket) == expected);
+    engine.push_control(id, crate::frame::opcode::PONG, b"");
+    assert!(heard(&mut engine, id, &mut socket).is_empty());
+}
+
+#[test]
+fn who_was_dropped_and_takes_nothing_is_let_go_although_it_pings() {
+    let mut engine = Engine::new(Settings::default()).unwrap();
+    let feed = engine.create_feed(LIMITS);
+    let (id, _socket) = connected(&mut engine);
+    engine.subscribe(id, feed, false);
+    append(&mut engine, feed, 2_000);
+    engine.close_behind_feed(id, 4429, "slow");
+    flush(&mut engine);
+    for second in 1..=70 {
+        engine.push_control(id, crate::frame::opcode::PONG, b"");
+        engine.tick(second);
+    }
+    assert!(engine.conn(id).is_none());
+}
+
+#[test]
 fn live_frames_follow_a_replay_that_had_none() {
     let mut engine = Engine::new(Settings::default()).unwrap();
     let feed = engine.create_feed(LIMITS);

@@ -127,7 +127,7 @@ pub(crate) struct Conn<S> {
     pub(crate) choked: bool,
     /// Its head waited to be read when its time was over, and has had that again.
     pub(crate) head_excused: bool,
-    /// Closing timeouts without progress, and what was queued at the last.
+    /// Closing timeouts without progress, and the least that was queued at any of them.
     pub(crate) looks: u8,
     pub(crate) looked_bytes: usize,
     /// When the wheel's next look matters, in wheel seconds.
@@ -192,7 +192,7 @@ impl<S> Conn<S> {
             choked: false,
             head_excused: false,
             looks: 0,
-            looked_bytes: 0,
+            looked_bytes: usize::MAX,
             deadline_s,
             limit_bytes: u32::MAX,
             session: None,
@@ -235,6 +235,12 @@ impl<S> Conn<S> {
     /// These and what is in its socket: all that the peer's host has not. It takes a system call.
     pub(crate) fn untaken_bytes(&self) -> usize {
         self.left_bytes() + self.kernel_bytes()
+    }
+
+    /// What counts towards [`Conn::choked`]. The last frames of a feed do not: they may be many, and nothing that the peer says adds
+    /// to them.
+    pub(crate) fn choking_bytes(&self) -> usize {
+        if self.phase == Phase::Closing { self.queued.bytes() } else { self.out_bytes }
     }
 
     /// Seals the next of its own bytes, unless sealed ones wait.
@@ -317,19 +323,24 @@ impl<S> Conn<S> {
         }
     }
 
-    /// Queues a control frame ahead of replay pages that have not begun. Small ones are put together, or a peer that pings all
+    /// Queues a control frame ahead of rows that have not begun. Small ones are put together, or a peer that pings all
     /// the time and does not read would have hundreds of thousands of them, each to be passed by the next.
     pub(crate) fn push_control(&mut self, bytes: Vec<u8>) {
         self.out_bytes += bytes.len();
         self.queued.add(bytes.len());
         let begun = self.begun();
-        let page = self.out.iter().skip(begun).position(|chunk| matches!(chunk, Chunk::Page(_)));
-        let index = page.map_or(self.out.len(), |index| begun + index);
+        let index = self.unbegun_rows().unwrap_or(self.out.len());
         let before = index.checked_sub(1).filter(|before| *before >= begun);
         match before.and_then(|before| self.out.get_mut(before)) {
             Some(Chunk::Own(last)) if last.len() + bytes.len() <= MERGED_BYTES => last.extend_from_slice(&bytes),
             _ => self.out.insert(index, Chunk::Own(bytes)),
         }
+    }
+
+    /// The place in the queue of the first rows that have not begun. A frame begins there, and no close is before it.
+    pub(crate) fn unbegun_rows(&self) -> Option<usize> {
+        let begun = self.begun();
+        self.out.iter().skip(begun).position(Chunk::has_rows).map(|index| begun + index)
     }
 
     /// Forgets what has not begun, but for frames of its own when `keep_own`.
@@ -357,7 +368,7 @@ impl<S> Conn<S> {
     /// Takes back rows that have not begun, pages of a replay or what is left of another feed, if the first of them are wanted
     /// back by their first bytes, which are given.
     pub(crate) fn take_back_pages(&mut self, is_wanted: impl FnOnce(&[u8]) -> bool) -> Option<Vec<u8>> {
-        let page = self.out.iter().skip(self.begun()).find(|chunk| chunk.has_rows())?;
+        let page = &self.out[self.unbegun_rows()?];
         let first = page.with(0, HEAD_BYTES, <[u8]>::to_vec);
         if !is_wanted(&first) {
             return None;

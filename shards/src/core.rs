@@ -282,7 +282,7 @@ impl<A: App> Core<A> {
         match decoded {
             Ok(flow) => {
                 conn.stopped = flow == Flow::Stop && conn.inbound.has_pending();
-                conn.choked = conn.out_bytes > high_bytes;
+                conn.choked = conn.choking_bytes() > high_bytes;
             }
             Err(violation) => self.on_violation(id, violation),
         }
@@ -314,7 +314,8 @@ impl<A: App> Core<A> {
             self.on_close(id, close);
             return Flow::Stop;
         }
-        if conn.phase == Phase::Closing || conn.peer_close.is_some() {
+        // A dropped subscriber may take longer for its last rows than it waits for a pong.
+        if conn.peer_close.is_some() || (conn.phase == Phase::Closing && !matches!(message, Message::Ping(_))) {
             return Flow::Continue;
         }
         match message {
@@ -325,7 +326,8 @@ impl<A: App> Core<A> {
             Message::Close(_) => {}
         }
         let high_bytes = self.engine.watermarks().high_bytes;
-        let stop = self.engine.conn(id).is_none_or(|conn| conn.paused || conn.yields || conn.out_bytes > high_bytes);
+        let stop =
+            self.engine.conn(id).is_none_or(|conn| conn.paused || conn.yields || conn.choking_bytes() > high_bytes);
         if stop { Flow::Stop } else { Flow::Continue }
     }
 

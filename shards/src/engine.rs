@@ -326,10 +326,11 @@ impl<S> Engine<S> {
         }
     }
 
+    /// Queues a ping or a pong; for a connection that is closing only while there are rows before its close to go ahead of.
     pub(crate) fn push_control(&mut self, id: ConnId, opcode: u8, payload: &[u8]) {
         self.finish_partial_frame(id);
         if let Some(conn) = self.conn_mut(id)
-            && conn.phase == Phase::Open
+            && (conn.phase == Phase::Open || conn.unbegun_rows().is_some())
         {
             let mut bytes = Vec::with_capacity(payload.len() + 2);
             frame::push_frame(&mut bytes, opcode, payload);

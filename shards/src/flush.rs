@@ -260,7 +260,7 @@ impl<S> Engine<S> {
             self.drained.push(id);
         }
         let Some(conn) = self.conn_mut(id) else { return };
-        if conn.choked && conn.out_bytes < low_bytes {
+        if conn.choked && conn.choking_bytes() < low_bytes {
             conn.choked = false;
             self.wake(id);
         }

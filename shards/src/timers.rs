@@ -55,7 +55,8 @@ impl<S> Engine<S> {
             Phase::Closing if conn.untaken_bytes() > 0 && conn.looks < STALLED_LOOKS => {
                 // A dropped subscriber may still drain what was accepted for it, also what the kernel has by now: a socket that
                 // is closed before is reset by the next thing that the peer says. One that takes nothing is let go.
-                let left_bytes = conn.untaken_bytes();
+                // Pongs add to what is left, which is no progress.
+                let left_bytes = conn.untaken_bytes().min(conn.looked_bytes);
                 conn.looks = if left_bytes == conn.looked_bytes { conn.looks + 1 } else { 0 };
                 conn.looked_bytes = left_bytes;
                 conn.deadline_s = now_s + close_timeout_s;

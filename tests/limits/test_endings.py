@@ -7,7 +7,7 @@ import socket
 import unittest
 
 from broker import A, PATIENCE_S, TWO_CORES, Broker, Conn, eventually, http, row, rows, stream
-from harness.ws import CLOSE, TEXT, frame
+from harness.ws import CLOSE, PING, TEXT, frame
 from test_backlog import WIDE, Stalled, drain, until_dropped, until_stuck
 from test_causes import comes_to
 from test_commands import carried_out, declare, revise
@@ -89,6 +89,28 @@ class Endings(Late):
             offsets, end = await drain(stalled)
             self.assertEqual((offsets, end.code), (list(range(1, len(offsets) + 1)), 4429))
             self.assertLess(len(offsets), 8192)
+
+    async def test_who_was_dropped_has_its_pings_answered_between_its_last_rows(self):
+        async with Broker(stream("r", A)) as broker:
+            slow = await Conn.open(broker.port, "/r", rcvbuf=64 << 10)
+            await slow.recv()
+            await until_dropped(broker, rows(0, 200, WIDE))
+            offsets = []
+
+            async def behind_rows():
+                while (event := await slow.recv()).kind == "text":
+                    offsets.append(json.loads(event.text)[0])
+                return event
+
+            # The second finds out whether the broker still reads.
+            for payload in (b"first", b"second"):
+                slow.send_frame(PING, payload)
+                pong = await behind_rows()
+                self.assertEqual((pong.kind, pong.data), ("pong", payload))
+            self.assertEqual((await behind_rows()).code, 4429)
+            self.assertEqual(offsets, list(range(1, len(offsets) + 1)))
+            self.assertGreaterEqual(len(offsets), 8192)
+            slow.abort()
 
     async def test_who_is_not_understood_after_our_close_sees_the_connection_end(self):
         async with Broker(stream("r", A, exactly_once=True), transport_max_bytes=200) as broker:
