@@ -195,7 +195,7 @@ class Console(Page):
     def test_charts_move_and_can_be_read_by_keyboard(self):
         with self.page() as page:
             charts = page.locator(".chart canvas")
-            expect(charts).to_have_count(4)
+            expect(charts).to_have_count(6)
             page.wait_for_function("() => document.querySelector('.chart .legend').textContent.includes('trades')")
             before = [chart.evaluate("node => node.toDataURL()") for chart in charts.all()]
             page.wait_for_function(
@@ -217,6 +217,9 @@ class Console(Page):
             page.keyboard.press("Escape")
             expect(page.locator(".chart .legend .time")).to_have_count(0)
             expect(charts.nth(2)).to_have_attribute("aria-label", re.compile(r"Commit latency.*p99 [\d.]+ (µs|ms)"))
+            # The page's own tail is one.
+            expect(charts.nth(4)).to_have_attribute("aria-label", re.compile(r"^Subscribers.*connected [1-9]"))
+            expect(charts.nth(5)).to_have_attribute("aria-label", re.compile(r"^Lag.*shard 0 \d"))
 
     def test_a_page_that_opens_knows_the_minutes_before(self):
         with self.page() as page:
@@ -347,12 +350,13 @@ class Console(Page):
         with self.page() as page:
             self.rows(page, 5)
             order = []
-            for _ in range(60):
+            for _ in range(62):
                 page.keyboard.press("Tab")
                 order.append(page.evaluate(FOCUSED))
                 if len(order) > 3 and order[-1] in ("end", order[0]):
                     break
             wanted = ["Skip to the streams", "Rows, the last", "Deliveries, the last", "Commit latency, the last", "Network, the last",
+                      "Subscribers, the last", "Lag, the last",
                       "streams-title", "trades", "host", "shards-title", "tail-stream", "tail-from", "tail-where", "Apply", "tail-pause",
                       "tail-rows", "Copy: Command line", "Copy: wscat", "Copy: Python", "Copy: Publish", "Copy: Statistics"]
             at = 0

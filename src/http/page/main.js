@@ -48,6 +48,10 @@ const charts = [
   { title: "Network", unit: "bytes a second", format: bytes, least: 1000, empty: "no traffic in the last five minutes",
     series: (samples) => [line("out", "s2", (sample) => total(sample.shards, "sent_bytes_per_s"))(samples),
       line("in", "s4", (sample) => total(sample.shards, "received_bytes_per_s"))(samples)] },
+  { title: "Subscribers", unit: "of all streams", format: short, least: 4, empty: "no subscriber in the last five minutes",
+    series: (samples) => [line("connected", "s1", (sample) => ofAllStreams(sample, "subscribers"))(samples)] },
+  { title: "Lag", unit: "frames of the slowest, by shard", format: short, least: 4, series: shardSeries("lag_frames"),
+    empty: "no subscriber stayed behind in the last five minutes" },
 ].map((options) => new Chart(byId("charts"), options));
 
 const tiles = new Tiles(byId("tiles"), [["rows", "Rows"], ["deliveries", "Deliveries"], ["out", "Sent"],
