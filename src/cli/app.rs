@@ -111,7 +111,9 @@ mod tests {
     #[test]
     fn every_option_is_documented() {
         let app = App::command();
-        for command in std::iter::once(&app).chain(app.get_subcommands()) {
+        let mut left = vec![&app];
+        while let Some(command) = left.pop() {
+            left.extend(command.get_subcommands());
             for argument in command.get_arguments() {
                 let help = argument.get_help().map(ToString::to_string).unwrap_or_default();
                 let name = format!("{} {}", command.get_name(), argument.get_id());
