@@ -8,7 +8,8 @@ one reply. So the messages a case sends are remembered, and each reply is handed
 the oldest message that has none yet. Everything else the case sees comes from the broker as it is: whether a
 message was answered at all and how often, pongs, close codes, who closed first, dropped connections.
 
-Not run: 12.* and 13.* (permessage-deflate), an extension the broker declines.
+Not run: 12.* and 13.* (permessage-deflate), which the broker declines for publishers. What it compresses for
+subscribers is checked in tests/client/test_compression.py.
 """
 
 import argparse
