@@ -105,6 +105,25 @@ const PURE: &[&str] = &["src/schema/", "src/wire/", "src/stream/"];
 const IMPURE: &[&str] =
     &["std::net", "std::fs", "std::thread", "std::env", "Instant::now", "SystemTime::now", "libc::", "rustix::"];
 
+/// What runs on shards, the ways to wait for another thread or a disk, and the files that may name one of them.
+const ON_SHARDS: &[&str] = &["shards/src/", "src/session/"];
+const WAITS: &[(&str, &[&str])] = &[
+    // The catalog, when a stream has come or gone.
+    ("Mutex", &["src/session/served.rs"]),
+    (".lock(", &["src/session/served.rs"]),
+    ("RwLock", &[]),
+    ("Condvar", &[]),
+    (".recv()", &[]),
+    (".recv_", &[]),
+    (".join()", &[]),
+    ("block_on", &[]),
+    ("spawn_blocking", &[]),
+    ("thread::park", &[]),
+    // These are for other threads, but for the mirror, whose file is in memory.
+    ("thread::sleep", &["shards/src/manner.rs"]),
+    ("fs::", &["shards/src/cores.rs", "shards/src/mirror.rs", "shards/src/quota.rs", "shards/src/writeback.rs"]),
+];
+
 const MAX_LINES: usize = 600;
 
 #[test]
@@ -208,6 +227,21 @@ fn pure_rooms_do_no_io() {
         for (number, line) in file.code.lines().enumerate() {
             for call in IMPURE.iter().filter(|call| line.contains(*call)) {
                 let _ = writeln!(wrong, "{}:{}: {call} in a pure room", file.path, number + 1);
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "\n{wrong}");
+}
+
+#[test]
+fn shards_take_no_lock_and_wait_for_nobody() {
+    let mut wrong = String::new();
+    for file in product().iter().filter(|file| ON_SHARDS.iter().any(|room| file.path.starts_with(room))) {
+        for (number, line) in file.code.lines().enumerate() {
+            for (call, files) in WAITS {
+                if line.contains(call) && !files.contains(&file.path.as_str()) {
+                    let _ = writeln!(wrong, "{}:{}: {call} on a shard", file.path, number + 1);
+                }
             }
         }
     }
