@@ -59,7 +59,7 @@ const ROOMS: &[Room] = &[
     room("cli", ANY, &["cores", "probe", "quota"]),
 ];
 
-/// Where an outside crate, or a part of the standard library, may be named. The places are path prefixes.
+/// Where an outside crate, a part of the standard library or a function of a type may be named. The places are path prefixes.
 const PLACES: &[(&str, &[&str])] = &[
     ("glommio", &["shards/"]),
     ("io_uring", &["shards/"]),
@@ -98,6 +98,9 @@ const PLACES: &[(&str, &[&str])] = &[
     ("reqwest", &["src/auth/"]),
     ("simd_json", &["src/schema/", "src/wire/"]),
     ("core_affinity", &["shards/", "src/broker/", "perf/"]),
+    // Who may say that an offset is on disk.
+    ("CommitProof", &["src/journal/erase.rs", "src/journal/store.rs"]),
+    ("DurableOffset", &["src/journal/page.rs"]),
 ];
 
 /// Rooms that are told the time and never take it, and that do no I/O: everything in them is a function of its input.

@@ -15,8 +15,8 @@ pub struct AssignedOffset(i64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DurableOffset(i64);
 
-/// Evidence that a transaction was committed with full sync. The journal makes one, in one place, after
-/// COMMIT has returned.
+/// Evidence that a transaction was committed with full sync. Only the journal makes one, after
+/// COMMIT has returned; `tests/borders.rs` says where.
 #[derive(Debug)]
 pub struct CommitProof(());
 
