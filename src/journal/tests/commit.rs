@@ -4,10 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
+use rusqlite::Connection;
 use streamcast_shards::SharedCore;
 
+use super::fault::{Call, arm_after};
 use super::support::{Event, PATIENCE, Rig, UNHEARD, block_texts, errand, ok, settings, spec};
-use crate::journal::{Errand, Job, JournalSettings, Outcome, StreamSpec, open};
+use crate::journal::{Errand, JOURNAL_FILE, Job, JournalSettings, Outcome, StreamSpec, open};
 use crate::wire::publish::Seq;
 
 /// Keeps the writer busy until the jobs behind it are queued: a big frame to commit first.
@@ -94,6 +96,27 @@ fn frames_that_queued_together_share_a_transaction_over_all_streams() {
     let mut journal = open(dir.path(), settings()).expect("opens again");
     let record = journal.declare(&spec("a")).expect("recorded");
     assert_eq!(record.end_offset, 20_016);
+}
+
+#[test]
+fn a_transaction_takes_one_sync_for_all_its_streams_and_marks() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let rig = Rig::start(dir.path(), &[spec("a"), spec("b")]);
+    // From the next commit on the log cannot start over, which takes a sync of its own.
+    let reader = Connection::open(dir.path().join(JOURNAL_FILE)).expect("opens");
+    reader.execute_batch("BEGIN; SELECT count(*) FROM batches_1").expect("reads");
+    rig.append(2, 1, 0, &["{}"]);
+    rig.claim("p", 5);
+    rig.claimed();
+    let held = rig.hold();
+    let second = arm_after(1, Call::Sync, &dir.path().join("journal.db-wal"), libc::EIO, 1);
+    rig.append_as("p", 5, 1, &["{}"]);
+    rig.append(2, 1, 0, &["{}"]);
+    drop(held);
+    assert_eq!(rig.outcomes(2), [(5, ok(1, 1)), (1, ok(2, 1))]);
+    assert!(!second.has_struck());
+    drop((second, reader));
+    rig.stop();
 }
 
 #[test]

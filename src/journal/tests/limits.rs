@@ -36,6 +36,8 @@ fn the_write_ahead_log_starts_over_and_keeps_its_length() {
     let mut longest = 0;
     for _ in 0..40 {
         commit_rows(&rig, 20);
+        // A replay that is not through holds no transaction between its pages.
+        assert!(matches!(rig.page(1, 1, 21, 1, None), Page::Rows { done: false, .. }));
         longest = longest.max(wal_bytes(&rig));
         wait_for_pass(&rig);
     }
