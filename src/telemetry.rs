@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, RwLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -468,6 +468,8 @@ pub struct WriterCounters {
     pub queued_bytes: AtomicI64,
     /// Bytes of frames beyond those that may be unsealed, while a seal works on them: publishers are slowed down.
     pub overdue_bytes: AtomicI64,
+    /// Requests that wait for a reader; the readers bound their queue by it.
+    pub replay_waiting_requests: Arc<AtomicUsize>,
     /// Pages read for replays.
     pub replay_pages_total: AtomicU64,
     /// Rows read for replays.

@@ -296,7 +296,8 @@ impl Readers {
     ) -> Result<Self, JournalError> {
         let (requests, queue) = Queue::shared(Weak::new());
         let (to_far, far_queue) = Queue::shared(Arc::downgrade(&queue));
-        let (waiting, closing) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));
+        let waiting = Arc::clone(&telemetry.writer.replay_waiting_requests);
+        let closing = Arc::new(AtomicBool::new(false));
         let handle = ReaderHandle { requests, waiting: Arc::clone(&waiting) };
         let mut readers = Self { handle, threads: Vec::new(), far: Vec::new(), closing: Arc::clone(&closing) };
         let recent = Arc::new(Recent::new(Arc::clone(&telemetry)));

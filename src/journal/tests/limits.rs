@@ -243,6 +243,7 @@ fn more_requests_than_may_wait_are_refused_at_once() {
     }
     let refused: Vec<Page> = pages.try_iter().collect();
     assert_eq!(refused, [Page::Failed("too many replays wait for the journal".to_owned())]);
+    assert_eq!(rig.telemetry.writer.replay_waiting_requests.load(Relaxed), MAX_WAITING_REQUESTS);
     drop(release);
     for _ in 0..MAX_WAITING_REQUESTS {
         assert!(matches!(pages.recv_timeout(PATIENCE), Ok(Page::Rows { done: true, .. })));
