@@ -446,6 +446,13 @@ mod tests {
     }
 
     #[test]
+    fn without_a_list_the_first_eight_of_the_cpuset_are_taken() {
+        let allowed: Vec<usize> = (2..12).collect();
+        let plan = plan(&CoreRequest::default(), &allowed).unwrap();
+        assert_eq!((plan.shards, plan.writer, plan.background), (vec![2, 3, 4, 5, 6, 7, 8], 9, vec![10, 11]));
+    }
+
+    #[test]
     fn one_core_carries_shard_and_writer() {
         let plan = planned("0", &[0]);
         assert_eq!((plan.shards, plan.writer, plan.background), (vec![0], 0, vec![0]));

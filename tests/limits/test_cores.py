@@ -8,12 +8,12 @@ import time
 import unittest
 from pathlib import Path
 
-from broker import A, PATIENCE_S, Broker, rows, stream
+from broker import A, PATIENCE_S, TWO_CORES, Broker, StartFailed, row, rows, soon, stream
 from harness.server import OWN_ADAPTER, Adapter, Server
 from test_backlog import WIDE, Stalled
 from test_causes import comes_to
 from test_commands import Commands
-from test_late_shard import thread_of
+from test_late_shard import held, injecting, thread_of
 
 ALLOWED = sorted(os.sched_getaffinity(0))
 
@@ -73,6 +73,33 @@ class Cores(Commands):
             while os.getpriority(os.PRIO_PROCESS, writer) != -10:
                 self.assertLess(time.monotonic(), deadline, "it stays where it is")
                 await broker.publish("r", rows(0, 1))
+
+    async def test_a_kernel_that_refuses_io_uring_is_told_of_with_the_way_out(self):
+        for error, way_out in ("EPERM", "io_uring_disabled=0"), ("ENOSYS", "seccomp profile"), ("ENOMEM", "LimitMEMLOCK"):
+            broker = Broker(stream("r", A), prefix=injecting("io_uring_setup", f"error={error}"))
+            self.addAsyncCleanup(broker.__aexit__)
+            with self.assertRaisesRegex(StartFailed, f"(?s)^exited 1: .*{way_out}"):
+                await broker.start()
+            self.assertFalse(broker.root.exists(), error)
+
+    async def test_a_shard_that_is_kept_waiting_counts_a_stall(self):
+        async with Broker(stream("r", A), prefix=injecting("accept4", "delay_exit=20ms")) as broker:
+            await comes_to(broker, "streamcast_stalls_total", bool)
+
+    async def test_streams_without_a_log_need_no_writer(self):
+        async with Broker(stream("typed", A, durable=False), stream("any", durable=False), args=TWO_CORES) as broker:
+            await broker.ready()
+            with held(broker, "sc-writer"):
+                for name in "typed", "any":
+                    subscriber, _ = await soon(broker.attach(name))
+                    self.assertIn("ok", (await soon(broker.publish(name, row(7))))[0])
+                    self.assertEqual(json.loads(await soon(subscriber.first()))[2]["id"], 7)
+
+    async def test_subscribers_with_the_same_filter_share_a_feed(self):
+        async with Broker(stream("r", A), args=TWO_CORES) as broker:
+            for query in ("", "?where=%7B%22id%22:1%7D", "?where=%7B%22id%22:2%7D") * 3:
+                self.addCleanup((await broker.attach("r", query))[0].abort)
+            await comes_to(broker, "streamcast_feeds{", lambda found: found == 3)
 
     async def test_a_subscriber_that_is_behind_shows_in_the_lag_of_its_shard(self):
         async with Broker(stream("r", A, max_backlog=100_000), args=["--cores", ALLOWED[0]]) as broker:

@@ -38,6 +38,14 @@ def ptrace(request: int, thread: int) -> int:
     return ctypes.CDLL(None).ptrace(*map(ctypes.c_long, (request, thread, 0, 0)))
 
 
+def injecting(call: str, what: str) -> list[str]:
+    """The prefix of a broker to whose system calls of one kind this happens, in the words of strace."""
+    prefix = ["strace", "-D", "-f", "--seccomp-bpf", "-o", os.devnull, "-e", f"trace={call}", "-e", f"inject={call}:{what}"]
+    if not shutil.which("strace") or subprocess.run([*prefix, "true"], capture_output=True).returncode:
+        raise unittest.SkipTest("nothing can be traced here")
+    return prefix
+
+
 def names_of_threads(broker: Broker) -> dict[int, str]:
     names = {}
     for task in Path(f"/proc/{broker.process.pid}/task").iterdir():
@@ -128,10 +136,7 @@ class Late(Case):
 class LateShard(Late):
     async def test_it_begins_although_it_loses_its_core_just_before(self):
         """Behind each of its first calls, for longer than its executor would let a task run."""
-        slow = ["strace", "-D", "-f", "--seccomp-bpf", "-o", os.devnull, "-e", "trace=io_uring_enter"]
-        slow += ["-e", "inject=io_uring_enter:delay_exit=120ms:when=1..3"]
-        if not shutil.which("strace") or subprocess.run([*slow, "true"], capture_output=True).returncode:
-            self.skipTest("nothing can be traced here")
+        slow = injecting("io_uring_enter", "delay_exit=120ms:when=1..3")
         async with Broker(stream("r", A), args=TWO_CORES, prefix=slow) as broker:
             await self.ready_caller(broker)
 
