@@ -5,12 +5,14 @@ mod settled;
 
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::panic::AssertUnwindSafe;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Instant;
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use futures_util::stream::{self, StreamExt as _};
 use object_store::aws::{AmazonS3, AmazonS3Builder, S3ConditionalPut};
 use object_store::path::Path as Key;
@@ -337,7 +339,16 @@ impl Bucket {
         }
     }
 
+    /// The client panics at an answer that refuses a key which it has not sent.
     pub(super) async fn delete(&self, keys: Vec<String>) -> Result<(), StoreError> {
+        let uri = self.uri(keys.first().map_or("", String::as_str));
+        AssertUnwindSafe(self.ask_to_delete(keys)).catch_unwind().await.unwrap_or_else(|_| {
+            let why = "the store's answer names a key that it was not asked to delete".to_owned();
+            Err(StoreError::Unavailable { action: "delete", uri, why })
+        })
+    }
+
+    async fn ask_to_delete(&self, keys: Vec<String>) -> Result<(), StoreError> {
         if let [key] = keys.as_slice() {
             let Err(error) = self.shared.client.delete(&self.key(key)?).await else { return Ok(()) };
             return absent_or::<()>(self.fail(Attempt::Delete, key)(error)).map(drop);

@@ -228,6 +228,22 @@ async fn a_key_that_stays_is_named_and_keeps_no_other() {
 }
 
 #[tokio::test]
+async fn a_refusal_of_a_key_that_was_not_sent_is_an_error() {
+    const BODY: &str = "<DeleteResult><Error><Key>other</Key><Code>AccessDenied</Code><Message>held</Message></Error>\
+                        </DeleteResult>";
+    let answer = format!("HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{BODY}", BODY.len());
+    for count in [1, 2] {
+        let (bucket, mut waiting) = silent_bucket().await;
+        let keys = Vec::from_iter((0..count).map(|number| format!("k{number}")));
+        let deleted = tokio::spawn(async move { bucket.delete(keys).await });
+        let (_, mut socket) = waiting.recv().await.expect("asked");
+        socket.write_all(answer.as_bytes()).await.expect("written");
+        let error = deleted.await.expect("ended").expect_err("refused");
+        assert!(error.is_transient() && error.to_string().contains("s3://b/k0: the store's answer"), "{error}");
+    }
+}
+
+#[tokio::test]
 async fn a_long_range_is_fetched_in_pieces() {
     let (bucket, mut waiting) = silent_bucket().await;
     let end = DOWNLOAD_BYTES + 9;
