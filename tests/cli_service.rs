@@ -148,6 +148,18 @@ fn every_socket_that_is_passed_is_served_however_few_shards_there_are() {
     service.stop();
 }
 
+#[test]
+fn more_sockets_than_were_passed_are_an_error_however_many() {
+    // A list of so many would take 16 GiB, and the process may have 12.
+    let line = r#"ulimit -v 12582912; LISTEN_PID=$$ LISTEN_FDS=4294967295 exec "$0" "$@" 3<&0 4</dev/null </dev/null"#;
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let mut service = Service::start(line, &listener, |command| {
+        command.stderr(Stdio::piped());
+    });
+    let told = std::io::read_to_string(service.broker.stderr.take().unwrap()).unwrap();
+    assert!(told.contains("descriptor 4 from the service manager"), "{told}");
+}
+
 /// The disk of the log is full, or who collected it has ended: a line that is lost is no reason to serve nobody.
 #[test]
 fn a_broker_serves_whatever_becomes_of_what_it_says() {

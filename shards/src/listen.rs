@@ -122,7 +122,7 @@ pub fn inherited(count: usize) -> Option<Result<Vec<TcpListener>, ListenError>> 
 }
 
 fn adopt(passed: usize, count: usize) -> Result<Vec<TcpListener>, ListenError> {
-    let mut listeners = Vec::with_capacity(count.max(passed));
+    let mut listeners = Vec::with_capacity(count);
     for index in 0..passed {
         let fd = LISTEN_FDS_START + index as RawFd;
         let failed = |source| ListenError::Inherited { fd, source };
