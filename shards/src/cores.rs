@@ -528,4 +528,14 @@ mod tests {
     fn proc_lists_the_cores_that_the_call_gives() {
         assert_eq!(listed_cores(), Some(allowed_cores()));
     }
+
+    proptest::proptest! {
+        #[test]
+        fn any_list_is_refused_or_read_back_as_it_is_written(text in "[0-9]{1,2}([-,][0-9]{1,2}|[-, é]|,9{20}){0,4}") {
+            if let Ok(mut cores) = parse_list(&text, &[]) {
+                cores.sort_unstable();
+                assert_eq!(parse_list(&format_list(&cores), &[]).unwrap(), cores);
+            }
+        }
+    }
 }

@@ -90,4 +90,15 @@ mod tests {
         assert_eq!(agreed(&[second]), Some(ANSWER), "the next offer may do");
         assert_eq!(agree([b"\xffpermessage-deflate".as_slice()].into_iter()), None);
     }
+
+    proptest::proptest! {
+        #[test]
+        fn a_window_is_named_only_to_who_has_asked_for_one(
+            offer in "(permessage-deflate|[,é])(; ?(client|server)_max_window_bits(=[0-9\"+é ]{0,3}|=1[0-9])?|[;=é]){0,3}",
+        ) {
+            if let Some(answer) = agreed(&[offer.as_str()]) {
+                assert_eq!(answer == BOUNDED_ANSWER, offer.contains("server_max_window_bits"));
+            }
+        }
+    }
 }

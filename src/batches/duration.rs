@@ -54,3 +54,19 @@ pub(super) fn is_whole(text: &str) -> bool {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    proptest::proptest! {
+        #[test]
+        fn nothing_may_follow_the_last_unit(
+            text in "[-+]?([0-9]{1,20}([.][0-9]{0,3})?(h|m|s|ms|us|ns)){1,4}",
+            more in "[-0-9.hmsué ]{0,4}[-0-9.dµ ]",
+        ) {
+            assert!(is_whole(&text));
+            assert!(!is_whole(&format!("{text}{more}")));
+        }
+    }
+}

@@ -248,4 +248,13 @@ mod tests {
             assert!(grant(wrong).is_err(), "{wrong}");
         }
     }
+
+    proptest::proptest! {
+        #[test]
+        fn any_lifetime_is_refused_or_ends_at_some_time(text in "[-+é]?[0-9]{0,22}[smhdé]?") {
+            if let Ok(lifetime) = lifetime(&text) {
+                assert!(std::time::SystemTime::now().checked_add(lifetime).is_some());
+            }
+        }
+    }
 }

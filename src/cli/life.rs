@@ -184,4 +184,13 @@ mod tests {
             assert!(span_or_none(text).is_err(), "{text}");
         }
     }
+
+    proptest::proptest! {
+        #[test]
+        fn any_span_is_refused_or_has_microseconds(text in "[-é]?[0-9.]{0,22}(e9)? ?(ms|min|[smhdwé])?") {
+            if let Ok(Kept(Some(span))) = span_or_none(&text) {
+                assert!(i64::try_from(span.as_micros()).is_ok());
+            }
+        }
+    }
 }

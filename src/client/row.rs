@@ -84,4 +84,16 @@ mod tests {
             assert!(Row::parse(bad.into()).is_err(), "{bad}");
         }
     }
+
+    proptest::proptest! {
+        #[test]
+        fn any_frame_is_refused_or_has_its_row_inside(
+            frame in r#" ?\[(null|-?[0-9]{1,20}), ?[0-9], ?\{("é":[1-9]|["é\\:{}]{0,3})\} ?[\],]"#,
+        ) {
+            if let Ok(row) = Row::parse(frame.as_str().into()) {
+                assert!(row.json().starts_with('{') && row.json().ends_with('}'));
+                assert!(row.offset.is_none_or(|offset| offset.checked_add(1).is_some()));
+            }
+        }
+    }
 }

@@ -42,6 +42,7 @@ fn unescaped(path: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::wire::target::decode;
 
     #[test]
     fn only_escapes_that_need_not_be_go() {
@@ -62,6 +63,16 @@ mod tests {
             let mut uri: Uri = sent.parse().expect("a target");
             make_plain(&mut uri);
             assert_eq!(uri, plain, "{sent}");
+        }
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn a_plain_path_means_the_same_and_stays(path in "([/a5é%]|%[0-7c][0-9a-fA-F]|%25){0,8}") {
+            if let Some(plain) = unescaped(&path) {
+                assert_eq!(decode(plain.as_bytes(), false), decode(path.as_bytes(), false));
+                assert_eq!(unescaped(&plain), None);
+            }
         }
     }
 }

@@ -137,6 +137,7 @@ mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;
+    use crate::wire::target::decode;
 
     #[test]
     fn only_the_target_changes_and_only_where_it_has_to() {
@@ -202,5 +203,13 @@ mod tests {
         let mut two = [0; 2];
         early.read_exact(&mut two).await.expect("read");
         assert_eq!((&two, early.into_parts().1.as_slice()), (b"GE", &b"T /{"[..]));
+    }
+
+    proptest::proptest! {
+        #[test]
+        fn any_line_means_the_same_afterwards(path in "[/a?%\"é ]{0,4}", query: Vec<u8>) {
+            let line = [b"GET /".as_slice(), path.as_bytes(), b"?", query.as_slice(), b" HTTP/1.1\r"].concat();
+            assert_eq!(decode(&respelled(&line), false), decode(&line, false));
+        }
     }
 }

@@ -57,4 +57,21 @@ mod tests {
             assert_eq!(Cursor::parse(bad), None, "{bad}");
         }
     }
+
+    proptest::proptest! {
+        #[test]
+        fn any_cursor_comes_back_and_a_damaged_one_is_judged(
+            collection in 0..u64::MAX / 2,
+            after in "[ -~é\n]{0,12}",
+            kept in 0..60_usize,
+            end in "[A-Za-z0-9_=é-]{0,6}",
+        ) {
+            let cursor = Cursor { collection, after };
+            let mut written = cursor.to_text();
+            assert_eq!(Cursor::parse(&written), Some(cursor));
+            written.truncate(kept);
+            written.push_str(&end);
+            let _ = Cursor::parse(&written);
+        }
+    }
 }

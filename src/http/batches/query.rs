@@ -104,4 +104,16 @@ mod tests {
             assert!(query.count("limit", 5, 10).is_err() || query.seconds("wait", 30.0).is_err(), "{bad}");
         }
     }
+
+    proptest::proptest! {
+        #[test]
+        fn any_wait_is_refused_or_a_duration(value in "-?[0-9]{0,2}[.]?[0-9]?(e-?[0-9]{1,3})?|NaN|inf|[%+=0-9a-fé]{0,6}") {
+            if let Ok(query) = Query::read(Some(&format!("wait={value}")), &["wait"]) {
+                assert_eq!(query.get("wait"), Some(crate::wire::target::decode(value.as_bytes(), true).as_str()));
+                if let Ok(seconds) = query.seconds("wait", 30.0) {
+                    assert!(std::time::Duration::from_secs_f64(seconds).as_secs() <= 30);
+                }
+            }
+        }
+    }
 }

@@ -215,4 +215,11 @@ mod tests {
             generic("Error performing GET http://169.254.169.254/latest/meta-data/iam/security-credentials/: 404");
         assert!(matches!(translate(&no_role, Attempt::Read, "u", &[]), StoreError::NoKeys { .. }));
     }
+
+    proptest::proptest! {
+        #[test]
+        fn any_answer_is_brief(text in "(</?(Error|Code|Message)>|[ :<a]|é{40,90}|€{40,90}){0,10}") {
+            assert!(brief(&text).trim_end_matches('…').len() <= 400);
+        }
+    }
 }

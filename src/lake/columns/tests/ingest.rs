@@ -446,6 +446,18 @@ proptest! {
             }
         });
     }
+
+    #[test]
+    fn any_csv_is_an_error_or_rows(text in "\u{feff}?(id,s|\"s\",id)\r?\n(1,a\n|1[.]0,|[a1,\"\r\n é]){0,12}") {
+        let layout = layout(r#"{"id":{"type":["integer","null"]},"s":{"type":"string"}}"#);
+        let directory = tempfile::tempdir().expect("a directory");
+        let path = directory.path().join("a.csv");
+        fs::write(&path, text).expect("written");
+        for error in Source::open(&path, None, &layout).expect("opens").filter_map(Result::err) {
+            // That is how a panic is told which was caught.
+            assert!(!error.to_string().contains("it is damaged ("), "{error}");
+        }
+    }
 }
 
 proptest! {
