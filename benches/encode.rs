@@ -1,27 +1,31 @@
 //! How long it takes to parse, validate and encode publish frames, to frame rows, and to run predicates.
 //!
-//! `cargo bench --bench encode`. Prints nanoseconds per row: the median and the best of many rounds.
+//! `cargo bench --bench encode`. Prints nanoseconds per row: mean, p50, p99, p99.9 and max over many short rounds.
 
 use std::hint::black_box;
 use std::time::Instant;
 
+use spread::{HEADS, spread};
 use streamcast_uring::schema::{Filter, Predicate, RowIndex, Schema};
 use streamcast_uring::wire::row::{RowFramer, build_block};
 use streamcast_uring::wire::{FrameParser, Numbering, RowBatch, reply};
 
-const ROUNDS: usize = 400;
+#[path = "../shards/benches/common/spread.rs"]
+mod spread;
+
+const ROUNDS: usize = 2_000;
 
 const TRADES: &str = r#"{"type":"object","properties":{"event_ts":{"type":"integer"},"symbol":{"type":"string"},
     "price":{"type":"number"},"amount":{"type":"number"},"side":{"type":"integer","format":"int32"},
     "venue":{"type":"string"}},"required":["event_ts","symbol","price","amount","side","venue"]}"#;
 
-/// Runs `work` in rounds of about a millisecond and prints the time per `items`.
+/// Runs `work` in rounds of about 100 µs and prints the time per `items`.
 fn measure(name: &str, items: usize, mut work: impl FnMut()) {
     let start = Instant::now();
     work();
     let once_ns = start.elapsed().as_nanos().max(1);
-    let repeats = (500_000 / once_ns).clamp(1, 100_000) as usize;
-    let mut rounds: Vec<f64> = (0..ROUNDS)
+    let repeats = (100_000 / once_ns).clamp(1, 100_000) as usize;
+    let rounds: Vec<f64> = (0..ROUNDS)
         .map(|_| {
             let start = Instant::now();
             for _ in 0..repeats {
@@ -30,8 +34,7 @@ fn measure(name: &str, items: usize, mut work: impl FnMut()) {
             start.elapsed().as_nanos() as f64 / (repeats * items) as f64
         })
         .collect();
-    rounds.sort_by(f64::total_cmp);
-    println!("{name:<44} {:>9.1} ns  (best {:.1})", rounds[ROUNDS / 2], rounds[0]);
+    println!("{name:<44}{}", spread(rounds));
 }
 
 fn trade(index: usize) -> String {
@@ -60,6 +63,7 @@ fn main() {
     let schema = Schema::compile_text(TRADES, true).unwrap_or_else(|error| panic!("{error}"));
     let mut parser = FrameParser::new();
     println!("one row: {} bytes", trade(1).len());
+    println!("{:<44}{HEADS}", "ns");
 
     for rows in [1, 10, 100, 1000] {
         let frame = if rows == 1 { trade(1) } else { batch(rows) };

@@ -1,8 +1,9 @@
 //! What it costs to send the same bytes to many encrypted connections: records made by rustls as a shard does it, and by the
-//! kernel; beside clear text. Prints CPU time (user and system) of the sending thread a send.
+//! kernel; beside clear text. Prints CPU time (user and system) of the sending thread a send: mean, p50, p99, p99.9 and max over
+//! the rounds, in each of which every socket gets one.
 //!
 //! `cargo bench -p streamcast-shards --bench records [-- SOCKETS ROUNDS]`. AES-128-GCM; the readers throw away what they get, on
-//! another core where there is one. Where the kernel has no TLS its column says so: `tests/vm/run` has one that has.
+//! another core where there is one. Where the kernel has no TLS it says so: `tests/vm/run` has one that has.
 //! The finding is in docs/security.md.
 
 use std::io::{self, Write};
@@ -15,10 +16,13 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{CipherSuite, ClientConfig, ClientConnection, RootCertStore, ServerConfig, ServerConnection};
 use sockets::{begin, cpu_ns, drain, pairs};
+use spread::{HEADS, spread};
 use streamcast_shards::{BATCH_SENDS, Sender, Sent};
 
 #[path = "common/sockets.rs"]
 mod sockets;
+#[path = "common/spread.rs"]
+mod spread;
 
 const PAYLOADS: [(&str, usize); 5] =
     [("1 frame", 120), ("8 frames", 960), ("35 frames", 4_200), ("100 frames", 12_000), ("64 KiB", 65_536)];
@@ -144,10 +148,9 @@ fn sealed(
 
 fn main() {
     let (sockets, rounds, _, reading) = begin(100);
-    println!("{:<12} {:>10} {:>10} {:>10}", "payload", "clear", "shard", "kernel");
     let (server, client) = configs();
-    let mut columns: [Option<Vec<u64>>; 3] = [None, None, None];
-    for (way, column) in columns.iter_mut().enumerate() {
+    let mut columns = Vec::new();
+    for (way, label) in ["clear", "shard", "kernel"].into_iter().enumerate() {
         let (writers, readers) = pairs(sockets);
         if way == 2
             && let Some(error) = writers.iter().find_map(|writer| give_keys(writer).err())
@@ -164,26 +167,26 @@ fn main() {
         let mut batch_bytes = Vec::new();
         let results = PAYLOADS.map(|(_, length)| {
             let bytes = vec![b'x'; length];
-            let mut before = cpu_ns();
-            for round in 0..rounds + rounds / 10 {
-                if round == rounds / 10 {
-                    before = cpu_ns();
-                }
+            let mut took = Vec::new();
+            for _ in 0..rounds + rounds / 10 {
+                let before = cpu_ns();
                 match way {
                     1 => sealed(&mut sender, &writers, &mut connections, &bytes, &mut batch_bytes),
                     _ => as_they_are(&mut sender, &writers, &bytes),
                 }
+                took.push((cpu_ns() - before) as f64 / sockets as f64);
             }
-            (cpu_ns() - before) / (rounds * sockets).max(1) as u64
+            // The first ones warm up.
+            spread(took.split_off(rounds / 10))
         });
-        *column = Some(results.to_vec());
+        columns.push((label, results));
         stop.store(true, Ordering::Relaxed);
         thread.join().expect("the readers");
     }
+    println!("{:<12} {:<12}{HEADS}", "payload", "way");
     for (index, (name, _)) in PAYLOADS.iter().enumerate() {
-        let cell = |column: &Option<Vec<u64>>| {
-            column.as_ref().map_or_else(|| "-".to_owned(), |found| found[index].to_string())
-        };
-        println!("{name:<12} {:>10} {:>10} {:>10}", cell(&columns[0]), cell(&columns[1]), cell(&columns[2]));
+        for (way, results) in &columns {
+            println!("{name:<12} {way:<12}{}", results[index]);
+        }
     }
 }

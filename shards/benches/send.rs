@@ -1,6 +1,6 @@
 //! How to hand the same bytes to many sockets: one `send()` each, the executor's stream writes, a batch of
 //! SEND entries on a ring of one's own, or `sendfile()` from a file in memory. Prints CPU time (user and system) of the
-//! sending thread a send.
+//! sending thread a send: mean, p50, p99, p99.9 and max over the rounds, in each of which every socket gets one.
 //!
 //! `cargo bench -p streamcast-shards --bench send [-- SOCKETS ROUNDS]`. The readers run on another core where
 //! there is one. The finding is in docs/architecture.md.
@@ -13,11 +13,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use futures_lite::AsyncWriteExt;
 use glommio::{LocalExecutorBuilder, Placement};
 use sockets::{begin, cpu_ns, drain, pairs};
+use spread::{HEADS, spread};
 use streamcast_shards::mirror::Mirror;
 use streamcast_shards::{BATCH_SENDS, Sender};
 
 #[path = "common/sockets.rs"]
 mod sockets;
+#[path = "common/spread.rs"]
+mod spread;
+
+const WAYS: [&str; 4] = ["send()", "executor", "batched", "sendfile()"];
 
 const PAYLOADS: [(&str, usize); 7] = [
     ("1 frame", 120),
@@ -57,7 +62,7 @@ fn mirrored(mirror: &mut Mirror, writers: &[TcpStream], source: u64, bytes: &[u8
     }
 }
 
-fn executor_writes(writers: Vec<TcpStream>, rounds: usize, core: usize) -> [u64; PAYLOADS.len()] {
+fn executor_writes(writers: Vec<TcpStream>, rounds: usize, core: usize) -> [Vec<f64>; PAYLOADS.len()] {
     let executor = LocalExecutorBuilder::new(Placement::Fixed(core)).io_memory(64 << 10).make().expect("an executor");
     executor.run(async move {
         let mut streams: Vec<glommio::net::TcpStream> = writers
@@ -67,16 +72,16 @@ fn executor_writes(writers: Vec<TcpStream>, rounds: usize, core: usize) -> [u64;
                 unsafe { std::os::fd::FromRawFd::from_raw_fd(writer.into_raw_fd()) }
             })
             .collect();
-        let mut results = [0; PAYLOADS.len()];
+        let mut results = PAYLOADS.map(|_| Vec::with_capacity(rounds));
         for (result, (_, length)) in results.iter_mut().zip(PAYLOADS) {
             let bytes = vec![b'x'; length];
-            let before = cpu_ns();
             for _ in 0..rounds {
+                let before = cpu_ns();
                 for stream in &mut streams {
                     stream.write_all(&bytes).await.expect("a write");
                 }
+                result.push((cpu_ns() - before) as f64 / streams.len() as f64);
             }
-            *result = cpu_ns() - before;
         }
         results
     })
@@ -85,9 +90,8 @@ fn executor_writes(writers: Vec<TcpStream>, rounds: usize, core: usize) -> [u64;
 fn main() {
     let (sockets, rounds, sending, reading) = begin(200);
     let stop = Arc::new(AtomicBool::new(false));
-    println!("{:<12} {:>10} {:>10} {:>10} {:>10}", "payload", "send()", "executor", "batched", "sendfile()");
     let mut columns = Vec::new();
-    for way in 0..4 {
+    for way in 0..WAYS.len() {
         let (writers, readers) = pairs(sockets);
         let (stop_readers, core) = (Arc::clone(&stop), reading);
         let thread = std::thread::spawn(move || drain(readers, core, &stop_readers));
@@ -97,16 +101,18 @@ fn main() {
                 let (mut sender, mut mirror, mut source) = (Sender::new().expect("a ring"), Mirror::default(), 0);
                 PAYLOADS.map(|(_, length)| {
                     let bytes = vec![b'x'; length];
-                    let before = cpu_ns();
+                    let mut took = Vec::with_capacity(rounds);
                     for _ in 0..rounds {
                         source += 1;
+                        let before = cpu_ns();
                         match way {
                             0 => plain(&writers, &bytes),
                             2 => batched(&mut sender, &writers, &bytes),
                             _ => mirrored(&mut mirror, &writers, source, &bytes),
                         }
+                        took.push((cpu_ns() - before) as f64 / sockets as f64);
                     }
-                    cpu_ns() - before
+                    took
                 })
             }
         };
@@ -115,8 +121,10 @@ fn main() {
         thread.join().expect("the readers");
         stop.store(false, Ordering::Relaxed);
     }
+    println!("{:<12} {:<12}{HEADS}", "payload", "way");
     for (row, (name, _)) in PAYLOADS.iter().enumerate() {
-        let cell = |way: usize| columns[way][row] / (sockets * rounds) as u64;
-        println!("{name:<12} {:>10} {:>10} {:>10} {:>10}", cell(0), cell(1), cell(2), cell(3));
+        for (way, column) in WAYS.iter().zip(&columns) {
+            println!("{name:<12} {way:<12}{}", spread(column[row].clone()));
+        }
     }
 }
