@@ -89,6 +89,8 @@ pub struct Step {
     pub delivered_per_s: f64,
     pub p50_ms: f64,
     pub p99_ms: f64,
+    /// Older files do not have it.
+    pub p999_ms: Option<f64>,
     pub max_ms: f64,
     pub cpu_ns_per_frame: f64,
     pub server_busy_pct: f64,

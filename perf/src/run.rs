@@ -254,11 +254,12 @@ fn tell(outcome: &Outcome) {
     eprintln!("{} on {}: {}", outcome.case, outcome.peer, figures.join(" "));
     for step in &outcome.steps {
         eprintln!(
-            "  {:>11.0}/s offered, {:>11.0}/s delivered, p50 {:.2} p99 {:.2} max {:.1} ms, {:.0} ns/frame, server {:.0} %, generator {:.0} %{}",
+            "  {:>11.0}/s offered, {:>11.0}/s delivered, p50 {:.2} p99 {:.2} p99.9 {:.2} max {:.1} ms, {:.0} ns/frame, server {:.0} %, generator {:.0} %{}",
             step.offered_per_s,
             step.delivered_per_s,
             step.p50_ms,
             step.p99_ms,
+            step.p999_ms.unwrap_or(f64::NAN),
             step.max_ms,
             step.cpu_ns_per_frame,
             step.server_busy_pct,

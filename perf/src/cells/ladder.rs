@@ -33,6 +33,8 @@ pub(super) fn measure(bench: &Bench<'_>, case: &Ladder, peer: &str) -> Result<Ou
             outcome.set("cpu_ns_per_frame", best.cpu_ns_per_frame);
             outcome.set("p50_ms", best.p50_ms);
             outcome.set("p99_ms", best.p99_ms);
+            outcome.set("p999_ms", best.p999_ms.unwrap_or(f64::NAN));
+            outcome.set("max_ms", best.max_ms);
             outcome.set("generator_busy_pct", best.generator_busy_pct);
             outcome.set("server_busy_pct", best.server_busy_pct);
         }
@@ -181,6 +183,7 @@ fn climb(
         delivered_per_s: delivered,
         p50_ms: group.latency.quantile_us(0.5) / 1e3,
         p99_ms,
+        p999_ms: Some(group.latency.quantile_us(0.999) / 1e3),
         max_ms: group.max_us() / 1e3,
         cpu_ns_per_frame: measured.observed.cpu_ns_per(measured.in_window.max(1)),
         server_busy_pct: measured.observed.server_busy() * 100.0,

@@ -35,6 +35,8 @@ const FANOUT: Figures = &[
     ("max_ms", "latency max, ms"),
     ("ack_p50_ms", "acknowledged p50, ms"),
     ("ack_p99_ms", "acknowledged p99, ms"),
+    ("ack_p999_ms", "acknowledged p99.9, ms"),
+    ("ack_max_ms", "acknowledged max, ms"),
     ("deliveries_per_s", "deliveries/s"),
     ("cpu_us_per_frame", "server CPU per delivery, µs"),
     ("cores_us_per_frame", "server core busy per delivery, µs"),
@@ -50,6 +52,8 @@ const LADDER: Figures = &[
     ("cpu_ns_per_frame", "server CPU per delivery there, ns"),
     ("p50_ms", "latency p50 there, ms"),
     ("p99_ms", "latency p99 there, ms"),
+    ("p999_ms", "latency p99.9 there, ms"),
+    ("max_ms", "latency max there, ms"),
     ("server_busy_pct", "server CPU there, %"),
     ("generator_busy_pct", "generator busy there, %"),
 ];
@@ -79,6 +83,8 @@ const IDLE: Figures = &[
     ("memory_active_mib", "resident with active ones too, MiB"),
     ("p50_ms", "latency of active ones p50, ms"),
     ("p99_ms", "latency of active ones p99, ms"),
+    ("p999_ms", "latency of active ones p99.9, ms"),
+    ("max_ms", "latency of active ones max, ms"),
     ("connects_per_s", "connects/s"),
     ("cpu_us_per_connect", "server CPU per connect, µs"),
     ("connect_generator_busy_pct", "generator busy with connects, %"),
@@ -129,6 +135,7 @@ const FLOOR: Figures = &[
     ("deliveries_per_s", "frames/s"),
     ("p50_ms", "latency p50, ms"),
     ("p99_ms", "latency p99, ms"),
+    ("p999_ms", "latency p99.9, ms"),
     ("max_ms", "latency max, ms"),
     ("server_busy_pct", "sender CPU, %"),
     ("generator_busy_pct", "generator busy, %"),
@@ -154,6 +161,8 @@ const STEADY: Figures = &[
     ("seconds", "seconds"),
     ("ack_p50_ms", "acknowledged p50, ms"),
     ("ack_p99_ms", "acknowledged p99, ms"),
+    ("ack_p999_ms", "acknowledged p99.9, ms"),
+    ("ack_max_ms", "acknowledged max, ms"),
     ("trail_max_s", "table trails by at most, s"),
     ("trail_p50_s", "table trails by, median, s"),
     ("journal_max_mib", "journal and catalog at most, MiB"),
@@ -181,6 +190,8 @@ const MOVING: Figures = &[
     ("p99_ratio_high", "… to"),
     ("still_p999_ms", "p99.9 while rows stay, ms"),
     ("moved_p999_ms", "p99.9 while rows move, ms"),
+    ("still_max_ms", "max while rows stay, ms"),
+    ("moved_max_ms", "max while rows move, ms"),
     ("still_cpu_us_per_row", "server CPU per row that stays, µs"),
     ("moved_cpu_us_per_row", "server CPU per row that moves, µs"),
     ("sealed_pct", "rows sealed in the windows in which rows move, % of those taken"),
@@ -202,3 +213,22 @@ const OPEN: Figures = &[
     ("restore_ms", "restore on an empty root, ms"),
     ("restore_peak_mib", "most resident of the restore, MiB"),
 ];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// What is left when strangers are taken out serves a ratio, and has no tail of its own.
+    #[test]
+    fn a_latency_is_shown_with_its_middle_and_its_whole_tail() {
+        for figures in [FANOUT, LADDER, PUBLISH, IDLE, DISTURB, FLOOR, FSYNC, STEADY, MOVING] {
+            let names: Vec<&str> = figures.iter().map(|(name, _)| *name).collect();
+            let latencies = names.iter().filter_map(|name| name.strip_suffix("p99_ms"));
+            for prefix in latencies.filter(|prefix| !prefix.ends_with("clear_")) {
+                for wanted in ["p50_ms", "p999_ms", "max_ms"].map(|end| format!("{prefix}{end}")) {
+                    assert!(names.contains(&wanted.as_str()), "no {wanted} in {names:?}");
+                }
+            }
+        }
+    }
+}
