@@ -126,6 +126,27 @@ fn a_run_becomes_a_result_file_and_a_report() {
     assert!(std::fs::read_to_string(here.join("page.html")).unwrap().contains("<h2 id=\"small\">"));
 }
 
+#[test]
+fn results_become_plots_in_a_page_and_in_pictures() {
+    let folder = tempfile::tempdir().unwrap();
+    let (here, results) = (folder.path(), concat!(env!("CARGO_MANIFEST_DIR"), "/results"));
+    let output =
+        perf(here, &["report", results, "--html", "page.html", "--markdown", "tables.md", "--pictures", "plots"]);
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let (curve, bar) = ("<polyline points=", "<rect x=");
+    for (file, wanted) in [
+        ("page.html", &[curve, bar][..]),
+        ("tables.md", &["](plots/a.svg)"]),
+        ("plots/a.svg", &[curve, ">redis<", ">99.9 %<"]),
+        ("plots/c.svg", &[curve, ">deliveries/s<"]),
+        ("plots/d.svg", &[curve, bar]),
+        ("plots/overview.svg", &[bar]),
+    ] {
+        let text = std::fs::read_to_string(here.join(file)).unwrap();
+        assert!(wanted.iter().all(|part| text.contains(part)) && !text.contains("NaN"), "{file}: {wanted:?}");
+    }
+}
+
 /// The command of an agent whose folders are in `there`.
 fn agent(there: &Path, address: &str) -> String {
     format!("cd '{}' && '{PROGRAM}' agent --address {address} --peers peers --data data", there.display())
