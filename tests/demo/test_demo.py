@@ -101,6 +101,22 @@ class Demo(unittest.TestCase):
         (rows, last), = shown[0]
         self.assertEqual(rows, last)
 
+    def test_2_the_lines_that_follow_the_trades_work(self):
+        line = re.search(r"^.* subscribe .*$", self.banner, re.M)[0]
+        offset, _, row = json.loads(subprocess.run(f"{line} --limit 1", shell=True, stdout=subprocess.PIPE, check=True, timeout=60).stdout)
+        self.assertIn(row["symbol"], ("BTC-USD", "ETH-USD"))
+
+        class Enough(Exception):
+            pass
+
+        def until_that_row(*shown):
+            if shown[0] >= offset:
+                raise Enough(*shown)
+
+        with self.assertRaises(Enough) as ended:
+            exec(re.search(r"pip install streamcast\S*\n(.*?)\nEND", self.banner, re.S)[1], {"print": until_that_row})  # noqa: S102
+        self.assertEqual(ended.exception.args, (offset, row))
+
     def test_3_snapshot_and_live_of_the_official_client(self):
         asyncio.run(self.official())
 

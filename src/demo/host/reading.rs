@@ -173,5 +173,9 @@ mod tests {
     fn this_machine_can_be_read() {
         let reading = Reading::take();
         assert!(!reading.cores.is_empty() && reading.memory_used_bytes > 0);
+        assert!(reading.run_queue.is_some() || fs::metadata("/proc/self/schedstat").is_err());
+        let socket = std::net::UdpSocket::bind("127.0.0.1:0").expect("a port");
+        socket.send_to(&[0; 100], socket.local_addr().expect("an address")).expect("sent");
+        assert!(Reading::take().loopback.tx_bytes >= reading.loopback.tx_bytes + 100);
     }
 }
