@@ -56,6 +56,18 @@ fn a_refused_batch_is_narrowed_to_the_row() {
 }
 
 #[test]
+fn no_more_frames_are_unanswered_than_the_window_allows() {
+    let mut window = Window::new(false, 2);
+    for number in 1..=3 {
+        assert_eq!(window.has_room(), number < 3);
+        window.push(lines([number]));
+    }
+    assert_eq!(std::iter::from_fn(|| window.take()).count(), 2);
+    assert_eq!(window.reply(ok(1)).ok(), Some(Outcome::Stored { rows: 1, dup: 0 }));
+    assert_eq!(window.take().as_deref(), Some("{\"n\":3}"));
+}
+
+#[test]
 fn plain_frames_go_on_behind_a_refusal() {
     let mut window = Window::new(false, 2);
     window.push(lines(1..=2));
