@@ -473,6 +473,8 @@ fn start_http(
     let counts: Vec<_> = peers.iter().map(|peer| Arc::clone(&peer.connections)).collect();
     let most = limits::connections(config, peers.len()) + CONTROL_WEBSOCKETS;
     let has_room = move || counts.iter().map(|count| count.load(Relaxed)).sum::<isize>() < most as isize;
+    let shards = peers.to_vec();
+    let inbox_bytes = move || shards.iter().map(|peer| peer.inbox.queued_bytes()).collect::<Vec<_>>();
     let (peers, keeps) = (peers.to_vec(), gate.has_policy());
     let on_upgrade = move |stream: TcpStream,
                            head: http::UpgradeHead,
@@ -505,6 +507,7 @@ fn start_http(
         certificates: certificates.clone(),
         compression: config.compression,
         has_room: Box::new(has_room),
+        inbox_bytes: Box::new(inbox_bytes),
         ..HttpSettings::new(Arc::new(on_upgrade))
     };
     let plan = plan.clone();

@@ -13,7 +13,7 @@ use axum::response::IntoResponse as _;
 use axum::routing::{get, post};
 use http_body_util::Limited;
 use prometheus::core::Collector;
-use prometheus::{IntCounterVec, Opts};
+use prometheus::{IntCounterVec, IntGaugeVec, Opts};
 use tower::ServiceExt;
 
 use super::access::{self, ACCESS_PATH};
@@ -285,6 +285,13 @@ impl App {
                 gauge.set(i64::try_from(value).unwrap_or(i64::MAX));
                 own.extend(gauge.collect());
             }
+        }
+        let inboxes = Opts::new("streamcast_inbox_bytes", "Bytes of rows that wait for a shard.");
+        if let Ok(inboxes) = IntGaugeVec::new(inboxes, &["shard"]) {
+            for (shard, bytes) in (self.settings.inbox_bytes)().into_iter().enumerate() {
+                inboxes.with_label_values(&[shard.to_string()]).set(i64::try_from(bytes).unwrap_or(i64::MAX));
+            }
+            own.extend(inboxes.collect());
         }
         match metrics::render(&self.telemetry, self.health.readiness() == Readiness::Ready, own) {
             Ok(text) => typed(StatusCode::OK, metrics::MEDIA_TYPE, text),

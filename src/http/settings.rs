@@ -52,6 +52,8 @@ pub struct HttpSettings {
     pub compression: bool,
     /// Whether the shards can take another upgraded connection.
     pub has_room: Box<dyn Fn() -> bool + Send + Sync>,
+    /// Bytes of rows that wait for each shard. They are looked up when asked for: a shard that is late would tell of them late.
+    pub inbox_bytes: Box<dyn Fn() -> Vec<u64> + Send + Sync>,
     /// Where upgraded connections go.
     pub on_upgrade: OnUpgrade,
 }
@@ -71,6 +73,7 @@ impl HttpSettings {
             certificates: None,
             compression: false,
             has_room: Box::new(|| true),
+            inbox_bytes: Box::new(Vec::new),
             on_upgrade,
         }
     }

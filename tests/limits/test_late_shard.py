@@ -18,7 +18,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 from urllib.parse import quote
 
-from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, Closed, Peer, eventually, http, row, rows, stream, tcp_queues
+from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, Closed, Peer, eventually, http, metrics, row, rows, stream, tcp_queues
 from harness.ws import CLOSE, TEXT, frame, upgrade
 from test_backlog import drain
 from test_causes import comes_to
@@ -121,7 +121,7 @@ class Late(Case):
         def call(method: str, path: str, **body) -> int:
             api.request(method, path, json.dumps(body) if body else None)
             with api.getresponse() as answer:
-                answer.read()
+                self.last_body = answer.read()
                 return answer.status
 
         return call
@@ -172,6 +172,17 @@ class LateShard(Late):
                     self.assertEqual(call("POST", "/v1/streams/r/entries", entries=entries), 200)
             self.assertEqual(await drain(witness, 680), (list(range(17, 681, 17)), None))
             self.assertEqual((await broker.metrics())['streamcast_skipped_blocks_total{shard="0"}'], 8)
+
+    async def test_what_waits_for_it_is_counted_without_its_help(self):
+        async with Broker(stream("r", A), args=TWO_CORES) as broker:
+            call, figure = await self.ready_caller(broker), 'streamcast_inbox_bytes{shard="0"}'
+            witness, _ = await broker.attach("r")
+            with held(broker, "shard-0"):
+                self.assertEqual(call("POST", "/v1/streams/r/entries", entries=[{"id": 1, "price": 1, "name": "x" * 5000}]), 200)
+                self.assertEqual(call("GET", "/metrics"), 200)
+                self.assertIn(metrics(self.last_body.decode()).get(figure), range(5000, 5200))
+            self.assertEqual(await drain(witness, 1), ([1], None))
+            self.assertEqual((await broker.metrics())[figure], 0)
 
     async def test_a_row_that_is_erased_while_it_waits_for_it_is_not_sent(self):
         async with Broker(stream("r", A), stream("between", A), args=TWO_CORES) as broker:
