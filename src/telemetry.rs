@@ -464,6 +464,8 @@ pub struct WriterCounters {
     pub evicted_bytes_total: AtomicU64,
     /// Bytes of the journal's file at the last look.
     pub journal_bytes: AtomicU64,
+    /// Receipts of idempotent requests in the journal.
+    pub receipts: AtomicU64,
     /// Bytes of rows queued for commit now, over all streams.
     pub queued_bytes: AtomicI64,
     /// Bytes of frames beyond those that may be unsealed, while a seal works on them: publishers are slowed down.

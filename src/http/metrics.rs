@@ -102,6 +102,7 @@ impl Families {
         }
         self.gauge("streamcast_journal_bytes", "Size of the journal's file.", total(&writer.journal_bytes));
         self.gauge("streamcast_wal_bytes", "Size of the write-ahead log.", total(&writer.wal_bytes));
+        self.gauge("streamcast_receipts", "Idempotency keys of batches that are kept.", total(&writer.receipts));
         let waiting = writer.replay_waiting_requests.load(Relaxed) as f64;
         self.gauge("streamcast_replay_waiting_requests", "Requests that wait for a reader.", waiting);
         self.gauge("streamcast_replay_kept_bytes", "Pages kept for other replays.", total(&writer.replay_kept_bytes));

@@ -107,6 +107,11 @@ impl Store {
         receipts::find(&self.connection, stream, keyed.operation, &keyed.key, now_us)
     }
 
+    /// How many receipts there are.
+    pub(super) fn receipts(&self) -> u64 {
+        self.receipts.get()
+    }
+
     /// Whether a transaction with `pending` receipts may write one more.
     pub(super) fn has_room_for_receipt(&self, pending: usize, now_us: i64) -> bool {
         self.receipts.has_room(&self.connection, pending, now_us)

@@ -76,6 +76,7 @@ impl Writer {
         let (evictions, gathering) = (Evictions::default(), Gathering::default());
         let awake = Awake::start(core.filter(|_| store.settings.keep_awake), Arc::clone(&shared));
         let waiting = Waiting::new(store.settings.has_own_core);
+        telemetry.writer.receipts.store(store.receipts(), Relaxed);
         let worker = Worker {
             store,
             checkpointer,
@@ -543,5 +544,6 @@ impl Worker {
         let counters = &self.telemetry.writer;
         counters.wal_bytes.store(pages * page_bytes, Relaxed);
         counters.checkpoints_total.store(self.checkpointer.passes(), Relaxed);
+        counters.receipts.store(self.store.receipts(), Relaxed);
     }
 }

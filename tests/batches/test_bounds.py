@@ -91,6 +91,7 @@ class Bounds(ApiCase):
     async def test_no_new_key_is_taken_while_all_receipts_are_young(self):
         api = self.api
         api.insert("s", [{"a": 1}], idempotencyKey="first")
+        until(lambda: metrics(api.get("/metrics").body.decode())["streamcast_receipts"] == 1)
         # So many real ones take long to write. These are counted, and neither found nor old.
         await self.change_journal(f"""
             CREATE TABLE thousand AS WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 1000) SELECT i FROM n;
@@ -101,6 +102,7 @@ class Bounds(ApiCase):
             CREATE TRIGGER written INSTEAD OF INSERT ON receipts BEGIN INSERT INTO kept VALUES
                 (new.stream, new.operation, new.key, new.body_hash, new.first_offset, new.count, new.ts_us, new.kept_until_us); END;
             CREATE TRIGGER forgotten INSTEAD OF DELETE ON receipts BEGIN DELETE FROM kept WHERE key = old.key; END;""")
+        self.assertEqual((await self.broker.metrics())["streamcast_receipts"], MAX_RECEIPTS + 1)
         self.assertEqual(api.insert("s", [{"a": 2}], idempotencyKey="new").code, TOO_MANY)
         self.assertTrue(api.insert("s", [{"a": 1}], idempotencyKey="first").json["duplicate"])
         self.assertEqual(api.insert("s", [{"a": 3}]).json["offset"], 2)
