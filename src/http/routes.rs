@@ -65,9 +65,10 @@ impl App {
         let answers = Opts::new("streamcast_http_answers_total", "Answers to requests, by route and status.");
         let answers = IntCounterVec::new(answers, &["route", "status"]).map_err(named)?;
         // Those that are alerted on: a series that begins at 1 has not risen.
-        for status in ["422", "500", "503"] {
+        for status in ["422", "429", "500", "503"] {
             answers.with_label_values(&["batches", status]).reset();
         }
+        answers.with_label_values(&["websocket", "503"]).reset();
         let help = "Connections refused at the limit on HTTP connections.";
         let refused = prometheus::IntCounter::new("streamcast_http_refused_total", help).map_err(named)?;
         let places = Places::new(settings.limits.max_http_connections);

@@ -103,6 +103,9 @@ fn every_route_answers_wherever_the_shard_stopped_reading() {
         let metrics = get(&rig, "/metrics");
         assert_eq!(status(&metrics), 200);
         assert!(metrics.1.contains("streamcast_stream_end_offset{stream=\"r\"} 1"), "{}", metrics.1);
+        for alerted in [r#"{route="batches",status="429"} 0"#, r#"{route="websocket",status="503"} 0"#] {
+            assert!(metrics.1.contains(alerted), "the first would be no increase: {alerted}");
+        }
         assert!(metrics.1.contains("streamcast_http_answers_total{route=\"stats\",status=\"200\"} 1"));
         assert_eq!(get(&rig, "/healthz").1, r#"{"status":"ok"}"#);
         assert_eq!((status(&get(&rig, "/%73tats")), status(&get(&rig, "/%68ealthz"))), (200, 200));
