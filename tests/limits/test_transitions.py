@@ -1,0 +1,109 @@
+"""A declared stream between two states: what it is said to be, and what clients are told who come meanwhile (wire.md 11.5)."""
+
+import asyncio
+import contextlib
+import json
+import time
+import unittest
+import uuid
+from collections import Counter
+from http.client import HTTPConnection
+
+import streamcast
+from websockets.asyncio.client import ClientConnection
+
+from broker import A, PATIENCE_S, TWO_CORES, Broker, Closed, eventually, row, soon
+from test_commands import Commands
+from test_late_shard import CALM_ALLOCATOR, held
+from test_places import WIDER, schema_file
+
+STREAM = "/control/v1/streams/r"
+
+
+class Transitions(Commands):
+    """An operation stays in its middle while the writer is held. Calls hold the event loop up, and with it all clients."""
+
+    async def asyncSetUp(self):
+        await super().asyncSetUp()
+        self.broker = await self.enterAsyncContext(Broker(args=TWO_CORES, registry={}, prefix=CALM_ALLOCATOR))
+        await self.remote(self.broker, "create", "r", "--schema", schema_file(self.broker, A), "--exactly-once")
+        self.api = self.enterContext(contextlib.closing(HTTPConnection("127.0.0.1", self.broker.port, timeout=PATIENCE_S)))
+
+    def view(self) -> dict:
+        self.api.request("GET", STREAM)
+        return json.loads(self.api.getresponse().read())
+
+    def ask(self, body: dict) -> None:
+        fields = {"If-Match": f'"{self.view()["revision"]}"', "Idempotency-Key": uuid.uuid4().hex, "Content-Type": "application/json"}
+        method, path = ("PUT", "desired") if "state" in body else ("POST", "migrations")
+        self.api.request(method, f"{STREAM}/{path}", json.dumps(body), fields)
+        with self.api.getresponse() as answer:
+            self.assertEqual(answer.status, 202, answer.read())
+
+    def comes_to(self, state: str, is_pending: bool = False) -> None:
+        deadline = time.monotonic() + PATIENCE_S
+        while ((view := self.view())["observed"]["state"], bool(view["pending"])) != (state, is_pending):
+            self.assertLess(time.monotonic(), deadline, f"it is not {state}: {view}")
+            time.sleep(0.01)
+
+    async def test_each_has_its_name_and_who_comes_is_to_come_back(self):
+        migration = {"stream_id": self.view()["stream_id"], "schema": WIDER, "sort_by": []}
+        for body, meanwhile, then in [
+            ({"state": "stopped"}, "stopping", "stopped"),
+            (migration, "migrating", "stopped"),
+            ({"state": "serving"}, "starting", "serving"),
+            ({"state": "stopped"}, "stopping", "stopped"),
+            ({"state": "retired"}, "retiring", "retired"),
+        ]:
+            with held(self.broker, "sc-writer"):
+                self.ask(body)
+                self.comes_to(meanwhile, is_pending=True)
+                for query in "?publish", "":
+                    with self.assertRaises(Closed) as end:
+                        async with asyncio.timeout(PATIENCE_S):
+                            # It is said to stop a moment before it lets nobody in.
+                            while True:
+                                (await self.broker.attach("r", query))[0].close()
+                    self.assertEqual(end.exception.code, 1001, (meanwhile, query))
+            self.comes_to(then)
+
+    async def test_outbox_and_inbox_go_on_when_it_is_served_again(self):
+        """They must not come while it stays stopped: that is 4404."""
+        stores = [await streamcast.SqliteStore.open(str(self.broker.home / name)) for name in ("out.db", "in.db")]
+        for store in stores:
+            self.addAsyncCleanup(store.close)
+        uri, connections = self.broker.uri("r"), Counter()
+
+        def counted(who: str) -> dict:
+            def connection(*args, **how):
+                connections[who] += 1
+                return ClientConnection(*args, **how)
+
+            return {"create_connection": connection, "backoff": [0.02], "poll_every": 0.05}
+
+        async with (
+            streamcast.outbox(uri, publisher="p", store=stores[0], **counted("outbox")) as outbox,
+            streamcast.inbox(uri, subscriber="s", store=stores[1], **counted("inbox")) as inbox,
+        ):
+
+            async def passes(number: int) -> None:
+                async with stores[0].transaction() as tx:
+                    await outbox.send(json.loads(row(number)), tx=tx)
+                await outbox.flush(PATIENCE_S)
+                offset, _, value, _ = await soon(inbox.recv())
+                self.assertEqual((offset, value["id"]), (number, number))
+                await inbox.commit()
+
+            await passes(1)
+            self.ask({"state": "stopped"})
+            self.comes_to("stopped")
+            with held(self.broker, "sc-writer"):
+                self.ask({"state": "serving"})
+                self.comes_to("starting", is_pending=True)
+                second = asyncio.create_task(passes(2))
+                await eventually(lambda: min(connections.values()) >= 3, "they have not come a third time")
+            await second
+
+
+if __name__ == "__main__":
+    unittest.main()
