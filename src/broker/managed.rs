@@ -133,8 +133,11 @@ impl Managed {
         if document.retention.is_some() {
             return fail("has a retention; stop the broker and take that back with `retain --max-age none`");
         }
-        let row = succession::row(&self.streams, record, &document.live_log, guard.known_offset);
-        let row = row.map_err(RuntimeError::new)?;
+        let row = match succession::row(&self.streams, record, &document.live_log, guard.known_offset) {
+            // The log ends before it, as that of an older backup does.
+            Err(_) if guard.known_offset >= record.end_offset => None,
+            read => read.map_err(RuntimeError::new)?,
+        };
         match row.and_then(|row| json::parse(row.as_bytes()).ok()) {
             Some(row) if same_row(&row, &guard.known_row) => Ok(()),
             _ => fail("does not have the known row"),

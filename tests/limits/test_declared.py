@@ -172,6 +172,34 @@ class Declared(Commands):
             await self.remote(broker, "create", "r", "--schema", schema_file(broker, A), *whole)
             self.assertEqual(await ids(broker), [0])
 
+    async def test_a_stream_is_not_served_unless_it_is_what_its_guard_says(self):
+        async with Broker(registry={}) as broker:
+            whole = "--exactly-once", "--replay-published", "--max-replay", "unbounded"
+            lacking = {"once": whole[1:], "published": whole[:1] + whole[2:], "bounded": whole[:2]}
+            options = dict.fromkeys(["right", "other", "changed", "short", "migrated"], whole) | lacking
+            guards = {}
+            for name, declared in options.items():
+                await self.remote(broker, "create", name, "--schema", schema_file(broker, A), *declared)
+                await broker.publish(name, row(0))
+                stream_id = json.loads(await self.remote(broker, "streams", name))["stream_id"]
+                guards[name] = {"stream_id": stream_id, "known_offset": 1, "known_row.id": 0, "known_row.price": 0.5}
+            for verb, *more in ["stop"], ["migrate", "--schema", schema_file(broker, WIDER)], ["serve"]:
+                await self.remote(broker, verb, "migrated", *more)
+            guards["other"]["stream_id"] = guards["right"]["stream_id"]
+            guards["changed"]["known_row.price"] = 1.5
+            guards["short"]["known_offset"] = 2
+            broker.adapter.settings = {
+                f"registry.history_guards.{name}.{key}": value for name, guard in guards.items() for key, value in guard.items()
+            }
+            await broker.restart()
+            listed = json.loads((await http(broker.port, "GET", "/control/v1/streams")).text)["streams"]
+            states = {view["name"]: view["observed"].get("error", view["observed"]["state"]) for view in listed}
+            self.assertEqual(states, dict.fromkeys(options, "recovery_failed") | {"right": "serving"})
+            reasons = {"other": "is another one", "changed": "does not have the known row", "short": "does not have the known row"}
+            for name, why in (reasons | {"migrated": "does not begin at offset 1"} | dict.fromkeys(lacking, "needs exactly_once")).items():
+                self.assertIn(f'\\"{name}\\" {why}', broker.log_path.read_text())
+                self.assertEqual((await http(broker.port, "GET", f"/v1/streams/{name}/entries")).code, 404)
+
     async def test_a_guarded_name_is_not_given_to_a_new_stream_and_a_start_migrates_none(self):
         guards = {f"registry.history_guards.{name}.{key}": value for name in ("g", "r")
                   for key, value in (("stream_id", "x"), ("known_offset", 1), ("known_row.id", 0))}
