@@ -140,6 +140,10 @@ class Declared(Commands):
             await broker.start()
             await self.remote(broker, "serve", "r")
             self.assertEqual(await ids(broker), [0, 1])
+            # That place is the host's own.
+            for path in "/control/v1", "/control/v1/streams", "/control/v1/streams/r":
+                told = (await http(broker.port, "GET", path)).text
+                self.assertEqual(('"far"' in told, broker.home.name in told), (True, False), told)
 
     async def test_no_stream_is_made_that_could_not_be_served_as_it_is_declared(self):
         async with Broker(stream("live", A, durable=False), registry={}) as broker:
