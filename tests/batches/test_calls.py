@@ -8,6 +8,8 @@ import socket
 import sqlite3
 import time
 
+import pyarrow.ipc
+
 from api import Api, apart, until
 from api_case import ApiCase
 from broker import A, stream
@@ -16,6 +18,8 @@ try:
     import streamcast as sc
 except ImportError:
     sc = None
+
+ARROW = "application/vnd.apache.arrow.stream"
 
 
 class Calls(ApiCase):
@@ -140,6 +144,44 @@ class Calls(ApiCase):
         follower = Follow(self.broker.port, "t", None, last_event_id=events[-1]["id"])
         self.assertEqual(follower.event()["data"]["entry"]["id"], 10)
         follower.close()
+
+    async def test_record_batches_have_what_pages_have(self):
+        api = self.api
+        api.create("any")
+        for name in "t", "any":
+            made = api.insert(name, [{"id": i, "price": i % 3, "name": f"é{i}" if i % 2 else None} for i in range(12)]).json["entries"]
+            api.erase(name, entryIds=[made[4]["id"]])
+            for query, count in ({}, 11), ({"limit": 5}, 5), ({"after": made[2]["cursor"], "where": '{"price":1}'}, 2), ({"after": "head"}, 0):
+                with self.subTest(name, **query):
+                    page = api.read(name, **query).json
+                    answer = api.get(f"/v1/streams/{name}/entries", {"Accept": ARROW}, **query)
+                    self.assertEqual((answer.headers["Content-Type"], answer.headers["Streamcast-Cursor"]), (ARROW, page["cursor"]))
+                    table = pyarrow.ipc.open_stream(answer.body).read_all()
+                    columns = [*A["properties"]] if name == "t" else ["entry"]
+                    self.assertEqual((table.column_names, len(table)), (["litelink_offset", *columns, "streamcast_ts"], count))
+                    found = [
+                        (one.pop("litelink_offset"), one.pop("streamcast_ts"), one if name == "t" else json.loads(one["entry"]))
+                        for one in table.to_pylist()
+                    ]
+                    self.assertEqual(found, [(one["offset"], one["ts"], one["entry"]) for one in page["entries"]])
+
+    async def test_the_list_goes_on_behind_a_name(self):
+        for name in "b", "a", "B":
+            self.api.create(name)
+        for query, names, following in [
+            ({"limit": 2}, ["B", "a"], "a"), ({"limit": 2, "after": "a"}, ["b", "once"], "once"),
+            ({"limit": 2, "after": "once"}, ["t"], None), ({"after": "c"}, ["once", "t"], None),
+        ]:
+            page = self.api.get("/v1/streams", **query).json
+            self.assertEqual(([one["name"] for one in page["streams"]], page["next"]), (names, following), query)
+
+    async def test_what_is_just_within_a_limit_is_taken(self):
+        name = "n" * 128
+        self.assertEqual(self.api.create(name).status, 201)
+        self.assertEqual(self.api.insert(name, [{}], idempotencyKey="é" * 256).status, 200)
+        entry = '{"a":"' + "x" * ((1 << 20) - 8) + '"}'
+        self.assertEqual(self.api.call("POST", f"/v1/streams/{name}/entries", f'{{"entries":[{entry}]}}'.ljust(8 << 20)).status, 200)
+        self.assertEqual([one["entry"] for one in self.api.everything(name)], [{}, json.loads(entry)])
 
     async def test_who_follows_from_the_head_can_go_on_there_before_the_first_event(self):
         self.api.create("h")
