@@ -103,6 +103,6 @@ class Walk(Case):
         for call in [
             r"curl -s \$S -d", r"curl -s \$S/events/entries -d", r'curl -s "\$S\?', r"curl -s \$S/events *#", r"entries\?limit=", r"wait=",
             r"where=", "text/event-stream", "last-event-id", "x-ndjson", "vnd.apache.arrow.stream", r"/erasures -d", r"/erasures *#", "-X PATCH",
-            "-X DELETE", r"streamcast\.connect",
+            "-X DELETE", r"/retention -d", r"/retention *#", r"streamcast\.connect",
         ]:
             self.assertRegex(text, call)
