@@ -121,6 +121,17 @@ class Bypass(Guarded):
         await http(self.port, "POST", "/v1/streams", headers=basic("ops"), body=b'{"name":"fresh"}')
         self.assertTrue([line for line in self.log().splitlines() if "audit" in line and "fresh" in line])
 
+    async def test_the_audit_log_says_who_has_asked_for_what_and_how_it_ended(self):
+        asked = [
+            (basic("ops"), "ops", "PATCH", "/v1/streams/r", 200), (basic(), "ann", "PUT", "/control/v1/streams/x", 403),
+            ({"Authorization": f"Bearer {self.key}"}, "etl", "DELETE", "/v1/streams/r", 403), (basic("ops", WRONG), "-", "POST", "/v1/streams", 401),
+        ]
+        for fields, _, method, path, status in asked:
+            self.assertEqual((await http(self.port, method, path, headers=fields, body=b'{"validator":null}')).code, status)
+        lines = [json.loads(line) for line in self.log().splitlines() if '"audit"' in line and '"method"' in line]
+        self.assertEqual([[line[key] for key in ("peer", "principal", "method", "path", "status")] for line in lines],
+                         [["127.0.0.1", *told] for _, *told in asked])
+
     async def test_tickets(self):
         answer = await http(self.port, "POST", "/v1/tickets", headers=basic(), body=b"")
         self.assertEqual(answer.code, 201)

@@ -266,6 +266,17 @@ class Tokens(Guarded):
         await self.hold_a_reload()
         self.assertEqual(await self.broker.stop(), 0)
 
+    async def test_no_token_is_said_anywhere(self):
+        tokens, said = [self.token(), self.token(aud="x"), self.token(iss="x"), self.token(exp=1), self.token({"kid": "x"})], b""
+        for token in tokens:
+            for sent in upgrade("/r", token), request("GET", "/v1/access", token), request("DELETE", "/v1/streams/r", token):
+                said += await answers(self.port, sent, quiet=0.02)
+        self.assertEqual(set(codes(said)), {101, 200, 401, 403})
+        said = said.decode(errors="replace") + (await http(self.port, "GET", "/metrics", headers=basic("ops"))).text + self.log()
+        for token in tokens:
+            for part in token["Authorization"].split(".")[1:]:
+                self.assertNotIn(part, said)
+
     async def test_a_token_lets_in_until_it_expires(self):
         self.assertEqual(await self.codes(upgrade("/r", self.token())), [101])
         self.assertEqual(await self.codes(upgrade("/secret", self.token())), [403])
