@@ -179,7 +179,8 @@ class Control(checks.Page):
         with self.page() as page:
             page.locator("#streams-table").get_by_role("button", name="fixed", exact=True).click()
             self.write_row(page, '{"id": "x"}')
-            page.locator("#publish-button").click()
+            page.keyboard.press("Tab")
+            page.keyboard.press("Enter")
             reply = page.locator("#publish-replies li").first
             expect(reply).to_contain_text("rejected")
             expect(reply).to_have_attribute("data-tone", "bad")
