@@ -15,6 +15,7 @@ use crate::chunk::Chunk;
 use crate::conn::{Conn, ConnId, Ended, MAX_GENERATION, Phase};
 use crate::deflate::Deflating;
 use crate::feed::Ring;
+use crate::flush::FeedSend;
 use crate::frame;
 use crate::linger::Lingering;
 use crate::meter::Meter;
@@ -172,6 +173,8 @@ pub struct Engine<S> {
     pub(crate) mirror: Mirror,
     /// What was sealed for the batch that is being filled.
     pub(crate) sealed: Vec<u8>,
+    /// Room for the sends of a feed's batch, kept from pass to pass: a pass may be for one subscriber, or for one batch.
+    pub(crate) feed_sends: Vec<FeedSend>,
     pub(crate) settings: Settings,
     pub(crate) wheel: Wheel<ConnId>,
     pub(crate) lingering: Lingering,
@@ -214,6 +217,7 @@ impl<S> Engine<S> {
             sender: Sender::new()?,
             mirror: Mirror::default(),
             sealed: Vec::new(),
+            feed_sends: Vec::new(),
             settings,
             wheel: Wheel::default(),
             lingering: Lingering::default(),

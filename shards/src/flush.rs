@@ -35,7 +35,7 @@ struct OwnSend {
 
 /// A send of a feed's bytes to the subscriber in a slot: how many there were before they were sealed, and where they are
 /// then.
-struct FeedSend {
+pub(crate) struct FeedSend {
     slot: u32,
     offered: usize,
     sealed: Option<Range<usize>>,
@@ -314,7 +314,7 @@ impl<S> Engine<S> {
         let mut index = if found.cursor < found.slots.len() { found.cursor } else { 0 };
         let first = index;
         let mut more = false;
-        let mut results: Vec<FeedSend> = Vec::with_capacity(found.slots.len().min(BATCH_SENDS));
+        let mut results = std::mem::take(&mut self.feed_sends);
         let finished = loop {
             results.clear();
             self.sealed.clear();
@@ -356,6 +356,7 @@ impl<S> Engine<S> {
                 break false;
             }
         };
+        self.feed_sends = results;
         self.feeds[feed as usize].cursor = if finished { 0 } else { index };
         self.feeds[feed as usize].trim();
         if more || first > 0 {
