@@ -240,7 +240,7 @@ impl<S> Engine<S> {
     /// The feed of compressed frames beside `feed`, if anybody takes them. Those who wait for it join whenever it forgets.
     pub(crate) fn deflated_beside(&mut self, feed: u32) -> Option<u32> {
         let found = self.feeds.get(feed as usize)?;
-        if !found.has_inflating && found.beside.is_none() {
+        if found.beside.is_none() && (!found.has_inflating || self.deflating.feeds >= MAX_DEFLATED_FEEDS) {
             return None;
         }
         let there = found.beside.map(|beside| &self.feeds[beside as usize]);
@@ -260,7 +260,6 @@ impl<S> Engine<S> {
         let now = Instant::now();
         let beside = match found.beside {
             Some(beside) => beside,
-            None if self.deflating.feeds >= MAX_DEFLATED_FEEDS => return None,
             None => {
                 let deflated = Deflated {
                     compressor: Compressor::new(now),
