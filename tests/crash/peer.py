@@ -43,8 +43,8 @@ class Peer(asyncio.Protocol):
         self.writable.set()
 
     @classmethod
-    async def open(cls, port: int, target: str, *, receive_buffer: int | None = None) -> "Peer":
-        """Connect and upgrade. OSError, Closed or Refused if the server would not have it."""
+    async def open(cls, port: int, target: str, *, receive_buffer: int | None = None, headers: dict | None = None, tls=None) -> "Peer":
+        """Connect and upgrade, under TLS if `tls` is a context. OSError, Closed or Refused if the server would not have it."""
         import socket
 
         loop = asyncio.get_running_loop()
@@ -54,11 +54,11 @@ class Peer(asyncio.Protocol):
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receive_buffer)
         try:
             await loop.sock_connect(sock, ("127.0.0.1", port))
-            _, peer = await loop.create_connection(cls, sock=sock)
+            _, peer = await loop.create_connection(cls, sock=sock, ssl=tls, server_hostname=tls and "localhost")
         except OSError:
             sock.close()
             raise
-        peer.transport.write(upgrade(target, port))
+        peer.transport.write(upgrade(target, port, headers))
         while not peer.upgraded:
             await peer._wait()
         return peer

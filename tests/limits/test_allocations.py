@@ -1,0 +1,83 @@
+"""A row takes no more allocations of a shard for many subscribers than for few (architecture.md, I12)."""
+
+import asyncio
+import json
+import shutil
+import ssl
+import statistics
+import subprocess
+import sys
+import tempfile
+import unittest
+from pathlib import Path
+from urllib.parse import quote
+
+from broker import A, TWO_CORES, Broker, Case, row, soon, stream
+from certificates import certificate
+from test_late_shard import thread_of
+
+SUBSCRIBERS = {"few": 4, "many": 164}
+ROWS = 9
+#: One allocation for each batch of sends would make 5 more.
+SPARE = 2
+COMPRESSED = {"Sec-WebSocket-Extensions": "permessage-deflate"}
+
+
+def where(*names: str) -> str:
+    return "?where=" + quote(json.dumps({"name": names}))
+
+
+class Allocations(Case):
+    @classmethod
+    def setUpClass(cls):
+        cls.home = Path(cls.enterClassContext(tempfile.TemporaryDirectory()))
+        cls.library, cls.counts = cls.home / "allocations.so", cls.home / "counts"
+        subprocess.run(["cc", "-shared", "-fPIC", "-o", cls.library, Path(__file__).with_name("allocations.c")], check=True)
+
+    def allocations_of(self, thread: int) -> int:
+        with open(self.counts, "rb", buffering=0) as counts:
+            counts.seek(4 * thread)
+            return int.from_bytes(counts.read(4), sys.byteorder)
+
+    async def usual_for_a_row(self, broker: Broker, name: str, query, headers, tls) -> int:
+        """The median, which leaves out buffers that grow and what happens by the clock."""
+        attaching = (broker.attach(name, query(number), headers=headers, tls=tls) for number in range(SUBSCRIBERS[name]))
+        peers = [peer for peer, _ in await soon(asyncio.gather(*attaching))]
+        publisher, _ = await broker.attach(name, "?publish", tls=tls)
+        shard, found, frames = thread_of(broker, "shard-0"), [], []
+        for number in range(ROWS):
+            before = self.allocations_of(shard)
+            publisher.send(row(number, "x").encode())
+            self.assertIn(b'"ok"', await soon(publisher.first()))
+            frames += [await soon(peer.first()) for peer in peers]
+            found.append(self.allocations_of(shard) - before)
+        self.assertGreater(sum(found), 0, "nothing is counted")
+        self.assertEqual(any(not frame.endswith(b'"x"}]') for frame in frames), headers is COMPRESSED)
+        for peer in publisher, *peers:
+            peer.abort()
+        return statistics.median(found)
+
+    async def check(self, query=lambda _: "", headers=None, tls=None, args=(), durable=True, for_each=0):
+        streams = [stream(name, A, durable=durable) for name in SUBSCRIBERS]
+        prefix = ["env", f"LD_PRELOAD={self.library}", f"ALLOCATIONS={self.counts}"]
+        async with Broker(*streams, prefix=prefix, args=[*TWO_CORES, *args], compression=True) as broker:
+            few, many = [await self.usual_for_a_row(broker, name, query, headers, tls) for name in SUBSCRIBERS]
+        self.assertAlmostEqual(many, few + for_each * (SUBSCRIBERS["many"] - SUBSCRIBERS["few"]), delta=SPARE)
+
+    async def test_plain_subscribers_take_none(self):
+        await self.check()
+
+    async def test_nor_do_those_who_share_a_filter_and_compressed_frames_of_a_live_only_stream(self):
+        await self.check(lambda _: where("x"), COMPRESSED, durable=False)
+
+    async def test_nor_those_with_a_filter_each_whether_a_compressor_is_left_for_them_or_not(self):
+        await self.check(lambda number: where("x", str(number)), COMPRESSED)
+
+    @unittest.skipUnless(shutil.which("openssl"), "makes its certificate with openssl")
+    async def test_under_tls_each_record_takes_one(self):
+        cert, key = certificate(self.home, "server")
+        await self.check(tls=ssl.create_default_context(cafile=cert), args=["--tls-cert", cert, "--tls-key", key], for_each=1)
+
+
+if __name__ == "__main__":
+    unittest.main()
