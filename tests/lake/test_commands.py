@@ -14,6 +14,7 @@ from pathlib import Path
 import pyarrow as pa
 import streamcast
 from api import Api
+from pyiceberg.table import StaticTable
 from served import BINARY, PATIENCE, Served
 from test_older import command
 
@@ -77,8 +78,10 @@ class Commands(unittest.TestCase):
             self.assertEqual(broker.published(), list(range(1, 2_001)))
             self.assertEqual((show()["unsealed_rows"], show()["unpublished_rows"]), (0, 0))
             self.assertLess(show()["logs"][0]["files"]["files"], 4)
+            sizes = [task.file.file_size_in_bytes for task in StaticTable.from_metadata(str(broker.table())).scan().plan_files()]
+            self.assertEqual([show()["logs"][0]["files"][key] for key in ("files", "bytes")], [len(sizes), sum(sizes)])
             text = call("show", "t", "--root", root)
-            for part in ("next offset 2001", "log t", "2000 rows", "published to 2001", "columns id, note"):
+            for part in ("next offset 2001", "log t", f"2000 rows, {sum(sizes)} bytes", "published to 2001", "columns id, note"):
                 self.assertIn(part, text)
             self.assertIn("offsets 1 to 2000", call("streams", "--root", root))
             # Retention: looked at, then set; by now every row is older than a millisecond.

@@ -8,7 +8,7 @@ import time
 import unittest
 from pathlib import Path
 
-from broker import A, PATIENCE_S, TWO_CORES, Broker, StartFailed, row, rows, soon, stream
+from broker import A, PATIENCE_S, TWO_CORES, Broker, StartFailed, eventually, row, rows, soon, stream
 from harness.server import OWN_ADAPTER, Adapter, Server
 from test_backlog import WIDE, Stalled
 from test_causes import comes_to
@@ -44,6 +44,9 @@ class Cores(Commands):
                 await broker.metrics()
                 found = [os.sched_getaffinity(thread_of(broker, name)) for name in ("shard-0", "sc-writer", "http")]
                 self.assertEqual(found, [{core} for core in wanted], words)
+                lake = thread_of(broker, "sc-lake")
+                # No start waits for it to settle.
+                await eventually(lambda: os.sched_getaffinity(lake) == {wanted[2]}, "rows are moved on other cores")  # noqa: B023
 
     @unittest.skipIf(len(ALLOWED) < 2, "needs two cores")
     async def test_the_adapter_keeps_a_broker_to_its_cores_wherever_the_caller_is(self):
