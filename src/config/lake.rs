@@ -27,7 +27,7 @@ pub struct Lake {
     pub target_seal_bytes: u64,
     /// Rows of a sealed file, if they come first.
     pub target_seal_rows: Option<u64>,
-    /// Size on disk from which a file is not merged any more.
+    /// Size on disk from which a file is not merged any more, and at which a load ends one.
     pub target_compact_bytes: u64,
     /// Files of about one size that are merged at a time.
     pub compact_min_files: u32,

@@ -203,6 +203,30 @@ class Commands(unittest.TestCase):
                 file.write_table(rows)
             self.assertIn("900 rows loaded", call("ingest", "t", packed, "--root", broker.root))
 
+    def test_a_load_that_fails_behind_a_full_file_goes_on_as_it_advises(self):
+        # The row groups of a sorted stream are small, and a file ends after one at the earliest.
+        with Served("target_compact_bytes = 1024", stream='sort_by = ["id"]') as broker:
+            broker.stop()
+            files = [broker.home / f"{name}.arrow" for name in "abc"]
+
+            def write(place: int, ids: list) -> None:
+                rows = pa.table({"id": ids, "note": [os.urandom(8).hex().ljust(20_000) for _ in ids]})
+                with pa.ipc.new_file(files[place], rows.schema) as file:
+                    file.write_table(rows)
+
+            for place, ids in enumerate([[0, 1], [*range(2, 999), None], [1_000]]):
+                write(place, ids)
+            told = command(broker, "ingest", "t", *files)
+            self.assertEqual(told.returncode, 4, told.stderr)
+            self.assertIn(f"row 998 of {files[1]}", told.stderr)
+            loaded = json.loads(command(broker, "show", "t", "--json").stdout)["end_offset"] - 1
+            self.assertIn(f"{loaded} rows are loaded, offsets 1 to {loaded}", told.stderr)
+            self.assertIn(f"to go on, load {files[1]} with --skip-rows {loaded - 2}, and the files behind it", told.stderr)
+            write(1, list(range(2, 1_000)))
+            call("ingest", "t", *files[1:], "--skip-rows", str(loaded - 2), "--config", broker.config)
+            rows = StaticTable.from_metadata(str(broker.table())).scan(selected_fields=("litelink_offset", "id")).to_arrow()
+            self.assertEqual(sorted(zip(*rows.to_pydict().values())), [(each + 1, each) for each in range(1_001)])
+
     def test_more_files_than_descriptors_are_loaded_and_rows_are_passed_over_across_them(self):
         with Served() as broker:
             broker.stop()

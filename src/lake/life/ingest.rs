@@ -15,9 +15,6 @@ use crate::lake::steps::step;
 use crate::lake::store::Store;
 use crate::telemetry::now_us;
 
-/// A file of the log is ended at this size on disk.
-const FILE_BYTES: u64 = 512 << 20;
-
 /// What is to be loaded.
 #[derive(Debug, Clone)]
 pub struct Load<'a> {
@@ -82,6 +79,8 @@ pub(super) struct Target<'a> {
     pub live: &'a LiveLog,
     pub layout: &'a Layout,
     pub max_row_group_bytes: u64,
+    /// A file of the log is ended at this size on disk.
+    pub file_bytes: u64,
     /// The offset of the next row.
     pub end: i64,
     /// The stamp of the last row there is, in microseconds.
@@ -169,7 +168,7 @@ impl Loader<'_> {
                 }
                 loading.bytes = before + read.load(Relaxed).min(size);
                 progress(loading);
-                if self.writer.as_ref().is_some_and(|writer| writer.written_bytes() >= FILE_BYTES) {
+                if self.writer.as_ref().is_some_and(|writer| writer.written_bytes() >= self.target.file_bytes) {
                     self.commit((place, rows), committed)?;
                     loading.loaded = Some(self.loaded);
                 }

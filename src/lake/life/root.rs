@@ -347,6 +347,7 @@ impl Root {
             live,
             layout: &layout,
             max_row_group_bytes: self.lake.max_row_group_bytes(),
+            file_bytes: self.mover_settings(load.stream).target_compact_bytes,
             end: record.end_offset,
             last_ts_us: self.journal.last_ts_us(record.id).unwrap_or(0),
         };
@@ -407,9 +408,12 @@ impl Root {
     /// Takes a stream into the lake, so that its rows can be moved.
     pub(super) fn add(&self, stream: &str) -> Result<(StreamRecord, Current), LifeError> {
         let (record, current) = self.find(stream)?;
-        let settings = self.streams.get(stream).map_or(&self.others, |chosen| &chosen.moving);
-        add(&self.lake, &record, &current.document.live_log, settings, false)?;
+        add(&self.lake, &record, &current.document.live_log, self.mover_settings(stream), false)?;
         Ok((record, current))
+    }
+
+    fn mover_settings(&self, stream: &str) -> &MoverSettings {
+        self.streams.get(stream).map_or(&self.others, |chosen| &chosen.moving)
     }
 
     /// Has `work` change a stream's document, which replaces the copy beside its tables. An error says so if the change holds.

@@ -25,7 +25,7 @@ pub struct MoverSettings {
     pub target_seal_bytes: u64,
     /// A sealed file is ended at this many rows, if that comes first.
     pub target_seal_rows: Option<u64>,
-    /// Files of this size are not merged any more.
+    /// Files of this size are not merged any more, and a load ends its files there.
     pub target_compact_bytes: u64,
     /// Files of about one size that are merged at a time, at least 2.
     pub compact_min_files: usize,
