@@ -10,6 +10,7 @@ from pathlib import Path
 
 import streamcast
 from api import Api
+from every_reader import EveryReader
 from served import Served, offsets_of, until
 from test_mover import WithBucket, s3_env, s3_head
 from test_older import OLDER, Ended, backed_up, call, command, put_back, ways_to_end
@@ -125,7 +126,7 @@ class BucketPlaces(WithBucket):
         self.store.client().put_object(Bucket="tables", Key=f"{self.prefix}/t/{name}", Body=text)
 
 
-class InBucket(BucketPlaces, Anywhere, Ended):
+class InBucket(BucketPlaces, Anywhere, EveryReader, Ended):
     def put_holes(self, holes: dict) -> None:
         self.put("t.metadata/holes.json", json.dumps(holes))
 
@@ -134,7 +135,7 @@ class InBucket(BucketPlaces, Anywhere, Ended):
             self.store.client().delete_object(Bucket="tables", Key=key)
 
 
-class OnDisk(Anywhere, Ended):
+class OnDisk(Anywhere, EveryReader, Ended):
     def served(self) -> Served:
         self.tables = Path(self.enterContext(tempfile.TemporaryDirectory()))
         return Served(stream=f'published = "file://{self.tables}"')
