@@ -1,0 +1,67 @@
+"""The files that rows come to, as another program finds them."""
+
+import json
+import unittest
+
+import pyarrow as pa
+import pyarrow.parquet
+from pyiceberg.table import StaticTable
+from served import Served
+from test_commands import call
+from test_older import call as ask
+
+NUMBER = {"type": "integer"}
+NESTED = {
+    "key": NUMBER,
+    "list": {"type": "array", "items": {"type": "object", "properties": {"a": NUMBER}, "required": ["a"]}},
+    "map": {"type": "object", "additionalProperties": NUMBER},
+}
+
+
+def ids(field: pa.Field) -> list[int]:
+    """Of a field and all below it. The entries of a map are no node of a table."""
+    kind = field.type
+    below = [kind.key_field, kind.item_field] if pa.types.is_map(kind) else map(kind.field, range(kind.num_fields))
+    return [int(field.metadata[b"PARQUET:field_id"]), *(each for inner in below for each in ids(inner))]
+
+
+class Files(unittest.TestCase):
+    def test_sealed_merged_and_loaded_ones_are_sorted_packed_numbered_and_there_once(self):
+        schema = json.dumps({"type": "object", "properties": NESTED, "required": list(NESTED)})
+        other = f"[[stream]]\nname = 's'\nschema = '{schema}'\nsort_by = ['key']"
+        rows = [{"key": key, "list": [{"a": key}], "map": {"k": key}} for key in (2, 3, 1)]
+        with Served("maintain = false, target_seal_rows = 3, compact_min_files = 3", stream=other) as broker:
+            for _ in range(3):
+                self.assertEqual(ask(broker, "POST", "/v1/streams/s/entries", {"entries": rows}), 200)
+            broker.stop()
+            source = broker.home / "rows.ndjson"
+            source.write_text("".join(json.dumps(row) + "\n" for row in rows))
+            for words in ("maintain",), ("ingest", "s", source):
+                call(*words, "--config", broker.config)
+            paths = list(broker.root.rglob("*.parquet"))
+            self.assertEqual({path.parent for path in paths}, {broker.root / "s/s/published/s/data" / tier for tier in ("sealed", "compacted", "ingested")})
+            for path in paths:
+                with self.subTest(path), pyarrow.parquet.ParquetFile(path) as file:
+                    keys = file.read()["key"].to_pylist()
+                    self.assertEqual(keys, sorted(keys))
+                    self.assertEqual(sorted(each for field in file.schema_arrow for each in ids(field)), list(range(1, 10)))
+                    for chunk in map(file.metadata.row_group(0).column, range(file.metadata.num_columns)):
+                        self.assertEqual((chunk.compression, chunk.statistics.has_min_max), ("ZSTD", True), chunk.path_in_schema)
+
+    def test_a_table_tells_of_each_commit_which_offsets_it_has_and_who_made_it(self):
+        with Served("flush_every_s = 3600") as broker:
+            epochs = [0]
+            for first in 1, 2:
+                broker.publish_to("t", 1)
+                broker.stop()
+                table = StaticTable.from_metadata(str(broker.table()))
+                summary = table.current_snapshot().summary
+                self.assertEqual((summary["streamcast.offsets"], table.properties["litelink.issued_through"]), (f"{first}-{first + 1}", str(first)))
+                self.assertEqual(summary["streamcast.writer-epoch"], table.properties["streamcast.writer-epoch"])
+                epochs.append(int(summary["streamcast.writer-epoch"]))
+                self.assertGreater(epochs[-1], epochs[-2])
+                broker.start()
+
+
+if __name__ == "__main__":
+    unittest.main()
