@@ -8,6 +8,7 @@ import sqlite3
 import time
 from contextlib import closing
 
+import websockets
 from api import Api
 from served import EAGER, PATIENCE, Served, offsets_of, until
 from test_mover import Case, WithBucket, s3_env, s3_head
@@ -77,6 +78,29 @@ class Failing(WithBucket, Case):
         self.proxy.fail("deny", method="POST")
         self.assertEqual(levels(), ["fail"] * 4)
         self.assertNotIn("PUT", dict(self.proxy.seen))
+
+    async def test_credentials_are_in_no_file_no_object_no_answer_and_no_line_of_the_log(self):
+        head = 'log = "debug"\n' + s3_head(self.proxy.endpoint)
+        with Served(EAGER, head, 'published = "s3://tables/hidden"', s3_env()) as broker, closing(Api(broker.port)) as api:
+            self.proxy.fail("deny", method="PUT", path="/data/")
+            await broker.publish(0, 3)
+            await asyncio.to_thread(until, lambda: broker.metrics()["streamcast_stream_table_failing"], "nothing fails")
+            async with websockets.connect(f"ws://127.0.0.1:{broker.port}/_console") as console:
+                await console.recv()
+                # One of the next samples has the error, and how long the rows have waited.
+                async with asyncio.timeout(PATIENCE):
+                    while not any(told["table_error"] and told["unpublished_s"] for told in json.loads(await console.recv())[2]["streams"]):
+                        pass
+            said = {path: api.get(path).body for path in ("/stats", "/metrics", "/console/history", "/v1/streams/t")}
+            async with websockets.connect(f"ws://127.0.0.1:{broker.port}/t") as socket:
+                said["greeting"] = await socket.recv(decode=False)
+            self.proxy.heal()
+            await broker.comes_to("published", 4)
+            broker.stop()
+            said["show"] = command(broker, "show", "t").stdout.encode()
+            said |= {path: path.read_bytes() for path in broker.home.rglob("*") if path.is_file()}
+            said |= {key: self.store.client().get_object(Bucket="tables", Key=key)["Body"].read() for key in self.store.keys("tables", "hidden/")}
+            self.assertEqual([where for where, text in said.items() for secret in s3_env().values() if secret.encode() in text], [])
 
     async def test_a_key_that_was_not_there_counts_as_deleted(self):
         self.proxy.fail("gone", method="POST", path=r"\?delete")
