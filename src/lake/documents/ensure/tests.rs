@@ -381,6 +381,25 @@ fn commits_are_compared_numbered_and_pruned() {
 }
 
 #[test]
+fn the_newest_versions_are_kept_when_their_numbers_get_a_sixth_digit() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let document = ensure_local(dir.path()).expect("written");
+    let (folder, (late, _)) = (versions(dir.path()), files::version_names(99_995));
+    fs::rename(folder.join(hint(dir.path())), folder.join(&late)).expect("renamed");
+    fs::write(folder.join(files::HINT), late).expect("written");
+    let documents = Documents::new(dir.path(), "trades", None);
+    for number in 1..=12_i64 {
+        let document = Document { retention: Some(number), ..document.clone() };
+        let commit = documents.commit(document, Change::Keep, None, Order::HomeFirst).boxed();
+        commit.now_or_never().expect("no waiting").expect("written");
+    }
+    let names = files::names(&folder).expect("listed");
+    let mut kept: Vec<u64> = names.iter().filter_map(|name| files::version_number(name)).collect();
+    kept.sort_unstable();
+    assert_eq!(kept, Vec::from_iter(99_998..=100_007_u64));
+}
+
+#[test]
 fn a_bucket_belongs_to_the_data_root_that_restored_the_stream_last() {
     let dir = tempfile::tempdir().expect("a directory");
     let bucket: Arc<dyn Objects> = Arc::new(Bucket::default());
