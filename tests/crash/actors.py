@@ -172,8 +172,10 @@ async def audit(stream: Stream, port: int) -> bool:
         frontier = hello["end_offset"]
         while stream.next < frontier:
             for payload in await peer.take():
-                if int(payload[1 : payload.index(b",")]) < frontier:
-                    stream.append(payload)
+                if int(payload[1 : payload.index(b",")]) < frontier and not stream.append(payload):
+                    # The frontier would never be reached.
+                    peer.close()
+                    return True
         peer.close()
     except Closed as end:
         if end.code == 4416:

@@ -1,14 +1,18 @@
 #!/usr/bin/env python3
 """Does the judge of the crash test notice what it is there for? Each violation is played to it once."""
 
+import asyncio
 import sys
 import unittest
 from pathlib import Path
+from unittest import mock
 
 sys.path.insert(0, str(Path(__file__).resolve().parent))
 sys.dont_write_bytecode = True
 
+from actors import audit  # noqa: E402
 from ledger import Row, Stream, Visit  # noqa: E402
+from peer import Peer  # noqa: E402
 
 
 def frame(offset: int, who: str, n: int, first: int | None = None, size: int = 1) -> bytes:
@@ -50,6 +54,14 @@ class Judge(unittest.TestCase):
 
     def test_a_hole_in_an_exactly_once_sequence(self):
         self.blamed(stream(("a", 1), ("a", 3), exactly_once=True), "lost")
+
+    def test_a_hole_in_the_log_ends_the_audit(self):
+        peer, log = mock.create_autospec(Peer, instance=True), stream()
+        peer.first.return_value = b'{"end_offset":4}'
+        peer.take.side_effect = [[frame(1, "a", 1), frame(3, "a", 3)], AssertionError("it waits for more")]
+        with mock.patch.object(Peer, "open", return_value=peer):
+            self.assertTrue(asyncio.run(audit(log, 0)))
+        self.blamed(log, "offsets not dense")
 
     def test_a_row_with_other_content(self):
         log = stream()

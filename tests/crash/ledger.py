@@ -45,12 +45,12 @@ class Stream:
         if len(self.examples) < 20:
             self.examples.append(f"{kind}: {self.name}: {text}")
 
-    def append(self, payload: bytes) -> None:
-        """One audited row, read back in offset order."""
+    def append(self, payload: bytes) -> bool:
+        """One audited row, read back in offset order. False if it is not the next one."""
         offset, _, row = json.loads(payload)
         if offset != self.next:
             self.blame("offsets not dense", f"{offset} after {self.next - 1}")
-            return
+            return False
         who, n, first, size = row["who"], row["n"], row["first"], row["size"]
         if row != json.loads(Row.text(who, n, first, size)):
             self.blame("changed", f"{who}.{n} at {offset} is not what was published: {row}")
@@ -71,6 +71,7 @@ class Stream:
         self.digests.append(hash(payload))
         self.who.append(who)
         self.numbers.append(n)
+        return True
 
     open: tuple[str, int, int] = ("", 0, 0)
 
