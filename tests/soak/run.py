@@ -3,8 +3,8 @@
 
     ./run.py [--minutes 10] [--rate 400]
 
-Publishers of every kind, live and filtered subscribers, some that come and go with replays, some that stall until they
-are dropped. Memory is sampled every few seconds; after a warm-up its trend over the rest has to be level.
+Publishers of every kind, live and filtered subscribers, some that come and go with replays or with ever new filters, some
+that stall until they are dropped. Memory is sampled every few seconds; after a warm-up its trend over the rest has to be level.
 """
 
 import argparse
@@ -30,7 +30,8 @@ class Soak:
         self.stop = asyncio.Event()
         self.memory: list[tuple[float, int]] = []
         self.files: list[int] = []
-        self.acked = self.read = self.dropped = self.replays = 0
+        self.feeds: list[int] = []
+        self.acked = self.read = self.dropped = self.replays = self.filters = 0
         self.wrong: list[str] = []
 
     async def publisher(self, broker: Broker, name: str, query: str, batch: int) -> None:
@@ -79,6 +80,15 @@ class Soak:
             peer.close() if back % 2 else peer.abort()
             await asyncio.sleep(0.2)
 
+    async def sifter(self, broker: Broker, name: str) -> None:
+        """Takes rows through a filter that nobody has had before, and so from a feed of its own."""
+        while not self.stop.is_set():
+            peer, _ = await broker.attach(name, f"?where=%7B%22name%22:[%22y%22,%22{self.filters}%22]%7D")
+            await peer.take()
+            self.filters += 1
+            peer.close() if self.filters % 2 else peer.abort()
+            await asyncio.sleep(0.05)
+
     async def staller(self, broker: Broker, name: str) -> None:
         """Never reads; is dropped in the end and comes again."""
         while not self.stop.is_set():
@@ -100,8 +110,9 @@ class Soak:
         while not self.stop.is_set():
             self.memory.append((time.monotonic() - began, broker.resident_bytes()))
             self.files.append(broker.open_files())
+            self.feeds.append(int(sum(count for name, count in (await broker.metrics()).items() if name.startswith("streamcast_feeds{"))))
             if len(self.memory) % 12 == 1:
-                print(f"{self.memory[-1][0]:5.0f} s  {self.memory[-1][1] / 1e6:6.1f} MB  {self.files[-1]} files", flush=True)
+                print(f"{self.memory[-1][0]:5.0f} s  {self.memory[-1][1] / 1e6:6.1f} MB  {self.files[-1]} files  {self.feeds[-1]} feeds", flush=True)
             await asyncio.sleep(5)
 
     async def run(self) -> None:
@@ -114,7 +125,9 @@ class Soak:
                 self.publisher(broker, "plain", "?publish", 1),
                 self.publisher(broker, "plain", "?publish", 20),
                 self.publisher(broker, "once", "?publish&publisher=p", 5),
+                self.publisher(broker, "live", "?publish", 1),
                 self.subscriber(broker, "once"),
+                self.sifter(broker, "live"),
                 self.sampler(broker),
                 *(self.subscriber(broker, "plain") for _ in range(20)),
                 *(self.subscriber(broker, "plain", "?where=%7B%22name%22:%22y%22%7D", gaps=True) for _ in range(20)),
@@ -140,12 +153,17 @@ class Soak:
         spread = sum((t - mean_t) ** 2 for t in times) or 1
         slope = sum((t - mean_t) * (m - mean_m) for t, m in settled) / spread
         growth = slope * (times[-1] - times[0])
-        print(f"{self.acked} rows acked, {self.read} read, {self.replays} replays, {self.dropped} drops")
+        print(f"{self.acked} rows acked, {self.read} read, {self.replays} replays, {self.filters} filters, {self.dropped} drops")
         print(f"memory {min(sizes) / 1e6:.1f} to {max(sizes) / 1e6:.1f} MB, trend {growth / 1e6:+.2f} MB in {times[-1] - times[0]:.0f} s")
         if growth > MAX_GROWTH_BYTES:
             self.wrong.append(f"memory grew by {growth / 1e6:.1f} MB")
-        if max(self.files[-3:]) > self.files[len(self.files) // 4] + 20:
-            self.wrong.append(f"descriptors grew: {self.files[len(self.files) // 4]} to {self.files[-1]}")
+        for what, counts in (("descriptors", self.files), ("feeds", self.feeds)):
+            # A sample has up to some tens of those who have just left. A leak raises the least of a minute, too.
+            early, late = min(counts[int(len(counts) * WARM_UP) :][:12]), min(counts[-12:])
+            if late > early + 20:
+                self.wrong.append(f"{what} grew: {early} to {late}")
+        if not all((self.acked, self.read, self.replays, self.filters, self.dropped, max(self.feeds))):
+            self.wrong.append("a part of the load did not come about")
         for text in self.wrong:
             print("FAIL", text)
         print(f"{int(not self.wrong)} passed, {int(bool(self.wrong))} failed")
