@@ -143,4 +143,5 @@ fn a_stream_is_held_while_it_changes_and_settled_after() {
     rig.work();
     assert!(rig.fleet.state().held.is_empty());
     assert_eq!(rig.fleet.state().asked, ["stop a", "stop a", "start a"]);
+    assert_eq!(rig.fleet.state().unheld, Vec::<String>::new());
 }

@@ -26,6 +26,8 @@ pub struct State {
     pub held: Vec<String>,
     /// What was asked, in order.
     pub asked: Vec<String>,
+    /// What was asked about a name that was not held.
+    pub unheld: Vec<String>,
     /// The names whose calls fail.
     pub failing: Vec<String>,
     /// The names whose tables are in a bucket.
@@ -75,6 +77,9 @@ impl Fleet {
             std::panic::resume_unwind(Box::new("the process ends here"));
         }
         state.asked.push(format!("{what} {name}"));
+        if !state.held.iter().any(|held| held == name) {
+            state.unheld.push(format!("{what} {name}"));
+        }
         let outcome = match state.failing.iter().any(|failing| failing == name) {
             true => {
                 // A stream whose stop fails is out of service nevertheless.
