@@ -12,12 +12,12 @@ import subprocess
 import unittest
 from types import SimpleNamespace
 
-import pyarrow.parquet
 import websockets
 from api import Api, until
 from broker import TESTS
 from disk import Disk
 from served import BINARY, EAGER, PATIENCE, Served, offsets_of
+from stored import below, holders
 
 CUTS = int(os.environ.get("CUTS", "25"))
 SEED = int(os.environ.get("SEED") or random.randrange(1 << 30))
@@ -158,18 +158,18 @@ class Cuts:
             cut(api.call("PUT", "/v1/streams/h/retention", {"maxAgeS": 86_400}))
             self.assertEqual(api.get("/v1/streams/h/retention").json["maxAgeS"], 86_400)
             until(lambda: broker.metrics("h")["streamcast_stream_published_end_offset"] > 2)
-            self.assertTrue(holders(self.root, "second-text"), "the test would find nothing")
+            self.assertTrue(holders(b"second-text", below(self.root)), "the test would find nothing")
             cut(api.erase("h", entryIds=[inserted["entries"][1]["id"]]))
             self.assertEqual([one["entry"] for one in api.everything("h")], entries[:1])
             until(lambda: api.get("/v1/streams/h/erasures").json["erasures"][0]["purgedAt"])
             broker.kill()
-            self.assertEqual(holders(self.root, "second-text"), [], "what was purged is back")
+            self.assertEqual(holders(b"second-text", below(self.root)), [], "what was purged is back")
             cut()
             cut(api.call("DELETE", "/v1/streams/h"))
             self.assertEqual(api.get("/v1/streams/h").status, 404)
             until(lambda: api.get(f"/v1/streams/{made['id']}").json["error"]["details"]["state"] == "deleted")
             broker.kill()
-            self.assertEqual(holders(self.root, "first-text"), [], "what was deleted is back")
+            self.assertEqual(holders(b"first-text", below(self.root)), [], "what was deleted is back")
 
     def test_after_a_subscriber_has_noted_its_place(self):
         with Served() as broker:
@@ -188,13 +188,6 @@ class Cuts:
 
 def data_files(broker: Served) -> list:
     return list(broker.table().glob("data/*/*.parquet"))
-
-
-def holders(root, text: str) -> list:
-    """The files that have a text, as it is or in a column."""
-    files = [path for path in root.rglob("*") if path.is_file() and not path.name.startswith(".")]
-    rows = lambda path: str(pyarrow.parquet.read_table(path).to_pylist()) if path.suffix == ".parquet" else ""  # noqa: E731
-    return [str(path) for path in files if text.encode() in path.read_bytes() or text in rows(path)]
 
 
 class Ext4(Cuts, unittest.TestCase):

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import ctypes
-import io
 import itertools
 import json
 import os
@@ -29,37 +28,12 @@ sys.path[:0] = [str(TESTS / "support"), str(TESTS / "batches")]
 
 import s3  # noqa: E402
 from api import Api  # noqa: E402
-from stored import query  # noqa: E402
+from stored import below, holders, query  # noqa: E402
 from test_older import is_purged  # noqa: E402
 
 RETENTION = 2
 # Hardly anything is kept here: what is erased is for the most part in the bucket only.
 LAKE = EAGER + f", snapshot_retention_s = {RETENTION}, local_max_bytes = 2000"
-
-
-def holders(secret: bytes, files: dict[str, bytes]) -> list[str]:
-    """The files that hold a text: as bytes, as a value of a data file, or as the catalog spells the bounds of one."""
-    found = []
-    for name, content in files.items():
-        if secret in content or ",".join(map(str, secret[:16])).encode() in content:
-            found.append(name)
-        elif name.endswith(".parquet") and "metadata" not in Path(name).parts and not name.endswith(".manifest.parquet"):
-            notes = pyarrow.parquet.read_table(io.BytesIO(content), columns=["note"]).column("note").to_pylist()
-            if any(secret.decode() in (note or "") for note in notes):
-                found.append(name)
-    return found
-
-
-def below(root: Path) -> dict[str, bytes]:
-    found = {}
-    # A write-ahead log before its database: a checkpoint between the two would hide rows the other way round.
-    for path in sorted(root.rglob("*"), reverse=True):
-        try:
-            if path.is_file() and not path.name.startswith("."):
-                found[str(path)] = path.read_bytes()
-        except FileNotFoundError:
-            pass  # it was deleted meanwhile
-    return found
 
 
 def objects(store: s3.Server) -> dict[str, bytes]:
@@ -70,6 +44,18 @@ def objects(store: s3.Server) -> dict[str, bytes]:
         except client.exceptions.NoSuchKey:
             pass
     return found
+
+
+class Search(unittest.TestCase):
+    def test_it_finds_a_text_that_is_compressed_whatever_its_file_is_called(self):
+        secret, root = "S" + secrets.token_hex(7) + "x", Path(self.enterContext(tempfile.TemporaryDirectory()))
+        # It is neither of the bounds, which are not compressed.
+        notes = pyarrow.table({"note": ["A", secret[:8], secret[8:], secret, "Z"]})
+        paths = [root / name for name in ("a.parquet", "a.parquet.tmp", ".a.parquet.0123.tmp")]
+        for path in paths:
+            pyarrow.parquet.write_table(notes, path, compression="gzip")
+            self.assertNotIn(secret.encode(), path.read_bytes())
+        self.assertCountEqual(holders(secret.encode(), below(root)), map(str, paths))
 
 
 class Purged(Case):
