@@ -113,7 +113,7 @@ class Cuts:
 
     def test_after_every_step_of_a_broker_from_its_first_start_on(self):
         for step in itertools.count(1):
-            self.root, stored = self.disk.path / f"root-{step}", 0
+            self.root, stored, status = self.disk.path / f"root-{step}", 0, None
             broker = self.served(EAGER, env={"STREAMCAST_STEPS": str(step)})
             with self.subTest(step=step), contextlib.ExitStack() as end:
                 end.push(broker)
