@@ -212,8 +212,14 @@ class Case:
     def again(self):
         call(*self.command())
 
+    def left(self):
+        """The rows of the tables in the end."""
+        return PUBLISHED
+
     def result(self):
-        return self.place.state()
+        state = self.place.state()
+        check(state["rows"] == self.left(), f"the tables have {state['rows']}")
+        return state
 
 
 class Migrate(Case):
@@ -280,20 +286,35 @@ class Ingest(Case):
         check(end in (ROWS + 1, 2 * ROWS + 1), f"half of a file is loaded: the next offset is {end}")
         call(*(self.command() if end == ROWS + 1 else ("flush", "r", "--root", self.place.root)))
 
+    def left(self):
+        return [(i, i) for i in range(1, 2 * ROWS + 1)]
+
 
 class Retain(Case):
     def command(self):
         return "retain", "r", "--max-age", "30d", "--root", self.place.root
 
+    def left(self):
+        return PUBLISHED[: ROWS // 2]
+
 
 class CutOff(Case):
-    """The first half of retention: the floor moves over a finished log and part of the next."""
+    """The first half of retention: the floor moves over a finished log and a file of the next."""
 
     schema = B
+    more = [(ROWS + 1, ROWS + 1)]
+    # The broker replays a row below the floor for as long as it has it.
+    ahead = -1
+
+    def load(self, rows):
+        path = self.place.live / "more.ndjson"
+        path.write_text("".join(json.dumps({"id": i}) + "\n" for _, i in rows))
+        call("ingest", "r", path, "--root", self.place.root)
 
     def prepare(self):
         super().prepare()
         call(*Migrate.command(self))
+        self.load(self.more)
         call("retain", "r", "--max-age", "500ms", "--root", self.place.root)
         time.sleep(0.7)
 
@@ -302,27 +323,39 @@ class CutOff(Case):
 
     def readable(self):
         rows = self.place.rows()
-        check(rows in (PUBLISHED, []), f"the tables have {rows}")
+        check(rows in (PUBLISHED + self.more, []), f"the tables have {rows}")
+
+    def left(self):
+        return []
 
 
 class Delete(CutOff):
-    """The second half, an hour later."""
+    """The second half, an hour later. A file that has come since stays."""
+
+    ahead = 0
 
     def prepare(self):
         super().prepare()
         call("maintain", "r", "--root", self.place.root)
+        call(*Retain.command(self))
+        self.load(self.left())
         path = self.place.document_path()
         found = json.loads(path.read_text())
         found["pending"]["at"] -= 2 * 3600 * 10**6
         path.write_text(json.dumps(found, indent=2))
 
     def readable(self):
-        check(self.place.rows() == [], "rows below the floor are back")
+        rows = self.place.rows()
+        check(rows == self.left(), f"the tables have {rows}")
+
+    def left(self):
+        return [(ROWS + 2, ROWS + 2)]
 
     def result(self):
         state = super().result()
         check(not (self.place.root / "r" / "r").exists(), "the directory of the dropped log is still there")
         check("pending" not in state["document"], "the deletion is still to be done")
+        check(duck(metadata_file(self.place.logs()[-1]), "SELECT id FROM log") == [{"id": ROWS + 2}], "the table is not cut")
         return state
 
 
@@ -391,7 +424,6 @@ class Purge(Case):
 
     def result(self):
         state = super().result()
-        check(state["rows"] == self.left(), f"the tables have {state['rows']}")
         holes = json.loads((self.place.root / "r" / "r.metadata" / "holes.json").read_text())
         return state | {"holes": holes["holes"]}
 
