@@ -15,6 +15,7 @@ import shutil
 import sys
 import tempfile
 import time
+from collections import Counter
 from pathlib import Path
 
 from fleet import HERE, OPTIONS, Failure, check, schema
@@ -35,10 +36,13 @@ RAW = [b"", b"{", b"{} {}", b'{"a":1,"a":2}', b'{"a":NaN}', b'"\xff"', b"[" * 60
 class Storm:
     def __init__(self, args, server: Server):
         self.dice, self.server, self.calls = random.Random(args.seed), server, args.calls
+        #: The first three get most calls.
+        self.names = list(NAMES)
         self.revisions: dict[str, int] = {}
         self.collection = 0
         self.receipts: dict[str, tuple] = {}
         self.counts: dict[int, int] = {}
+        self.done: Counter = Counter()
 
     async def run(self) -> None:
         answer = await http(self.server.port, "GET", "/openapi.json", headers=basic("admin"))
@@ -46,13 +50,20 @@ class Storm:
         self.paths = json.loads(answer.text)["paths"]
         for _ in range(self.calls):
             await self.dice.choice([self.define, self.define, self.desire, self.desire, self.desire, self.migrate, self.read, self.again])()
+        check(self.done, f"no change was carried out: {self.counts}")
 
     def body(self, value) -> bytes:
         return self.dice.choice(RAW) if self.dice.random() < 0.06 else json.dumps(value).encode()
 
+    def schema(self):
+        return self.dice.choice(SCHEMAS[:3] if self.dice.random() < 0.8 else SCHEMAS)
+
     async def define(self) -> None:
         dice = self.dice
-        declaration = {"schema": dice.choice(SCHEMAS[:3] if dice.random() < 0.8 else SCHEMAS), "storage_profile": dice.choice(["local"] * 8 + ["other", "x", None])}
+        declaration = {"schema": self.schema(), "storage_profile": dice.choice(["local"] * 8 + ["other", "x", None])}
+        if dice.random() < 0.95:
+            # Without it a new stream cannot be served.
+            declaration["initialization"] = "create_if_absent"
         for key, values in {
             "sort_by": [[], ["id"], ["id", "id"], "id"], "initialization": ["create_if_absent"] * 5 + ["open_existing", "x"],
             "exactly_once": [True, False, 1], "max_replay": [None, 0, 5, -1, 1.0, True, 1 << 80], "limits": [{}, {"max_backlog": 5}, {"max_backlog": 0}, None],
@@ -70,16 +81,16 @@ class Storm:
         await self.change("PUT", "/control/v1/streams/{name}/desired", body)
 
     async def migrate(self) -> None:
-        dice, name = self.dice, self.dice.choice(NAMES[:3])
+        dice, name = self.dice, self.dice.choice(self.names[:3])
         view = await self.get("/control/v1/streams/{name}", name)
         stream_id = json.loads(view.text).get("stream_id") if view.code == 200 and dice.random() < 0.9 else "x"
-        body = {"stream_id": stream_id, "schema": dice.choice(SCHEMAS), "sort_by": dice.choice([[], ["id"], ["zz"], None])}
+        body = {"stream_id": stream_id, "schema": self.schema(), "sort_by": dice.choice([[], ["id"], ["zz"], None])}
         await self.change("POST", "/control/v1/streams/{name}/migrations", body, name)
 
     async def read(self) -> None:
         route = self.dice.choice(["/control/v1", "/control/v1/streams", "/control/v1/streams/{name}", "/control/v1/operations/{id}"])
         query = self.dice.choice(["", "", "?limit=1", "?limit=0", "?x=1", "?cursor=zz"]) if route.endswith("streams") else ""
-        answer = await self.get(route, self.dice.choice(NAMES), query)
+        answer = await self.get(route, self.dice.choice(self.names), query)
         if route.endswith("streams") and answer.code == 200:
             revision = json.loads(answer.text)["revision"]
             check(revision >= self.collection, f"the collection went back from {self.collection} to {revision}")
@@ -100,7 +111,7 @@ class Storm:
 
     async def change(self, method: str, route: str, body, name: str | None = None) -> None:
         dice = self.dice
-        name = name or dice.choice(NAMES[:3] if dice.random() < 0.85 else NAMES)
+        name = name or dice.choice(self.names[:3] if dice.random() < 0.85 else self.names)
         path = route.replace("{name}", name)
         key = f"key-{dice.randrange(1 << 60)}"
         headers = basic("admin") | {"Idempotency-Key": key, "Content-Type": "application/json"}
@@ -121,14 +132,20 @@ class Storm:
             check(receipt["revision"] == (revision or 0) + (answer.code == 202), f"{path}: {receipt} after {revision}")
             self.revisions[name] = receipt["revision"]
             self.receipts[headers["Idempotency-Key"]] = ((method, path, headers, raw), answer.code, answer.text)
-            await self.ended(receipt["operation_id"])
+            if has_succeeded := await self.ended(receipt["operation_id"]):
+                self.done[route.rsplit("/", 1)[1].replace("{name}", "declarations")] += 1
+            if (not has_succeeded or body.get("state") == "retired") and name in self.names[:3]:
+                # It refuses nearly everything from now on, so a new stream takes its place.
+                self.names[self.names.index(name)] = f"s{len(self.names)}"
+                self.names.append(name)
 
-    async def ended(self, operation_id: str) -> None:
+    async def ended(self, operation_id: str) -> bool:
+        """Whether it has succeeded."""
         deadline = time.monotonic() + 60
         while time.monotonic() < deadline:
             answer = await http(self.server.port, "GET", f"/control/v1/operations/{operation_id}", headers=basic("admin"))
-            if json.loads(answer.text)["status"] in ("succeeded", "failed"):
-                return
+            if (status := json.loads(answer.text)["status"]) in ("succeeded", "failed"):
+                return status == "succeeded"
             await asyncio.sleep(0.005)
         raise Failure(f"the operation {operation_id} does not end")
 
@@ -164,7 +181,7 @@ def main() -> None:
     work = Path(tempfile.mkdtemp(prefix="control-sequences-"))
     try:
         storm = asyncio.run(run(args, work))
-        print(f"seed {args.seed}: {dict(sorted(storm.counts.items()))}")
+        print(f"seed {args.seed}: {dict(sorted(storm.counts.items()))}, carried out: {dict(storm.done)}")
         print("1 passed, 0 failed")
     except Failure as failure:
         print(f"seed {args.seed}: {failure}")
