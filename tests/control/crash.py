@@ -181,6 +181,7 @@ def main() -> None:
     work = Path(tempfile.mkdtemp(prefix="control-crash-"))
     try:
         counts = asyncio.run(run(args, Server(Adapter(str(args.adapter)), work / "root", OPTIONS | {"stop_timeout_s": STOP_S})))
+        check(counts["rows"], "no row was acknowledged, so none could be lost")
         print(f"seed {args.seed}: " + ", ".join(f"{value} {key}" for key, value in counts.items()))
         print("1 passed, 0 failed")
     except Failure as failure:
