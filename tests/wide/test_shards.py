@@ -13,7 +13,7 @@ from urllib.request import urlopen
 
 import websockets
 
-from broker import A, PATIENCE_S, Broker, Case, Closed, Peer, eventually, metrics, row, stream
+from broker import A, PATIENCE_S, Broker, Case, Closed, Peer, eventually, metrics, row, soon, stream
 from certificates import certificate
 from harness.ws import TEXT, frame, upgrade
 
@@ -34,7 +34,7 @@ async def until_counted(broker: Broker, name: str, least: int) -> list[float]:
 
 
 async def frames(peer: Peer, count: int) -> list:
-    return [json.loads(await peer.first()) for _ in range(count)]
+    return [json.loads(await soon(peer.first())) for _ in range(count)]
 
 
 class Shards(Case):
@@ -118,7 +118,8 @@ class Shards(Case):
                     late.sendall(asked)
                     said = b""
                     while not (end := re.search(rb'"end_offset":(\d+),', said)):
-                        said += late.recv(4096)
+                        self.assertTrue(more := late.recv(4096), said)
+                        said += more
                 self.assertEqual((answer[2:], int(end[1])), (b'{"ok":[%d]}' % (i + 1), i + 2))
 
     async def test_publishers_of_a_live_stream_are_answered_on_shards_that_have_no_subscriber(self):
@@ -127,7 +128,7 @@ class Shards(Case):
             publishers = [(await broker.attach("r", "?publish"))[0] for _ in range(2 * SHARDS)]
             for i, publisher in enumerate(publishers):
                 publisher.send(row(i).encode())
-                self.assertEqual(await asyncio.wait_for(frames(publisher, 1), PATIENCE_S), [{"ok": [None]}])
+                self.assertEqual(await frames(publisher, 1), [{"ok": [None]}])
             self.assertEqual([seen[2]["id"] for seen in await frames(subscriber, len(publishers))], list(range(len(publishers))))
 
     async def test_shards_that_had_given_a_live_stream_up_get_it_again_and_once(self):
