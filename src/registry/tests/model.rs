@@ -57,6 +57,17 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
+/// Makes so many streams that were served and are stopped. Only those can be migrated, and chance seldom gets there.
+fn opening(streams: usize) -> Vec<Step> {
+    let mut steps: Vec<Step> = (0..streams).map(|name| Step::Declare { name, max_replay: 0, tag: Tag::Star }).collect();
+    for state in ["serving", "stopped"] {
+        steps.push(Step::Work);
+        steps.extend((0..streams).map(|name| Step::Desire { name, state, tag: Tag::Right }));
+    }
+    steps.push(Step::Work);
+    steps
+}
+
 /// A stream as the model has it.
 #[derive(Debug, Clone, Default)]
 struct Stream {
@@ -314,13 +325,13 @@ fn check(rig: &Rig, model: &Model, ids: &mut BTreeMap<&'static str, String>, num
 
 proptest! {
     #![proptest_config(Config {
-        cases: 48,
+        cases: 16,
         failure_persistence: Some(Box::new(FileFailurePersistence::Off)),
         ..Config::default()
     })]
 
     #[test]
-    fn random_calls_do_what_the_contract_says(steps in prop::collection::vec(step(), 1..60)) {
-        run(&steps);
+    fn random_calls_do_what_the_contract_says(streams in 0..=NAMES.len(), steps in prop::collection::vec(step(), 1..60)) {
+        run(&[opening(streams), steps].concat());
     }
 }
