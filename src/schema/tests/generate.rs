@@ -161,7 +161,7 @@ pub fn row() -> impl Strategy<Value = String> {
 
 /// A row that mostly fits a schema, with its members in declared order or in any.
 pub fn row_for(schema: &Schema, shuffled: bool) -> BoxedStrategy<String> {
-    use crate::schema::{Column, ColumnKind};
+    use crate::schema::{Column, ColumnKind, Encoding};
     fn fitting(kind: &ColumnKind, nullable: bool, shuffled: bool) -> BoxedStrategy<String> {
         let usual = match kind {
             ColumnKind::Bool => prop_oneof![Just("true"), Just("false"), Just("1")].prop_map(str::to_owned).boxed(),
@@ -170,6 +170,7 @@ pub fn row_for(schema: &Schema, shuffled: bool) -> BoxedStrategy<String> {
             ColumnKind::Float32 => (-1e30f32..1e30).prop_map(|value| format!("{value:?}")).boxed(),
             ColumnKind::Float64 => (-1e300..1e300).prop_map(|value| format!("{value:?}")).boxed(),
             ColumnKind::String => string().boxed(),
+            ColumnKind::Binary { encoding: Encoding::Base16, .. } => Just("\"01ff\"".to_owned()).boxed(),
             ColumnKind::Binary { .. } => Just("\"AQI=\"".to_owned()).boxed(),
             ColumnKind::Struct(fields) => members(fields.as_slice(), shuffled),
             ColumnKind::Map(values) => object(fitting(&values.kind, values.nullable, shuffled)).boxed(),
