@@ -95,12 +95,21 @@ fn filter() -> impl Strategy<Value = String> {
     })
 }
 
+/// Compares with the definition for a filter, and for one of each member of the row: others seldom meet a value of it.
+fn check(filter: String, schema: Option<&Schema>, row: &str) {
+    let Some(row) = canonical(schema, row) else { return };
+    let Ok(Json::Object(members)) = json::parse(&row) else { panic!("it is an object") };
+    for filter in members.into_iter().map(|member| Json::Object(vec![member]).to_text()).chain([filter]) {
+        if let Ok(predicate) = compile(&filter, schema) {
+            assert_eq!(matches(&predicate, schema, &row), slow_matches(&filter, schema, &row), "{filter}");
+        }
+    }
+}
+
 proptest! {
     #[test]
     fn rows_without_a_schema_match_as_defined(filter in filter(), row in generate::row()) {
-        if let (Ok(predicate), Some(row)) = (compile(&filter, None), canonical(None, &row)) {
-            prop_assert_eq!(matches(&predicate, None, &row), slow_matches(&filter, None, &row));
-        }
+        check(filter, None, &row);
     }
 
     #[test]
@@ -111,9 +120,7 @@ proptest! {
             (Just(schema), row)
         })
     ) {
-        if let (Ok(predicate), Some(row)) = (compile(&filter, Some(&schema)), canonical(Some(&schema), &row)) {
-            prop_assert_eq!(matches(&predicate, Some(&schema), &row), slow_matches(&filter, Some(&schema), &row));
-        }
+        check(filter, Some(&schema), &row);
     }
 
     #[test]
@@ -140,25 +147,27 @@ proptest! {
     }
 
     #[test]
-    fn filters_with_one_key_match_the_same_rows(
-        one in filter(), other in filter(), rows in proptest::collection::vec(generate::row(), 8)
-    ) {
-        if let (Ok(one), Ok(other)) = (compile(&one, None), compile(&other, None))
-            && one.key() == other.key()
-        {
-            for row in rows.iter().filter_map(|row| canonical(None, row)) {
-                prop_assert_eq!(matches(&one, None, &row), matches(&other, None, &row));
-            }
-        }
-    }
-
-    #[test]
     fn a_number_equals_itself_in_every_form(value in generate::scalar()) {
         let text = json::parse(value.as_bytes()).ok().map(|value| value.to_text());
         if let Some(text) = text {
             let predicate = compile(&format!("{{\"a\":{text}}}"), None).unwrap();
             let row = format!("{{\"a\":{text}}}");
             prop_assert!(matches(&predicate, None, row.as_bytes()));
+        }
+    }
+}
+
+#[test]
+fn values_at_the_limits_match_and_share_a_key_if_they_are_equal() {
+    let values: Vec<Json> = generate::LIMITS.iter().filter_map(|text| json::parse(text.as_bytes()).ok()).collect();
+    let objects: Vec<String> = values.iter().map(|value| format!("{{\"a\":{}}}", value.to_text())).collect();
+    let predicates: Vec<Predicate> = objects.iter().map(|filter| compile(filter, None).unwrap()).collect();
+    let meanings: Vec<_> = values.iter().map(exact).collect();
+    for (one, filter) in objects.iter().enumerate() {
+        for (other, row) in objects.iter().enumerate() {
+            let is_equal = meanings[one] == meanings[other];
+            assert_eq!(matches(&predicates[one], None, row.as_bytes()), is_equal, "{filter} {row}");
+            assert_eq!(predicates[one].key() == predicates[other].key(), is_equal, "{filter} {row}");
         }
     }
 }
