@@ -58,6 +58,7 @@ class Bucket(unittest.TestCase):
         with readers.connect(self.settings) as db:
             self.assertEqual(expected, readers.by_duckdb(db, metadata))
             self.assertEqual(expected, readers.by_duckdb(db, self.location))
+            self.assertEqual(expected, readers.by_duckdb(db, self.location, ", version_name_format = '%s%s.metadata.json'"))
         self.assertEqual(expected, readers.by_pyiceberg(metadata, self.properties))
 
     def test_every_kind_of_change(self) -> None:
