@@ -1,5 +1,6 @@
 """Tables on a disk of their own have a copy of the stream's documents beside them, as those in a bucket have."""
 
+import itertools
 import json
 import re
 import shutil
@@ -112,10 +113,7 @@ class Anywhere:
 class BucketPlaces(WithBucket):
     """Gives each broker a place of its own in one bucket."""
 
-    @classmethod
-    def setUpClass(cls):
-        super().setUpClass()
-        cls.prefixes = map(str, range(100))
+    prefixes = map(str, itertools.count())
 
     def served(self) -> Served:
         self.prefix = next(self.prefixes)

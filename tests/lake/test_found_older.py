@@ -138,10 +138,10 @@ class FoundOlder(WithBucket, Case):
             self.assertFalse(unfinished.exists())
 
     async def test_accepting_a_loss_deletes_no_sealed_file_of_a_stream_that_was_restored_elsewhere(self):
-        with Served(ONLY_SEALING, s3_head(self.store.endpoint), 'published = "s3://tables/taken"', s3_env()) as broker:
+        with Served(ONLY_SEALING, s3_head(self.store.endpoint), 'published = "s3://tables/elsewhere"', s3_env()) as broker:
             await without_logs(broker)
             (later,) = broker.root.glob("t/t/data/sealed/4-*.parquet")
-            restored = command(broker, "restore", "t", "--published", "s3://tables/taken", root=broker.home / "new")
+            restored = command(broker, "restore", "t", "--published", "s3://tables/elsewhere", root=broker.home / "new")
             self.assertEqual(restored.returncode, 0, restored)
             self.assertIn(f"{later.name} has rows", command(broker, "accept-loss").stderr)
 
@@ -173,7 +173,7 @@ class FoundOlder(WithBucket, Case):
 
     async def test_a_copy_stays_one_that_has_taken_a_row_while_its_bucket_was_away(self):
         with s3.FaultProxy(self.store.endpoint) as proxy:
-            with Served(head=s3_head(proxy.endpoint), stream='published = "s3://tables/kept"', env=s3_env()) as broker:
+            with Served(head=s3_head(proxy.endpoint), stream='published = "s3://tables/still"', env=s3_env()) as broker:
                 self.assertEqual(call(broker, "PUT", "/v1/streams/t/retention", {"maxAgeS": 3600}), 200)
                 await backed_up(broker)
                 self.assertEqual(command(broker, "retain", "t", "--max-age", "none").returncode, 0)

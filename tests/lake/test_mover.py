@@ -48,13 +48,13 @@ class Case(unittest.IsolatedAsyncioTestCase):
 
 
 class WithBucket:
-    """The tests of a class share `store`. Each has a `place` of its own in the bucket `tables`."""
+    """The tests of all such classes share `store`. Each has a `place` of its own in the bucket `tables`."""
 
     @classmethod
     def setUpClass(cls):
         import s3
 
-        cls.store = cls.enterClassContext(s3.Server("tables"))
+        cls.store = s3.shared()
 
     @property
     def place(self) -> str:

@@ -23,6 +23,8 @@ after it has answered 500. `mismatch` answers 412, `unknown` 501, `flip` changes
 `gone` lets the server delete, and answers of each key that it was not there, as Garage does of one that is not.
 """
 
+import atexit
+import functools
 import http.client
 import http.server
 import json
@@ -80,6 +82,8 @@ class Server:
         options = [
             f"-dir={self.directory}/data", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false",
             f"-master.port={master}", f"-master.port.grpc={master_grpc}", "-master.volumeSizeLimitMB=256",
+            # No volume is rewritten beside a test, as it would be after a quarter of an hour.
+            "-master.garbageThreshold=2",
             f"-volume.port={volume}", f"-volume.port.grpc={volume_grpc}", "-volume.max=100",
             "-volume.preStopSeconds=0", "-volume.minFreeSpace=1", f"-filer.port={filer}",
             f"-filer.port.grpc={filer_grpc}", "-s3", f"-s3.port={s3}", f"-s3.port.grpc={s3_grpc}",
@@ -175,6 +179,14 @@ class Server:
         if self.directory:
             self.log.close()
             shutil.rmtree(self.directory, ignore_errors=True)
+
+
+@functools.cache
+def shared() -> Server:
+    """One server for all tests of this process. Each keeps to a prefix of the bucket `tables` that no other of its directory has."""
+    server = Server("tables")
+    atexit.register(server.__exit__)
+    return server.start()
 
 
 #: Faults that are answers. Clients try again after those from 500 on.
