@@ -1,7 +1,6 @@
 """Inserts that are answered when their rows are in the published table."""
 
 import asyncio
-import functools
 import json
 import shutil
 import subprocess
@@ -16,18 +15,10 @@ SCHEMA = {"type": "object", "properties": {"id": {"type": "integer"}}, "required
 
 
 class Acknowledged(Case):
-    @classmethod
-    @functools.cache
-    def store(cls):
-        """One for all tests: it takes long to start."""
-        import s3
-
-        return cls.enterClassContext(s3.Server("tables"))
-
     async def test_what_was_answered_outlasts_the_machine(self):
         import s3
 
-        with s3.FaultProxy(self.store().endpoint) as proxy:
+        with s3.FaultProxy(s3.shared().endpoint) as proxy:
             # Nothing is published by itself in this time.
             lake, stream = 'acknowledge = "table", publish_every_s = 3600', 'published = "s3://tables/pre"'
             with Served(lake, s3_head(proxy.endpoint), stream, s3_env()) as broker:
@@ -49,7 +40,7 @@ class Acknowledged(Case):
         """A start writes these again, and does not wait for it."""
         import s3
 
-        store = self.store()
+        store = s3.shared()
         with s3.FaultProxy(store.endpoint) as proxy:
             with Served('acknowledge = "table"', s3_head(proxy.endpoint), 'published = "s3://tables/other"', s3_env()) as broker:
                 self.assertEqual(self.insert(broker, [{"id": 7}], "key")[0], 200)

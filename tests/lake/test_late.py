@@ -5,17 +5,18 @@ import json
 import urllib.request
 
 from served import PATIENCE, Served, until
-from test_mover import Case, s3_env, s3_head
+from test_mover import Case, WithBucket, s3_env, s3_head
 
 
-class Late(Case):
+class Late(WithBucket, Case):
     async def test_a_retention_that_was_lengthened_stays_so(self):
         import s3
 
-        with s3.Server("tables") as store, s3.FaultProxy(store.endpoint) as proxy:
-            read = lambda key: store.client().get_object(Bucket="tables", Key=f"pre/t/{key}")["Body"].read()
-            with Served(head=s3_head(proxy.endpoint), stream='published = "s3://tables/pre"', env=s3_env()) as broker:
-                until(lambda: "pre/t/t.metadata.json" in store.keys("tables"), "no documents")
+        store, place = self.store, self.place
+        with s3.FaultProxy(store.endpoint) as proxy:
+            read = lambda key: store.client().get_object(Bucket="tables", Key=f"{place}/t/{key}")["Body"].read()
+            with Served(head=s3_head(proxy.endpoint), stream=f'published = "s3://tables/{place}"', env=s3_env()) as broker:
+                until(lambda: f"{place}/t/t.metadata.json" in store.keys("tables", f"{place}/"), "no documents")
                 names = "t.metadata/version-hint.text", "t.metadata.json"
                 for name in names:
                     proxy.fail("postpone", method="PUT", path=f"/{name}$", times=1)
@@ -31,18 +32,19 @@ class Late(Case):
     async def test_of_two_streams_that_are_made_at_once_the_slower_leaves_the_documents_alone(self):
         import s3
 
-        with s3.Server("tables") as store, s3.FaultProxy(store.endpoint) as proxy:
-            served = lambda endpoint: Served(head=s3_head(endpoint), stream='published = "s3://tables/pre"', env=s3_env())
+        store, place = self.store, self.place
+        with s3.FaultProxy(store.endpoint) as proxy:
+            served = lambda endpoint: Served(head=s3_head(endpoint), stream=f'published = "s3://tables/{place}"', env=s3_env())
             slower = served(proxy.endpoint)
             self.addCleanup(slower.__exit__, None)
             proxy.fail("hold", method="PUT", path="/t.metadata/0", times=1)
             starting = asyncio.get_running_loop().run_in_executor(None, slower.start)
             until(lambda: proxy.struck, "no document is on its way")
             with served(store.endpoint) as first:
-                before = store.keys("tables")
+                before = store.keys("tables", f"{place}/")
                 proxy.heal()
                 with self.assertRaisesRegex(AssertionError, "another stream of the same name"):
                     await starting
-                self.assertEqual(store.keys("tables"), before)
+                self.assertEqual(store.keys("tables", f"{place}/"), before)
                 first.stop()
                 first.start()

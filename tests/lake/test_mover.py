@@ -187,10 +187,10 @@ class Kills(Case):
         """The same with the table in a bucket."""
         import s3
 
-        with s3.Server("tables") as store:
-            with Served(head=s3_head(store.endpoint), stream='published = "s3://tables/pre"', env=s3_env()) as broker:
-                published = lambda: offsets_of("s3://tables/pre/t/t", store.pyiceberg())  # noqa: E731
-                await self.killed(broker, published, KILLS // 2)
+        store = s3.shared()
+        with Served(head=s3_head(store.endpoint), stream='published = "s3://tables/killed"', env=s3_env()) as broker:
+            published = lambda: offsets_of("s3://tables/killed/t/t", store.pyiceberg())  # noqa: E731
+            await self.killed(broker, published, KILLS // 2)
 
     async def killed(self, broker, published_now, kills):
         chance = random.Random(int.from_bytes(os.urandom(4), "big"))

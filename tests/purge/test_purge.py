@@ -485,37 +485,37 @@ class Deleted(Case):
         await asyncio.to_thread(self.delete)
 
     def delete(self) -> None:
-        with s3.Server("tables") as store:
-            head = f'[s3]\nendpoint = "{store.endpoint}"\nregion = "us-east-1"\npath_style = true\n'
-            declared = "".join(self.declaration(name) for name in ("gone", "gone-v2"))
-            with Served(lake=EAGER, head=head + declared, env=s3_env()) as broker:
-                api = Api(broker.port)
-                for name in ("gone", "gone-v2"):
-                    until(lambda: api.get(f"/v1/streams/{name}").status == 200, "it is not served")
-                    for part in range(3):
-                        self.assertEqual(api.insert(name, [{"id": i, "note": None} for i in range(600)]).status, 200)
-                    api.erase(name, where={"id": 3})
-                    keys = [f"pre/{name}/{name}/metadata/version-hint.text", f"pre/{name}/{name}.metadata/holes.json"]
-                    until(lambda: set(keys) <= set(store.keys("tables", f"pre/{name}/")), "it is not published")
-                store.client().put_object(Bucket="tables", Key="pre/gone/other.txt", Body=b"mine")
-                # Out of the configuration it is served as it is recorded, and may be deleted.
-                api.close()
-                broker.stop()
-                broker.config.write_text(broker.config.read_text().replace(self.declaration("gone"), ""))
-                broker.start()
-                answer = api.call("DELETE", "/v1/streams/gone")
-                self.assertEqual((answer.status, answer.json["state"]), (202, "deleting"))
-                broker.kill()
-                api.close()
-                broker.start()
-                gone = f"/v1/streams/{answer.json['id']}"
-                self.assertEqual(api.get(gone).code, (410, "stream_deleted"))
-                until(lambda: api.get(gone).json["error"]["details"]["state"] == "deleted", "it is not deleted")
-                self.assertEqual(store.keys("tables", "pre/gone/"), ["pre/gone/other.txt"])
-                self.assertFalse(list(broker.root.glob("**/gone")), "its directory is still there")
-                self.assertIn("pre/gone-v2/gone-v2/metadata/version-hint.text", store.keys("tables", "pre/gone-v2/"))
-                self.assertEqual(len(api.everything("gone-v2")), 1797)
-                api.close()
+        store = s3.shared()
+        head = f'[s3]\nendpoint = "{store.endpoint}"\nregion = "us-east-1"\npath_style = true\n'
+        declared = "".join(self.declaration(name) for name in ("gone", "gone-v2"))
+        with Served(lake=EAGER, head=head + declared, env=s3_env()) as broker:
+            api = Api(broker.port)
+            for name in ("gone", "gone-v2"):
+                until(lambda: api.get(f"/v1/streams/{name}").status == 200, "it is not served")
+                for part in range(3):
+                    self.assertEqual(api.insert(name, [{"id": i, "note": None} for i in range(600)]).status, 200)
+                api.erase(name, where={"id": 3})
+                keys = [f"pre/{name}/{name}/metadata/version-hint.text", f"pre/{name}/{name}.metadata/holes.json"]
+                until(lambda: set(keys) <= set(store.keys("tables", f"pre/{name}/")), "it is not published")
+            store.client().put_object(Bucket="tables", Key="pre/gone/other.txt", Body=b"mine")
+            # Out of the configuration it is served as it is recorded, and may be deleted.
+            api.close()
+            broker.stop()
+            broker.config.write_text(broker.config.read_text().replace(self.declaration("gone"), ""))
+            broker.start()
+            answer = api.call("DELETE", "/v1/streams/gone")
+            self.assertEqual((answer.status, answer.json["state"]), (202, "deleting"))
+            broker.kill()
+            api.close()
+            broker.start()
+            gone = f"/v1/streams/{answer.json['id']}"
+            self.assertEqual(api.get(gone).code, (410, "stream_deleted"))
+            until(lambda: api.get(gone).json["error"]["details"]["state"] == "deleted", "it is not deleted")
+            self.assertEqual(store.keys("tables", "pre/gone/"), ["pre/gone/other.txt"])
+            self.assertFalse(list(broker.root.glob("**/gone")), "its directory is still there")
+            self.assertIn("pre/gone-v2/gone-v2/metadata/version-hint.text", store.keys("tables", "pre/gone-v2/"))
+            self.assertEqual(len(api.everything("gone-v2")), 1797)
+            api.close()
 
     @staticmethod
     def declaration(name: str) -> str:
