@@ -215,6 +215,8 @@ class FaultProxy:
 
         class Handler(http.server.BaseHTTPRequestHandler):
             protocol_version = "HTTP/1.1"
+            # Or the body of an answer waits until its head is acknowledged, which a client puts off for 40 ms.
+            disable_nagle_algorithm = True
 
             def handle_request(self) -> None:
                 proxy.pass_on(self)
