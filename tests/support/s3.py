@@ -341,7 +341,8 @@ class FaultProxy:
         request.wfile.write(body)
 
     def __enter__(self) -> "FaultProxy":
-        threading.Thread(target=self.server.serve_forever, daemon=True).start()
+        # Its end waits for the next look.
+        threading.Thread(target=self.server.serve_forever, kwargs={"poll_interval": 0.1}, daemon=True).start()
         return self
 
     def __exit__(self, *_) -> None:
