@@ -21,6 +21,15 @@ fn connected(engine: &mut Engine<()>) -> (ConnId, UnixStream) {
     (id, theirs)
 }
 
+/// An engine with one feed and one subscriber, whose live frames are held back for a replay or not.
+fn subscribed(is_held: bool) -> (Engine<()>, FeedId, ConnId, UnixStream) {
+    let mut engine = Engine::new(Settings::default()).unwrap();
+    let feed = engine.create_feed(LIMITS);
+    let (id, socket) = connected(&mut engine);
+    engine.subscribe(id, feed, is_held);
+    (engine, feed, id, socket)
+}
+
 fn append(engine: &mut Engine<()>, feed: FeedId, count: usize) -> Vec<crate::engine::Lagging> {
     let ends: Vec<u32> = (1..=count).map(|frame| (frame * FRAME_BYTES) as u32).collect();
     engine.append(feed, &vec![b'x'; count * FRAME_BYTES], &ends)
@@ -55,10 +64,7 @@ fn close(code: u16, reason: &str) -> Vec<u8> {
 
 #[test]
 fn nothing_follows_a_close() {
-    let mut engine = Engine::new(Settings::default()).unwrap();
-    let feed = engine.create_feed(LIMITS);
-    let (id, mut socket) = connected(&mut engine);
-    engine.subscribe(id, feed, false);
+    let (mut engine, feed, id, mut socket) = subscribed(false);
     append(&mut engine, feed, 2);
     engine.close(id, 4401, "over");
     // A replay that comes to its end behind it.
@@ -112,10 +118,7 @@ fn who_was_dropped_in_a_replay_gets_that_and_its_close_when_accepted_frames_are_
 #[test]
 fn who_was_dropped_gets_the_frame_that_has_begun_and_its_close_when_accepted_frames_are_taken_back() {
     for is_meant in [false, true] {
-        let mut engine = Engine::new(Settings::default()).unwrap();
-        let feed = engine.create_feed(LIMITS);
-        let (id, mut socket) = connected(&mut engine);
-        engine.subscribe(id, feed, false);
+        let (mut engine, feed, id, mut socket) = subscribed(false);
         // More than a socket takes.
         append(&mut engine, feed, 2_000);
         flush(&mut engine);
@@ -171,10 +174,7 @@ fn a_frame_that_has_begun_is_completed_before_a_close() {
 
 #[test]
 fn who_was_dropped_gets_pongs_between_its_last_frames_and_none_behind_its_close() {
-    let mut engine = Engine::new(Settings::default()).unwrap();
-    let feed = engine.create_feed(LIMITS);
-    let (id, mut socket) = connected(&mut engine);
-    engine.subscribe(id, feed, false);
+    let (mut engine, feed, id, mut socket) = subscribed(false);
     // More than a socket takes, which ends in the middle of a frame.
     append(&mut engine, feed, 2_000);
     flush(&mut engine);
@@ -190,10 +190,7 @@ fn who_was_dropped_gets_pongs_between_its_last_frames_and_none_behind_its_close(
 
 #[test]
 fn who_was_dropped_and_takes_nothing_is_let_go_although_it_pings() {
-    let mut engine = Engine::new(Settings::default()).unwrap();
-    let feed = engine.create_feed(LIMITS);
-    let (id, _socket) = connected(&mut engine);
-    engine.subscribe(id, feed, false);
+    let (mut engine, feed, id, _socket) = subscribed(false);
     append(&mut engine, feed, 2_000);
     engine.close_behind_feed(id, 4429, "slow");
     flush(&mut engine);
@@ -206,10 +203,7 @@ fn who_was_dropped_and_takes_nothing_is_let_go_although_it_pings() {
 
 #[test]
 fn live_frames_follow_a_replay_that_had_none() {
-    let mut engine = Engine::new(Settings::default()).unwrap();
-    let feed = engine.create_feed(LIMITS);
-    let (id, mut socket) = connected(&mut engine);
-    engine.subscribe(id, feed, true);
+    let (mut engine, feed, id, mut socket) = subscribed(true);
     engine.queue_page(id, Vec::new());
     engine.release(id);
     append(&mut engine, feed, 2);
@@ -238,10 +232,7 @@ fn live_frames_do_not_overtake_a_last_page_that_waits_for_its_turn() {
 
 #[test]
 fn a_socket_that_has_room_again_between_two_pages_gets_no_live_frames() {
-    let mut engine = Engine::new(Settings::default()).unwrap();
-    let feed = engine.create_feed(LIMITS);
-    let (id, _socket) = connected(&mut engine);
-    engine.subscribe(id, feed, true);
+    let (mut engine, feed, id, _socket) = subscribed(true);
     append(&mut engine, feed, 2);
     while !engine.conn(id).unwrap().blocked {
         engine.queue_page(id, page());
