@@ -76,6 +76,12 @@ pub fn run(args: Args) -> Exit {
         (Ok(offset), Ok(filter)) => (offset, filter),
         (Err(error), _) | (_, Err(error)) => return Exit::Usage.because(format_args!("in the address: {error}")),
     };
+    if args.offset.is_some() && offset_of_uri.is_some() {
+        return Exit::Usage.because("the address has an offset= already; leave out that or --offset");
+    }
+    if args.filter.is_some() && filter_of_uri.is_some() {
+        return Exit::Usage.because("the address has a where= already; leave out that or --where");
+    }
     let cursor = args.cursor.as_deref().map(Cursor::new);
     let _lock = match cursor.as_ref().map(Cursor::lock).transpose() {
         Ok(lock) => lock,
