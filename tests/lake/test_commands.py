@@ -147,6 +147,27 @@ class Commands(unittest.TestCase):
                 self.assertEqual(api.erase("t", where={"id": 3}).status, 200)
             self.assertEqual(asyncio.run(ends(f"ws://127.0.0.1:{broker.port}/t", 3)), (4, (3, 4)))
 
+    def test_who_catches_up_from_below_what_is_kept_is_told_of_the_retention(self):
+        async def caught_up(offset: int) -> list[int]:
+            uri = f"ws://127.0.0.1:{broker.port}/t"
+            async with asyncio.timeout(PATIENCE), streamcast.connect(uri, offset=offset, catch_up=True) as rows:
+                await broker.publish(6, 1)
+                return [(await rows.recv())[0] for _ in range(4)]
+
+        with Served() as broker:
+            asyncio.run(broker.publish(0, 3))
+            broker.stop()
+            for words in ("retain", "t", "--max-age", "1ms"), ("maintain",), ("retain", "t", "--max-age", "30d"):
+                call(*words, "--config", broker.config)
+            broker.config.write_text(broker.config.read_text().replace('"unbounded"', "1"))
+            broker.start()
+            asyncio.run(broker.publish(3, 3))
+            asyncio.run(broker.comes_to("published", 7))
+            with self.assertRaisesRegex(streamcast.CatchUpUnavailable, "starts at 4: it keeps rows for its retention"):
+                asyncio.run(caught_up(2))
+            self.assertEqual(asyncio.run(caught_up(streamcast.EARLIEST)), [4, 5, 6, 7])
+            self.assertEqual(broker.published()[0], 1, "the table has what is cut off for another hour")
+
     def test_a_dry_run_names_the_files_whose_time_is_up(self):
         with Served("maintain = false") as broker:
             broker.stop()
