@@ -532,6 +532,17 @@ fn a_key_that_cannot_be_shown_is_not_kept() {
 }
 
 #[test]
+fn a_secret_in_a_wrong_place_is_not_repeated() {
+    for (option, file, err) in [
+        ("--policy", "principal = ['ops:$argon2id$v=19$x']", r#"line 1: invalid type: string "ops:…", expected"#),
+        ("--policy", "[[principal]]\nname = 'ops:$argon2id$v=19$x'", r#"principal "ops:…": a name has"#),
+        ("--keys", r#"{"keys":["sck_1_secret"]}"#, r#"invalid type: string "…", expected"#),
+    ] {
+        check(&[("f", file)], &["--check", option, "f"], 2, "", err);
+    }
+}
+
+#[test]
 fn no_key_is_revoked_in_a_link_and_left_in_its_file() {
     let directory = tempfile::tempdir().expect("a directory");
     let key = text(&run(directory.path(), &["keys", "add", "leaked", "--file", "real.json"]).stdout);

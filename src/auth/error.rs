@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use super::keys::is_key;
+
 /// What is wrong with a policy or its files; no message repeats a secret.
 #[derive(Debug, thiserror::Error)]
 pub enum AuthError {
@@ -44,6 +46,16 @@ impl AuthError {
     }
 
     pub(super) fn content(path: &Path, detail: impl Into<String>) -> Self {
-        Self::Content { path: path.to_owned(), detail: detail.into() }
+        Self::Content { path: path.to_owned(), detail: without_secrets(&detail.into()) }
     }
+}
+
+/// A message without the hashes of passwords and the keys that it quotes: a value in a wrong place is quoted, whatever it is.
+fn without_secrets(detail: &str) -> String {
+    let shown = |text: &str| match text.split_once("$argon2") {
+        Some((before, _)) => format!("{before}…"),
+        None if is_key(text) => "…".to_owned(),
+        None => text.to_owned(),
+    };
+    detail.split('"').map(shown).collect::<Vec<_>>().join("\"")
 }
