@@ -543,6 +543,13 @@ fn a_secret_in_a_wrong_place_is_not_repeated() {
 }
 
 #[test]
+fn a_key_that_is_given_whole_is_revoked_and_not_repeated() {
+    let file = format!(r#"{{"keys":[{{"id":"1","name":"a","sha256":"{}","created":0}}]}}"#, "0".repeat(64));
+    check(&[("keys.json", &file)], &["keys", "revoke", "sck_1_secret"], 0, "revoked 1\n", "");
+    check(&[("keys.json", &file)], &["keys", "revoke", "sck_2_secret"], 1, "", r#"there is no key "2";"#);
+}
+
+#[test]
 fn no_key_is_revoked_in_a_link_and_left_in_its_file() {
     let directory = tempfile::tempdir().expect("a directory");
     let key = text(&run(directory.path(), &["keys", "add", "leaked", "--file", "real.json"]).stdout);

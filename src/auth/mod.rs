@@ -31,7 +31,7 @@ pub use file::{GrantsText, OneOrMore, PolicyFile};
 pub use gate::{Check, Gate, Glance, Outcome, Pass, Refusal};
 pub use grants::{Grants, Pattern};
 pub use head::RequestHead;
-pub use keys::{Key, KeyFile, unix_s};
+pub use keys::{Key, KeyFile, id_of, unix_s};
 pub use limiter::network;
 pub use origin::is_local;
 pub use overview::{GrantsView, IssuerView, KeyView, Overview, PrincipalView, grants_view};

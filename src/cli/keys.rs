@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use super::exit::Exit;
 use super::place::chosen_file;
 use super::tell::{note, show, tell};
-use crate::auth::{AuthError, GrantsText, Key, KeyFile, OneOrMore, check_password, hash_password, unix_s};
+use crate::auth::{AuthError, GrantsText, Key, KeyFile, OneOrMore, check_password, hash_password, id_of, unix_s};
 use crate::config::Config;
 
 /// Make, list and revoke the keys that clients show. A running broker reads the file again on SIGHUP
@@ -55,7 +55,7 @@ struct List {
 /// Revoke a key
 #[derive(Debug, clap::Args)]
 struct Revoke {
-    /// Id of the key, the part between its underscores
+    /// Id of the key, the part between its underscores; or the key itself
     id: String,
     #[command(flatten)]
     file: File,
@@ -100,7 +100,7 @@ pub fn run(args: Args) -> Exit {
     match args.action {
         Action::Add(Add { name, grants, expires, file }) => file.work(|path| add(&name, grants, expires, path)),
         Action::List(List { json, file }) => file.work(|path| list(path, json)),
-        Action::Revoke(Revoke { id, file }) => file.work(|path| revoke(&id, path)),
+        Action::Revoke(Revoke { id, file }) => file.work(|path| revoke(id_of(&id).unwrap_or(&id), path)),
         Action::Password(_) => password(),
     }
 }
