@@ -36,6 +36,18 @@ class Lasting(Case):
             self.assertTrue(later.exists(), "the only file with the row is deleted")
             self.assertRaisesRegex(AssertionError, "files that lake.db does not know", broker.start)
 
+    async def test_a_restore_tells_of_a_file_that_the_table_has_lost(self):
+        mount = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        with Served(stream=f'published = "file://{mount}"') as broker:
+            await broker.publish(0, 1)
+            broker.stop()
+            shutil.rmtree(broker.root)
+            (lost,) = mount.glob("t/t/data/*/*.parquet")
+            lost.unlink()
+            restored = command(broker, "restore", "t", "--published", f"file://{mount}")
+            self.assertEqual(restored.returncode, 0)
+            self.assertRegex(restored.stderr, f"missing or damaged.*{lost.name}")
+
     async def test_a_stream_that_is_restored_from_its_table_misses_the_disk_at_its_first_start(self):
         mount = Path(self.enterContext(tempfile.TemporaryDirectory()))
         with Served(stream=f'published = "file://{mount}"') as broker:

@@ -93,7 +93,14 @@ fn place<'a>(location: &str, uri: &'a str) -> Option<(Tier, &'a str)> {
 /// The file on this machine; `None` if what is there is not the one that the table has.
 async fn bring(grounds: Grounds<'_>, file: &DataFile, to: PathBuf) -> Result<Option<PathBuf>, StoreError> {
     if let Some(path) = local_path(&file.uri) {
-        return Ok(has_size(&path, file.size_bytes).then_some(path));
+        let is_there = has_size(&path, file.size_bytes);
+        if !is_there {
+            tracing::warn!(
+                uri = file.uri,
+                "a file of the table is missing or damaged: put it back; replays of rows up to its last need replay_published"
+            );
+        }
+        return Ok(is_there.then_some(path));
     }
     if has_size(&to, file.size_bytes) {
         return Ok(Some(to));
