@@ -3,7 +3,8 @@
 
 A real S3 server. The broker captures and publishes; the stream is migrated; the data root is deleted; the stream is
 restored from the bucket on an empty one and goes on; in between the official client reads it from the bucket alone.
-Then the same for a stream that the Python package captured in the bucket. Commands are killed at some of their steps.
+Then the same for a stream that the Python package captured in the bucket, and the other way round. Commands are killed at
+some of their steps.
 """
 
 import asyncio
@@ -136,6 +137,28 @@ async def theirs(scratch):
     await server.stop()
     call("flush", "r", "--root", root)
     check(await snapshot() == [*want, (new[0], 31)], "the bucket with rows of both")
+
+
+async def given_back(scratch):
+    """The Python package takes a table only if its recorded columns and order are exactly those of the document."""
+    import streamcast as sc
+
+    blob = {"type": ["string", "null"], "contentEncoding": "base16"}
+    nested = {
+        "p": {"type": ["object", "null"], "properties": {"h": blob}},
+        "l": {"type": ["array", "null"], "items": blob},
+        "m": {"type": ["object", "null"], "additionalProperties": blob},
+    }
+    server = serve(OURS, scratch / "root", B | {"properties": B["properties"] | nested}, sort_by=["extra", "id"])
+    await server.start()
+    await publish(server, [{"id": 1, "extra": "z"}, {"id": 2, "extra": "a"}])
+    await server.stop()
+    call("flush", "r", "--root", server.root)
+    taken = await asyncio.to_thread(sc.Stream.restore, "r", root=scratch / "theirs", published=f"{place}/pre")
+    try:
+        check(await taken.send({"id": 3}) == 3 + FENCE, "the package goes on behind what was given out")
+    finally:
+        await taken.aclose()
 
 
 async def lost_again(scratch):
@@ -285,6 +308,7 @@ async def main():
         print(f"ok   life in a bucket, killed at step {step}", flush=True)
     for scene, what in (
         (theirs, "a stream of the Python package, taken up from a bucket"),
+        (given_back, "a stream in a bucket, taken up by the Python package"),
         (lost_again, "lost twice, and back again"),
         (behind, "catching up from a bucket, live behind it"),
         (put_back, "a data root that is older than its bucket"),
