@@ -49,6 +49,23 @@ class Failing(WithBucket, Case):
                 self.assertEqual(api.get("/stats").json["streams"], [])
                 self.assertNotIn("streamcast_stream_rows_total", broker.metrics())
 
+    async def test_retention_cuts_nothing_off_that_the_bucket_still_promises(self):
+        def floors() -> list[int]:
+            there = self.store.client().get_object(Bucket="tables", Key="floor/t/t.metadata.json")["Body"].read()
+            return [json.loads(text)["live_log"]["start_offset"] for text in (there, (broker.root / "t/t.metadata.json").read_text())]
+
+        with Served(head=s3_head(self.proxy.endpoint), stream='published = "s3://tables/floor"', env=s3_env()) as broker:
+            await broker.publish(0, 3)
+            broker.stop()
+            self.assertEqual(command(broker, "retain", "t", "--max-age", "1ms").returncode, 0)
+            self.proxy.fail("deny", method="PUT", path="/t.metadata/")
+            command(broker, "maintain")
+            self.assertTrue(self.proxy.struck)
+            self.assertEqual(floors(), [1, 1])
+            self.proxy.heal()
+            self.assertEqual(command(broker, "maintain").returncode, 0)
+            self.assertEqual(floors(), [4, 4])
+
     async def test_a_store_without_conditions_is_sent_none(self):
         head = s3_head(self.proxy.endpoint) + "conditional_put = false"
         for header in "if-none-match", "if-match":
