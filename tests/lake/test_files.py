@@ -6,6 +6,7 @@ import unittest
 import pyarrow as pa
 import pyarrow.parquet
 from pyiceberg.table import StaticTable
+from pyiceberg.table.name_mapping import create_mapping_from_schema
 from served import Served
 from test_commands import call
 from test_older import call as ask
@@ -40,6 +41,8 @@ class Files(unittest.TestCase):
                 call(*words, "--config", broker.config)
             paths = list(broker.root.rglob("*.parquet"))
             self.assertEqual({path.parent for path in paths}, {broker.root / "s/s/published/s/data" / tier for tier in ("sealed", "compacted", "ingested")})
+            table = StaticTable.from_metadata(str(broker.root / "s/s/published/s"))
+            self.assertEqual(table.name_mapping(), create_mapping_from_schema(table.schema()))
             for path in paths:
                 with self.subTest(path), pyarrow.parquet.ParquetFile(path) as file:
                     keys = file.read()["key"].to_pylist()

@@ -1,5 +1,5 @@
-//! A layout as the table's metadata has it (docs/storage.md): Iceberg's schema, its name mapping, and the exact Arrow
-//! schema in a property of its own, for restoring.
+//! A layout as the table's metadata has it (docs/storage.md): Iceberg's schema, and the exact Arrow schema in a property
+//! of its own, for restoring.
 
 use std::sync::Arc;
 
@@ -30,13 +30,6 @@ impl Layout {
             .with_fields(fields)
             .build()
             .map_err(|error| ColumnsError::Layout(error.to_string()))
-    }
-
-    /// The property `schema.name-mapping.default`: JSON.
-    #[must_use]
-    pub fn name_mapping(&self) -> String {
-        Value::from(self.arrow().fields().iter().map(|field| mapped(field, field.name())).collect::<Vec<_>>())
-            .to_string()
     }
 
     /// The property `litelink.arrow_schema`: an Arrow IPC schema message, with its length in front, in hexadecimal
@@ -164,26 +157,6 @@ fn iceberg_type(field: &Field) -> Result<Type, ColumnsError> {
         },
         _ => return Err(unknown()),
     })
-}
-
-/// One entry of the name mapping. A list's child is called `element` there, whatever Arrow calls it.
-fn mapped(field: &Field, name: &str) -> Value {
-    let mut entry = json!({"names": [name], "field-id": field_id(field).unwrap_or_default()});
-    let inside: Vec<Value> = match field.data_type() {
-        DataType::Struct(fields) => fields.iter().map(|field| mapped(field, field.name())).collect(),
-        DataType::List(item) => vec![mapped(item, "element")],
-        DataType::Map(entries, _) => match entries.data_type() {
-            DataType::Struct(parts) => {
-                parts.iter().zip(["key", "value"]).map(|(part, name)| mapped(part, name)).collect()
-            }
-            _ => Vec::new(),
-        },
-        _ => Vec::new(),
-    };
-    if !inside.is_empty() {
-        entry["fields"] = inside.into();
-    }
-    entry
 }
 
 /// The JSON Schema of columns or of a struct's fields.

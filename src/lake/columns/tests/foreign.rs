@@ -176,19 +176,11 @@ fn ids_and_names_of_the_table() {
             "properties":{"z":{"type":"integer"}},"required":["z"]}}},"required":["x","y"]},
         "m":{"type":["object","null"],"additionalProperties":{"type":"array","items":{"type":"string"}}}},"required":["a"]}"#;
     let layout = Layout::new(&Schema::compile_text(document, true).expect("a schema")).expect("a layout");
-    let mapping: serde_json::Value = serde_json::from_str(&layout.name_mapping()).expect("json");
-    let expected = serde_json::json!([
-        {"names": ["litelink_offset"], "field-id": 1},
-        {"names": ["a"], "field-id": 2, "fields": [
-            {"names": ["x"], "field-id": 5},
-            {"names": ["y"], "field-id": 6, "fields": [{"names": ["element"], "field-id": 7, "fields": [
-                {"names": ["z"], "field-id": 8}]}]}]},
-        {"names": ["m"], "field-id": 3, "fields": [
-            {"names": ["key"], "field-id": 9},
-            {"names": ["value"], "field-id": 10, "fields": [{"names": ["element"], "field-id": 11}]}]},
-        {"names": ["streamcast_ts"], "field-id": 4}]);
-    assert_eq!(mapping, expected);
-    let schema = serde_json::to_value(layout.iceberg_schema().expect("a schema")).expect("json");
+    let table = layout.iceberg_schema().expect("a schema");
+    let names: Vec<&str> = (1..=11).filter_map(|id| table.name_by_field_id(id)).collect();
+    assert_eq!(names[..4], ["litelink_offset", "a", "m", "streamcast_ts"]);
+    assert_eq!(names[4..], ["a.x", "a.y", "a.y.element", "a.y.element.z", "m.key", "m.value", "m.value.element"]);
+    let schema = serde_json::to_value(&table).expect("json");
     assert_eq!(
         schema["fields"][0],
         serde_json::json!({"id": 1, "name": "litelink_offset", "required": true, "type": "long"})
