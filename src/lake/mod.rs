@@ -1,7 +1,7 @@
 //! What a durable stream shows of itself on disk for other programs: its metadata documents.
 //!
 //! Readers such as the Python client's snapshots start from these documents and find the published tables
-//! through them. A stream has its documents from its creation on, before anything is published.
+//! through them. A stream has its documents before it takes a row.
 
 mod boxed;
 pub mod catalog;
