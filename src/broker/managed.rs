@@ -11,7 +11,7 @@ use super::streams::Streams;
 use super::succession;
 use super::tables::Place;
 use crate::config::{self, Config, Limits, StreamConfig};
-use crate::journal::StreamRecord;
+use crate::journal::{JOURNAL_FILE, RowReader, StreamRecord};
 use crate::lake::columns::Layout;
 use crate::lake::documents::{Document, Documents, check_published};
 use crate::lake::life;
@@ -133,6 +133,10 @@ impl Managed {
         if document.retention.is_some() {
             return fail("has a retention; stop the broker and take that back with `retain --max-age none`");
         }
+        let reader = RowReader::open(&self.streams.root().join(JOURNAL_FILE));
+        if reader.and_then(|reader| reader.last_hole(record.id)).map_err(RuntimeError::new)?.is_some() {
+            return fail("has offsets without rows, from an erasure, `restore` or `accept-loss`; take its guard out");
+        }
         let row = match succession::row(&self.streams, record, &document.live_log, guard.known_offset) {
             // The log ends before it, as that of an older backup does.
             Err(_) if guard.known_offset >= record.end_offset => None,
@@ -220,7 +224,7 @@ impl StreamRuntime for Managed {
         if record.is_none() && !stream.create {
             return Err(RuntimeError(format!(
                 "there is no stream {:?} to open, and its declaration does not say create_if_absent; stop the broker, \
-                 `restore` the stream or, unless it is guarded, `create` it, then ask for it to be served again; \
+                 `restore` or `create` the stream, without a history guard, then ask for it to be served again; \
                  or `undeclare` it",
                 stream.name
             )));

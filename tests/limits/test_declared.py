@@ -180,7 +180,7 @@ class Declared(Commands):
         async with Broker(registry={}) as broker:
             whole = "--exactly-once", "--replay-published", "--max-replay", "unbounded"
             lacking = {"once": whole[1:], "published": whole[:1] + whole[2:], "bounded": whole[:2]}
-            options = dict.fromkeys(["right", "other", "changed", "short", "migrated"], whole) | lacking
+            options = dict.fromkeys(["right", "other", "changed", "short", "migrated", "erased"], whole) | lacking
             guards = {}
             for name, declared in options.items():
                 await self.remote(broker, "create", name, "--schema", schema_file(broker, A), *declared)
@@ -189,6 +189,8 @@ class Declared(Commands):
                 guards[name] = {"stream_id": stream_id, "known_offset": 1, "known_row.id": 0, "known_row.price": 0.5}
             for verb, *more in ["stop"], ["migrate", "--schema", schema_file(broker, WIDER)], ["serve"]:
                 await self.remote(broker, verb, "migrated", *more)
+            await broker.publish("erased", row(1))
+            self.assertEqual((await http(broker.port, "POST", "/v1/streams/erased/erasures", body=b'{"where":{"id":1}}')).code, 200)
             guards["other"]["stream_id"] = guards["right"]["stream_id"]
             guards["changed"]["known_row.price"] = 1.5
             guards["short"]["known_offset"] = 2
@@ -200,9 +202,33 @@ class Declared(Commands):
             states = {view["name"]: view["observed"].get("error", view["observed"]["state"]) for view in listed}
             self.assertEqual(states, dict.fromkeys(options, "recovery_failed") | {"right": "serving"})
             reasons = {"other": "is another one", "changed": "does not have the known row", "short": "does not have the known row"}
+            reasons["erased"] = "has offsets without rows"
             for name, why in (reasons | {"migrated": "does not begin at offset 1"} | dict.fromkeys(lacking, "needs exactly_once")).items():
                 self.assertIn(f'\\"{name}\\" {why}', broker.log_path.read_text())
                 self.assertEqual((await http(broker.port, "GET", f"/v1/streams/{name}/entries")).code, 404)
+
+    async def test_a_guarded_stream_is_not_served_without_the_rows_of_a_lost_machine(self):
+        broker = Broker()
+        tables = f"file://{broker.home}/tables"
+        unguarded = broker.adapter.settings = {"registry.profiles.local.revision": "1", "registry.profiles.local.published": tables}
+        async with broker:
+            whole = "--schema", schema_file(broker, A), "--exactly-once", "--replay-published", "--max-replay", "unbounded"
+            await self.remote(broker, "create", "r", *whole)
+            await broker.publish("r", row(0))
+            stream_id = json.loads(await self.remote(broker, "streams", "r"))["stream_id"]
+            await broker.stop()
+            await self.offline(broker, "flush", "r")
+            shutil.rmtree(broker.root)
+            await self.offline(broker, "restore", "r", "--published", tables)
+            known = {"registry.history_guards.r.stream_id": stream_id, "registry.history_guards.r.known_row.price": 0.5}
+            broker.adapter.settings = unguarded | GUARD | known
+            await broker.start()
+            await self.remote(broker, "create", "r", "--open-existing", *whole, code=3)
+            await eventually(lambda: "has offsets without rows" in broker.log_path.read_text(), "the reason is not told")
+            broker.adapter.settings = unguarded
+            await broker.restart()
+            await broker.publish("r", row(1))
+            self.assertEqual(await ids(broker), [0, 1])
 
     async def test_a_guarded_name_is_not_given_to_a_new_stream_and_a_start_migrates_none(self):
         guards = {f"registry.history_guards.{name}.{key}": value for name in ("g", "r")
