@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, Write as _};
+use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
@@ -118,7 +119,8 @@ fn follow(child: &mut Child, seen: &mut [Seen; 2], mut lines_left: u64) {
             child.kill().expect("it was still running");
         }
     }
-    child.wait().expect("it is dead");
+    let status = child.wait().expect("it is dead");
+    assert_eq!(status.signal(), Some(libc::SIGKILL), "it has ended before it was killed: {status}");
 }
 
 #[test]
