@@ -41,14 +41,14 @@ pub(super) fn first_stem() -> String {
 }
 
 /// The stem of the version after `stem`. It is the same for all who want to write that version, so the store lets one
-/// of them have it, and who finds only the older one knows where to look for the newer.
-pub(super) fn next_stem(table: Uuid, stem: &str) -> String {
-    let next = number(stem) + 1;
+/// of them have it, and who finds only the older one knows where to look for the newer. `None` after the highest number.
+pub(super) fn next_stem(table: Uuid, stem: &str) -> Option<String> {
+    let next = number(stem).checked_add(1)?;
     let digest =
         Sha256::new().chain_update(table.as_bytes()).chain_update(stem).chain_update(next.to_be_bytes()).finalize();
     let mut bytes = [0; 16];
     bytes.copy_from_slice(&digest[..16]);
-    format!("{next:05}-{}", Builder::from_random_bytes(bytes).into_uuid())
+    Some(format!("{next:05}-{}", Builder::from_random_bytes(bytes).into_uuid()))
 }
 
 /// A new manifest.
@@ -69,6 +69,7 @@ mod tests {
     fn the_next_version_has_one_name() {
         let (one, two) = (Uuid::from_u128(1), Uuid::from_u128(2));
         let stem = "00009-11111111-1111-4111-8111-111111111111";
+        let next_stem = |table: Uuid, stem: &str| next_stem(table, stem).expect("a number is left");
         let next = next_stem(one, stem);
         assert_eq!(next, next_stem(one, stem));
         assert!(next.starts_with("00010-"), "{next}");

@@ -67,7 +67,8 @@ pub(super) async fn follow(
     let mut last = None;
     let mut stem = stem.to_owned();
     for _ in 0..MAX_LINKS {
-        stem = names::next_stem(table, &stem);
+        let Some(next) = names::next_stem(table, &stem) else { return Ok(last) };
+        stem = next;
         let uri = names::metadata(location, &stem);
         let Some(bytes) = store.get(&uri).await? else { return Ok(last) };
         last = Some(Version { metadata: decode(location, &uri, bytes).await?, stem: stem.clone() });
@@ -103,7 +104,10 @@ pub(super) async fn install(
     current: &str,
     metadata: TableMetadata,
 ) -> Result<Option<Version>, TableError> {
-    let stem = names::next_stem(metadata.uuid(), current);
+    let stem = names::next_stem(metadata.uuid(), current).ok_or_else(|| TableError::Damaged {
+        uri: names::metadata(location, current),
+        what: "its name has the highest number that there is, so no version can follow it".to_owned(),
+    })?;
     let uri = names::metadata(location, &stem);
     match store.put_if_absent(&uri, encode(&uri, &metadata)?).await? {
         Placed::Ours => Ok(Some(Version { stem, metadata })),

@@ -30,6 +30,21 @@ async fn a_table_that_has_lost_its_hint_is_not_taken_for_none() {
 }
 
 #[tokio::test]
+async fn a_version_with_the_highest_number_is_read_and_not_changed() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let mut made = table(directory.path()).await;
+    made.append(&[file(&made, 1, 11)], &at(1)).await.expect("appended");
+    let (metadata, stem) = (directory.path().join("log/metadata"), format!("{}-x", u64::MAX));
+    let last = metadata.join(format!("{stem}.metadata.json"));
+    std::fs::copy(made.metadata_uri().replace("file://", ""), last).expect("copied");
+    std::fs::write(metadata.join("version-hint.text"), &stem).expect("written");
+    let open = async || Table::open(&Store::default(), made.location()).await.expect("read").expect("there");
+    let refused = open().await.append(&[file(&made, 11, 21)], &at(11)).await;
+    assert!(matches!(&refused, Err(TableError::Damaged { uri, .. }) if uri.contains(&stem)), "{refused:?}");
+    assert_eq!(open().await.extent().await.expect("read"), Some((1, 11)));
+}
+
+#[tokio::test]
 async fn a_manifest_that_is_another_one_is_refused() {
     let directory = tempfile::tempdir().expect("a directory");
     let mut made = table(directory.path()).await;
