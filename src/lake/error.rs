@@ -116,6 +116,14 @@ pub enum LakeError {
         /// The log that the journal has.
         log: String,
     },
+    /// A document names a log with the highest number that there is.
+    #[error(
+        "the document of stream {stream:?} names a log with the highest number that there is, so no log can follow it"
+    )]
+    LastLog {
+        /// The stream.
+        stream: String,
+    },
     /// Another version was committed in between.
     #[error("the metadata document of stream {stream:?} was changed by somebody else meanwhile; try again")]
     Changed {

@@ -5,6 +5,7 @@ use serde_json::{Map, Value, json};
 
 use super::ensure::below;
 use super::formats::Formats;
+use crate::lake::error::LakeError;
 use crate::lake::owner::Owner;
 use crate::schema::json;
 use crate::stream::place::is_in_bucket;
@@ -250,12 +251,15 @@ impl Document {
 
     /// The name of the next log: the stream's with a number one above the highest ever used. The first log counts
     /// as 1, and logs that retention has dropped but not deleted count, too.
-    #[must_use]
-    pub fn next_log_name(&self) -> String {
+    ///
+    /// # Errors
+    /// [`LakeError::LastLog`] if there is no such number.
+    pub fn next_log_name(&self) -> Result<String, LakeError> {
         let names = self.sealed_logs.iter().map(|log| &log.name).chain([&self.live_log.name]);
         let dropped = self.pending.iter().flat_map(|pending| pending.dropped.iter().map(|log| &log.name));
         let highest = names.chain(dropped).filter_map(|name| log_number(&self.stream, name)).max().unwrap_or(1);
-        format!("{}-v{}", self.stream, highest + 1)
+        let next = highest.checked_add(1).ok_or_else(|| LakeError::LastLog { stream: self.stream.clone() })?;
+        Ok(format!("{}-v{next}", self.stream))
     }
 
     /// Whether it is from before the log called `log` was begun.
@@ -372,18 +376,20 @@ mod tests {
     #[test]
     fn the_next_log_is_called_by_the_highest_number_ever() {
         let mut document = Document::new("t", "id", live("t", 1));
-        assert_eq!(document.next_log_name(), "t-v2");
+        assert_eq!(document.next_log_name().expect("a name"), "t-v2");
         document.sealed_logs.push(live("t", 1).seal(2, None, None));
         document.live_log = live("t-v2", 2);
-        assert_eq!(document.next_log_name(), "t-v3");
+        assert_eq!(document.next_log_name().expect("a name"), "t-v3");
         // Retention dropped the first: counting what is left would give a name that is in use.
         document.sealed_logs.clear();
         document.live_log = live("t-v3", 2);
-        assert_eq!(document.next_log_name(), "t-v4");
+        assert_eq!(document.next_log_name().expect("a name"), "t-v4");
         document.pending =
             Some(Pending { floor: 3, at: 9, dropped: vec![Dropped { name: "t-v9".into(), published: None }] });
-        assert_eq!(document.next_log_name(), "t-v10");
+        assert_eq!(document.next_log_name().expect("a name"), "t-v10");
         assert_eq!(document.floor(), Some(2));
+        document.live_log = live(&format!("t-v{}", u64::MAX), 2);
+        assert!(matches!(document.next_log_name(), Err(LakeError::LastLog { .. })));
     }
 
     #[test]

@@ -144,8 +144,9 @@ pub(super) async fn is_of_successor(
 /// has taken it, or the next where it revives the stream, and needs the others and the documents. A next one that nobody has taken goes.
 async fn forestall_restores(store: &Store, document: &Document) -> Result<bool, LifeError> {
     let (live, owner) = (&document.live_log, document.owner.as_ref());
-    let next = match live.published.as_deref().filter(|_| document.retirement.is_some()) {
-        Some(published) => Table::remains(store, &below(published, &document.next_log_name())).await?,
+    let name = document.next_log_name().ok().filter(|_| document.retirement.is_some());
+    let next = match live.published.as_deref().zip(name) {
+        Some((published, name)) => Table::remains(store, &below(published, &name)).await?,
         None => None,
     };
     let is_revived = next.as_ref().is_some_and(|next| next.check_owner(owner).is_err());

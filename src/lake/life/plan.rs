@@ -45,7 +45,7 @@ pub(super) fn migration(
         return Err(LifeError::SortBy { stream, column: column.to_owned(), why });
     }
     let live_log = LiveLog {
-        name: document.next_log_name(),
+        name: document.next_log_name()?,
         published: None,
         start_offset: start,
         start_ts: None,

@@ -76,7 +76,7 @@ pub(super) fn revived(grounds: Grounds<'_>, document: &Document) -> Result<Docum
     };
     let mut next = document.clone();
     let old = document.live_log.clone();
-    let name = document.next_log_name();
+    let name = document.next_log_name()?;
     let published = document.next_prefix(grounds.root, &name)?;
     next.live_log = LiveLog {
         name,

@@ -27,7 +27,7 @@ pub(super) async fn follow_tables(
     let is_on_disk = local_path(&document.live_log.table()).is_some();
     let Some(root) = document.data_root.as_ref().filter(|_| is_on_disk).map(PathBuf::from) else { return Ok(finished) };
     while let Some(mut table) = Table::open_unknown(store, &document.live_log.table()).await? {
-        let (name, mark) = (document.next_log_name(), table.retired());
+        let (name, mark) = (document.next_log_name()?, table.retired());
         let made = document.made_after(document.live_log.published.as_deref(), &name);
         // A crash may have come between the document and the mark.
         if mark.is_none() && (made.is_none() || document.has_copy(&root)) {

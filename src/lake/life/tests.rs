@@ -141,7 +141,7 @@ fn the_journal_follows_the_document_after_a_crash() {
     // What a migration writes, and then the process ends.
     let mut document = current.document.clone();
     let mut next = document.live_log.clone();
-    next.name = document.next_log_name();
+    next.name = document.next_log_name().expect("a name");
     next.schema = serde_json::from_str(second().canonical()).expect("JSON");
     document.sealed_logs.push(document.live_log.clone().seal(1, None, None));
     document.live_log = next;
