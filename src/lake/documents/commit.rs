@@ -260,7 +260,7 @@ impl Documents {
         let home = self.shelf_at_home()?;
         let _lock = files::lock(Path::new(&home.places.versions)).await?;
         let Some(current) = home.current(&self.stream).await? else { return Ok(()) };
-        let (version, _) = files::version_names(current.number().unwrap_or(0) + 1);
+        let (version, _) = next_names([Some(&current), None]);
         let manifest = self.manifest(&current).await?;
         home.write(&version, &Document { retention, ..current.document }, manifest.as_deref()).await
     }
