@@ -142,7 +142,7 @@ impl Outputs<'_> {
 }
 
 /// Compares what was written, as a reader finds it, with what was to be written.
-fn verify(inputs: &[&DataFile], outputs: &[Unnamed], layout: &Layout) -> Result<(), ColumnsError> {
+pub(super) fn verify(inputs: &[&DataFile], outputs: &[Unnamed], layout: &Layout) -> Result<(), ColumnsError> {
     let mut found = Vec::with_capacity(outputs.len());
     for output in outputs {
         let file = describe(Source::file(output.temporary())?, layout, &output.file().uri)?;
@@ -161,7 +161,11 @@ fn verify(inputs: &[&DataFile], outputs: &[Unnamed], layout: &Layout) -> Result<
         Ok(())
     } else {
         let name = outputs.first().map(|output| output.temporary().display().to_string()).unwrap_or_default();
-        Err(ColumnsError::file(&name, format!("{written} rows were written instead of {expected}")))
+        let why = match expected == written {
+            true => "the rows that were written have other offsets than the merged files tell of".to_owned(),
+            false => format!("{written} rows were written instead of {expected}"),
+        };
+        Err(ColumnsError::file(&name, why))
     }
 }
 
