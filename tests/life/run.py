@@ -268,26 +268,40 @@ class Flush(Case):
 
 
 class Ingest(Case):
+    """Each of two sources becomes a file of the log: the first fills a row group, which has 4 MiB where memory is short."""
+
+    half = ROWS // 2
+
     def prepare(self):
         super().prepare()
-        path = self.place.live / "more.ndjson"
-        path.write_text("".join(json.dumps({"id": i, "price": 0.5, "name": None}) + "\n" for i in range(ROWS + 1, 2 * ROWS + 1)))
+        home = self.place.live.parent
+        self.config, self.sources = home / "load.toml", [home / "wide.ndjson", home / "narrow.ndjson"]
+        self.config.write_text("max_memory_bytes = 134217728\nlake = { target_compact_bytes = 1024 }\n")
+        for path, first, width in zip(self.sources, (ROWS + 1, ROWS + self.half + 1), ((4 << 20) // self.half, 0)):
+            rows = ({"id": i, "price": 0.5, "name": os.urandom(64).hex().ljust(width)} for i in range(first, first + self.half))
+            path.write_text("".join(json.dumps(row) + "\n" for row in rows))
 
     def command(self):
-        return "ingest", "r", self.place.live / "more.ndjson", "--root", self.place.root
+        return "ingest", "r", *self.sources, "--config", self.config, "--root", self.place.root
 
     def readable(self):
         rows = self.place.rows()
         check(rows == [(i, i) for i in range(1, len(rows) + 1)], f"the tables have {rows}")
 
     def again(self):
-        # A load is not run again when its rows are there; whether they are is what `show` tells.
+        # It goes on behind the rows that are there; how many they are is what `show` tells.
         end = json.loads(call("show", "r", "--root", self.place.root, "--json").stdout)["end_offset"]
-        check(end in (ROWS + 1, 2 * ROWS + 1), f"half of a file is loaded: the next offset is {end}")
-        call(*(self.command() if end == ROWS + 1 else ("flush", "r", "--root", self.place.root)))
+        loaded = end - ROWS - 1
+        check(loaded in (0, self.half, ROWS), f"half of a file is loaded: the next offset is {end}")
+        call(*self.command(), "--skip-rows", loaded)
 
     def left(self):
         return [(i, i) for i in range(1, 2 * ROWS + 1)]
+
+    def result(self):
+        files = list(self.place.root.glob("**/ingested/*.parquet"))
+        check(len(files) == 2, f"the loaded files are {files}")
+        return super().result()
 
 
 class Retain(Case):
