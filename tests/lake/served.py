@@ -10,6 +10,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import unittest
 import urllib.request
 from contextlib import ExitStack, asynccontextmanager, closing, contextmanager
 from pathlib import Path
@@ -20,6 +21,7 @@ REPOSITORY = Path(__file__).resolve().parents[2]
 sys.path += [str(REPOSITORY / "tests" / name) for name in ("conformance", "crash", "support")]
 
 from disks import locked  # noqa: E402
+from faults import injecting  # noqa: E402
 from harness.server import free_port  # noqa: E402
 from peer import Peer, parsed  # noqa: E402
 
@@ -38,8 +40,10 @@ def until(condition, what: str, patience: float = PATIENCE) -> None:
 
 def failing(path, call: str = "statx", error: str = "EIO") -> list:
     """Goes before a command, in which that call then fails for `path`. Empty where nothing can be traced."""
-    prefix = ["strace", "-D", "-f", "--seccomp-bpf", "-o", os.devnull, "-P", path, "-e", f"trace={call}", "-e", f"inject={call}:error={error}"]
-    return prefix if shutil.which("strace") and subprocess.run([*prefix, "true"], capture_output=True).returncode == 0 else []
+    try:
+        return injecting(call, f"error={error}", path)
+    except unittest.SkipTest:
+        return []
 
 
 class Served:

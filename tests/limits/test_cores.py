@@ -9,11 +9,12 @@ import unittest
 from pathlib import Path
 
 from broker import A, PATIENCE_S, TWO_CORES, Broker, StartFailed, eventually, row, rows, soon, stream
+from faults import injecting
 from harness.server import OWN_ADAPTER, Adapter, Server
 from test_backlog import WIDE, Stalled
 from test_causes import comes_to
 from test_commands import Commands
-from test_late_shard import held, injecting, thread_of
+from test_late_shard import held, thread_of
 
 ALLOWED = sorted(os.sched_getaffinity(0))
 

@@ -7,10 +7,8 @@ import errno
 import json
 import os
 import select
-import shutil
 import signal
 import socket
-import subprocess
 import threading
 import time
 import unittest
@@ -19,6 +17,7 @@ from pathlib import Path
 from urllib.parse import quote
 
 from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, Closed, Peer, eventually, http, metrics, row, rows, stream, tcp_queues
+from faults import injecting
 from harness.ws import CLOSE, TEXT, frame, upgrade
 from test_backlog import drain
 from test_causes import comes_to
@@ -36,14 +35,6 @@ QUEUED_ROWS = 'streamcast_stream_queued_rows{stream="r"}'
 
 def ptrace(request: int, thread: int) -> int:
     return ctypes.CDLL(None).ptrace(*map(ctypes.c_long, (request, thread, 0, 0)))
-
-
-def injecting(call: str, what: str) -> list[str]:
-    """The prefix of a broker to whose system calls of one kind this happens, in the words of strace."""
-    prefix = ["strace", "-D", "-f", "--seccomp-bpf", "-o", os.devnull, "-e", f"trace={call}", "-e", f"inject={call}:{what}"]
-    if not shutil.which("strace") or subprocess.run([*prefix, "true"], capture_output=True).returncode:
-        raise unittest.SkipTest("nothing can be traced here")
-    return prefix
 
 
 def names_of_threads(broker: Broker) -> dict[int, str]:
