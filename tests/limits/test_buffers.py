@@ -175,7 +175,8 @@ class Filters(Case):
         query = "?where=" + quote('{"c":[%s]}' % ",".join(["1e15"] * 12_000), safe=",")
         async with Broker(stream("r"), args=ONE_SHARD, max_shard_filter_bytes=1 << 20) as broker:
             with self.assertRaises(Closed) as end:
-                _peers = [await broker.attach("r", query) for _ in range(5)]
+                for _ in range(5):
+                    await broker.attach("r", query)
             self.assertIn("fewer values", end.exception.reason)
 
 
