@@ -8,6 +8,7 @@ from ledger import Row, Stream, Visit
 from peer import Closed, Peer, Refused
 
 ENDS = (OSError, Closed, Refused)
+PATIENCE_S = 60  # ends a wait that is hopeless
 
 
 class Publisher:
@@ -167,11 +168,11 @@ class Subscriber:
 async def audit(stream: Stream, port: int) -> bool:
     """Read on in the log to its end and judge all claims. False if the broker died meanwhile."""
     try:
-        peer = await Peer.open(port, f"/{stream.name}?offset={stream.next}")
-        hello = json.loads(await peer.first())
+        peer = await asyncio.wait_for(Peer.open(port, f"/{stream.name}?offset={stream.next}"), PATIENCE_S)
+        hello = json.loads(await asyncio.wait_for(peer.first(), PATIENCE_S))
         frontier = hello["end_offset"]
         while stream.next < frontier:
-            for payload in await peer.take():
+            for payload in await asyncio.wait_for(peer.take(), PATIENCE_S):
                 if int(payload[1 : payload.index(b",")]) < frontier and not stream.append(payload):
                     # The frontier would never be reached.
                     peer.close()
@@ -182,6 +183,9 @@ async def audit(stream: Stream, port: int) -> bool:
             stream.blame("missing", f"the log no longer reaches {stream.next}: {end.reason}")
             raise
         return False
+    except TimeoutError:
+        stream.blame("missing", f"a replay has not brought {stream.next} in {PATIENCE_S} s")
+        return True
     except (OSError, Refused):
         return False
     stream.settle(frontier)

@@ -63,6 +63,14 @@ class Judge(unittest.TestCase):
             self.assertTrue(asyncio.run(audit(log, 0)))
         self.blamed(log, "offsets not dense")
 
+    def test_a_replay_that_stops_short_ends_the_audit(self):
+        peer, log = mock.create_autospec(Peer, instance=True), stream(("a", 1))
+        peer.first.return_value = b'{"end_offset":4}'
+        peer.take.side_effect = asyncio.Event().wait
+        with mock.patch.object(Peer, "open", return_value=peer), mock.patch("actors.PATIENCE_S", 0.05):
+            self.assertTrue(asyncio.run(asyncio.wait_for(audit(log, 0), 60)))
+        self.blamed(log, "missing")
+
     def test_a_row_with_other_content(self):
         log = stream()
         log.append(frame(1, "a", 1).replace(b"xx", b"xy"))

@@ -35,12 +35,11 @@ HERE = Path(__file__).resolve().parent
 sys.path[:0] = [str(HERE), str(HERE.parent / "conformance")]
 sys.dont_write_bytecode = True
 
-from actors import ExactlyOnce, Publisher, Subscriber, audit  # noqa: E402
+from actors import PATIENCE_S, ExactlyOnce, Publisher, Subscriber, audit  # noqa: E402
 from harness.server import Adapter, Server, StartFailed  # noqa: E402
 from ledger import Stream  # noqa: E402
 from peer import Peer, rng  # noqa: E402
 
-PATIENCE_S = 60  # ends a wait that is hopeless
 SCHEMA = {
     "type": "object",
     "properties": {
@@ -210,7 +209,12 @@ class Storm:
         await peer.first()
         at = 0
         while at < len(stream.digests):
-            for payload in await peer.take():
+            try:
+                payloads = await asyncio.wait_for(peer.take(), PATIENCE_S)
+            except TimeoutError:
+                stream.blame("missing", f"the last replay has not brought {at + 1} in {PATIENCE_S} s")
+                break
+            for payload in payloads:
                 if hash(payload) != stream.digests[at]:
                     stream.blame("reused", f"offset {at + 1} changed between two replays")
                 at += 1
