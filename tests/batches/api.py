@@ -76,16 +76,18 @@ class Api:
 
     def everything(self, name: str, after=None, limit=1000) -> list:
         """All entries after a cursor, page by page."""
-        found = []
+        found, moved = [], time.monotonic()
         while True:
             query = {"limit": limit} | ({"after": after} if after else {})
             answer = self.read(name, **query)
             assert answer.status == 200, answer.body
             page = answer.json
             found += page["entries"]
-            after = page["cursor"]
             if page["cursor"] == page["head"]:
                 return found
+            if page["cursor"] != after:
+                after, moved = page["cursor"], time.monotonic()
+            assert time.monotonic() - moved < self.timeout, f"the cursor stays at {after}, before the head {page['head']}"
 
 
 def until(condition, timeout: float = 60):
