@@ -6,11 +6,14 @@ import shutil
 import subprocess
 import urllib.error
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor, as_completed
 
 from served import BINARY, PATIENCE, Served, offsets_of
 from test_mover import Case, s3_env, s3_head
 
 WRITERS, TURNS, ROWS = 8, 5, 3
+#: Inserts of one stream that may wait for its table.
+MAX_WAITING = 96
 SCHEMA = {"type": "object", "properties": {"id": {"type": "integer"}}, "required": ["id"]}
 
 
@@ -52,6 +55,24 @@ class Acknowledged(Case):
                 status, answer = self.insert(broker, [{"id": 7}], "key")
                 self.assertEqual((status, answer["duplicate"], len(proxy.struck)), (200, True, 3), answer)
                 self.assertEqual(self.restored(broker, "s3://tables/other"), [7])
+
+    async def test_one_more_insert_than_may_wait_is_refused_and_not_stored(self):
+        import s3
+
+        with s3.FaultProxy(s3.shared().endpoint) as proxy, ThreadPoolExecutor(MAX_WAITING + 1) as threads:
+            with Served('acknowledge = "table"', s3_head(proxy.endpoint), 'published = "s3://tables/crowded"', s3_env()) as broker:
+                proxy.fail("hold", method="PUT")
+                inserts = {threads.submit(self.insert, broker, [{"id": number}]): number for number in range(MAX_WAITING + 1)}
+                refused = next(as_completed(inserts))
+                proxy.heal()
+                status, answer = refused.result()
+                self.assertEqual(status, 429, answer)
+                self.assertIn("wait for the published table", answer["error"]["message"])
+                del inserts[refused]
+                self.assertEqual([insert.result()[0] for insert in inserts], [200] * MAX_WAITING)
+                # Their places are free again.
+                self.assertEqual(self.insert(broker, [{"id": 1_000}])[0], 200)
+                self.assertEqual(sorted(self.ids(broker)), [*inserts.values(), 1_000])
 
     def restored(self, broker: Served, published: str) -> list[int]:
         """The ids that there are after the loss of the machine."""
