@@ -289,6 +289,23 @@ mod tests {
     }
 
     #[test]
+    fn tokens_beyond_their_room_are_turned_away_unless_they_share_a_check() {
+        let policy = Arc::new(Policy::load(&PolicySources::default()).unwrap());
+        // The thread takes nothing until the test is over.
+        let (_running, over) = bounded::<()>(0);
+        let settle = move || over.recv().unwrap_or(());
+        let pool = Pool::start(1, settle, &Vitals::default(), Arc::new(Limiter::new()), || None).unwrap();
+        let check = |number: usize| {
+            let mut fingerprint = [0; 32];
+            fingerprint[..size_of::<usize>()].copy_from_slice(&number.to_le_bytes());
+            pool.check(&policy, Credential::Token(String::new()), fingerprint, None, Box::new(|_| ()))
+        };
+        assert!((0..MAX_TOKENS).all(check));
+        assert!(!check(MAX_TOKENS));
+        assert!(check(0));
+    }
+
+    #[test]
     fn keys_are_looked_after_between_checks_however_many_wait() {
         const CHECKS: u8 = 50;
         let policy = Arc::new(Policy::load(&PolicySources::default()).unwrap());
