@@ -2,11 +2,13 @@
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::path::Path;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use super::{AdoptRefused, HttpError, HttpHandle, HttpLimits, HttpSettings, UpgradeHead, start};
 use crate::telemetry::{StreamCounters, Telemetry};
+use crate::tls::{Certificates, TlsFiles};
 
 type Upgraded = (TcpStream, UpgradeHead, Vec<u8>);
 
@@ -241,6 +243,27 @@ fn connections_over_the_limit_are_told_and_closed() {
     let deadline = Instant::now() + Duration::from_secs(60);
     while status(&get(&rig, "/healthz")) != 200 {
         assert!(Instant::now() < deadline, "the permits did not come back");
+    }
+}
+
+#[test]
+fn handshakes_over_their_limit_are_closed_without_a_word() {
+    let testdata = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/tls/testdata");
+    let files = TlsFiles { cert: testdata.join("cert.pem"), key: testdata.join("key.pem"), client_ca: None };
+    let rig = rig(0, |settings| {
+        settings.certificates = Some(Certificates::load(&files, false).expect("certificates"));
+        settings.limits.max_handshakes = 2;
+        settings.limits.head_timeout = Duration::from_secs(600);
+    });
+    let held: Vec<TcpStream> = (0..2).map(|_| connect(&rig)).collect();
+    assert_eq!(connect(&rig).read(&mut [0]).expect("closed"), 0);
+    let refused = rig.refusals.recv_timeout(Duration::from_secs(60)).expect("refused");
+    assert_eq!(refused, AdoptRefused::Full { max_http_connections: 2 });
+    drop(held);
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while rig.handle.handshakes() > 0 {
+        assert!(Instant::now() < deadline, "the places did not come back");
+        std::thread::sleep(Duration::from_millis(1));
     }
 }
 
