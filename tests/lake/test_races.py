@@ -162,6 +162,15 @@ class Races(WithBucket, Ended):
         self.assertLessEqual(restored.items(), self.objects().items())
         await self.goes_on(self.heir)
 
+    async def test_no_offset_is_given_again_after_a_revival_that_the_documents_there_lack(self):
+        self.done(self.former, "retire", "t")
+        self.proxy.fail("deny", "PUT", r"t\.metadata/\d")
+        # It holds in the data root, whose broker would take rows from offset 4 on.
+        self.assertEqual(command(self.former, "revive", "t").returncode, 4)
+        self.former.root.rename(self.former.home / "lost")
+        done = command(self.heir, *self.restore, "--revive")
+        self.assertIn(f"the next row gets offset {4 + 2**40}\n", done.stdout, done)
+
     async def test_a_revival_that_a_deletion_has_overtaken_leaves_no_table(self):
         self.done(self.former, "retire", "t")
         with self.slow("/t-v2" + TABLE_VERSION, lambda: command(self.rival, *self.restore, "--revive")) as restored:

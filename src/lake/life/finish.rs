@@ -39,11 +39,7 @@ pub(super) async fn finish(
     estate.moving.flush(&record.name).await?;
     step("rows published");
     let layout = layout(&record.name, live)?;
-    let mut table = match Table::open_own(estate.grounds.store, &live.table(), document.owner.as_ref()).await? {
-        Some(table) => table,
-        None => Table::create_or_open(estate.grounds.store, &table_spec(&layout, live)?).await?,
-    };
-    table.check_owner(document.owner.as_ref())?;
+    let mut table = live_table(estate.grounds.store, document, &layout).await?;
     step("table there");
     let files = table.files_with_columns().await?;
     let known = estate.grounds.catalog.find(&record.name, &live.name)?;
@@ -66,6 +62,17 @@ pub(super) async fn finish(
     let end = record.end_offset;
     let statistics = log_statistics(&layout, &live.name, live.start_offset, Some(end), &files);
     Ok(Finished { end, ts_us: stamps(&files), statistics })
+}
+
+/// The table of the last log of `document`, which is made if there is none. One of another data root is refused.
+pub(super) async fn live_table(store: &Store, document: &Document, layout: &Layout) -> Result<Table, LifeError> {
+    let (live, owner) = (&document.live_log, document.owner.as_ref());
+    let table = match Table::open_own(store, &live.table(), owner).await? {
+        Some(table) => table,
+        None => Table::create_or_open(store, &table_spec(layout, live)?).await?,
+    };
+    table.check_owner(owner)?;
+    Ok(table)
 }
 
 /// When so many files have proved to be lost, the listing is believed for the others.
