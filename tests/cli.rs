@@ -54,6 +54,7 @@ fn a_wrong_command_line_ends_with_2() {
         (&["subscribe", "ws://127.0.0.1/r?where={}", "--where", "{}"], "has a where= already"),
         (&["publish", "ws://127.0.0.1/r", "--publisher", ""], "1 to 128 bytes"),
         (&["publish", "ws://127.0.0.1/r", "--continue"], "--publisher"),
+        (&["publish", "ws://127.0.0.1/r?publisher=a", "--publisher", "b"], "has a publisher= already"),
         (&["publish", "ws://127.0.0.1/r?offset=7"], "are for subscribers"),
         (&["publish", "ws://127.0.0.1/r?where={}"], "are for subscribers"),
         (&["demo", "--rate", "0"], "is not between"),

@@ -84,6 +84,9 @@ pub fn run(args: Args) -> Exit {
     if address.offset.is_some() || address.filter.is_some() {
         return Exit::Usage.because("offset= and where= in an address are for subscribers; they leave no row out here");
     }
+    if args.publisher.is_some() && address.publisher.is_some() {
+        return Exit::Usage.because("the address has a publisher= already; leave out that or --publisher");
+    }
     let publisher = args.publisher.or_else(|| address.publisher.take());
     if publisher.as_ref().is_some_and(|id| id.is_empty() || id.len() > 128) {
         return Exit::Usage.because("a publisher id has 1 to 128 bytes");
