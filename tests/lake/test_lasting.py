@@ -1,6 +1,7 @@
 """Something is wrong for so long that expiry and sweeps come to it. They delete no file that may be the only one with its rows."""
 
 import asyncio
+import json
 import os
 import shutil
 import tempfile
@@ -47,6 +48,19 @@ class Lasting(Case):
             restored = command(broker, "restore", "t", "--published", f"file://{mount}")
             self.assertEqual(restored.returncode, 0)
             self.assertRegex(restored.stderr, f"missing or damaged.*{lost.name}")
+
+    async def test_no_stream_goes_on_behind_the_highest_offset(self):
+        mount = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        with Served(stream=f'published = "file://{mount}"') as broker:
+            await broker.publish(0, 1)
+            broker.stop()
+            shutil.rmtree(broker.root)
+            version = max(mount.glob("t/t/metadata/*.metadata.json"))
+            table, last = json.loads(version.read_text()), 2**63 - 1
+            for key, value in ("litelink.issued_through", last), ("litelink.retired", {"through": last, "at": ""}):
+                with self.subTest(key):
+                    version.write_text(json.dumps(table | {"properties": table["properties"] | {key: json.dumps(value)}}))
+                    self.assertIn("are used up", command(broker, "restore", "t", "--published", f"file://{mount}").stderr)
 
     async def test_a_stream_that_is_restored_from_its_table_misses_the_disk_at_its_first_start(self):
         mount = Path(self.enterContext(tempfile.TemporaryDirectory()))

@@ -185,7 +185,7 @@ pub async fn restore(estate: &mut Estate<'_>, wanted: &Wanted<'_>) -> Result<Res
     // A log that begins now was never written by anybody else.
     let begins =
         resumes && finished.is_empty() && table.is_none() && !may_be_old(estate.grounds.root, wanted, &found.document);
-    let next_offset = if begins { issued + 1 } else { (issued + 1).checked_add(FENCE).ok_or_else(exhausted)? };
+    let next_offset = issued.checked_add(if begins { 1 } else { 1 + FENCE }).ok_or_else(exhausted)?;
     let layout = layout(stream, live)?;
     let (issued_through, writer_epoch) = (Some(next_offset - 1), Some(estate.grounds.catalog.writer_epoch()));
     let commit = Commit { issued_through, writer_epoch, owner: Some(owner), ..Commit::default() };

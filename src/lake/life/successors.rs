@@ -37,7 +37,7 @@ pub(super) async fn follow_tables(
         let end = mark
             .and_then(|mark| mark.through)
             .max(table.issued_through())
-            .map_or(1, |last| last + 1)
+            .map_or(1, |last| last.saturating_add(1))
             .max(old.start_offset);
         let (layout, files) = (layout(&document.stream, &old)?, table.files_with_columns().await?);
         *known = holes(store, &layout, std::mem::take(known), &files, (old.start_offset, end)).await?;
