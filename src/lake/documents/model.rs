@@ -207,6 +207,11 @@ impl Document {
         if end.is_some_and(|end| end > document.live_log.start_offset) {
             return Err(format!("the log {:?} starts before the one in front of it ends", document.live_log.name));
         }
+        let starts = document.sealed_logs.iter().map(|log| log.start_offset).chain([document.live_log.start_offset]);
+        let retired_at = document.retirement.as_ref().map(|retirement| retirement.end_offset);
+        if starts.chain(retired_at).any(i64::is_negative) {
+            return Err("it has a negative offset".to_owned());
+        }
         // They are joined to paths of this host, and the document may come from a bucket.
         let dropped = document.pending.iter().flat_map(|pending| pending.dropped.iter().map(|log| log.name.as_str()));
         let mut names = document.schemas().map(|(log, _)| log).chain(dropped).chain(document.manifest.as_deref());
@@ -401,6 +406,8 @@ mod tests {
         assert!(Document::parse(&newer).expect_err("newer").contains("its format is 4"));
         let without = document.text().replace("\"stream_id\"", "\"stream_ix\"");
         assert!(Document::parse(&without).expect_err("a key").contains("stream_id"));
+        let below = Document::new("t", "id", live("t", i64::MIN));
+        assert!(Document::parse(&below.text()).expect_err("no offset").contains("negative"));
         for name in ["/etc", "..", "t/../../u"] {
             let abroad = Document::new("t", "id", live(name, 1));
             assert!(Document::parse(&abroad.text()).expect_err(name).contains("is no name"));
