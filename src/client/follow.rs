@@ -184,7 +184,7 @@ impl Follower {
 
     /// The offset is refused. That may be because it is another stream's; and rows that are only too far back are there
     /// still.
-    async fn not_replayable(&mut self, refusal: Closed) -> Result<Event, ClientError> {
+    async fn not_replayable(&mut self, mut refusal: Closed) -> Result<Event, ClientError> {
         let greeting = match self.follow.greeting().await {
             Ok(greeting) => greeting,
             Err(error) => return self.failed(error),
@@ -203,6 +203,10 @@ impl Follower {
             Ok(()) => {}
             Err(error) if error.is_retryable() => return self.failed(error),
             Err(_) => {
+                // Rows that are gone are called too old as well, if many have come since. No larger bound brings them back.
+                if let earliest @ Some(_) = pages.earliest() {
+                    refusal.kind = CloseKind::NotReplayable(NotReplayable::Evicted { offset: Some(from), earliest });
+                }
                 return match self.follow.greeting().await.and_then(|now| check_id(Some(id), &now)) {
                     // Not a broker that serves them, or not to this client.
                     Ok(()) => Err(refusal.into()),

@@ -14,7 +14,8 @@ enum Answer {
     /// The greeting of the stream with this id.
     Greeting(&'static str),
     Close(u16, &'static str),
-    NoPage,
+    /// An answer of HTTP with this status and body.
+    NoPage(u16, &'static str),
     /// The connection is closed.
     Nothing,
 }
@@ -25,11 +26,11 @@ impl Answer {
             Self::Greeting(id) => Message::text(format!(r#"{{"streamcast":4,"end_offset":9,"stream_id":"{id}"}}"#)),
             Self::Close(code, reason) => Message::Close(Some(CloseFrame { code: code.into(), reason: reason.into() })),
             Self::Nothing => return,
-            Self::NoPage => {
+            Self::NoPage(status, body) => {
                 let mut lines = BufReader::new(socket).lines();
                 while lines.next_line().await.expect("a request").is_some_and(|line| !line.is_empty()) {}
-                let answer = b"HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n";
-                return lines.get_mut().write_all(answer).await.expect("sent");
+                let answer = format!("HTTP/1.1 {status} No\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+                return lines.get_mut().write_all(answer.as_bytes()).await.expect("sent");
             }
         };
         let mut peer = accept_async(socket).await.expect("an upgrade");
@@ -40,7 +41,7 @@ impl Answer {
 
 /// How following ends that begins too far back and gets no page, if the stream is asked for after that.
 async fn without_pages(then: Answer) -> ClientError {
-    too_far_back([Answer::NoPage, then]).await
+    too_far_back([Answer::NoPage(404, ""), then]).await
 }
 
 /// The same with these answers from the request for a page on.
@@ -66,6 +67,15 @@ async fn rows_are_called_too_old_only_while_their_stream_is_there() {
     assert!(matches!(error, ClientError::Closed(Closed { kind: CloseKind::NoSuchStream(_), .. })), "{error}");
     let error = without_pages(Answer::Greeting("another")).await;
     assert!(matches!(error, ClientError::AnotherStream { .. }), "{error}");
+}
+
+#[tokio::test]
+async fn rows_that_are_gone_are_not_called_too_old() {
+    let expired = r#"{"error":{"code":"cursor_expired","details":{"earliest":"cur_x","earliestOffset":7}}}"#;
+    let error = too_far_back([Answer::NoPage(410, expired), Answer::Greeting("one")]).await.to_string();
+    assert!(error.starts_with("offset 1 is no longer in the broker's log, which goes on at 7."), "{error}");
+    let error = without_pages(Answer::Greeting("one")).await.to_string();
+    assert!(error.contains("raise its max_replay"), "{error}");
 }
 
 #[tokio::test]

@@ -5,6 +5,7 @@ use std::pin::Pin;
 
 use bytes::Bytes;
 use serde::Deserialize;
+use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::address::Address;
@@ -12,6 +13,7 @@ use super::control::Control;
 use super::error::ClientError;
 use super::row::Row;
 use super::transport::Trust;
+use crate::schema::json;
 
 /// So many pages in a row may end where they began. A broker gives one when it has stood still for seconds.
 const MAX_IDLE_PAGES: usize = 5;
@@ -35,6 +37,8 @@ pub(super) struct Pages {
     least: u64,
     /// How many of the last pages have ended where they began.
     idle_pages: usize,
+    /// Where rows begin, if the broker has said that those asked for are not kept any more.
+    earliest: Option<u64>,
 }
 
 #[derive(Deserialize)]
@@ -65,12 +69,18 @@ impl Pages {
             end,
             least: offset,
             idle_pages: 0,
+            earliest: None,
         }
     }
 
     /// Offset behind the last row when reading began: every row before it has been handed out when there are no more.
     pub fn end(&self) -> u64 {
         self.end
+    }
+
+    /// The first offset that can be read, once a page was refused for lying before it.
+    pub fn earliest(&self) -> Option<u64> {
+        self.earliest
     }
 
     /// The next row, or `None` at the end. Cancel-safe.
@@ -98,7 +108,11 @@ impl Pages {
         self.fetch = None;
         match fetched? {
             (200, body) => self.take(&body),
-            (status, _) => Err(ClientError::Http { status, wanted: "a page of rows" }),
+            (status, body) => {
+                let refusal: Value = json::deserialize(&body).unwrap_or_default();
+                self.earliest = refusal["error"]["details"]["earliestOffset"].as_u64();
+                Err(ClientError::Http { status, wanted: "a page of rows" })
+            }
         }
     }
 
