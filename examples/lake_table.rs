@@ -188,7 +188,7 @@ impl Session {
             "retired": table.retired(),
             "sort_by": table.sort_by(),
             "arrow_schema": table.arrow_schema(),
-            "snapshots": table.snapshots().len(),
+            "snapshots": table.snapshot_count(),
         }))
     }
 }

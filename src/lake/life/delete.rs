@@ -154,7 +154,7 @@ async fn forestall_restores(store: &Store, document: &Document) -> Result<bool, 
         return Ok(false);
     }
     // A restore has made it and not taken it. The next stream of the name would meet it when it is migrated.
-    let Some(next) = next.filter(|next| next.snapshots().is_empty()) else { return Ok(true) };
+    let Some(next) = next.filter(|next| next.snapshot_count() == 0) else { return Ok(true) };
     delete_if_own(store, next.location(), owner).await
 }
 

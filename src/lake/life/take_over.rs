@@ -65,7 +65,7 @@ pub(super) async fn take_last(
     };
     if is_deleted
         && was_unused
-        && table.snapshots().is_empty()
+        && table.snapshot_count() == 0
         && let Err(error) = delete_if_bare(grounds.store, table.location(), commit.owner.as_ref()).await
     {
         tracing::warn!(table = table.location(), %error, "the empty table of a deleted stream is left; delete it by hand");

@@ -133,7 +133,7 @@ async fn purge_log(
             return shared.catalog.first_condemned(log)?.map_or(Ok(newest), |_| Err(lost));
         }
         // What a commit that was cut off has left goes with no state. A log that is over gets no more states to wait for.
-        let is_last = |slot: &Option<Table>| slot.as_ref().is_some_and(|table| table.snapshots().len() <= 1);
+        let is_last = |slot: &Option<Table>| slot.as_ref().is_some_and(|table| table.snapshot_count() <= 1);
         let is_due = waiting == Waiting::Sweep || (is_over && is_last(&*stream.table.lock().await));
         if is_due && shared.catalog.first_condemned(log)?.is_some() {
             sweep_all(shared, stream, false).await?;

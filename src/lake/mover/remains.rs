@@ -70,7 +70,7 @@ async fn clear_log(
     let unchanged = table.unchanged_for().await?;
     let retention = stream.settings.snapshot_retention;
     let is_last = unchanged > retention.max(min_age);
-    if !is_last && (unchanged <= retention || table.snapshots().len() <= 1) && !table.is_dated_ahead().await? {
+    if !is_last && (unchanged <= retention || table.snapshot_count() <= 1) && !table.is_dated_ahead().await? {
         return Ok(false);
     }
     let log = match sealed {

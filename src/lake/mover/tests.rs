@@ -547,7 +547,7 @@ fn what_waits_for_the_table_becomes_one_file_first() {
         here.flush();
         let mut table = here.lake.table("t").expect("opens").expect("a table");
         assert_eq!(here.lake.block_on(table.files()).expect("read").len(), 1);
-        assert_eq!((table.snapshots().len(), here.table_rows()), (1, 1_000));
+        assert_eq!((table.snapshot_count(), here.table_rows()), (1, 1_000));
         assert_eq!(here.replay(1, 4_096), offsets(1..1_001));
     }
 }

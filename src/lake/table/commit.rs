@@ -25,7 +25,7 @@ pub(super) const MAX_ATTEMPTS: usize = 5;
 /// The offsets that a snapshot added or replaced, as `start-end`.
 pub(super) const OFFSETS: &str = "streamcast.offsets";
 /// The epoch of the server that made a snapshot.
-pub(super) const EPOCH: &str = "streamcast.writer-epoch";
+const EPOCH: &str = "streamcast.writer-epoch";
 
 /// What goes with a change of a table.
 #[derive(Debug, Clone, Default)]

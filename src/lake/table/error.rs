@@ -130,14 +130,6 @@ pub enum TableError {
         /// The table.
         location: String,
     },
-    /// There is no such snapshot, or no longer.
-    #[error("the table {location} has no snapshot {snapshot_id}; it may have expired")]
-    NoSnapshot {
-        /// The table.
-        location: String,
-        /// The snapshot.
-        snapshot_id: i64,
-    },
     /// The library of the format refused.
     #[error("cannot {action} of the table {location}: {source}")]
     Format {

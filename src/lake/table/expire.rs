@@ -122,8 +122,7 @@ impl Table {
     /// # Errors
     /// When the current version makes no sense.
     pub fn is_held_back(&self) -> Result<bool, TableError> {
-        Ok(self.metadata().snapshots().count() > 1
-            && Document::of(self.metadata_uri(), self.metadata())?.has_branches())
+        Ok(self.snapshot_count() > 1 && Document::of(self.metadata_uri(), self.metadata())?.has_branches())
     }
 
     /// Deletes data files, then manifests and lists, then versions.

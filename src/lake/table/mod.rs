@@ -29,7 +29,6 @@ pub use error::TableError;
 pub use expire::{Expire, Expired};
 pub use live::Table;
 pub use properties::{Changes, Retired};
-pub use snapshots::SnapshotInfo;
 pub use spec::TableSpec;
 pub use sweep::{Sweep, Swept};
 

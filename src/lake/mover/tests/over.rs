@@ -108,9 +108,9 @@ fn a_finished_log_keeps_only_the_files_of_its_last_state_and_is_done_with_then()
         here.lake.catalog().discard(&part, 0).expect("noted");
         let open = || here.lake.block_on(Table::open(here.lake.store(), &location)).expect("read").expect("a table");
         let live = here.lake.block_on(open().files()).expect("read").len();
-        assert!(data_files(&place).len() > live && open().snapshots().len() > 1);
+        assert!(data_files(&place).len() > live && open().snapshot_count() > 1);
         work_until(&here, || data_files(&place).len() == live);
-        assert_eq!(open().snapshots().len(), 1);
+        assert_eq!(open().snapshot_count(), 1);
         // As after an hour.
         let clear = || {
             std::thread::sleep(Duration::from_millis(3));
@@ -127,7 +127,7 @@ fn a_finished_log_keeps_only_the_files_of_its_last_state_and_is_done_with_then()
         erase(dir.path(), &[], vec![7]);
         let here = rig_with(dir.path(), &[], None, true, still());
         let open = || here.lake.block_on(Table::open(here.lake.store(), &location)).expect("read").expect("a table");
-        work_until(&here, || !open().is_cleared() && open().snapshots().len() == 1 && data_files(&place).len() == live);
+        work_until(&here, || !open().is_cleared() && open().snapshot_count() == 1 && data_files(&place).len() == live);
         assert_eq!(here.lake.block_on(open().row_count()).expect("counted"), 799);
     }
 }

@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use iceberg::spec::{NestedField, PrimitiveType, Schema, Type};
 
-use super::fixture::{file, named, names, spec, table};
+use super::fixture::{file, files_at, named, names, spec, table};
 use crate::lake::Owner;
 use crate::lake::data_file::{ColumnStats, DataFile};
 use crate::lake::store::Store;
+use crate::lake::table::commit::OFFSETS;
 use crate::lake::table::manifests;
 use crate::lake::table::{Commit, Retired, Table, TableError, TableSpec, delete_all};
 
@@ -102,9 +103,10 @@ async fn files_are_added_once() {
     // The first handle learns of it.
     assert!(table.refresh().await.expect("read"));
     assert_eq!(table.extent().await.expect("read"), Some((1, 31)));
-    let snapshots = table.snapshots();
-    assert_eq!(snapshots.iter().map(|it| it.offsets).collect::<Vec<_>>(), [Some((1, 30)), Some((30, 31))]);
-    assert_eq!(ranges(&table.files_at(snapshots[0].snapshot_id).await.expect("read")).len(), 3);
+    let snapshots = table.ordered_snapshots();
+    let offsets: Vec<_> = snapshots.iter().map(|it| it.summary().additional_properties[OFFSETS].as_str()).collect();
+    assert_eq!(offsets, ["1-30", "30-31"]);
+    assert_eq!(files_at(&table, snapshots[0].snapshot_id()).await.len(), 3);
 }
 
 #[tokio::test]
@@ -216,11 +218,12 @@ async fn a_replacement_is_one_snapshot() {
     let files: Vec<_> = (0..700).map(|at| file(&table, at * 10 + 1, at * 10 + 11)).collect();
     table.append(&files[..600], &Commit::default()).await.expect("added");
     table.append(&files[600..], &Commit::default()).await.expect("added");
-    let before = table.snapshots();
+    let before = table.snapshot_count();
+    let old = table.current_snapshot().expect("a snapshot").snapshot_id();
     let merged = [named(&table, "compacted/1", 5001, 5501), named(&table, "compacted/2", 5501, 6001)];
     let done = table.replace(5001..6001, &merged, &Commit::default()).await.expect("replaced");
     assert_eq!((done.added, done.removed, done.extent), (2, 100, Some((1, 7001))));
-    assert_eq!(table.snapshots().len(), before.len() + 1);
+    assert_eq!(table.snapshot_count(), before + 1);
     let again = table.replace(5001..6001, &merged, &Commit::default()).await.expect("nothing to do");
     assert_eq!((again.snapshot_id, again.version), (None, done.version));
     let mut other = reopened(&table).await;
@@ -228,8 +231,7 @@ async fn a_replacement_is_one_snapshot() {
     assert_eq!((now.len(), other.row_count().await.expect("read")), (602, 7000));
     assert!(now.windows(2).all(|pair| pair[0].end == pair[1].start));
     // The state before is still there as it was.
-    let old = before.last().expect("a snapshot").snapshot_id;
-    assert_eq!(ranges(&table.files_at(old).await.expect("read")), ranges(&files));
+    assert_eq!(ranges(&files_at(&table, old).await), ranges(&files));
     // Everything replaced by one file: the manifests do not pile up.
     let one = [named(&table, "compacted/all", 1, 7001)];
     table.replace(1..7001, &one, &Commit::default()).await.expect("replaced");

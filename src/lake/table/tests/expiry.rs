@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::path::Path;
 use std::time::Duration;
 
-use super::fixture::{at, file, named, names, table};
+use super::fixture::{at, file, files_at, named, names, table};
 use crate::lake::Owner;
 use crate::lake::store::Store;
 use crate::lake::table::spec::RECENT;
@@ -55,7 +55,7 @@ async fn a_state_stays_an_hour_after_it_was_superseded() {
     assert_eq!(data, ["1.parquet"]);
     let mut other = Table::open(&Store::default(), table.location()).await.expect("read").expect("a table");
     assert_eq!(other.extent().await.expect("read"), Some((1, 20)));
-    assert_eq!(other.snapshots().len(), 1);
+    assert_eq!(other.snapshot_count(), 1);
 }
 
 #[tokio::test]
@@ -118,14 +118,14 @@ async fn metadata_is_bounded_by_age_and_not_by_number() {
         let there = names(&dir.path().join("log/metadata")).len();
         most = most.max(there);
     }
-    assert_eq!(table.snapshots().len(), 32);
+    assert_eq!(table.snapshot_count(), 32);
     // An hour of commits, each with a version, a list and a manifest, and a version for each expiry.
     assert!(most < 32 * 4 + 20, "{most} files of metadata");
     assert_eq!(table.files().await.expect("read").len(), 70);
     let mut other = Table::open(&Store::default(), table.location()).await.expect("read").expect("a table");
     assert_eq!(other.files().await.expect("read").len(), 70);
-    let oldest = other.snapshots()[0].snapshot_id;
-    assert!(!other.files_at(oldest).await.expect("still readable").is_empty());
+    let oldest = other.ordered_snapshots()[0].snapshot_id();
+    assert!(!files_at(&other, oldest).await.is_empty());
 }
 
 #[tokio::test]

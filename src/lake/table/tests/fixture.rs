@@ -8,7 +8,8 @@ use iceberg::spec::{ListType, NestedField, PrimitiveType, Schema, Type};
 
 use crate::lake::data_file::{ColumnStats, DataFile};
 use crate::lake::store::Store;
-use crate::lake::table::{Commit, Table, TableSpec};
+use crate::lake::table::index::Live;
+use crate::lake::table::{Commit, Table, TableSpec, manifests};
 
 pub(super) fn schema() -> Schema {
     let long = || Type::Primitive(PrimitiveType::Long);
@@ -68,6 +69,14 @@ pub(super) fn named(table: &Table, name: &str, start: i64, end: i64) -> DataFile
 
 pub(super) fn at(now_ms: i64) -> Commit {
     Commit { now_ms: Some(now_ms), ..Commit::default() }
+}
+
+/// The live files of a state that has not expired, as a reader finds them.
+pub(super) async fn files_at(table: &Table, snapshot_id: i64) -> Vec<DataFile> {
+    let snapshot = table.metadata().snapshot_by_id(snapshot_id).expect("not expired");
+    let listed = manifests::read_list(&table.store, &table.location, snapshot).await.expect("a list");
+    let index = manifests::read_index(&table.store, table.metadata(), listed).await.expect("manifests");
+    index.files.iter().map(Live::data_file).collect()
 }
 
 /// The names of the files below a directory.

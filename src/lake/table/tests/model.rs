@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 
-use super::fixture::{at, file, named, table};
+use super::fixture::{at, file, files_at, named, table};
 use crate::lake::store::Store;
 use crate::lake::table::{Expire, Table};
 
@@ -111,8 +111,8 @@ async fn run(steps: Vec<Step>) -> Result<(), TestCaseError> {
         for file in &files {
             prop_assert!(std::fs::exists(file.uri.trim_start_matches("file://")).expect("asked"), "{}", file.uri);
         }
-        for snapshot in table.snapshots() {
-            for file in table.files_at(snapshot.snapshot_id).await.expect("an earlier state") {
+        for snapshot in table.ordered_snapshots() {
+            for file in files_at(&table, snapshot.snapshot_id()).await {
                 prop_assert!(std::fs::exists(file.uri.trim_start_matches("file://")).expect("asked"), "{}", file.uri);
             }
         }
