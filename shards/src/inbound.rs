@@ -72,12 +72,6 @@ pub enum Flow {
 const MAX_HEADER_BYTES: usize = 14;
 
 impl Inbound {
-    /// Whether nothing is kept, so that the decoder needs no memory.
-    #[must_use]
-    pub fn is_idle(&self) -> bool {
-        self.pending.is_empty() && self.fragmented_text.is_none()
-    }
-
     /// Whether bytes are kept that may hold whole messages (after [`Flow::Stop`]).
     #[must_use]
     pub fn has_pending(&self) -> bool {

@@ -126,7 +126,7 @@ fn a_consumer_can_stop_and_go_on_later() {
     assert_eq!(one(&mut inbound, &mut []), Flow::Stop);
     assert_eq!(one(&mut inbound, &mut []), Flow::Continue);
     assert_eq!(seen, b"abc");
-    assert!(inbound.is_idle());
+    assert!(!inbound.has_pending());
 }
 
 #[test]
@@ -146,7 +146,7 @@ fn a_consumer_can_stop_after_a_frame_that_came_in_pieces() {
             assert!(decoded.is_ok(), "cut at {cut}");
         }
         assert_eq!(seen, b"abc", "cut at {cut}");
-        assert!(inbound.is_idle(), "cut at {cut}");
+        assert!(!inbound.has_pending(), "cut at {cut}");
     }
     let whole = decoded(&bytes, bytes.len()).expect("well-formed");
     bytes.truncate(bytes.len() - 1);

@@ -153,12 +153,6 @@ impl HttpHandle {
         self.0.app.health.set(Readiness::Draining);
     }
 
-    /// How many more connections would be taken now.
-    #[must_use]
-    pub fn free_connections(&self) -> usize {
-        self.0.app.places.free()
-    }
-
     /// How many connections are open here, on their way to a shard or not.
     #[must_use]
     pub fn connections(&self) -> usize {

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
-use super::{AdoptRefused, HttpError, HttpHandle, HttpLimits, HttpSettings, UpgradeHead, start};
+use super::{AdoptRefused, HttpError, HttpHandle, HttpSettings, UpgradeHead, start};
 use crate::telemetry::{StreamCounters, Telemetry};
 use crate::tls::{Certificates, TlsFiles};
 
@@ -192,7 +192,7 @@ fn a_websocket_after_other_requests_goes_back_with_all_its_bytes() {
         let mut heard = String::new();
         socket.read_to_string(&mut heard).expect("heard");
         assert_eq!(heard, "hello");
-        assert_eq!(rig.handle.free_connections(), HttpLimits::default().max_http_connections);
+        assert_eq!(rig.handle.connections(), 0);
     }
 }
 
@@ -376,7 +376,7 @@ fn a_stop_ends_idle_connections_at_once_and_stuck_ones_at_the_deadline() {
     assert_eq!(status(&answer(&mut idle)), 200);
     let mut stuck = connect(&rig);
     stuck.write_all(b"GET /heal").expect("sent");
-    while rig.handle.free_connections() > HttpLimits::default().max_http_connections - 2 {
+    while rig.handle.connections() < 2 {
         std::thread::yield_now();
     }
     let began = Instant::now();
