@@ -74,12 +74,6 @@ impl EndOffset {
         self.durable
     }
 
-    /// The offset the next row gets if everything assigned so far commits.
-    #[must_use]
-    pub fn assigned(&self) -> i64 {
-        self.assigned
-    }
-
     /// Gives `rows` adjacent offsets to one frame and returns the first; `None` when the offset space of
     /// 63 bits has no room left, in which case nothing is given out.
     pub fn assign(&mut self, rows: u32) -> Option<AssignedOffset> {
@@ -108,20 +102,20 @@ mod tests {
         let mut end = EndOffset::new(FIRST_OFFSET);
         assert_eq!(end.assign(2).map(AssignedOffset::get), Some(1));
         assert_eq!(end.assign(3).map(AssignedOffset::get), Some(3));
-        assert_eq!((end.durable(), end.assigned()), (1, 6));
+        assert_eq!((end.durable(), end.assigned), (1, 6));
         end.abandon();
         let first = end.assign(2).expect("room");
         let proof = CommitProof::after_commit();
         end.settle(&proof);
         assert_eq!(first.settle(&proof).get(), 1);
-        assert_eq!((end.durable(), end.assigned()), (3, 3));
+        assert_eq!((end.durable(), end.assigned), (3, 3));
     }
 
     #[test]
     fn the_end_of_the_offset_space_refuses_and_gives_nothing_out() {
         let mut end = EndOffset::new(i64::MAX - 1);
         assert_eq!(end.assign(2), None);
-        assert_eq!(end.assigned(), i64::MAX - 1);
+        assert_eq!(end.assigned, i64::MAX - 1);
         assert!(end.assign(1).is_some());
     }
 }

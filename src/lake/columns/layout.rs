@@ -14,9 +14,6 @@ pub const OFFSET_COLUMN: &str = "litelink_offset";
 /// The last column of every file: when the row was taken, in microseconds.
 pub const STAMP_COLUMN: &str = "streamcast_ts";
 
-/// The field id of [`OFFSET_COLUMN`].
-pub const OFFSET_ID: i32 = 1;
-
 /// The key under which a field's metadata keeps how its bytes are written in JSON.
 pub const ENCODING_KEY: &str = "streamcast.encoding";
 

@@ -38,7 +38,7 @@ mod write;
 
 pub use error::ColumnsError;
 pub use ipc::IpcLines;
-pub use layout::{ENCODING_KEY, Layout, MAX_TABLE_NESTING, OFFSET_COLUMN, OFFSET_ID, STAMP_COLUMN};
+pub use layout::{ENCODING_KEY, Layout, MAX_TABLE_NESTING, OFFSET_COLUMN, STAMP_COLUMN};
 pub use manifest::{read_manifest_parquet, write_manifest_parquet};
 pub use merge::merge;
 pub use omit::{Remainder, omit};

@@ -37,8 +37,6 @@ pub struct Chunk {
     pub columns: Vec<ArrayRef>,
     /// How many rows.
     pub rows: usize,
-    /// The number of the first one in the source, counted from 0.
-    pub first_row: u64,
 }
 
 /// The most bytes that a chunk is meant to take; a single row may take more.
@@ -134,12 +132,6 @@ impl Source {
         self.format
     }
 
-    /// How many rows it has, if the file says so.
-    #[must_use]
-    pub fn rows_total(&self) -> Option<u64> {
-        self.rows_total
-    }
-
     /// Its size in bytes.
     #[must_use]
     pub fn bytes_total(&self) -> u64 {
@@ -186,9 +178,8 @@ impl Iterator for Source {
             };
             self.reader = Some(reader);
             if rows > 0 {
-                let chunk = Chunk { columns, rows, first_row: self.next_row };
                 self.next_row += rows as u64;
-                return Some(Ok(chunk));
+                return Some(Ok(Chunk { columns, rows }));
             }
         }
     }
