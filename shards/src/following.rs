@@ -43,8 +43,8 @@ impl<S> Engine<S> {
     }
 
     /// Subscribers of a feed.
-    #[must_use]
-    pub fn subscribers(&self, feed: FeedId) -> usize {
+    #[cfg(test)]
+    pub(crate) fn subscribers(&self, feed: FeedId) -> usize {
         self.with_beside(feed).map(|feed| feed.slots.len()).sum()
     }
 

@@ -333,8 +333,8 @@ impl Broker {
     }
 
     /// Where its streams are started and stopped.
-    #[must_use]
-    pub fn streams(&self) -> &Arc<Streams> {
+    #[cfg(test)]
+    pub(crate) fn streams(&self) -> &Arc<Streams> {
         &self.streams
     }
 

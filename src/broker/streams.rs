@@ -208,8 +208,8 @@ impl Streams {
     }
 
     /// Where jobs for the writer go.
-    #[must_use]
-    pub fn jobs(&self) -> &JobSender {
+    #[cfg(test)]
+    pub(crate) fn jobs(&self) -> &JobSender {
         &self.jobs
     }
 

@@ -81,7 +81,8 @@ pub enum Fault {
 
 impl Fault {
     /// Every refusal.
-    pub const ALL: [Self; 37] = [
+    #[cfg(test)]
+    pub(crate) const ALL: [Self; 37] = [
         Self::AuthenticationRequired,
         Self::Forbidden,
         Self::BrokerUnavailable,

@@ -127,8 +127,8 @@ impl Source {
     }
 
     /// The format that was named or recognised.
-    #[must_use]
-    pub fn format(&self) -> Format {
+    #[cfg(test)]
+    pub(crate) fn format(&self) -> Format {
         self.format
     }
 
