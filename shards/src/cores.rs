@@ -212,8 +212,8 @@ pub fn plan(request: &CoreRequest, allowed: &[usize]) -> Result<CorePlan, CoreEr
 
 /// Without `--cores`: up to eight cores of the cpuset, so that an unconfigured broker leaves a large host usable.
 fn default_cores(allowed: &[usize]) -> Vec<usize> {
-    const DEFAULT_CORES_MAX: usize = 8;
-    allowed.iter().copied().take(DEFAULT_CORES_MAX).collect()
+    const MAX_DEFAULT_CORES: usize = 8;
+    allowed.iter().copied().take(MAX_DEFAULT_CORES).collect()
 }
 
 /// Pins the calling thread; false if the kernel refused.

@@ -21,7 +21,7 @@ const LAST_WAIT: Duration = Duration::from_secs(10);
 const SCRUB_EVERY: Duration = Duration::from_secs(10);
 
 /// The least time between two times of overwriting, as a multiple of what the last one took: there may be gigabytes.
-const SCRUB_PAUSE: u32 = 10;
+const SCRUB_PAUSE_FACTOR: u32 = 10;
 
 /// How often, and how long at a time, it is tried to begin the log anew: a pass that moves it may be in the way.
 const RENEW_EVERY: Duration = Duration::from_millis(50);
@@ -60,7 +60,7 @@ impl Scrubs {
     /// Whether the free pages are to be overwritten now, for batches that were rewritten at `since`.
     fn is_due(&self, since: Instant) -> bool {
         self.overwritten.is_none_or(|(began, took)| {
-            began <= since && (began + took).elapsed() >= SCRUB_EVERY.max(took * SCRUB_PAUSE)
+            began <= since && (began + took).elapsed() >= SCRUB_EVERY.max(took * SCRUB_PAUSE_FACTOR)
         })
     }
 

@@ -25,7 +25,7 @@ const MAX_CURSORS: usize = 256;
 const MAX_HELD_BYTES: usize = 512 << 20;
 
 /// For so many of these bytes one file may be open: its pages come on top.
-const BYTES_A_FILE: usize = 8 << 20;
+const OPEN_FILE_BYTES: usize = 8 << 20;
 
 /// What a place keeps for which there is no room: its next rows, so that a group is not decoded anew for every page.
 const AHEAD_BYTES: usize = 2 << 20;
@@ -120,7 +120,7 @@ impl Cursors {
     fn has_room(&self, bytes: usize) -> bool {
         let kept = self.kept();
         let open = kept.iter().filter_map(|place| place.cursor.as_ref()?.rows.decoded_bytes());
-        open.clone().count() < (self.max_held_bytes / BYTES_A_FILE).max(2)
+        open.clone().count() < (self.max_held_bytes / OPEN_FILE_BYTES).max(2)
             && (bytes <= self.least_bytes() || open.sum::<usize>() + bytes <= self.max_held_bytes)
     }
 
