@@ -1,5 +1,7 @@
 //! What steps leave behind that have failed.
 
+use futures_util::FutureExt as _;
+
 use super::purge::{data_files, eager, erase};
 use super::*;
 use crate::journal::fault::{self, Call};
@@ -65,18 +67,19 @@ fn a_file_that_is_sealed_during_a_sweep_stays_however_old_it_looks() {
     let mut here = rig(dir.path(), &[], None, true);
     let (shared, moved) = (here.lake.shared(), here.lake.moved("t"));
     here.lake.block_on(clean::sweep(&shared, &moved, true)).expect("the table is open");
-    here.lake.block_on(async {
-        // It has asked the catalog, and waits for the store.
-        let mut sweep = std::pin::pin!(clean::sweep(&shared, &moved, false));
-        let early = futures_util::FutureExt::now_or_never(&mut sweep);
-        seal::seal_all(&shared, &moved, i64::MAX, true).await.expect("sealed");
-        for path in data_files(dir.path()) {
-            std::fs::File::open(path).and_then(|file| file.set_modified(std::time::UNIX_EPOCH)).expect("dated back");
-        }
-        if early.is_none() {
-            sweep.await.expect("swept");
-        }
-    });
+    // The sweep has asked the catalog, and waits for the store, whose only thread is held.
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).enable_all().build().expect("a runtime");
+    let (go_on, held) = bounded::<()>(0);
+    runtime.spawn_blocking(move || held.recv());
+    let mut sweep = std::pin::pin!(clean::sweep(&shared, &moved, false));
+    assert!(runtime.block_on(async { sweep.as_mut().now_or_never() }).is_none());
+    here.lake.block_on(seal::seal_all(&shared, &moved, i64::MAX, true)).expect("sealed");
+    for path in data_files(dir.path()) {
+        std::fs::File::open(path).and_then(|file| file.set_modified(std::time::UNIX_EPOCH)).expect("dated back");
+    }
+    drop(go_on);
+    runtime.block_on(sweep).expect("swept");
     here.flush();
     assert_eq!((data_files(dir.path()).len(), here.table_rows()), (2, 20));
 }
