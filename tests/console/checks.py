@@ -248,7 +248,7 @@ class Console(Page):
         held = []
 
         def prepare(page):
-            page.add_init_script("{ const timeout = AbortSignal.timeout; AbortSignal.timeout = () => timeout.call(AbortSignal, 500); }")
+            page.add_init_script("{ const set = setTimeout; window.setTimeout = (work, ms) => set(work, ms >= 15000 ? 500 : ms); }")
             page.route("**/entries?*", lambda route: held.append(route))
 
         with self.page(prepare=prepare) as page:

@@ -20,6 +20,24 @@ NESTED = {"type": "object", "required": ["leg", "key", "days"], "properties": {
     "key": {"type": "string", "contentEncoding": "base64", "format": "bytes16"},
     "days": {"type": "object", "additionalProperties": {"type": "integer"}}}}
 COLUMNS = {"type": "object", "properties": {"id": {"type": "integer"}, "kind": {"type": "string"}}, "required": ["id", "kind"]}
+# A page of rows comes in four pieces, each when it is called for. `left` counts them.
+SLOW_LINE = """() => {
+  const fast = fetch;
+  window.fetch = async (path, options) => {
+    const answer = await fast(path, options);
+    if (!path.includes("/entries?limit=100")) return answer;
+    const bytes = await answer.bytes(), size = Math.ceil(bytes.length / 4);
+    return new Response(new ReadableStream({ start(line) {
+      options.signal.onabort = () => line.error();
+      window.left = 4;
+      window.nextPiece = () => {
+        if (options.signal.aborted) return;
+        line.enqueue(bytes.slice((4 - left) * size, (5 - left) * size));
+        if (--left === 0) line.close();
+      };
+    } }));
+  };
+}"""
 
 
 class History(checks.Page):
@@ -114,17 +132,33 @@ class History(checks.Page):
         self.broker.call("DELETE", "/v1/streams/large")
 
     def test_a_page_that_does_not_come_is_given_up(self):
-        held = []
-        with self.page() as page:
+        held, wanted = [], "**/entries?limit=100&offset=201"
+        with self.page(prepare=lambda page: page.clock.install()) as page:
             self.choose(page, "orders")
             self.status(page, "offsets 301 to 400")
-            page.route("**/entries?limit=100&offset=201", lambda route: held.append(route))
-            page.evaluate("() => { window.timeout = AbortSignal.timeout; AbortSignal.timeout = () => timeout.call(AbortSignal, 200); }")
-            page.locator("#browse-previous").click()
+            page.route(wanted, lambda route: held.append(route))
+            with page.expect_request(wanted):
+                page.locator("#browse-previous").click()
+            page.clock.fast_forward(50_000)
             self.status(page, "cannot be reached")
-            page.evaluate("() => { AbortSignal.timeout = timeout; }")
             page.locator("#browse-first").click()
             self.status(page, "offsets 1 to 100$")
+
+    def test_a_page_is_waited_for_as_long_as_pieces_of_it_come(self):
+        with self.page(prepare=lambda page: page.clock.install()) as page:
+            self.choose(page, "orders")
+            self.status(page, "offsets 301 to 400")
+            # The tail has asked for its last rows.
+            expect(page.locator("#tail-status")).to_contain_text("Subscribed")
+            page.evaluate(SLOW_LINE)
+            for button, pieces, says in ("#browse-previous", 4, "offsets 201 to 300$"), ("#browse-first", 1, "cannot be reached"):
+                page.locator(button).click()
+                page.wait_for_function("() => window.left === 4")
+                for _ in range(pieces):
+                    page.clock.fast_forward(15_000)
+                    page.evaluate("nextPiece()")
+                page.clock.fast_forward(50_000)
+                self.status(page, says)
 
     def test_rows_that_come_later_are_the_next_page(self):
         self.broker.call("POST", "/v1/streams", {"name": "growing"})

@@ -132,19 +132,31 @@ class Session {
   lacksManaging(name) { return this.access && !this.access.policy ? "" : this.lacks("control.mutate", name); }
 
   /**
-   * One request as it is. Resolves to {status, body}; status 0 when there was no answer, or none `within` so many milliseconds.
-   * `exact` keeps large integers.
+   * One request as it is. Resolves to {status, body}; status 0 when there was no answer, or no more of it came `within` so many
+   * milliseconds. `exact` keeps large integers.
    */
   async call(method, path, { headers = {}, body, exact = false, within = ANSWER_WAIT_MS } = {}) {
+    const request = new AbortController();
+    let timer = 0;
+    const waitAnew = () => { clearTimeout(timer); timer = setTimeout(() => request.abort(), within); };
     try {
-      const signal = AbortSignal.timeout(within);
-      const answer = await fetch(path, { method, headers, body, signal, credentials: "omit", cache: "no-store" });
-      const text = await answer.text();
+      waitAnew();
+      const answer = await fetch(path, { method, headers, body, signal: request.signal, credentials: "omit", cache: "no-store" });
+      const pieces = answer.body?.pipeThrough(new TextDecoderStream()).getReader();
+      let text = "";
+      while (pieces) {
+        waitAnew();
+        const { done, value } = await pieces.read();
+        if (done) break;
+        text += value;
+      }
       let parsed = null;
       try { parsed = exact ? parseRow(text) : JSON.parse(text); } catch { /* some answers have no body */ }
       return { status: answer.status, body: parsed };
     } catch {
       return { status: 0, body: null };
+    } finally {
+      clearTimeout(timer);
     }
   }
 
