@@ -222,12 +222,18 @@ class Console(Page):
             expect(charts.nth(5)).to_have_attribute("aria-label", re.compile(r"^Lag.*shard 0 \d"))
 
     def test_a_page_that_opens_knows_the_minutes_before(self):
-        with self.page() as page:
-            page.wait_for_function("() => document.querySelector('.chart .legend').textContent.includes('trades')")
-            answer = page.request.get(f"http://{self.address}/console/history")
-            samples = answer.json()
-            self.assertGreater(len(samples), 1)
+        def prepare(page):
+            deadline = time.monotonic() + WAIT_MS / 1_000
+            while len(samples := page.request.get(f"http://{self.address}/console/history").json()) < 2:
+                self.assertLess(time.monotonic(), deadline, "there is no history")
+                time.sleep(0.2)
             self.assertEqual([s["at"] for s in samples], sorted(s["at"] for s in samples))
+            # A stream that the page can know of in no other way.
+            samples[-2]["streams"] = [{**samples[-1]["streams"][0], "name": "bygone"}]
+            page.route("**/console/history", lambda route: route.fulfill(json=samples))
+
+        with self.page(prepare=prepare) as page:
+            expect(page.locator(".chart .legend").first).to_contain_text("bygone")
 
     # -- the tail ---------------------------------------------------------------------------------------------------
 
@@ -424,17 +430,26 @@ class Console(Page):
     def test_a_broker_that_comes_back_is_followed_without_a_gap(self):
         if not self.demo:
             self.skipTest("the broker is not ours to stop")
-        with self.page(calm=False) as page:
-            before = int(self.rows(page, 50)[0]["offset"])
+        # The table has the last 200 rows only, and a gap would be pushed out of it at once.
+        sent = []
+
+        def note(socket):
+            if "/trades" in socket.url:
+                socket.on("framereceived", lambda frame: frame.startswith("[") and sent.append(json.loads(frame)[0]))
+
+        with self.page(calm=False, prepare=lambda page: page.on("websocket", note)) as page:
+            self.rows(page, 50)
             self.demo.kill()
             expect(page.locator("#link")).to_have_attribute("data-state", "lost")
             expect(page.locator("#tail-status")).to_contain_text("connecting again")
             time.sleep(0.5)
+            before = sent[-1]
             self.demo.start()
             expect(page.locator("#link")).to_have_text("live", timeout=60_000)
             page.wait_for_function("last => Number(document.querySelector('#tail-table tbody td').textContent) > last + 50", arg=before, timeout=60_000)
             offsets = [int(row["offset"]) for row in self.rows(page, 50)]
             self.assertEqual(offsets, list(range(offsets[0], offsets[0] - len(offsets), -1)))
+            self.assertEqual([(one, other) for one, other in zip(sent, sent[1:]) if other != one + 1], [])
 
 
 class Demonstration(unittest.TestCase):

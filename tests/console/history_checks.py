@@ -418,11 +418,14 @@ class History(checks.Page):
                 field.fill(text)
                 expect(field).to_have_attribute("aria-invalid", "true")
                 expect(button).to_be_disabled()
+            asked = []
+            page.on("request", lambda request: request.method == "PUT" and asked.append(request.post_data_json["maxAgeS"]))
             page.once("dialog", lambda dialog: dialog.dismiss())
-            field.fill("36h")
+            field.fill("12h")
             button.click()
             expect(facts).to_contain_text("for ever")
             page.on("dialog", lambda dialog: dialog.accept())
+            field.fill("36h")
             field.press("Enter")
             expect(page.locator("#retain-status")).to_have_text("Rows are kept for 1 d 12 h.")
             self.assertEqual(self.broker.call("GET", "/v1/streams/kept/retention")["maxAgeS"], 129_600)
@@ -434,6 +437,7 @@ class History(checks.Page):
             button.click()
             expect(page.locator("#retain-status")).to_have_text("Rows are kept for ever.")
             self.assertIsNone(self.broker.call("GET", "/v1/streams/kept/retention")["maxAgeS"])
+            self.assertEqual(asked, [129_600, 1, None], "what was dismissed is not sent")
 
     def test_it_can_be_read_and_scrolls_only_down(self):
         for width, scheme in ((375, "dark"), (1_440, "light")):
