@@ -125,6 +125,7 @@ class Faults(WithBucket, Ended):
         self.proxy.fail("unrouted", "HEAD", r"/t/t/metadata/.*\.json")
         self.assertEqual(call(self.broker, "DELETE", "/v1/streams/t", None), 202)
         until(lambda: not self.store.keys("tables", f"{self.place}/t/t.metadata"), "the documents, which go last, stay")
+        self.assertTrue(self.proxy.struck)
         self.assertEqual(list(self.table()), [])
 
     async def test_keys_that_may_not_delete_keep_no_file_from_being_written_anew(self):
