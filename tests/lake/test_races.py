@@ -171,6 +171,25 @@ class Races(WithBucket, Ended):
         done = command(self.heir, *self.restore, "--revive")
         self.assertIn(f"the next row gets offset {4 + 2**40}\n", done.stdout, done)
 
+    def migrated_in_the_data_root_alone(self) -> None:
+        self.proxy.fail("deny", "PUT", r"t\.metadata/\d")
+        self.refused(self.former, *ways_to_end(self.former)["migrate"], why="holds all the same")
+
+    async def test_nothing_is_published_of_a_log_that_the_documents_there_lack(self):
+        self.migrated_in_the_data_root_alone()
+        self.former.start()
+        await self.former.publish(3, 1)
+        self.former.kill()
+        self.refused(self.former, "flush", "t", why="no access to")
+        self.assertEqual(list(self.objects("t-v2/")), [])
+        self.proxy.heal()
+        self.done(self.former, "flush", "t")
+        self.assertIn("t-v2 has 1 row", self.restored_after_loss().stdout)
+
+    def restored_after_loss(self) -> subprocess.CompletedProcess:
+        self.former.root.rename(self.former.home / "lost")
+        return command(self.heir, *self.restore)
+
     async def test_a_revival_that_a_deletion_has_overtaken_leaves_no_table(self):
         self.done(self.former, "retire", "t")
         with self.slow("/t-v2" + TABLE_VERSION, lambda: command(self.rival, *self.restore, "--revive")) as restored:

@@ -9,6 +9,7 @@ use super::error::MoverError;
 use super::repair::{Asks, repair};
 use super::shared::{Shared, blocking};
 use super::stream::Moved;
+use crate::lake::boxed::boxed;
 use crate::lake::documents::Holes;
 use crate::lake::life::mark_finished;
 use crate::lake::table::TableError;
@@ -47,6 +48,13 @@ async fn complete_copy(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), 
     let places = stream.bucket().map(|bucket| shared.places_of(bucket));
     let _place = OptionFuture::from(places.as_ref().map(|places| places.completing.acquire())).await;
     shared.grounds().documents(&stream.name).complete_current().await.map_err(MoverError::documents)
+}
+
+/// Has the documents in a bucket name a later log, whose table is about to be made. A restore goes by them: it would leave the rows of that
+/// table out, and the next migration would take it for its own.
+pub(super) async fn name_log(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), MoverError> {
+    let may_lack_it = !stream.is_local() && stream.log_name != stream.name && stream.documents_due.is_due();
+    if may_lack_it { boxed(complete_copy(shared, stream)).await } else { Ok(()) }
 }
 
 /// Has a copy on disk follow: nothing waits for one that cannot be written, so it may lack any change.

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use super::error::MoverError;
-use super::recall;
 use super::seal::view_numbers;
 use super::shared::{Shared, blocking};
 use super::stream::Moved;
+use super::{holes, recall};
 use crate::lake::catalog::{LogView, SealedFile};
 use crate::lake::columns::{Source, describe};
 use crate::lake::steps::step;
@@ -65,10 +65,12 @@ async fn publish_next(shared: &Arc<Shared>, stream: &Arc<Moved>, slot: &mut Opti
     let Some(last) = waiting.last() else { return Ok(()) };
     let published_end = last.end;
     let starts: Vec<i64> = waiting.iter().map(|file| file.start).collect();
-    // Nothing is uploaded to somebody else's table.
+    // Nothing is uploaded to somebody else's table, or for one that `open` would refuse to make afterwards.
     if let Some(table) = slot.as_ref() {
         table.check_owner(stream.owner.as_ref())?;
         super::in_step::check_table(shared, stream, table)?;
+    } else {
+        holes::name_log(shared, stream).await?;
     }
     for file in &waiting {
         // A table that names a file which is not there, or whose footer is damaged, cannot be read at all.
@@ -118,6 +120,7 @@ pub(super) async fn open<'a>(
         Some(table) => table,
         None => {
             stream.check_home(shared)?;
+            holes::name_log(shared, stream).await?;
             Table::create_or_open(&shared.store, &stream.table_spec()?).await?
         }
     };
