@@ -186,6 +186,13 @@ class Races(WithBucket, Ended):
         self.done(self.former, "flush", "t")
         self.assertIn("t-v2 has 1 row", self.restored_after_loss().stdout)
 
+    async def test_no_table_is_marked_as_finished_before_the_documents_there_say_so(self):
+        self.migrated_in_the_data_root_alone()
+        self.refused(self.former, "retire", "t", why="no access to")
+        done = self.restored_after_loss()
+        self.assertIn("t has 3 rows", done.stdout, done)
+        self.assertEqual(list(self.objects("t-v2/")), [])
+
     def restored_after_loss(self) -> subprocess.CompletedProcess:
         self.former.root.rename(self.former.home / "lost")
         return command(self.heir, *self.restore)

@@ -32,6 +32,10 @@ pub(super) async fn finish(
     document: &Document,
 ) -> Result<Finished, LifeError> {
     let live = &document.live_log;
+    if document.bucket_prefix().is_some() && !document.sealed_logs.is_empty() {
+        // The bucket may not have heard of this log. A restore would refuse the mark on the one before, and not find its table.
+        estate.grounds.documents(&record.name).complete_current().await?;
+    }
     // A crash may have left the log before this one without its mark, and nobody looks at that once it is not the last.
     if let Err(error) = mark_finished(estate.grounds.store, document, now_us()).await {
         tracing::warn!(stream = record.name, %error, "the table of an earlier log may lack its mark");
