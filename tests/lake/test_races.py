@@ -193,6 +193,18 @@ class Races(WithBucket, Ended):
         self.assertIn("t has 3 rows", done.stdout, done)
         self.assertEqual(list(self.objects("t-v2/")), [])
 
+    async def test_nothing_is_published_of_a_stream_that_has_no_documents_there(self):
+        new = Served(head=s3_head(self.proxy.endpoint), stream=f'published = "{self.restore[-1]}/new"', env=s3_env())
+        self.addCleanup(new.__exit__, None)
+        self.proxy.fail("deny", "PUT", r"t\.metadata")
+        self.refused(new, "serve", why="no access to")
+        # The data root has the stream now, and its start waits for no bucket.
+        new.start()
+        await new.publish(0, 1)
+        new.kill()
+        self.refused(new, "flush", "t", why="no access to")
+        self.assertEqual(self.store.keys("tables", f"{self.place}/new/"), [])
+
     def restored_after_loss(self) -> subprocess.CompletedProcess:
         self.former.root.rename(self.former.home / "lost")
         return command(self.heir, *self.restore)

@@ -50,10 +50,10 @@ async fn complete_copy(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), 
     shared.grounds().documents(&stream.name).complete_current().await.map_err(MoverError::documents)
 }
 
-/// Has the documents in a bucket name a later log, whose table is about to be made. A restore goes by them: it would leave the rows of that
-/// table out, and the next migration would take it for its own.
+/// Has the documents in a bucket name the log whose table is about to be made. A restore goes by them: it would not find the rows of that
+/// table, and the next migration would take that of a later log for its own.
 pub(super) async fn name_log(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), MoverError> {
-    let may_lack_it = !stream.is_local() && stream.log_name != stream.name && stream.documents_due.is_due();
+    let may_lack_it = !stream.is_local() && stream.documents_due.is_due();
     if may_lack_it { boxed(complete_copy(shared, stream)).await } else { Ok(()) }
 }
 
