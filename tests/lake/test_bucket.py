@@ -34,6 +34,18 @@ class Failing(WithBucket, Case):
                 self.assertEqual(broker.remote(word, "s"), 0)
                 self.assertEqual(offsets_of("s3://tables/silent/s/s", self.store.pyiceberg()), [1])
 
+    async def test_a_stop_speaks_of_no_erased_rows_for_the_offsets_that_a_restore_has_left_out(self):
+        with Served(head=s3_head(self.proxy.endpoint), stream='published = "s3://tables/gap"', env=s3_env()) as broker:
+            await broker.publish(0, 3)
+            broker.stop()
+            shutil.rmtree(broker.root)
+            self.assertEqual(command(broker, "restore", "t", "--published", "s3://tables/gap").returncode, 0)
+            self.proxy.fail("deny")
+            broker.start()
+            broker.stop()
+            self.assertNotIn("erased rows", broker.log())
+            self.assertIn("the document of holes", broker.log())
+
     async def test_a_deleted_stream_has_no_figures_while_its_last_upload_is_waited_for(self):
         with Served(EAGER, s3_head(self.proxy.endpoint), 'published = "s3://tables/deleted"', s3_env()) as broker:
             broker.stop()

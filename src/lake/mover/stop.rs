@@ -179,7 +179,11 @@ pub(super) fn is_finished(shared: &Shared, stream: &Moved) -> Result<bool, Mover
 
 /// Purges what was erased since the last pass, if there is time. What is not done is for the next start.
 pub(super) async fn finish_purging(shared: &Arc<Shared>, stream: &Arc<Moved>, deadline: Instant) {
-    if let Err(error) = purge_by(shared, stream, deadline).await {
+    let Err(error) = purge_by(shared, stream, deadline).await else { return };
+    // A restore leaves a hole, too.
+    if matches!(shared.read(|reader| Ok(reader.last_unpurged(stream.id)?)), Ok(None)) {
+        tracing::warn!(stream = stream.name, %error, "the document of holes is looked at again after the next start");
+    } else {
         tracing::warn!(stream = stream.name, %error, "erased rows are purged after the next start");
     }
 }
