@@ -58,6 +58,15 @@ pub enum CursorError {
         /// The file.
         path: PathBuf,
     },
+    /// The file of the stream's identity is there and names none.
+    #[error(
+        "{} is empty, so nothing tells which stream the cursor is of; remove it to go on in the one that is there now",
+        .path.display()
+    )]
+    NoIdentity {
+        /// The file.
+        path: PathBuf,
+    },
 }
 
 /// A cursor file.
@@ -129,7 +138,11 @@ impl Cursor {
     pub fn load(&self) -> Result<Option<Position>, CursorError> {
         let Some(text) = read(&self.path)? else { return Ok(None) };
         if let Ok(offset) = text.parse() {
-            return Ok(Some(Position { offset, stream_id: read(&self.identity)? }));
+            let stream_id = read(&self.identity)?;
+            if stream_id.as_deref() == Some("") {
+                return Err(CursorError::NoIdentity { path: self.identity.clone() });
+            }
+            return Ok(Some(Position { offset, stream_id }));
         }
         let object = text.starts_with('{').then(|| json::deserialize(&text).ok()).flatten();
         object.map(Some).ok_or_else(|| CursorError::Foreign { path: self.path.clone() })
@@ -252,6 +265,17 @@ mod tests {
         assert_eq!(cursor.load().expect("no file is fine"), None);
         cursor.save(&at(1, "y")).expect("saved");
         assert_eq!(cursor.load().expect("read"), Some(at(1, "y")));
+    }
+
+    #[test]
+    fn an_emptied_identity_is_not_that_of_another_stream() {
+        let directory = tempfile::tempdir().expect("a directory");
+        let cursor = Cursor::new(&directory.path().join("c"));
+        cursor.save(&Position { offset: 4, stream_id: Some("x".to_owned()) }).expect("saved");
+        fs::write(&cursor.identity, "").expect("emptied");
+        assert!(matches!(cursor.load(), Err(CursorError::NoIdentity { path }) if path == cursor.identity));
+        fs::remove_file(&cursor.identity).expect("removed");
+        assert_eq!(cursor.load().expect("read"), Some(Position { offset: 4, stream_id: None }));
     }
 
     #[test]
