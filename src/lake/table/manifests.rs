@@ -141,7 +141,7 @@ pub(super) async fn read_index(
     metadata: &TableMetadata,
     manifests: Vec<ManifestFile>,
 ) -> Result<Index, TableError> {
-    let mut files = Vec::new();
+    let (mut files, mut rows, mut bytes) = (Vec::new(), 0_u64, 0_u64);
     let wanted: Vec<ManifestFile> = manifests.iter().filter(|manifest| live_files(manifest) > 0).cloned().collect();
     let mut read = stream::iter(wanted)
         .map(|manifest| {
@@ -151,7 +151,14 @@ pub(super) async fn read_index(
         .buffered(MANIFESTS_AT_ONCE);
     while let Some(entries) = read.next().await {
         for entry in entries?.iter().filter(|entry| entry.is_alive()) {
-            files.push(live(metadata, &entry.data_file)?);
+            let file = live(metadata, &entry.data_file)?;
+            (rows, bytes) = (rows.saturating_add(file.rows), bytes.saturating_add(file.size_bytes));
+            // Whoever has the files adds them up without looking.
+            if i64::try_from(rows.max(bytes)).is_err() {
+                let what = format!("with it the table is said to have {rows} rows in {bytes} bytes");
+                return Err(TableError::Damaged { uri: file.uri.to_string(), what });
+            }
+            files.push(file);
         }
     }
     let mut index = Index { files, manifests };

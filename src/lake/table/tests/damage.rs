@@ -63,6 +63,18 @@ async fn a_manifest_that_is_another_one_is_refused() {
 }
 
 #[tokio::test]
+async fn files_whose_sizes_cannot_be_added_up_are_refused() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let mut made = table(directory.path()).await;
+    let mut files = [file(&made, 1, 11), file(&made, 11, 21)];
+    files[0].size_bytes = i64::MAX.unsigned_abs();
+    made.append(&files, &at(1)).await.expect("appended");
+    let mut opened = Table::open(&Store::default(), made.location()).await.expect("read").expect("there");
+    let error = opened.extent().await.expect_err("no table is that large").to_string();
+    assert!(error.contains("is said to have 20 rows"), "{error}");
+}
+
+#[tokio::test]
 async fn a_huge_number_anywhere_in_the_entries_of_a_manifest_does_not_end_the_process() {
     let directory = tempfile::tempdir().expect("a directory");
     let mut made = table(directory.path()).await;
