@@ -17,7 +17,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(50);
 /// Run a broker with live data in it: a made-up market (trades) and this machine's own telemetry (host)
 #[derive(Debug, clap::Args)]
 pub struct Args {
-    /// Data root, kept at the end [default: a temporary folder, removed at the end]
+    /// Data root, new or that of an earlier demo, kept at the end [default: a temporary folder, removed at the end]
     #[arg(long, value_name = "DIR")]
     root: Option<PathBuf>,
     /// Address to listen on, ADDRESS:PORT; port 0 takes a free one
@@ -82,7 +82,7 @@ pub fn run(args: Args) -> Exit {
     };
     match demo::run(&options, serve) {
         Ok(()) => Exit::Done,
-        Err(error @ DemoError::Rate(_)) => Exit::Usage.because(error),
+        Err(error @ (DemoError::Rate(_) | DemoError::Foreign(_))) => Exit::Usage.because(error),
         Err(error @ DemoError::Root(_)) => Exit::File.because(error),
         Err(DemoError::Broker(error)) => Exit::broker(&error, None),
     }

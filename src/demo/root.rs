@@ -1,6 +1,6 @@
 //! The folder of a demo: the one it was given, or one of its own that goes with it.
 
-use std::fs::{DirBuilder, File};
+use std::fs::{DirBuilder, File, ReadDir};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -8,6 +8,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Names tried before giving up.
 const MAX_TRIES: u32 = 16;
+
+/// The file by which a demo knows a data root that one has made. No stream is called like it.
+const MARK: &str = ".demo";
 
 /// A folder; a temporary one is removed with everything in it when this is dropped.
 pub struct Root {
@@ -47,6 +50,19 @@ impl Root {
     /// Whether it is removed at the end.
     pub fn is_temporary(&self) -> bool {
         self.temporary.is_some()
+    }
+
+    /// Whether made-up rows may go into it: it has nothing in it, or is a demo's. A broker says why one cannot be read.
+    pub(super) fn is_for_a_demo(&self) -> bool {
+        let is_used = |mut entries: ReadDir| entries.any(|entry| !entry.is_ok_and(|it| it.file_name() == "lost+found"));
+        self.path.join(MARK).exists() || !self.path.read_dir().is_ok_and(is_used)
+    }
+
+    /// Notes that it is a demo's.
+    pub(super) fn mark(&self) {
+        if let Err(error) = File::create(self.path.join(MARK)) {
+            tracing::warn!(%error, root = %self.path.display(), "the next demo will not take this folder");
+        }
     }
 
     /// Removes it now, if it is temporary.

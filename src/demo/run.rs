@@ -1,6 +1,7 @@
 //! The demo as a whole: a folder, a broker in it, and the two feeds.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -33,6 +34,12 @@ pub enum DemoError<E: std::error::Error + 'static> {
     /// There is no temporary folder to be had.
     #[error("no temporary folder: {0}; name one with --root")]
     Root(#[source] std::io::Error),
+    /// The folder that was given may have real streams.
+    #[error(
+        "{} is not empty and no demo has made it; name a new folder with --root, so that no real stream gets made-up rows",
+        .0.display()
+    )]
+    Foreign(PathBuf),
     /// The broker's error.
     #[error(transparent)]
     Broker(E),
@@ -52,9 +59,14 @@ where
         return Err(DemoError::Rate(options.rate_rows_per_s));
     }
     let root = Arc::new(Root::new(options.root.clone()).map_err(DemoError::Root)?);
+    if !root.is_for_a_demo() {
+        return Err(DemoError::Foreign(root.path().to_owned()));
+    }
     let config = config(options, root.path().to_owned());
-    let (told, shown) = (options.clone(), banner_for(options, &root));
+    let (told, shown, used) = (options.clone(), banner_for(options, &root), Arc::clone(&root));
     let ready = move |serving: Serving| {
+        // No sooner: a folder in which no demo came to run may yet be given to a real broker.
+        used.mark();
         crate::broker::announce(&shown(serving.address));
         if let Err(error) = start_feeds(&told, &serving) {
             tracing::error!(%error, "the demo's feeds did not start");
@@ -86,8 +98,6 @@ fn start_feeds(options: &DemoOptions, serving: &Serving) -> Result<(), ClientErr
 
 #[cfg(test)]
 mod tests {
-    use std::path::PathBuf;
-
     use super::*;
 
     #[derive(Debug, thiserror::Error)]
@@ -101,6 +111,18 @@ mod tests {
             let outcome = run(&options, |_, _, _| -> Result<(), NoBroker> { panic!("served") });
             assert!(matches!(outcome, Err(DemoError::Rate(_))), "{rate_rows_per_s}");
         }
+    }
+
+    #[test]
+    fn a_data_root_that_no_demo_has_made_never_reaches_a_broker() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let options = DemoOptions { root: Some(folder.path().to_owned()), ..DemoOptions::default() };
+        let outcome = || run(&options, |_, _, _| Err(NoBroker));
+        assert!(matches!(outcome(), Err(DemoError::Broker(NoBroker))));
+        std::fs::write(folder.path().join("journal.db"), "rows").expect("written");
+        assert!(matches!(outcome(), Err(DemoError::Foreign(_))));
+        Root::new(options.root.clone()).expect("given").mark();
+        assert!(matches!(outcome(), Err(DemoError::Broker(NoBroker))));
     }
 
     #[test]
