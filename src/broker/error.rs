@@ -187,8 +187,8 @@ pub enum BrokerError {
     },
     /// A database beside the journal was taken away, or a write-ahead log.
     #[error(
-        "{} was deleted, emptied or replaced while it was in use, so the broker has stopped; start it again, and delete no file of a data \
-         root: a -wal file holds the newest part of its database", file.display()
+        "{} was deleted, emptied or replaced while it was in use, so the broker has stopped; if the next start is refused, \
+         that tells the way out. Delete no file of a data root: a -wal file holds the newest part of its database", file.display()
     )]
     FileGone {
         /// The file.

@@ -226,6 +226,7 @@ class Loss(Case):
             await eventually(lambda: broker.process.poll() is not None, "it serves on")
             self.assertEqual(broker.process.returncode, 1)
             self.assertIn("lake.db was deleted, emptied or replaced", broker.log_path.read_text())
+            self.assertIn("if the next start is refused", broker.log_path.read_text())
             shutil.rmtree(broker.root)
             self.assertIn("has 3 rows", broker.tool("restore", "r", "--published", tables))
 
