@@ -205,6 +205,20 @@ class Races(WithBucket, Ended):
         self.refused(new, "flush", "t", why="no access to")
         self.assertEqual(self.store.keys("tables", f"{self.place}/new/"), [])
 
+    async def test_a_migration_takes_no_table_that_has_rows(self):
+        client, before = self.store.client(), self.objects()
+        self.done(self.former, *ways_to_end(self.former)["migrate"])
+        self.former.start()
+        await self.former.publish(3, 1)
+        self.former.stop()
+        # All but the new table is set back.
+        for key in self.objects().keys() - self.objects("t-v2/").keys():
+            client.delete_object(Bucket="tables", Key=key)
+        for key, body in before.items():
+            client.put_object(Bucket="tables", Key=key, Body=body)
+        self.assertIn("t has 3 rows", self.restored_after_loss().stdout)
+        self.refused(self.heir, *ways_to_end(self.heir)["migrate"], why="t-v2 cannot be taken up: it has rows")
+
     def restored_after_loss(self) -> subprocess.CompletedProcess:
         self.former.root.rename(self.former.home / "lost")
         return command(self.heir, *self.restore)

@@ -68,8 +68,11 @@ pub async fn migrate(
     let mut next = plan.live_log;
     next.start_offset = finished.end;
     next.published = Some(current.document.next_prefix(estate.grounds.root, &next.name)?);
-    // Refuses the table of another program in that place.
-    Table::remains(estate.grounds.store, &next.table()).await?;
+    // Refuses the table of another program in that place, too.
+    if Table::remains(estate.grounds.store, &next.table()).await?.is_some_and(|table| table.snapshot_count() > 0) {
+        let why = "it has rows of a log that the stream does not know; move it away, and migrate again".to_owned();
+        return Err(LifeError::TableMisfit { location: next.table(), why });
+    }
     let mut document: Document = current.document.clone();
     let stamps = finished.ts_us;
     document.sealed_logs.push(live.seal(finished.end, stamps.map(|ts| ts.0), stamps.map(|ts| ts.1)));
