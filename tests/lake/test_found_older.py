@@ -1,5 +1,6 @@
 """A data root that was found to be an older copy stays one, though it has given out as many offsets as it lacked."""
 
+import json
 import re
 import shutil
 import sqlite3
@@ -10,7 +11,7 @@ from pathlib import Path
 
 import s3
 from disks import unmounted
-from served import EAGER, PATIENCE, Served, failing, offsets_of, until
+from served import EAGER, PATIENCE, Served, failing, offsets_of, received, until
 from test_copies import document
 from test_mover import Case, WithBucket, s3_env, s3_head
 from test_older import OLDER, backed_up, call, command, killed_at, put_back, ways_to_end
@@ -224,6 +225,25 @@ class CopiedOver(Case):
                 self.assertIn(OLDER, command(broker, *migrate).stderr)
                 done = command(broker, "restore", "t", "--published", f"file://{broker.root}", root=broker.home / "new")
                 self.assertIn(f"t-v2 has {later} rows", done.stdout, done)
+
+    async def test_what_was_erased_in_the_later_log_stays_erased(self):
+        with Served() as broker:
+            broker.config.write_text(re.sub("schema = .*", "durable = true", broker.config.read_text()))
+            await backed_up(broker)
+            self.assertEqual(command(broker, *ways_to_end(broker)["migrate"]).returncode, 0)
+            broker.start()
+            await broker.publish(3, 3)
+            broker.stop()
+            # As an erasure leaves it that is not purged yet. The backup has no such file.
+            holes = {"streamcast_holes": 1, "stream_id": document(broker)["stream_id"], "holes": [[5, 6, 7], [7, 8, 7]], "erasures": [[7, 1, 1]]}
+            (broker.root / "t/t.metadata/holes.json").write_text(json.dumps(holes))
+            shutil.copytree(broker.home / "backup", broker.root, dirs_exist_ok=True)
+            done = command(broker, "restore", "t", "--published", f"file://{broker.root}", root=broker.home / "new")
+            self.assertIn("t-v2 has 3 rows", done.stdout, done)
+            broker.config.write_text(broker.config.read_text().replace('root = "root"', 'root = "new"'))
+            broker.start()
+            async with broker.subscriber("?offset=4") as (peer, _):
+                self.assertEqual(await received(peer, 2), [(4, 3), (6, 5)])
 
 
 class WithoutLogs(Case):

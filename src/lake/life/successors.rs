@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use super::error::LifeError;
 use super::finish::{layout, stamps};
-use super::holes::{holes, unknown_holes};
+use super::holes::unknown_holes;
 use crate::lake::columns::{Layout, LogStatistics, log_statistics};
 use crate::lake::documents::{Document, LiveLog, SealedLog, has_table, local_path, system_schema};
 use crate::lake::store::Store;
@@ -40,7 +40,10 @@ pub(super) async fn follow_tables(
             .map_or(1, |last| last.saturating_add(1))
             .max(old.start_offset);
         let (layout, files) = (layout(&document.stream, &old)?, table.files_with_columns().await?);
-        *known = holes(store, &layout, std::mem::take(known), &files, (old.start_offset, end)).await?;
+        // Those of later logs may be known already, and stay: a backup that is copied over a data root leaves its document of holes.
+        let found = unknown_holes(store, &layout, known, &files, (old.start_offset, end)).await?;
+        known.extend(found);
+        known.sort_unstable_by_key(|hole| hole.first);
         finished.push(log_statistics(&layout, &old.name, old.start_offset, Some(end), &files));
         let published = Some(made.map_or_else(|| document.next_prefix(&root, &name), Ok)?);
         let next = LiveLog {
