@@ -218,7 +218,7 @@ class OnDisk(Anywhere, EveryReader, Ended):
             broker.stop()
             self.assertEqual(hint.read_text(), version)
 
-    async def test_nothing_but_the_end_of_a_log_waits_for_a_copy_that_cannot_be_written(self):
+    async def test_neither_retention_nor_a_purge_waits_for_a_copy_that_cannot_be_written(self):
         with self.served() as broker:
             await broker.publish(0, 3)
             broker.stop()
@@ -233,6 +233,22 @@ class OnDisk(Anywhere, EveryReader, Ended):
             copy.unlink()
             until((copy / "t.metadata/holes.json").exists, "the copy does not follow")
             self.assertEqual(json.loads((copy / "t.metadata.json").read_text())["retention"], 3600 * 10**6)
+
+    async def test_no_table_is_made_while_the_copy_cannot_be_written(self):
+        with self.served() as broker:
+            broker.stop()
+            copy = self.copy()
+            shutil.rmtree(copy)
+            copy.write_text("in the way")
+            broker.start()
+            await broker.publish(0, 1)
+            broker.kill()
+            self.refused(broker, "flush", "t", why=copy.name)
+            self.assertEqual(list(self.tables.glob("t/t/metadata/*")), [])
+            copy.unlink()
+            self.done(broker, "flush", "t")
+            shutil.rmtree(broker.root)
+            self.assertIn("t has 1 row", command(broker, "restore", "t", "--published", f"file://{self.tables}").stdout)
 
     async def test_its_own_erasure_does_not_make_a_data_root_old_whose_table_was_damaged_at_the_start(self):
         with self.served() as broker:

@@ -50,14 +50,13 @@ async fn complete_copy(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), 
     shared.grounds().documents(&stream.name).complete_current().await.map_err(MoverError::documents)
 }
 
-/// Has the documents in a bucket name the log whose table is about to be made. A restore goes by them: it would not find the rows of that
-/// table, and the next migration would take that of a later log for its own.
+/// Has the copy of the documents name the log whose table is about to be made. A restore goes by that: it would not find the rows of the
+/// table.
 pub(super) async fn name_log(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), MoverError> {
-    let may_lack_it = !stream.is_local() && stream.documents_due.is_due();
-    if may_lack_it { boxed(complete_copy(shared, stream)).await } else { Ok(()) }
+    if stream.documents_due.is_due() { boxed(complete_copy(shared, stream)).await } else { Ok(()) }
 }
 
-/// Has a copy on disk follow: nothing waits for one that cannot be written, so it may lack any change.
+/// Has a copy on disk follow: a table that exists does not wait for one that cannot be written, so it may lack any change.
 pub(super) async fn follow_on_disk(shared: &Arc<Shared>, stream: &Arc<Moved>) -> Result<(), MoverError> {
     if stream.has_copy && stream.is_local() { complete_copy(shared, stream).await } else { Ok(()) }
 }
