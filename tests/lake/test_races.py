@@ -1,6 +1,7 @@
 """Two data roots and one bucket: a request of the one is slow, and meanwhile the other restores the stream, or ends its log."""
 
 import json
+import shutil
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -191,6 +192,32 @@ class Races(WithBucket, Ended):
         self.refused(self.former, "retire", "t", why="no access to")
         done = self.restored_after_loss()
         self.assertIn("t has 3 rows", done.stdout, done)
+        self.assertEqual(list(self.objects("t-v2/")), [])
+
+    async def lost_after_that(self) -> None:
+        """The journal loses a row of a log that the documents there lack. That cannot be accepted until they can be written."""
+        self.migrated_in_the_data_root_alone()
+        # A row that is sealed would not be lost.
+        self.former.config.write_text(self.former.config.read_text().replace("lake = {", "lake = { maintain = false,"))
+        earlier = shutil.copy(self.former.root / "journal.db", self.former.home)
+        self.former.start()
+        await self.former.publish(3, 1)
+        self.former.kill()
+        (self.former.root / "journal.db-wal").unlink()
+        shutil.copy(earlier, self.former.root)
+        self.refused(self.former, "accept-loss", why="no access to")
+        self.proxy.heal()
+
+    async def test_accepting_a_loss_has_the_documents_there_name_its_log(self):
+        await self.lost_after_that()
+        self.done(self.former, "accept-loss")
+        self.assertIn("t-v2 has 0 rows", self.restored_after_loss().stdout)
+
+    async def test_accepting_a_loss_makes_no_table_for_a_log_that_the_heir_lacks(self):
+        await self.lost_after_that()
+        self.done(self.heir, *self.restore)
+        self.done(self.former, "accept-loss")
+        # The next migration of the heir would come upon it.
         self.assertEqual(list(self.objects("t-v2/")), [])
 
     async def test_nothing_is_published_of_a_stream_that_has_no_documents_there(self):

@@ -7,7 +7,7 @@ use super::holes::{holes, unknown_holes};
 use super::restore::{FENCE, last_stamp};
 use crate::journal::{Lost, Mended, StreamRecord};
 use crate::lake::catalog::SealedFile;
-use crate::lake::documents::{Current, Standing, data_directory, local_path};
+use crate::lake::documents::{Current, Documents, Standing, data_directory, local_path};
 use crate::lake::mover::later_file;
 use crate::lake::store::local_uri;
 use crate::lake::table::{Table, TableError};
@@ -26,7 +26,8 @@ pub struct GivenUp {
 }
 
 /// What the journal has to record, beside the holes that are `recorded` in it, to agree with the files and the documents of a stream, and what that comes to. Nothing is
-/// changed but the table, which learns first of offsets that are left out: this data root may be lost as well.
+/// changed but the table, which learns first of offsets that are left out, and the copy of the documents that leads to it: this data root may be
+/// lost as well.
 pub(super) async fn mend(
     grounds: Grounds<'_>,
     (record, current): (&StreamRecord, &Current),
@@ -54,6 +55,8 @@ pub(super) async fn mend(
     }
     // Its journal is mended all the same, or the data root would not start.
     let is_deleted = matches!(standing, Err(LakeError::Deleted { .. }));
+    // Such a copy names the log, and is not to get the retention of this data root.
+    let is_copy_later = matches!(standing, Ok(Standing::Retained(_)));
     if !is_deleted {
         standing?;
     }
@@ -83,7 +86,7 @@ pub(super) async fn mend(
     if is_unsure {
         holes.push(Hole { first: end, end: next_offset, marker: None });
     }
-    if is_unsure && !is_deleted {
+    if is_unsure && !is_deleted && (table.is_some() || is_copy_later || name_log(&documents).await?) {
         let mut table = match table {
             Some(table) => table,
             None => Table::create_or_open(grounds.store, &table_spec(&layout, live)?).await?,
@@ -108,6 +111,16 @@ pub(super) async fn mend(
     let last_ts_us = last_stamp(&current.document, &files, &known.erasures);
     let mended = Mended { holes, erasures: known.erasures, end_offset: next_offset, last_ts_us };
     Ok((mended, GivenUp { stream: record.name.clone(), offsets, next_offset }))
+}
+
+/// Has the copy of the documents name the log whose table is about to be made: a data root that restores the stream without that log
+/// would take the table for that of its next. False if one has restored it already.
+async fn name_log(documents: &Documents) -> Result<bool, LifeError> {
+    match documents.complete_current().await {
+        Ok(()) => Ok(true),
+        Err(LakeError::Owned { .. }) => Ok(false),
+        Err(error) => Err(error.into()),
+    }
 }
 
 /// A file as far as it takes to read its offsets, here if it is here.
