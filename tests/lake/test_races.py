@@ -90,6 +90,21 @@ class Races(WithBucket, Ended):
         self.former.stop()
         self.assertEqual(self.objects("t.metadata/holes.json"), holes)
 
+    async def test_a_purge_that_was_cut_off_leaves_its_file_to_the_heir_that_has_replaced_it(self):
+        erase = lambda broker, row: call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": row}})
+        self.former.start()
+        with self.slow("/t/metadata/version-hint.text$", lambda: erase(self.former, 0)) as erased:
+            self.assertEqual(erased.result(), 200)
+            self.former.kill()
+            self.done(self.heir, *self.restore)
+            self.heir.start()
+            self.assertEqual(erase(self.heir, 1), 200)
+            self.heir.stop()
+            self.done(self.heir, "flush", "t")
+            files = list(self.objects("t/data/"))
+            self.refused(self.former, "maintain", why="which restored it")
+            self.assertEqual(list(self.objects("t/data/")), files)
+
     async def test_a_restore_is_refused_when_the_log_has_ended_meanwhile(self):
         with self.slow(TABLE_VERSION, lambda: command(self.rival, *self.restore)) as restored:
             self.done(self.former, *ways_to_end(self.former)["migrate"])

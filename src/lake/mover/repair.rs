@@ -101,8 +101,16 @@ async fn settle(shared: &Arc<Shared>, stream: &Arc<Moved>, intent: &Intent) -> R
             known = has(table.as_mut(), &file.uri).await?;
         }
         let (start, end) = intent.range;
-        if known && stream.view(&shared.catalog)?.files.iter().all(|file| file.end <= start || file.start >= end) {
+        let is_left_to_table = if known {
             // Retention has taken what it replaces out of the catalog, and is about to take it out of the table.
+            stream.view(&shared.catalog)?.files.iter().all(|file| file.end <= start || file.start >= end)
+        } else if let Some(table) = table.as_ref().filter(|table| table.check_owner(stream.owner.as_ref()).is_err()) {
+            // Whoever has restored the stream may have replaced it since, and keeps it for readers of the state before.
+            table.refers_to(&file.uri).await?
+        } else {
+            false
+        };
+        if is_left_to_table {
             if !stream.is_local() {
                 remove(&intent.path)?;
             }

@@ -132,6 +132,14 @@ impl Table {
         Ok(swept)
     }
 
+    /// Whether a file is in any state of the table that is kept, as far as its name tells.
+    ///
+    /// # Errors
+    /// When the table or the store cannot be read.
+    pub async fn refers_to(&self, uri: &str) -> Result<bool, TableError> {
+        Ok(self.reachable().await?.has(uri))
+    }
+
     async fn reachable(&self) -> Result<Reachable, TableError> {
         let mut reachable = Reachable::default();
         reachable.add(&names::hint(&self.location));
