@@ -261,6 +261,19 @@ class Races(WithBucket, Ended):
         self.assertIn("t has 3 rows", self.restored_after_loss().stdout)
         self.refused(self.heir, *ways_to_end(self.heir)["migrate"], why="t-v2 cannot be taken up: it has rows")
 
+    async def test_ending_a_log_without_rows_brings_no_table_back_that_the_heir_has_deleted(self):
+        place = f"{self.restore[-1]}/new"
+        empty = self.enterContext(Served(head=s3_head(self.store.endpoint), stream=f'published = "{place}"', env=s3_env()))
+        empty.stop()
+        self.done(self.heir, "restore", "t", "--published", place)
+        self.done(self.heir, *ways_to_end(self.heir)["migrate"])
+        table = lambda: self.store.keys("tables", f"{self.place}/new/t/t/")
+        # As its retention does.
+        for key in table():
+            self.store.client().delete_object(Bucket="tables", Key=key)
+        self.refused(empty, "retire", "t", why="which restored it")
+        self.assertEqual(table(), [])
+
     def restored_after_loss(self) -> subprocess.CompletedProcess:
         self.former.root.rename(self.former.home / "lost")
         return command(self.heir, *self.restore)

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::error::LifeError;
-use super::estate::Estate;
+use super::estate::{Estate, Grounds};
 use super::time;
 use crate::lake::columns::{Layout, LogStatistics, log_statistics, read_manifest_parquet, write_manifest_parquet};
 use crate::lake::documents::{Change, Current, Document, Documents, LiveLog};
@@ -43,7 +43,7 @@ pub(super) async fn finish(
     estate.moving.flush(&record.name).await?;
     step("rows published");
     let layout = layout(&record.name, live)?;
-    let mut table = live_table(estate.grounds.store, document, &layout).await?;
+    let mut table = live_table(estate.grounds, document, &layout).await?;
     step("table there");
     let files = table.files_with_columns().await?;
     let known = estate.grounds.catalog.find(&record.name, &live.name)?;
@@ -69,11 +69,15 @@ pub(super) async fn finish(
 }
 
 /// The table of the last log of `document`, which is made if there is none. One of another data root is refused.
-pub(super) async fn live_table(store: &Store, document: &Document, layout: &Layout) -> Result<Table, LifeError> {
-    let (live, owner) = (&document.live_log, document.owner.as_ref());
+pub(super) async fn live_table(grounds: Grounds<'_>, document: &Document, layout: &Layout) -> Result<Table, LifeError> {
+    let (store, live, owner) = (grounds.store, &document.live_log, document.owner.as_ref());
     let table = match Table::open_own(store, &live.table(), owner).await? {
         Some(table) => table,
-        None => Table::create_or_open(store, &table_spec(layout, live)?).await?,
+        None => {
+            // The retention of one that has restored the stream may have deleted it, and nobody would do so again.
+            grounds.documents(&document.stream).check_place(document).await?;
+            Table::create_or_open(store, &table_spec(layout, live)?).await?
+        }
     };
     table.check_owner(owner)?;
     Ok(table)

@@ -64,7 +64,7 @@ pub async fn revive(estate: &mut Estate<'_>, stream: &str) -> Result<LiveLog, Li
     if document.has_copy(estate.grounds.root) {
         // The copy may never hear of the revival. Then only this tells a restore that offsets may have been given out.
         let layout = finish::layout(stream, &document.live_log)?;
-        finish::live_table(estate.grounds.store, &document, &layout).await?;
+        finish::live_table(estate.grounds, &document, &layout).await?;
     }
     let done = documents.commit(document, Change::Keep, Some(&current), Order::HomeFirst).await?;
     step("document committed");
