@@ -116,7 +116,9 @@ pub fn resolve<F: LogFacts>(request: &ResolveRequest, facts: &mut F) -> Result<R
     if let Some(floor) = request.floor.filter(|floor| offset < *floor)
         && !((is_after || facts.is_erased(offset)?) && facts.skipped_between(offset, floor)? == floor.abs_diff(offset))
     {
-        return Ok(Resolution::Refuse(NotReplayable::Evicted { offset, earliest: floor }));
+        // A cursor is told where it can go on, and the present log may have lost its first rows as well.
+        let earliest = if is_after { facts.first_row_at_or_above(floor, frontier)?.unwrap_or(frontier) } else { floor };
+        return Ok(Resolution::Refuse(NotReplayable::Evicted { offset, earliest }));
     }
     if offset > frontier {
         return Ok(refuse_ahead(offset.to_string(), frontier));
@@ -293,6 +295,18 @@ mod tests {
         };
         let asked = [Requested::After(5), Requested::After(4), Requested::At(5)];
         assert_eq!(asked.map(ask), [serve(5), evicted(4, 21), evicted(5, 21)]);
+    }
+
+    #[test]
+    fn a_cursor_before_the_floor_is_told_the_first_row_that_is_left() {
+        for earliest in [21, 23, 25] {
+            let asked = [Requested::After(4), Requested::After(earliest), Requested::At(4)].map(|offset| {
+                let request = ResolveRequest { offset, frontier: 25, floor: Some(21), max_replay: None };
+                let Ok(resolution) = resolve(&request, &mut log(earliest..25));
+                resolution
+            });
+            assert_eq!(asked, [evicted(4, earliest), serve(earliest), evicted(4, 21)]);
+        }
     }
 
     #[test]

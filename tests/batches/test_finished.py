@@ -1,4 +1,4 @@
-"""Erasures where a migration has finished a log."""
+"""Cursors and erasures where a migration has finished a log."""
 
 import json
 import time
@@ -32,6 +32,14 @@ class Finished(ApiCase):
         self.api.insert("t", [{"id": 3, "price": 1}])
         self.assertEqual([entry["offset"] for entry in self.api.everything("t", after=self.made["committedCursor"])], [4])
         self.assertEqual(self.api.read("t", after=self.made["startCursor"]).code, (410, "cursor_expired"))
+
+    async def test_an_expired_cursor_is_told_one_that_works_although_the_next_log_has_lost_rows_too(self):
+        await self.migrate()
+        self.api.insert("t", [{"id": 3, "price": 1}])
+        await self.offline("flush", "t", "--evict")
+        self.api.insert("t", [{"id": 4, "price": 1}])
+        earliest = self.api.read("t", after=self.made["startCursor"]).json["error"]["details"]["earliest"]
+        self.assertEqual([entry["offset"] for entry in self.api.everything("t", after=earliest)], [4])
 
     async def test_a_file_that_a_crash_left_half_written_goes_with_the_purge(self):
         await self.migrate()
