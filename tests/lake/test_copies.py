@@ -234,6 +234,27 @@ class OnDisk(Anywhere, EveryReader, Ended):
             until((copy / "t.metadata/holes.json").exists, "the copy does not follow")
             self.assertEqual(json.loads((copy / "t.metadata.json").read_text())["retention"], 3600 * 10**6)
 
+    async def test_a_revival_takes_no_table_that_has_rows(self):
+        with self.served() as broker:
+            await broker.publish(0, 1)
+            broker.stop()
+            self.done(broker, "retire", "t")
+            with tempfile.TemporaryDirectory() as aside:
+                for kept in broker.root, self.copy():
+                    shutil.copytree(kept, Path(aside, kept.name))
+                self.done(broker, "revive", "t")
+                broker.start()
+                await broker.publish(1, 1)
+                broker.stop()
+                self.done(broker, "flush", "t")
+                # All but the tables is set back.
+                for kept in broker.root, self.copy():
+                    shutil.rmtree(kept)
+                    shutil.move(Path(aside, kept.name), kept)
+            self.refused(broker, "revive", "t", why="t-v2 cannot be taken up: it has rows")
+            restore = "restore", "t", "--revive", "--published", f"file://{self.tables}"
+            self.assertIn("t-v2 has 1 row", command(broker, *restore, root=broker.home / "new").stdout)
+
     async def test_no_table_is_made_while_the_copy_cannot_be_written(self):
         with self.served() as broker:
             broker.stop()

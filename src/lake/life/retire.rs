@@ -48,7 +48,8 @@ pub async fn retire(estate: &mut Estate<'_>, stream: &str) -> Result<Retirement,
 /// begin at 1 again. Returns the new log.
 ///
 /// # Errors
-/// When the stream is not there, not retired or another data root's by now, or documents cannot be written.
+/// When the stream is not there, not retired or another data root's by now, a table with rows is in the place of the new log, or
+/// documents cannot be written.
 pub async fn revive(estate: &mut Estate<'_>, stream: &str) -> Result<LiveLog, LifeError> {
     let (record, documents, current) = estate.find(stream).await?;
     // The table that says who has taken the stream over may be gone with its retention; those that he began beside it say so too.
@@ -60,6 +61,11 @@ pub async fn revive(estate: &mut Estate<'_>, stream: &str) -> Result<LiveLog, Li
     // A restore that was cut off may have taken this one alone.
     if let Some(table) = Table::remains(estate.grounds.store, &document.live_log.table()).await? {
         table.check_owner(document.owner.as_ref())?;
+        if table.snapshot_count() > 0 {
+            let why = "it has rows of a log that the stream does not know. If this data root was put back from a backup, \
+                       `restore --revive` the stream into a new one; otherwise move the table away, and revive again";
+            return Err(LifeError::TableMisfit { location: document.live_log.table(), why: why.to_owned() });
+        }
     }
     if document.has_copy(estate.grounds.root) {
         // The copy may never hear of the revival. Then only this tells a restore that offsets may have been given out.
