@@ -90,6 +90,13 @@ class Faults(WithBucket, Ended):
         until(lambda: is_purged(self.broker), "it is not purged")
         self.assertNotIn(1, self.ids())
 
+    async def test_a_stop_that_cannot_tell_of_an_erasure_claims_no_rows_to_be_left(self):
+        self.proxy.fail("deny", "PUT", "holes.json")
+        self.assertEqual(self.erase(1), 200)
+        self.broker.stop()
+        self.assertIn("the table has all rows", self.broker.log())
+        self.assertNotIn("not in the table yet", self.broker.log())
+
     def deletion_waits(self, *fault) -> None:
         """The stream does not count as cleared while the fault lasts, and nothing is left of its table afterwards."""
         self.broker.stop()

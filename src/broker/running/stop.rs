@@ -97,6 +97,14 @@ impl Broker {
         }
         for left in self.lake.stop(deadline) {
             let Unfinished { stream, unsealed_rows, unpublished_rows, error } = left;
+            if unpublished_rows == 0 {
+                tracing::warn!(
+                    stream,
+                    error,
+                    "the table has all rows; what is left to write beside it waits for the next start"
+                );
+                continue;
+            }
             tracing::warn!(
                 stream,
                 unsealed_rows,
