@@ -18,7 +18,7 @@ use crate::lake::catalog::{LogView, SealedFile};
 use crate::lake::columns::{ColumnsError, FileRows};
 
 /// Places that are kept, at most.
-const MAX_CURSORS: usize = 256;
+pub(super) const MAX_CURSORS: usize = 256;
 
 /// Bytes of decoded rows that their open files may hold together, unless memory is short. One holds much of a row group where a few
 /// rows are far wider than the others, and all of it where a file is sorted by something else.

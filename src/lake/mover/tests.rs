@@ -22,6 +22,7 @@ mod hints;
 mod neighbours;
 mod over;
 mod purge;
+mod replays;
 mod retention;
 
 const SCHEMA: &str =

@@ -358,35 +358,6 @@ fn a_log_that_cannot_be_purged_keeps_no_erased_rows_in_another() {
 }
 
 #[test]
-fn a_replay_lets_go_of_a_file_that_another_has_replaced() {
-    let dir = tempfile::tempdir().expect("a directory");
-    append(dir.path(), &[], 1..501);
-    let mut here = rig(dir.path(), &[], None, false);
-    here.flush();
-    let first = here.lake.view("t").expect("a log").files[0].path.clone().expect("it is here");
-    let is_open = || {
-        let mut open = std::fs::read_dir("/proc/self/fd").expect("listed").flatten();
-        let name = first.to_string_lossy();
-        open.any(|fd| std::fs::read_link(fd.path()).is_ok_and(|path| path.to_string_lossy().starts_with(&*name)))
-    };
-    let archive = here.lake.archive();
-    let mut offsets = Vec::new();
-    let mut page = |from, until| {
-        let mut take = |offset, _, _: &[u8]| {
-            offsets.extend(Some(offset).filter(|offset| *offset < until));
-            offset < until
-        };
-        archive.rows(here.record.id, from, i64::MAX, &mut take).expect("read");
-    };
-    page(1, 11);
-    assert!(is_open(), "its place is kept");
-    here.lake.compact("t").expect("merged");
-    page(11, 21);
-    assert!(!is_open());
-    assert_eq!(offsets, Vec::from_iter(1..21));
-}
-
-#[test]
 fn nothing_counts_as_purged_while_retention_has_yet_to_take_files_out_of_the_table() {
     let dir = tempfile::tempdir().expect("a directory");
     append(dir.path(), &[], 1..301);
