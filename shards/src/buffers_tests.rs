@@ -1,3 +1,5 @@
+//! The bounds on memory for messages that come in and pages that go out.
+
 use std::os::unix::net::UnixStream;
 
 use super::*;

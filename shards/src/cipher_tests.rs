@@ -1,3 +1,5 @@
+//! Connections whose bytes are encrypted.
+
 use std::io::Read;
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};

@@ -1,3 +1,5 @@
+//! Compressed feeds, and subscribers that change over to them.
+
 use std::io::Read as _;
 use std::os::unix::net::UnixStream;
 

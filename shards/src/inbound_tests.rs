@@ -1,3 +1,5 @@
+//! Frames to messages, however the bytes come.
+
 use proptest::prelude::*;
 
 use super::*;

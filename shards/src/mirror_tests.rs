@@ -1,3 +1,5 @@
+//! Large sends that refer to a file in memory and copy nothing.
+
 use std::io::Read;
 use std::net::TcpStream;
 use std::time::{Duration, Instant};

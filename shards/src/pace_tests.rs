@@ -1,3 +1,5 @@
+//! When a shard counts as saturated, and when a feed rests between passes.
+
 use std::io::Read;
 use std::os::unix::net::UnixStream;
 

@@ -1,3 +1,5 @@
+//! Records made by the kernel, and when they are not.
+
 use std::io::{Read, Write};
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,3 +1,5 @@
+//! Publish frames: what is stored of them, and what is refused.
+
 use proptest::prelude::*;
 
 use super::*;

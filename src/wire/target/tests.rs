@@ -1,3 +1,5 @@
+//! Request targets: names, queries, and the order of their checks.
+
 use proptest::prelude::*;
 
 use super::*;

@@ -1,3 +1,5 @@
+//! A stream's documents as a start makes, completes or refuses them.
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;

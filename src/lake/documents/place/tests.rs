@@ -1,3 +1,5 @@
+//! Whose the tables are when a data root was moved or copied.
+
 use std::fs;
 
 use super::*;
