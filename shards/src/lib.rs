@@ -15,6 +15,7 @@ mod closing_tests;
 mod conn;
 mod core;
 pub mod cores;
+mod crowd;
 pub mod deflate;
 mod distance;
 pub mod doorbell;

@@ -18,6 +18,7 @@ use glommio::{LocalExecutorBuilder, Placement, PoolPlacement};
 
 use crate::conn::{ConnId, Ended};
 use crate::core::{Adopted, App, Command, Core, Handoff, Peer, placement};
+use crate::crowd::Crowd;
 use crate::doorbell::Doorbell;
 use crate::engine::{Engine, Settings};
 use crate::inbox::Inbox;
@@ -125,9 +126,11 @@ struct Shard<A: App> {
     bell: Arc<OwnedFd>,
     /// None when nobody is accepted any more.
     listeners: Vec<TcpListener>,
+    /// One for each of them.
+    crowds: Vec<Crowd>,
     doorbell: Doorbell,
     handed: Box<dyn Fn() -> usize + Send>,
-    /// When accepting goes on after a rest.
+    /// When accepting goes on without the doorbell: after a rest, or for a crowd.
     accept_at: Option<Instant>,
     /// When the log was last told that it takes none.
     told_full: Option<Instant>,
@@ -168,6 +171,7 @@ impl<A: App> Shard<A> {
             core,
             reactor,
             bell,
+            crowds: vec![Crowd::default(); setup.listeners.len()],
             listeners: setup.listeners,
             doorbell: setup.doorbell,
             handed: setup.handed,
@@ -361,9 +365,16 @@ impl<A: App> Shard<A> {
             };
             self.core.engine.lingering.shorten(room / self.core.peers.len());
             match accept_one(listener) {
-                Ok(socket) => self.admit(socket),
+                Ok(socket) => {
+                    self.crowds[place].came();
+                    self.admit(socket);
+                }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    return self.doorbell.arm(listener, self.core.index);
+                    let Some(pause) = self.crowds[place].pause() else {
+                        return self.doorbell.arm(listener, self.core.index);
+                    };
+                    self.accept_after(pause);
+                    return Ok(());
                 }
                 // The peer gave up meanwhile.
                 Err(error) if matches!(error.raw_os_error(), Some(libc::ECONNABORTED | libc::EINTR)) => {}
@@ -378,9 +389,15 @@ impl<A: App> Shard<A> {
         Ok(())
     }
 
+    /// Has all listeners looked at after `pause`, or sooner if another of them needs that.
+    fn accept_after(&mut self, pause: Duration) {
+        let at = Instant::now() + pause;
+        self.accept_at = Some(self.accept_at.map_or(at, |other| other.min(at)));
+    }
+
     fn rest_from_accepting(&mut self, why: &dyn std::fmt::Display) {
+        self.accept_after(ACCEPT_REST);
         let now = Instant::now();
-        self.accept_at = Some(now + ACCEPT_REST);
         if self.told_full.is_none_or(|told| now >= told + TELL_FULL_EVERY) {
             self.told_full = Some(now);
             let (shard, connections) = (self.core.index, self.core.engine.connections());

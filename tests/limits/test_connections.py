@@ -9,7 +9,7 @@ import socket
 import time
 import unittest
 
-from broker import A, PATIENCE_S, Broker, Case, Closed, Conn, Peer, Refused, eventually, http, row, rows, stream
+from broker import A, PATIENCE_S, Broker, Case, Closed, Conn, Peer, Refused, eventually, http, row, rows, soon, stream
 from harness.server import free_port
 from peer import CLOSE, PING, frame, upgrade
 from test_causes import comes_to
@@ -69,6 +69,20 @@ class Connections(Case):
             self.assertEqual(json.loads(await subscriber.first())[0], 1)
             resource.prlimit(broker.process.pid, resource.RLIMIT_NOFILE, limits)
             self.assertEqual((await late)[1]["end_offset"], 2)
+
+    async def test_whoever_comes_alone_after_a_crowd_is_let_in(self):
+        """For a crowd a shard leaves its doorbell off, whether it is less than, just or more than it accepts in a row."""
+        async with Broker(stream("r", A)) as broker:
+            await broker.ready()
+            for count in (20, 64, 150):
+                broker.freeze()
+                with contextlib.ExitStack() as crowd:
+                    for _ in range(count):
+                        crowd.enter_context(socket.create_connection(("127.0.0.1", broker.port)))
+                    broker.signal(signal.SIGCONT)
+                    for _ in range(3):
+                        await asyncio.sleep(0.05)
+                        await soon(broker.attach("r"))
 
     async def test_sockets_that_linger_take_no_more_descriptors(self):
         async with Broker(stream("r", A), max_connections=20) as broker:
