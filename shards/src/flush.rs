@@ -87,6 +87,7 @@ impl<S> Engine<S> {
                 if interrupted {
                     break;
                 }
+                self.feeds[feed as usize].end_pass(now);
             }
             if now >= deadline {
                 break;

@@ -18,6 +18,10 @@ use crate::meter::Meter;
 /// about as long as the passes take that it saves.
 const SPACE: Duration = Duration::from_millis(6);
 
+/// So many parts has the space, of which one at least lies between two passes. Passes that fill it by themselves would
+/// otherwise take the whole core at any rate of rows.
+const SPACE_PARTS: u32 = 6;
+
 /// A pass is worth waiting for while less than this is new: larger sends save little more.
 const FULL_BYTES: u64 = 48 * 1024;
 
@@ -114,6 +118,8 @@ pub(crate) struct Feed {
 #[derive(Debug, Default)]
 struct LastPass {
     begun: Option<Instant>,
+    /// When it had been with every subscriber.
+    ended: Option<Instant>,
     /// The end of the feed then, as a position and in frames.
     end: u64,
     end_frames: u64,
@@ -147,7 +153,8 @@ impl Feed {
             && self.pass.frames >= WORTH_FRAMES
             && !self.pass.behind
             && !self.is_full();
-        self.pass.begun.filter(|_| rests).map(|begun| begun + pace.space)
+        let begun = self.pass.begun.filter(|_| rests)?;
+        Some((begun + pace.space).max(self.pass.ended.unwrap_or(begun) + pace.space / SPACE_PARTS))
     }
 
     /// The position up to which a subscriber that keeps up has had the chance to take everything.
@@ -175,7 +182,12 @@ impl Feed {
             return;
         }
         let frames = end_frames - self.pass.end_frames;
-        self.pass = LastPass { begun: Some(now), end, end_frames, frames, behind: false };
+        self.pass = LastPass { begun: Some(now), ended: None, end, end_frames, frames, behind: false };
+    }
+
+    /// A pass is through. One that only sent what was left over does not put off the next.
+    pub(crate) fn end_pass(&mut self, now: Instant) {
+        self.pass.ended.get_or_insert(now);
     }
 
     /// Whoever is at `position` has had its send of this pass.

@@ -130,6 +130,34 @@ fn a_feed_rests_when_its_passes_carry_something_and_the_shard_is_saturated() {
 }
 
 #[test]
+fn a_pass_that_fills_the_space_is_followed_by_a_sixth_of_it() {
+    for (took, until) in [(2, 6), (5, 6), (6, 7), (20, 21)] {
+        let (mut feed, pace, now) = passed(3, LIMITS);
+        feed.end_pass(now + ms(took));
+        assert_eq!(feed.rests_until(&pace), Some(now + ms(until)));
+        feed.begin_pass(now + ms(30));
+        feed.end_pass(now + ms(31));
+        assert_eq!(feed.rests_until(&pace), Some(now + ms(until)), "a pass with what was left is no pass");
+        append(&mut feed, 3);
+        feed.begin_pass(now + ms(40));
+        feed.end_pass(now + ms(40 + took));
+        assert_eq!(feed.rests_until(&pace), Some(now + ms(40 + until)));
+    }
+}
+
+#[test]
+fn a_pass_that_was_interrupted_has_not_ended() {
+    let mut engine = Engine::new(Settings::default()).unwrap();
+    let feed = engine.create_feed(LIMITS);
+    let _peers = follow(&mut engine, feed, 2 * BATCH_SENDS);
+    frames(&mut engine, feed, 5);
+    for has_ended in [false, true] {
+        engine.flush(Instant::now(), None).unwrap();
+        assert!(engine.feeds.iter().all(|(_, feed)| feed.pass.ended.is_some() == has_ended));
+    }
+}
+
+#[test]
 fn a_feed_does_not_rest_when_it_has_enough_or_somebody_is_far_behind() {
     let (mut feed, pace, _) = passed(3, LIMITS);
     append(&mut feed, 491);
