@@ -26,6 +26,10 @@ const LONGEST_BRISK_NAP: Duration = Duration::from_micros(100);
 /// of it then, however much is left. All of the many wait for what is done before their turn.
 const RESTS_BESIDE_ROWS: u32 = 19;
 
+/// The same when it has had to wait for the core: a sixtieth. The fuller the core, the oftener that is, and the longer it takes
+/// the rows to make up for a piece.
+const RESTS_WHEN_LATE: u32 = 59;
+
 /// What such a thread may work besides for each byte that is stored. That is some times what it takes to read one back, so that
 /// a replay gains on a stream which grows by more than a twentieth of a core can read.
 const EARNED_NS_PER_BYTE: u64 = 20;
@@ -96,6 +100,8 @@ struct Minded {
     stored: Count,
     /// Work that needs no nap.
     earned: Duration,
+    /// Whether the thread came back late from its last nap.
+    was_late: bool,
 }
 
 /// What somebody else counts, as it was last seen, and when it was last seen to have grown.
@@ -122,7 +128,7 @@ impl Count {
 
 impl Minded {
     fn new(core: Arc<SharedCore>) -> Self {
-        Self { core, sent: Count::default(), stored: Count::default(), earned: Duration::ZERO }
+        Self { core, sent: Count::default(), stored: Count::default(), earned: Duration::ZERO, was_late: false }
     }
 
     /// Looks at what has happened; returns how long a piece of work may become now.
@@ -146,7 +152,7 @@ impl Minded {
         }
         let free = piece.min(self.earned);
         self.earned -= free;
-        (piece - free) * RESTS_BESIDE_ROWS
+        (piece - free) * if self.was_late { RESTS_WHEN_LATE } else { RESTS_BESIDE_ROWS }
     }
 }
 
@@ -190,7 +196,9 @@ pub fn give_way() {
     std::thread::sleep(nap);
     let now = Instant::now();
     // Whoever gets the core back late shares it with somebody who wants it.
-    NEXT_NAP.set(next_nap(usual, now - begun > nap + LATE, longest));
+    let late = now - begun > nap + LATE;
+    NEXT_NAP.set(next_nap(usual, late, longest));
+    MINDED.with_borrow_mut(|minded| minded.iter_mut().for_each(|minded| minded.was_late = late));
     SINCE.set(Some(now));
 }
 
@@ -307,6 +315,20 @@ mod tests {
         assert_eq!(after(100, begun + STILL_AFTER), (STILL_GIVES_WAY_AFTER, 0));
         core.answered(1);
         assert_eq!(after(100, begun + STILL_AFTER), (GIVES_WAY_AFTER, 0), "rows for few");
+    }
+
+    #[test]
+    fn who_has_had_to_wait_for_the_core_gets_a_sixtieth_until_it_has_not() {
+        let (core, now) = (Arc::new(SharedCore::default()), Instant::now());
+        let mut minded = Minded::new(Arc::clone(&core));
+        let mut nap_us = |was_late| {
+            minded.was_late = was_late;
+            minded.look(now);
+            minded.owed(Duration::from_micros(100), now).as_micros()
+        };
+        assert_eq!(nap_us(true), 0, "nothing was sent so far");
+        core.give_way();
+        assert_eq!([true, false].map(nap_us), [5_900, 1_900]);
     }
 
     #[test]
