@@ -40,6 +40,7 @@ mod pace;
 pub mod probe;
 pub mod quota;
 mod reactor;
+mod returning;
 mod sender;
 pub mod shard;
 mod shared;

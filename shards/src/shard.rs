@@ -25,6 +25,7 @@ use crate::inbox::Inbox;
 use crate::kernel::{self, Received};
 use crate::listen::BACKLOG_CONNECTIONS;
 use crate::reactor::{Event, Reactor};
+use crate::returning::Returning;
 use crate::sender::Sent;
 use crate::shared::SharedCore;
 
@@ -136,6 +137,7 @@ struct Shard<A: App> {
     told_full: Option<Instant>,
     /// Connections whose turn to be read comes: they have done enough in a row, or the time was over. Each is in it once.
     rested: Vec<ConnId>,
+    returning: Returning,
     events: Vec<Event>,
 }
 
@@ -178,6 +180,7 @@ impl<A: App> Shard<A> {
             accept_at: None,
             told_full: None,
             rested: Vec::new(),
+            returning: Returning::default(),
             events: Vec::new(),
         })
     }
@@ -185,7 +188,12 @@ impl<A: App> Shard<A> {
     fn run(mut self) -> io::Result<()> {
         let mut since = Instant::now();
         loop {
+            let sends = self.core.engine.counts.sends_total;
             let ended = self.core.turn(since)?;
+            if let Some(peers) = self.core.shared.as_deref().and_then(SharedCore::take_awaited) {
+                // Some may be those of other shards.
+                self.returning.answered(peers.min((self.core.engine.counts.sends_total - sends) as usize), ended);
+            }
             for adopted in std::mem::take(&mut self.core.adopted) {
                 self.start(adopted);
             }
@@ -209,7 +217,9 @@ impl<A: App> Shard<A> {
             engine.pace.turned(before, now, engine.counts.delivered_frames_total);
             self.serve();
             if self.core.engine.turn_wanted {
-                self.listen_on(Instant::now() + LOOKING)?;
+                let until = Instant::now() + LOOKING;
+                self.look_for_returning(until)?;
+                self.listen_on(until)?;
             }
             self.core.tick();
         }
@@ -232,6 +242,25 @@ impl<A: App> Shard<A> {
         let rests = [self.accept_at, engine.rest_ends(), engine.alarm];
         let rest = rests.into_iter().flatten().min().map(|at| at.saturating_duration_since(Instant::now()));
         rest.map_or(TICK, |rest| rest.min(TICK)).max(Duration::from_micros(1))
+    }
+
+    /// Reads those who come back for their answers, as long as there is nothing else to do.
+    fn look_for_returning(&mut self, until: Instant) -> io::Result<()> {
+        let mut now = Instant::now();
+        let mut heard_at = now;
+        while self.returning.looks(heard_at, now)
+            && now < until
+            && self.rested.is_empty()
+            && !self.core.engine.has_output()
+        {
+            self.reactor.wait(Duration::ZERO, &mut self.events)?;
+            if !self.events.is_empty() {
+                self.serve();
+                heard_at = Instant::now();
+            }
+            now = Instant::now();
+        }
+        Ok(())
     }
 
     /// Reads those too who have spoken while others were read, so that what they say is passed on together: whoever is
@@ -489,6 +518,7 @@ impl<A: App> Shard<A> {
                     // that is no data makes a read short as well.
                     conn.readable = recorded || count == most || conn.hung_up;
                     conn.needs_ack = true;
+                    self.returning.heard();
                     self.core.on_bytes(id, &mut scratch[..count]);
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => conn.readable = false,

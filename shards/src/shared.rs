@@ -7,13 +7,14 @@
 //! subscribers and 1,000 rows a second half of all rows waited for over 0.25 ms before their sync began, and one in
 //! twenty for 0.9. So a shard gives way between two batches of sends while that thread has work.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
 
 /// One core, a shard on it, and another thread that works there for the shard.
 #[derive(Debug, Default)]
 pub struct SharedCore {
     working: AtomicBool,
     answered: AtomicBool,
+    awaited: AtomicUsize,
     /// Only the shard counts.
     batches: AtomicU64,
     stored_bytes: AtomicU64,
@@ -38,6 +39,17 @@ impl SharedCore {
     pub fn answered(&self, bytes: u64) {
         self.answered.store(true, Relaxed);
         self.stored_bytes.fetch_add(bytes, Relaxed);
+    }
+
+    /// The other thread is about to answer `peers`, and will wait for what they send next.
+    pub fn awaits(&self, peers: usize) {
+        self.awaited.store(peers, Relaxed);
+    }
+
+    /// For how many peers the other thread has begun to wait since the last call, if for any.
+    #[must_use]
+    pub fn take_awaited(&self) -> Option<usize> {
+        (self.awaited.load(Relaxed) > 0).then(|| self.awaited.swap(0, Relaxed))
     }
 
     /// Bytes of rows that the other thread has stored so far.
@@ -99,6 +111,8 @@ mod tests {
         core.answered(100);
         assert_eq!(core.stored_bytes(), 100);
         assert!(core.take_answer() && !core.take_answer());
+        core.awaits(8);
+        assert_eq!([core.take_awaited(), core.take_awaited()], [Some(8), None]);
         core.rests();
         assert!(!core.is_working() && core.batches() == 1);
     }

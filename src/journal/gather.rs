@@ -111,6 +111,11 @@ impl Gathering {
         self.taken.len() == frames
     }
 
+    /// How many will be waited for once the transaction is answered; none while that does not pay.
+    pub(super) fn will_await(&self) -> usize {
+        if self.credit == 0 || self.taken.len() > MAX_AWAITED { 0 } else { self.taken.len() }
+    }
+
     /// The transaction begins at `now` with `frames`.
     pub(super) fn closed(&mut self, frames: usize, now: impl FnOnce() -> Instant) {
         self.awaited.clear();
@@ -271,6 +276,15 @@ mod tests {
         gathering.answered(COMMIT, Instant::now());
         gathering.took(2);
         assert!(gathering.is_one_each(1));
+    }
+
+    #[test]
+    fn a_shard_is_told_of_those_who_will_be_waited_for_and_of_no_others() {
+        for (credit, publishers, told) in [(1, 8, 8), (0, 8, 0), (1, MAX_AWAITED as u64 + 1, 0)] {
+            let mut gathering = Gathering { credit, ..Gathering::default() };
+            (0..publishers).chain(0..publishers).for_each(|token| gathering.took(token));
+            assert_eq!(gathering.will_await(), told);
+        }
     }
 
     #[test]

@@ -403,6 +403,8 @@ impl Worker {
                 counters.commits_total.fetch_add(1, Relaxed);
                 counters.frames_total.fetch_add(plan.stored_frames() as u64, Relaxed);
                 counters.commit_us.record(elapsed.as_micros() as u64);
+                // Beforehand: a shard on this core may take it as soon as it has the answers.
+                self.shared.awaits(self.gathering.will_await());
                 self.deliver(plan, &proof);
                 self.gathering.answered(elapsed, started + elapsed);
             }
