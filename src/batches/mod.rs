@@ -10,6 +10,7 @@ pub mod body;
 mod change;
 mod directory;
 mod duration;
+mod effort;
 mod erase;
 pub mod error;
 pub mod follow;

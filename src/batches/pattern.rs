@@ -18,6 +18,8 @@ use regex_automata::hybrid::dfa::{Cache, DFA};
 use regex_automata::nfa::thompson::pikevm::PikeVM;
 use regex_automata::nfa::thompson::{Compiler, Config, WhichCaptures};
 
+use super::effort::{self, UNICODE};
+
 /// Bytes that all expressions of one validator may take when they are compiled. As much once more is for what their automata
 /// become while a thread matches.
 const MAX_BYTES: usize = 16 << 20;
@@ -25,8 +27,22 @@ const MAX_BYTES: usize = 16 << 20;
 /// Bytes that an expression of an entry may take; it is compiled in half a millisecond.
 const MAX_FOREIGN_BYTES: usize = 128 << 10;
 
-/// Its text. That bound does not hold while it is parsed, when seven bytes can ask for the other case of every letter there is.
+/// Its text. That bound does not hold while it is parsed.
 const MAX_FOREIGN_TEXT_BYTES: usize = 512;
+
+/// What compiling may still take ([`effort`]).
+struct Effort {
+    lookups: usize,
+    steps: usize,
+}
+
+impl Effort {
+    /// For all expressions of a new validator, and for one of an entry.
+    const NEW: Self = Self { lookups: 32 * UNICODE, steps: 1 << 22 };
+    const FOREIGN: Self = Self { lookups: 4 * UNICODE, steps: 1 << 18 };
+    /// A validator that is in force stays so, however long it takes once.
+    const RECORDED: Self = Self { lookups: usize::MAX, steps: usize::MAX };
+}
 
 /// Bytes that one automaton may have become before its states are forgotten, and how often that may happen for one text.
 const MAX_CACHE_BYTES: usize = 1 << 20;
@@ -71,6 +87,10 @@ pub(super) fn with<R>(patterns: &Arc<Patterns>, until: Instant, work: impl FnOnc
 enum PatternError {
     #[error("it is too large")]
     TooLarge,
+    #[error("it ignores the case of too many characters")]
+    TooWide,
+    #[error("it repeats too much")]
+    TooRepetitive,
     #[error("{0}")]
     Wrong(String),
 }
@@ -83,11 +103,12 @@ enum PatternError {
 pub(super) fn compile(texts: Vec<String>, is_new: bool) -> Result<Patterns, String> {
     let cache_bytes = MAX_CACHE_BYTES.min(MAX_BYTES / texts.len().max(1));
     let (mut patterns, mut left) = (Patterns::new(), MAX_BYTES);
+    let mut effort = if is_new { Effort::NEW } else { Effort::RECORDED };
     for text in texts {
         if patterns.contains_key(&text) {
             continue;
         }
-        match Pattern::compile(&text, left, cache_bytes) {
+        match Pattern::compile(&text, left, cache_bytes, &mut effort) {
             Ok(pattern) => {
                 left = left.saturating_sub(pattern.fallback.get_nfa().memory_usage());
                 patterns.insert(text, pattern);
@@ -98,6 +119,14 @@ pub(super) fn compile(texts: Vec<String>, is_new: bool) -> Result<Patterns, Stri
                      letters of all languages",
                     MAX_BYTES >> 20
                 ));
+            }
+            Err(PatternError::TooWide) => {
+                let why = "has regular expressions that ignore the case of too many characters; put wide classes such as \
+                           \\pL before the first (?i), or write (?s:.) for any character";
+                return Err(why.to_owned());
+            }
+            Err(PatternError::TooRepetitive) => {
+                return Err("has regular expressions that take too long to compile; repeat less in them".to_owned());
             }
             Err(error) if is_new => return Err(format!("matches with {text:?}, which does not compile: {error}")),
             Err(_) => {}
@@ -129,17 +158,22 @@ fn as_in_re2(text: &str) -> String {
 }
 
 impl Pattern {
-    fn compile(text: &str, most_bytes: usize, cache_bytes: usize) -> Result<Self, PatternError> {
+    fn compile(text: &str, most_bytes: usize, cache_bytes: usize, left: &mut Effort) -> Result<Self, PatternError> {
+        let text = as_in_re2(text);
+        left.lookups = left.lookups.checked_sub(effort::lookups(&text)).ok_or(PatternError::TooWide)?;
+        let expression = regex_syntax::parse(&text).map_err(|error| PatternError::Wrong(error.to_string()))?;
+        left.steps = left.steps.checked_sub(effort::steps(&expression)).ok_or(PatternError::TooRepetitive)?;
         let wrong = |error: &dyn Error| {
             // Only the cause says what and where.
             PatternError::Wrong(error.source().map_or_else(|| error.to_string(), ToString::to_string))
         };
         let config = Config::new().nfa_size_limit(Some(most_bytes)).which_captures(WhichCaptures::Implicit);
-        let states =
-            Compiler::new().configure(config).build(&as_in_re2(text)).map_err(|error| match error.size_limit() {
+        let states = Compiler::new().configure(config).build_from_hir(&expression).map_err(|error| {
+            match error.size_limit() {
                 Some(_) => PatternError::TooLarge,
                 None => wrong(&error),
-            })?;
+            }
+        })?;
         let config = DFA::config()
             .unicode_word_boundary(true)
             .cache_capacity(cache_bytes)
@@ -178,7 +212,8 @@ impl Work {
                 "an expression that is not in the validator is too large with over {MAX_FOREIGN_TEXT_BYTES} bytes"
             ));
         }
-        let brought = Pattern::compile(pattern, MAX_FOREIGN_BYTES, MAX_FOREIGN_BYTES)
+        let mut effort = Effort::FOREIGN;
+        let brought = Pattern::compile(pattern, MAX_FOREIGN_BYTES, MAX_FOREIGN_BYTES, &mut effort)
             .map_err(|error| format!("{pattern:?} is no expression that can be matched: {error}"))?;
         brought.is_match(text, &mut brought.automaton.create_cache())
     }

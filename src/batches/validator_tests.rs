@@ -305,6 +305,30 @@ fn classes_are_those_of_re2() {
 }
 
 #[test]
+fn compiling_is_bounded_before_it_is_done() {
+    let wide = |times: usize| format!("(?i){}", r"\p{Any}".repeat(times));
+    let validator = |pattern: &str| format!("entry.s.matches(r'{pattern}')");
+    // All together, here too.
+    for source in [validator(&wide(500)), [20, 21].map(|times| validator(&wide(times))).join(" || ")] {
+        let error = Validator::accept(&source).expect_err("seconds");
+        assert_eq!((error.status, error.code), (400, "invalid_validator"), "{error}");
+        assert!(error.message.contains("before the first (?i)"), "{error}");
+    }
+    assert!(Validator::compile(&validator(&wide(33))).is_ok(), "one that was recorded");
+    // Many ranges that make few states.
+    let class: String =
+        (0..1331).filter_map(|n| char::from_u32((1 + n / 121) << 12 | (n / 11 % 11) << 6 | (n % 11) << 1)).collect();
+    let error = Validator::accept(&validator(&format!("[{class}]{{30000}}"))).expect_err("seconds");
+    assert!(error.message.contains("too long to compile"), "{error}");
+    assert!(Validator::accept(&validator(&format!("(?i){}", r"a[\s\S]*".repeat(100)))).is_ok());
+    let usual = validator(r"(?i)^\pL+ é[\s\S]*[^\W]\S$");
+    assert!(Validator::accept(&usual).is_ok());
+    assert_eq!(failing(&usual, &[r#"{"s":"a É\nb!"}"#, r#"{"s":"a E\nb!"}"#]), [1]);
+    let entries = [4, 5].map(|times| serde_json::json!({"s": "abcde", "p": wide(times)}).to_string());
+    assert_eq!(failing("entry.s.matches(entry.p)", &[&entries[0], &entries[1]]), [1]);
+}
+
+#[test]
 fn what_expressions_take_is_bounded() {
     let began = Instant::now();
     // All together: one is fine that would not be beside others.

@@ -369,10 +369,12 @@ class Calls(ApiCase):
         self.assertEqual(select.select(slow, [], [], 0)[0], [], "none of them had to end first")
 
     async def test_validators_that_are_slow_to_compile_keep_no_large_batch_waiting(self):
-        # For each of these classes the other case of every letter is looked up: many seconds in all.
-        body = json.dumps({"validator": "entry.t.matches(r'(?i)" + r"[\Wa]" * 800 + "')"}).encode()
-        slow = self.large_batches_beside(4, b"PATCH /v1/streams/slow", body)
-        self.assertEqual(select.select(slow, [], [], 0)[0], [], "none of them had to end first")
+        # The other case of every letter is looked up as often as is allowed, and then the next expression is refused.
+        source = "entry.t.matches(r'(?i)" + r"[\Wa]" * 31 + "') || entry.t.matches('(')"
+        slow = self.large_batches_beside(40, b"PATCH /v1/streams/slow", json.dumps({"validator": source}).encode())
+        ended = select.select(slow, [], [], 0)[0]
+        self.assertLess(len(ended), 36, "all that were before it had to begin first")
+        self.assertIn(b"does not compile", slow[0].recv(4096))
 
     async def test_erasures_with_long_filters_keep_no_large_batch_waiting(self):
         # Each is answered as soon as its filter is read: what follows that is refused.
