@@ -261,6 +261,8 @@ class OnDisk(Anywhere, EveryReader, Ended):
             copy = self.copy()
             shutil.rmtree(copy)
             copy.write_text("in the way")
+            # Nor for a log that is to end without rows: it goes on, and would publish to that table.
+            self.refused(broker, "retire", "t", why=copy.name)
             broker.start()
             await broker.publish(0, 1)
             broker.kill()

@@ -247,6 +247,21 @@ class Races(WithBucket, Ended):
         self.refused(new, "flush", "t", why="no access to")
         self.assertEqual(self.store.keys("tables", f"{self.place}/new/"), [])
 
+    async def test_ending_a_log_without_rows_makes_no_table_before_the_documents_are_there(self):
+        place = f"{self.restore[-1]}/new"
+        new = Served(head=s3_head(self.proxy.endpoint), stream=f'published = "{place}"', env=s3_env())
+        self.addCleanup(new.__exit__, None)
+        self.proxy.fail("deny", "PUT", r"t\.metadata")
+        self.refused(new, "serve", why="no access to")
+        undeclare(new)
+        for words in ways_to_end(new).values():
+            self.refused(new, *words, why="no access to")
+            # After a crash the log would go on, and rows do not wait for the documents where there is a table.
+            self.assertEqual(self.store.keys("tables", f"{self.place}/new/"), [])
+        self.proxy.heal()
+        self.done(new, "retire", "t")
+        self.done(self.heir, "restore", "t", "--published", place, "--revive")
+
     async def test_a_migration_takes_no_table_that_has_rows(self):
         client, before = self.store.client(), self.objects()
         self.done(self.former, *ways_to_end(self.former)["migrate"])

@@ -74,8 +74,11 @@ pub(super) async fn live_table(grounds: Grounds<'_>, document: &Document, layout
     let table = match Table::open_own(store, &live.table(), owner).await? {
         Some(table) => table,
         None => {
+            let documents = grounds.documents(&document.stream);
             // The retention of one that has restored the stream may have deleted it, and nobody would do so again.
-            grounds.documents(&document.stream).check_place(document).await?;
+            documents.check_place(document).await?;
+            // The log may go on after all, and rows do not wait for the copy where there is a table. A restore would not find them.
+            documents.complete_current().await?;
             Table::create_or_open(store, &table_spec(layout, live)?).await?
         }
     };
