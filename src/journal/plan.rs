@@ -220,6 +220,8 @@ pub(super) struct Plan {
     slots: HashMap<usize, usize>,
     /// Streams whose marks move.
     marking: Vec<usize>,
+    /// Frames that are stored and have no fate of their own, because they came as one job with the frame before them.
+    merged_frames: usize,
 }
 
 impl Plan {
@@ -236,7 +238,7 @@ impl Plan {
                 Fate::Taken { first: Some(_), .. } | Fate::Inserted { first: Place::Now(_), duplicate: false, .. }
             )
         };
-        self.fates.iter().filter(|(_, _, fate)| is_stored(fate)).count()
+        self.fates.iter().filter(|(_, _, fate)| is_stored(fate)).count() + self.merged_frames
     }
 
     /// Streams whose marks the transaction has to write.
@@ -253,8 +255,11 @@ impl Plan {
         run: u64,
         load: impl FnOnce(&str) -> Result<Mark, E>,
     ) {
-        let token = append.token;
+        let (token, frames) = (append.token, append.frames as usize);
         let fate = self.judge(stream, state, append, run, load);
+        if matches!(fate, Fate::Taken { first: Some(_), .. }) {
+            self.merged_frames += frames.saturating_sub(1);
+        }
         self.fates.push((token, state.id, fate));
     }
 

@@ -8,8 +8,8 @@ use rusqlite::Connection;
 use streamcast_shards::SharedCore;
 
 use super::fault::{Call, arm_after};
-use super::support::{Event, PATIENCE, Rig, UNHEARD, block_texts, errand, ok, settings, spec};
-use crate::journal::{Errand, JOURNAL_FILE, Job, JournalSettings, Outcome, StreamSpec, open};
+use super::support::{Event, PATIENCE, Rig, UNHEARD, block_texts, errand, ok, rows, settings, spec};
+use crate::journal::{Append, Errand, JOURNAL_FILE, Job, JournalSettings, Outcome, StreamSpec, open};
 use crate::wire::publish::Seq;
 
 /// Keeps the writer busy until the jobs behind it are queued: a big frame to commit first.
@@ -37,6 +37,26 @@ fn rows_get_adjacent_offsets_and_frames_carry_them() {
     assert_eq!(rig.counters[0].queued_rows.load(Relaxed), 0);
     assert_eq!(rig.telemetry.writer.queued_bytes.load(Relaxed), 0);
     assert_eq!(rig.telemetry.writer.commit_us.count(), 3);
+    rig.stop();
+}
+
+#[test]
+fn frames_that_came_as_one_job_count_each() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let rig = Rig::start(dir.path(), &[spec("a")]);
+    rig.send(Job::Append(Append {
+        stream: 1,
+        service: rig.counters[0].service,
+        token: 7,
+        claim: None,
+        first_seq: None,
+        rows: rows(&["{}"; 5]),
+        frames: 3,
+        ts_us: 0,
+        insert: None,
+    }));
+    assert_eq!(rig.outcomes(1), [(7, ok(1, 5))]);
+    assert_eq!(rig.telemetry.writer.frames_total.load(Relaxed), 3);
     rig.stop();
 }
 
