@@ -198,7 +198,8 @@ impl Follower {
         else {
             return Err(refusal.into());
         };
-        let mut pages = Pages::new(address, &options.trust, id, (from, end), filter.as_deref());
+        let mut pages =
+            Pages::new(address, &options.trust, id, (from, end), filter.as_deref()).conflated(greeting.conflate);
         match pages.turn().await {
             Ok(()) => {}
             Err(error) if error.is_retryable() => return self.failed(error),

@@ -28,6 +28,9 @@ pub struct Greeting {
     /// Stable identity of the stream.
     #[serde(default)]
     pub stream_id: Option<String>,
+    /// The columns by which a conflated subscription tells rows apart (wire.md section 6.4).
+    #[serde(default)]
+    pub conflate: Option<Vec<String>>,
     /// The mark of an exactly-once publisher.
     #[serde(default)]
     pub publisher: Option<Mark>,

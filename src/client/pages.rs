@@ -1,6 +1,6 @@
 //! Rows that lie further back than a replay reaches, page by page over HTTP (batches.md, "Reading").
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, HashSet, VecDeque};
 use std::pin::Pin;
 
 use bytes::Bytes;
@@ -39,6 +39,8 @@ pub(super) struct Pages {
     idle_pages: usize,
     /// Where rows begin, if the broker has said that those asked for are not kept any more.
     earliest: Option<u64>,
+    /// The columns of a key, if only the latest row of each is wanted.
+    conflate: Option<Vec<String>>,
 }
 
 #[derive(Deserialize)]
@@ -70,7 +72,13 @@ impl Pages {
             least: offset,
             idle_pages: 0,
             earliest: None,
+            conflate: None,
         }
+    }
+
+    /// Of the rows of a page that have the same in these `columns` only the last, as in a conflated replay (wire.md section 6.4).
+    pub fn conflated(self, columns: Option<Vec<String>>) -> Self {
+        Self { conflate: columns, ..self }
     }
 
     /// Offset behind the last row when reading began: every row before it has been handed out when there are no more.
@@ -126,6 +134,9 @@ impl Pages {
             self.rows.push_back(Row::parse(format!("[{offset},{ts},{}]", entry.get()).into())?);
             self.least = offset + 1;
         }
+        if let Some(columns) = &self.conflate {
+            keep_latest(&mut self.rows, columns);
+        }
         let is_last = page.cursor == page.head || page.entries.last().is_some_and(|last| last.offset + 1 >= self.end);
         let next = (!is_last).then(|| format!("after={}", page.cursor));
         self.idle_pages = if next == self.next { self.idle_pages + 1 } else { 0 };
@@ -134,6 +145,20 @@ impl Pages {
         }
         self.next = next;
         Ok(())
+    }
+}
+
+/// Leaves out every row behind which there is one with the same text in `columns`. What is absent is null.
+fn keep_latest(rows: &mut VecDeque<Row>, columns: &[String]) {
+    let key = |row: &Row| -> Option<Vec<String>> {
+        let values: HashMap<String, &RawValue> = serde_json::from_str(row.json()).ok()?;
+        Some(columns.iter().map(|column| values.get(column).map_or("null", |value| value.get()).to_owned()).collect())
+    };
+    let mut later = HashSet::new();
+    for row in std::mem::take(rows).into_iter().rev() {
+        if key(&row).is_none_or(|key| later.insert(key)) {
+            rows.push_front(row);
+        }
     }
 }
 

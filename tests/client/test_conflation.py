@@ -3,12 +3,13 @@
 import asyncio
 import json
 import os
+import subprocess
 import time
 
 import streamcast as sc
 import websockets
 
-from broker import A, Broker, Case, Closed, http, stream
+from broker import A, ADAPTER, PATIENCE_S, Broker, Case, Closed, http, stream
 
 KEYS = 10
 
@@ -138,6 +139,14 @@ class Conflation(Case):
                     async with websockets.connect(f"{broker.uri('r')}?{query}") as refused:
                         await refused.recv()
                 self.assertEqual(closed.exception.rcvd.code, 4400)
+
+    async def test_the_command_conflates_what_lies_further_back_than_a_replay_reaches(self):
+        async with Broker(stream("r", A, max_replay=5)) as broker, sc.publish(broker.uri("r")) as pub:
+            await pub.send_many([quote(n) for n in range(1, 501)])
+            words = ["subscribe", f"{broker.uri('r')}?conflate=name", "--offset", "earliest", "--limit", str(KEYS)]
+            done = subprocess.run([ADAPTER.program(), *words], capture_output=True, text=True, check=True, timeout=PATIENCE_S)
+            self.assertIn("over HTTP", done.stderr)
+            self.assertEqual([json.loads(line)[0] for line in done.stdout.splitlines()], list(range(491, 501)))
 
     async def test_a_key_has_sixteen_columns_at_most(self):
         async with Broker(stream("live", None, durable=False)) as broker:
