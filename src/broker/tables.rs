@@ -167,7 +167,12 @@ pub fn open_root(root: &Path, config: &Config) -> Result<Root, LifeError> {
 /// # Errors
 /// As there, and as [`Root::open_as_it_is`].
 pub fn accept_loss(config: &Config, tell: &mut dyn FnMut(&GivenUp)) -> Result<(), LifeError> {
-    configured(Root::open_as_it_is(&config.root, &lake_settings(config, None))?, config).accept_loss(tell)
+    let root = configured(Root::open_as_it_is(&config.root, &lake_settings(config, None))?, config);
+    // Nothing can be done for those here, but whoever asks must not think that they have lost nothing.
+    if let Ok(recorded) = root.journal().recorded() {
+        remains::tell_unrecorded(root.journal(), &recorded.deleted);
+    }
+    root.accept_loss(tell)
 }
 
 fn configured(root: Root, config: &Config) -> Root {

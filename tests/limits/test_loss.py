@@ -63,6 +63,8 @@ class Loss(Case):
             self.assertNotIn("that the journal does not have", broker.log_path.read_text())
             await broker.stop()
             shutil.copy(earlier, broker.root)
+            told = subprocess.run([ADAPTER.program(), "accept-loss", "--root", broker.root], capture_output=True, text=True, check=True)
+            self.assertRegex(told.stderr, "notes.* that the journal does not have")
             await broker.start()
             await eventually(lambda: re.search("notes.* that the journal does not have", broker.log_path.read_text()), "the warning")
 
