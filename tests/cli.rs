@@ -49,6 +49,7 @@ fn a_wrong_command_line_ends_with_2() {
         (&["subscribe", "ws://127.0.0.1/r", "--ca", "ca.pem"], "--ca is for addresses"),
         (&["subscribe", "ws://127.0.0.1/r", "--where", "x=1"], "not valid JSON"),
         (&["subscribe", "ws://127.0.0.1/r?where=[1]"], "a filter is a JSON object"),
+        (&["subscribe", "ws://127.0.0.1/r", "--where", &"9".repeat(400)], "a filter is a JSON object"),
         (&["subscribe", "ws://127.0.0.1/r", "--offset", "first"], "or `earliest`"),
         (&["subscribe", "ws://127.0.0.1/r?offset=4", "--offset", "6"], "has an offset= already"),
         (&["subscribe", "ws://127.0.0.1/r?where={}", "--where", "{}"], "has a where= already"),

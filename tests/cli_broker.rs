@@ -221,7 +221,9 @@ fn numbered_rows_are_stored_once_however_often_they_are_published() {
     assert!(told.contains("300 rows of this publisher already"), "{told}");
     let (code, told) = broker.publish("once", &["--publisher", "p"], &rows(1..=5));
     assert_eq!(code, 1, "another input: {told}");
-    let (code, told) = broker.publish("once", &["--publisher", "p", "--continue"], &rows(351..=360));
+    let (code, told) = broker.publish("once", &["--publisher", "p", "--continue"], &rows(351..=355));
+    assert_eq!(code, 0, "{told}");
+    let (code, told) = broker.publish("once?publisher=p", &["--continue"], &rows(356..=360));
     assert_eq!(code, 0, "{told}");
     assert_eq!(broker.ids("once", 360), (1..=360).collect::<Vec<_>>());
     let (code, told) = broker.publish("r", &["--publisher", "p"], &rows(1..=1));

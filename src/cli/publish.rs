@@ -52,7 +52,7 @@ pub struct Args {
     /// With --publisher: the input goes on after the rows the broker has, instead of beginning with the first of them.
     /// One run at a time: a newer one ends the older. Where runs cannot be told apart (the Python server, a proxy that drops
     /// headers), the older may lose rows and not know
-    #[arg(long = "continue", requires = "publisher")]
+    #[arg(long = "continue")]
     continued: bool,
     /// File that refused rows are added to, one JSON object a line with line, detail, row, stream, stream_id and publisher. With
     /// --publisher the lines that it lists for this stream and publisher are left out of the input: name it in every later run [default: none]
@@ -88,6 +88,9 @@ pub fn run(args: Args) -> Exit {
         return Exit::Usage.because("the address has a publisher= already; leave out that or --publisher");
     }
     let publisher = args.publisher.or_else(|| address.publisher.take());
+    if args.continued && publisher.is_none() {
+        return Exit::Usage.because("--continue goes on behind the rows of a publisher; name it with --publisher");
+    }
     if publisher.as_ref().is_some_and(|id| id.is_empty() || id.len() > 128) {
         return Exit::Usage.because("a publisher id has 1 to 128 bytes");
     }

@@ -279,8 +279,9 @@ fn offset(text: &str) -> Result<u64, String> {
 }
 
 fn filter(text: &str) -> Result<String, String> {
-    match json::deserialize(text) {
-        Ok(serde_json::Value::Object(_)) => Ok(text.to_owned()),
+    // As the broker reads it: integers may be of any size.
+    match json::parse(text.as_bytes()) {
+        Ok(json::Json::Object(_)) => Ok(text.to_owned()),
         Ok(_) => Err("a filter is a JSON object, such as {\"symbol\": \"ES\"}".to_owned()),
         Err(error) => {
             Err(format!("not valid JSON ({error}); quote it for the shell, such as '{{\"symbol\": \"ES\"}}'"))

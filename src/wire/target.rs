@@ -204,7 +204,7 @@ impl Parameters {
         let columns: Vec<String> = columns.split(',').map(str::to_owned).collect();
         let is_twice = |(at, column): (usize, &String)| columns[..at].contains(column);
         if columns.iter().any(String::is_empty) || columns.iter().enumerate().any(is_twice) {
-            return Err("conflate must name one column or several different ones, with commas between them".to_owned());
+            return Err("conflate must name one column or several different ones, separated by commas".to_owned());
         }
         let every_ms = match &self.every_ms {
             None => DEFAULT_EVERY_MS,
