@@ -164,6 +164,8 @@ pub struct StreamCounters {
     erased_tail: (AtomicI64, AtomicI64),
     /// Where the last hole ended when it came into service, if that is a gap, as a restore leaves one; else 0.
     pub gap_end: AtomicI64,
+    /// Rows that a replay may reach back; `u64::MAX` without a bound.
+    pub max_replay: AtomicU64,
     /// Subscribers attached now, over all shards.
     pub subscribers: AtomicI64,
     /// Publisher connections open now, over all shards.
@@ -183,6 +185,9 @@ pub struct StreamCounters {
     /// The largest distance of a subscriber from the end of its feed, in frames, since the console last looked: a shard
     /// raises it with `fetch_max`, the console takes it with `swap(0)`.
     pub peak_lag_frames: AtomicI64,
+    /// The largest lag that shards have found by the clock since the console last looked, and in the period before: their seconds
+    /// are not its own, so one period may have no finding.
+    standing_lag: [AtomicI64; 2],
     /// Its sealed files and its table.
     pub lake: LakeCounters,
 }
@@ -310,6 +315,7 @@ impl StreamCounters {
             end_offset: AtomicI64::new(end_offset.unwrap_or(-1)),
             erased_tail: (AtomicI64::new(-1), AtomicI64::new(-1)),
             gap_end: AtomicI64::new(0),
+            max_replay: AtomicU64::new(u64::MAX),
             subscribers: AtomicI64::new(0),
             publishers: AtomicI64::new(0),
             last_send_us: AtomicI64::new(0),
@@ -319,8 +325,20 @@ impl StreamCounters {
             refused_frames_total: AtomicU64::new(0),
             queued_rows: AtomicI64::new(0),
             peak_lag_frames: AtomicI64::new(0),
+            standing_lag: Default::default(),
             lake: LakeCounters::default(),
         }
+    }
+
+    /// Notes how far a shard's slowest subscriber is behind, whether rows come or not.
+    pub fn note_lag(&self, frames: i64) {
+        self.standing_lag[0].fetch_max(frames, Relaxed);
+    }
+
+    /// The largest lag since the last call, or since the one before if it was [noted](Self::note_lag).
+    pub fn take_lag(&self) -> i64 {
+        let standing = self.standing_lag[0].swap(0, Relaxed);
+        self.peak_lag_frames.swap(0, Relaxed).max(standing).max(self.standing_lag[1].swap(standing, Relaxed))
     }
 
     /// Notes that the last row ends before `rows_end`, and that only what was erased or skipped follows, up to `end`.

@@ -137,12 +137,6 @@ impl<S> Engine<S> {
         })
     }
 
-    /// How many frames the slowest subscriber of all is behind.
-    #[must_use]
-    pub fn max_lag_frames(&self) -> usize {
-        self.feeds.iter().map(|(feed, _)| self.lag_frames(FeedId(feed as u32))).max().unwrap_or(0)
-    }
-
     /// Takes back rows that are queued for this connection alone and have not begun, if the beginning of the first of them is
     /// wanted back; that is given.
     pub fn take_back_pages(&mut self, id: ConnId, is_wanted: impl FnOnce(&[u8]) -> bool) -> Option<Vec<u8>> {

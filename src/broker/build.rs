@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 
 use super::declared::{Admitted, Migrations, admit, admit_all};
 use super::error::BrokerError;
@@ -42,7 +42,7 @@ pub(super) fn build(
     shards: usize,
 ) -> Result<Built, BrokerError> {
     let counters = Arc::clone(telemetry);
-    let queued_bytes = move || counters.writer.queued_bytes.load(std::sync::atomic::Ordering::Relaxed);
+    let queued_bytes = move || counters.writer.queued_bytes.load(Relaxed);
     let mut bounds = CatalogBounds::new(
         config.transport_max_bytes,
         config.memory.max_inbound_bytes(),
@@ -242,6 +242,7 @@ pub(super) fn served(
     parts: Parts,
 ) -> ServedStream {
     let record = parts.record.as_ref();
+    parts.counters.max_replay.store(settings.max_replay.unwrap_or(u64::MAX), Relaxed);
     ServedStream {
         index: place,
         name: declared.name.clone(),

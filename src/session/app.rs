@@ -545,7 +545,7 @@ impl App for SessionApp {
         self.tidy(engine);
         self.forget_filters(engine);
         self.count_held(engine);
-        self.counters().max_lag_frames.store(engine.max_lag_frames() as i64, Relaxed);
+        self.measure_lag(engine);
         self.end_passes(engine);
         self.conflated_bytes = self.hubs.iter().map(Hub::conflated_bytes).sum::<usize>() as u64;
     }

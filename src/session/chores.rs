@@ -1,5 +1,6 @@
 //! What a shard does for its streams by the clock.
 
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use streamcast_shards::Engine;
@@ -52,6 +53,19 @@ impl SessionApp {
                 self.tell(home, Remote::Interest { stream, shard, on: false }, 0);
             }
         }
+    }
+
+    /// Once a second: a subscriber stays behind without any new row.
+    pub(super) fn measure_lag(&mut self, engine: &mut Engine<Session>) {
+        let mut worst = 0;
+        for hub in &mut self.hubs {
+            let lag = hub.measure_lag(engine);
+            if lag > 0 {
+                hub.stream.counters.note_lag(lag);
+                worst = worst.max(lag);
+            }
+        }
+        self.counters().max_lag_frames.store(worst, Relaxed);
     }
 
     /// Does a part of it, and has the next turn go on.

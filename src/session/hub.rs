@@ -132,6 +132,8 @@ pub(super) struct Hub {
     /// Every subscriber for as long as it is there, also while it is in no feed. The shard goes on getting the stream's
     /// blocks: for the frontier at which a reader of the log comes back, and for erasures of what is queued for one that is closed.
     pub(super) subscribers: BTreeSet<ConnId>,
+    /// Those of them that were sent back to the log, and may have caught up or left within the last second.
+    pub(super) demoted: BTreeSet<ConnId>,
     /// Publishers that wait for room in the writer's queue, or for shards that are in arrears.
     pub(super) waiting_publishers: VecDeque<ConnId>,
     /// Bytes that were appended since the last look for [arrears](super::arrears).
@@ -164,6 +166,7 @@ impl Hub {
             frontier: None,
             waiting: Vec::new(),
             subscribers: BTreeSet::new(),
+            demoted: BTreeSet::new(),
             waiting_publishers: VecDeque::new(),
             unchecked_bytes: 0,
             feed: None,
@@ -351,6 +354,17 @@ impl Hub {
         }
         self.stream.counters.peak_lag_frames.fetch_max(lag_frames as i64, Relaxed);
         behind
+    }
+
+    /// How far its slowest subscriber is behind: in frames of a feed, or in rows of the log if it was sent back there.
+    pub(super) fn measure_lag(&mut self, engine: &mut Engine<Session>) -> i64 {
+        let mut lag = self.feeds().map(|feed| engine.lag_frames(feed)).max().unwrap_or(0) as i64;
+        let frontier = self.frontier.unwrap_or(0);
+        self.demoted.retain(|id| {
+            let Some(Session::Subscriber(session)) = engine.session(*id) else { return false };
+            session.replays_from().inspect(|next| lag = lag.max(frontier - next)).is_some()
+        });
+        lag
     }
 
     /// A block was lost on the way here: everybody lags.

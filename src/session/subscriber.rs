@@ -114,6 +114,11 @@ impl Subscriber {
         CloseReason::TooSlow { backlog: u64::from(self.stream.settings.max_backlog_frames) }
     }
 
+    /// The next offset that is read for it, while its rows come from the log.
+    pub(super) fn replays_from(&self) -> Option<i64> {
+        if let Phase::Replay(replay) = &self.phase { Some(replay.next) } else { None }
+    }
+
     /// Whether it gets the latest rows alone.
     pub(super) fn conflates(&self) -> bool {
         self.conflate.is_some()
@@ -510,6 +515,7 @@ impl SessionApp {
         let next = from.or_else(|| frame.as_deref().and_then(offset_of_frame)).unwrap_or(frontier);
         // A feed of conflated rows has some of a block that it had no room for.
         session.phase = Phase::Replay(Replay::new(next, frontier.max(next)));
+        self.hubs[session.stream.index as usize].demoted.insert(id);
         self.next_page(engine, id);
     }
 }

@@ -114,6 +114,18 @@ class Cores(Commands):
             peer.abort()
             await comes_to(broker, 'streamcast_feed_max_lag_frames{shard="0"}', lambda found: found == 0)
 
+    async def test_so_does_one_that_was_sent_back_to_the_log_and_on_the_console_without_any_new_row(self):
+        async with Broker(stream("r", A, max_backlog=1000, slow="replay"), args=["--cores", ALLOWED[0]]) as broker:
+            peer, _ = await Stalled.open(broker, "r")
+            await broker.publish("r", *[rows(0, 100, WIDE)] * 200)
+            await comes_to(broker, "streamcast_demoted_subscribers_total{", bool)
+            await comes_to(broker, 'streamcast_feed_max_lag_frames{shard="0"}', lambda found: 10_000 < found <= 20_000)
+            console, _ = await broker.attach("_console")
+            samples = [json.loads(await soon(console.first()))[2] for _ in range(3)]
+            self.assertGreater(samples[-1]["streams"][0]["lag_frames"], 10_000)
+            peer.abort()
+            await comes_to(broker, 'streamcast_feed_max_lag_frames{shard="0"}', lambda found: found == 0)
+
 
 if __name__ == "__main__":
     unittest.main()

@@ -134,13 +134,14 @@ fn describe_stream(stream: &StreamCounters, rows: u64, rates: [f64; 2], now: Ins
         "durable": stream.durable,
         "end_offset": stream.durable.then(|| stream.end_offset.load(Relaxed)),
         "rows_end": stream.durable.then(|| stream.rows_end(stream.end_offset.load(Relaxed))),
+        "max_replay": Some(stream.max_replay.load(Relaxed)).filter(|rows| *rows < u64::MAX),
         "rows": rows,
         "rows_per_s": rates[0],
         "bytes_per_s": rates[1],
         "subscribers": stream.subscribers.load(Relaxed),
         "publishers": stream.publishers.load(Relaxed),
         "queued_rows": stream.queued_rows.load(Relaxed),
-        "lag_frames": stream.peak_lag_frames.swap(0, Relaxed),
+        "lag_frames": stream.take_lag(),
         "refused_frames": stream.refused_frames_total.load(Relaxed),
         "last_send_age_s": sent.then(|| (age_s * 10.0).round() / 10.0),
         "sealed_end": stream.lake.sealed_end(),
@@ -238,6 +239,9 @@ mod tests {
         assert_eq!(third["streams"][0]["rows_per_s"], 0.0);
         assert_eq!(third["streams"][0]["lag_frames"], 0, "a peak is told once");
         assert_eq!(third["writer"]["commit_p99_us"], Value::Null);
+
+        stream.note_lag(9);
+        assert_eq!([(); 3].map(|()| stream.take_lag()), [9, 9, 0], "one second may pass without a shard's look");
     }
 
     #[test]
