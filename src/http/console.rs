@@ -27,11 +27,13 @@ pub fn is_internal(name: &str) -> bool {
     name == STREAM
 }
 
-/// Takes a sample a second for as long as the runtime lives, keeps it in `history` and hands its row to `publish`.
+/// Takes a sample a second for as long as the runtime lives, keeps it in `history` and hands its row to `publish`. The
+/// row also tells the page where statistics are served, if anywhere.
 pub fn spawn_sampler(
     runtime: &Handle,
     telemetry: Arc<Telemetry>,
     history: Arc<History>,
+    stats_path: Option<String>,
     publish: impl Fn(Vec<u8>) + Send + 'static,
 ) {
     runtime.spawn(async move {
@@ -40,7 +42,9 @@ pub fn spawn_sampler(
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            let row = sample(&telemetry, &mut previous).to_string();
+            let mut row = sample(&telemetry, &mut previous);
+            row["stats_path"] = stats_path.as_deref().into();
+            let row = row.to_string();
             history.push(row.clone());
             publish(row.into_bytes());
         }

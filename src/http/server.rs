@@ -168,7 +168,8 @@ impl HttpHandle {
     /// Publishes one row a second for the console page; see [`console::sample`] for what is in it.
     pub fn start_sampler(&self, publish: impl Fn(Vec<u8>) + Send + 'static) {
         let app = &self.0.app;
-        console::spawn_sampler(&self.0.runtime, app.telemetry.clone(), app.history.clone(), publish);
+        let stats_path = app.settings.stats_path.clone();
+        console::spawn_sampler(&self.0.runtime, app.telemetry.clone(), app.history.clone(), stats_path, publish);
     }
 
     /// The runtime of the HTTP side, for other background work: signals, the console's sampler.

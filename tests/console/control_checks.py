@@ -120,6 +120,25 @@ class Control(checks.Page):
             expect(page.locator("#tail-status")).to_contain_text("Subscribed, from offset")
             expect(page.locator("#tail-table tbody tr td:first-child").first).to_have_text("30")
 
+    def test_a_replay_is_suggested_only_while_it_would_be_served(self):
+        broker = self.another_broker(f"[[stream]]\nname = 'long'\nmax_replay = 10\nschema = '{json.dumps(SCHEMA)}'\n")
+        broker.insert("long", [{"id": number} for number in range(10)])
+        with self.page() as page:
+            expect(page.locator("#connect")).to_contain_text("/long?offset=0'")
+            broker.insert("long", [{"id": 10}])
+            expect(page.locator("#connect")).not_to_contain_text("offset=0")
+
+    def test_a_list_is_answered_with_its_range_and_statistics_are_offered_where_they_are(self):
+        for stats, offered in (("'/info'", ["/info'"]), ("false", [])):
+            self.another_broker(f"stats = {stats}\n[[stream]]\nname = 't'\nschema = '{json.dumps(SCHEMA)}'\n")
+            with self.page() as page:
+                expect(page.locator("#publish-stream")).to_have_text("t")
+                self.write_row(page, json.dumps([{"id": number} for number in range(4)]))
+                page.locator("#publish-button").click()
+                expect(page.locator("#publish-replies li span")).to_have_text("stored at offsets 1 to 4")
+                expect(page.locator("#connect .line:visible", has_text="Statistics")).to_contain_text(offered)
+                expect(page.locator("#connect .line:visible")).to_have_count(5 + len(offered))
+
     def test_a_live_stream_that_is_not_among_the_busiest_is_counted_and_linked_to(self):
         self.another_broker("".join(f'[[stream]]\nname = "s{number:03}"\n' for number in range(257)))
         with self.page() as page:

@@ -6,7 +6,7 @@ const quoted = (text) => `'${text.replaceAll("'", "'\\''")}'`;
 /** JSON without the control characters that it may have unescaped: a terminal would act on them, and rub out the quote before. */
 const printable = (json) => json.replace(/[\x7f-\x9f]/g, (sign) => `\\u${sign.charCodeAt(0).toString(16).padStart(4, "0")}`);
 
-/** Rows that a stream replays unless it is told otherwise. The command line fetches what lies further back; other clients do not. */
+/** The longest replay that is suggested. The command line fetches what lies beyond a stream's `max_replay`; other clients are refused. */
 const REPLAYED_ROWS = 100_000;
 
 /** A row that the schema would take, where no row is known yet. */
@@ -23,11 +23,11 @@ function exampleRow(columns) {
   return Object.fromEntries(Object.entries(columns ?? { column: {} }).map(([name, column]) => [name, value(column)]));
 }
 
-/** `row` is the JSON text of one that the stream would take. */
-function connectLines({ name, durable, end_offset }, row) {
+/** `row` is the JSON text of one that the stream would take; `statsPath` is null where none are served. */
+function connectLines({ name, durable, end_offset, max_replay }, row, statsPath) {
   const address = streamAddress(name);
   const http = `${location.protocol}//${location.host}`;
-  const replays = durable && end_offset <= REPLAYED_ROWS;
+  const replays = durable && end_offset - 1 <= Math.min(max_replay ?? Infinity, REPLAYED_ROWS);
   const replay = replays ? "?offset=0" : "";
   const resume = durable ? " --offset earliest" : "";
   const python = [
@@ -40,7 +40,7 @@ function connectLines({ name, durable, end_offset }, row) {
     ["wscat (npm)", `wscat -c ${quoted(address + replay)}`],
     ["Python (pip install streamcast==0.26.0)", python],
     ["Publish a row", `printf '%s\\n' ${quoted(printable(row))} | streamcast-uring publish ${quoted(address)} -`],
-    ["Statistics", `curl ${quoted(`${http}/stats`)}`],
+    ["Statistics", statsPath && `curl ${quoted(http + statsPath)}`],
     ["Metrics for Prometheus", `curl ${quoted(`${http}/metrics`)}`],
   ];
 }
@@ -55,15 +55,16 @@ async function copyText(text, node) {
 class Connect {
   constructor() { this.lines = new Map(); }
 
-  show(stream, row) {
+  show(stream, row, statsPath = "/stats") {
     setText(byId("connect-stream"), shown(stream.name));
-    for (const [label, text] of connectLines(stream, row)) {
+    for (const [label, text] of connectLines(stream, row, statsPath)) {
       let line = this.lines.get(label);
       if (!line) {
         line = this.make(label);
         this.lines.set(label, line);
       }
-      setText(line.code, text);
+      line.box.hidden = !text;
+      setText(line.code, text ?? "");
     }
   }
 
@@ -76,8 +77,9 @@ class Connect {
       setText(byId("said"), done ? `${label} copied` : "Copying is not allowed here");
       setTimeout(() => setText(button, "Copy"), 1600);
     });
-    byId("connect").append(el("div", { class: "line" },
-      el("div", { class: "row" }, el("h3", { text: label }), button), el("pre", { tabindex: "0", "aria-label": label }, code)));
-    return { code };
+    const box = el("div", { class: "line" },
+      el("div", { class: "row" }, el("h3", { text: label }), button), el("pre", { tabindex: "0", "aria-label": label }, code));
+    byId("connect").append(box);
+    return { box, code };
   }
 }

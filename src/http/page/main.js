@@ -79,12 +79,13 @@ function showAnew({ durable, end_offset }) {
   retention.again(durable);
 }
 
-function showConnect() {
+/** The lines follow every sample. The form, in which somebody may be writing, does not. */
+function showConnect({ withForm } = { withForm: true }) {
   const stream = streamOf(state.chosen);
   if (!stream) return;
   const row = state.lastRow?.name === stream.name ? state.lastRow.row : JSON.stringify(exampleRow(tail.columns));
-  connect.show(stream, row);
-  publish.show(stream.name, row);
+  connect.show(stream, row, latest()?.stats_path);
+  if (withForm) publish.show(stream.name, row);
 }
 
 /** Makes a stream the one that is tailed and connected to. */
@@ -193,6 +194,7 @@ function show() {
   showOptions(sample);
   showTiles(sample);
   showTables(sample);
+  showConnect({ withForm: false });
   browse.look();
   charts.forEach((chart) => chart.update(state.samples));
 }

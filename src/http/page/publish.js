@@ -87,7 +87,9 @@ class PublishForm {
     let reply = {};
     try { reply = JSON.parse(data); } catch { /* shown as it is */ }
     if (Array.isArray(reply.ok)) {
-      this.note(text, reply.ok[0] === null ? "sent to those who are connected" : `stored at offset ${reply.ok.join(" to ")}`, "good");
+      const offsets = reply.ok.length > 1 ? `offsets ${reply.ok[0]} to ${reply.ok.at(-1)}` : `offset ${reply.ok[0]}`;
+      const outcome = reply.ok[0] === null ? "sent to those who are connected" : `stored at ${offsets}`;
+      this.note(text, reply.ok.length ? outcome : "no rows", "good");
     } else {
       this.note(text, [String(reply.error ?? data).replaceAll("_", " "), reply.detail].filter(Boolean).join(": "), "bad");
     }
