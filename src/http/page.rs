@@ -8,11 +8,12 @@ use axum::http::{HeaderValue, Response, StatusCode};
 
 use super::errors::{json, typed};
 
-/// The page's skeleton, with a place for each of the two below and for the nonce that admits them.
-const SKELETON: &str = include_str!("page/console.html");
-const STYLE: &str = include_str!("page/console.css");
-/// The script, in the order its parts need each other.
+/// HTML template with `{{name}}` placeholders for the stylesheet, the script and their CSP nonce.
+const TEMPLATE: &str = include_str!("page/console.html");
+const STYLE: &str = concat!(include_str!("page/vendor/uplot/uPlot.min.css"), include_str!("page/console.css"));
+/// All JavaScript sources, concatenated in dependency order.
 const SCRIPT: &str = concat!(
+    include_str!("page/vendor/uplot/uPlot.iife.min.js"),
     include_str!("page/format.js"),
     include_str!("page/session.js"),
     include_str!("page/socket.js"),
@@ -29,8 +30,8 @@ const SCRIPT: &str = concat!(
     include_str!("page/main.js"),
 );
 
-/// The page. Its policy admits this one style, this one script and WebSockets to where it came from, nothing else.
-/// `managed` says whether streams can be declared at run time.
+/// Renders the console. Its Content-Security-Policy allows only the inline stylesheet and script (by nonce), `data:`
+/// images and same-origin connections. `managed` is true if streams can be declared at run time.
 pub fn console(managed: bool) -> Response<Body> {
     let nonce = uuid::Uuid::new_v4().simple().to_string();
     let policy = format!(
@@ -51,7 +52,7 @@ pub fn console(managed: bool) -> Response<Body> {
 }
 
 fn document(nonce: &str, managed: bool) -> String {
-    SKELETON
+    TEMPLATE
         .replace("{{managed}}", if managed { "yes" } else { "no" })
         .replace("{{nonce}}", nonce)
         .replace("{{version}}", env!("CARGO_PKG_VERSION"))
@@ -64,21 +65,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_is_whole_and_asks_for_nothing_from_elsewhere() {
+    fn page_is_complete_and_references_no_external_resources() {
         let page = document("abc", true);
-        for left in ["{{managed}}", "{{style}}", "{{script}}", "{{nonce}}", "{{version}}"] {
-            assert!(!page.contains(left), "{left} was not filled in");
+        for marker in ["{{managed}}", "{{style}}", "{{script}}", "{{nonce}}", "{{version}}"] {
+            assert!(!page.contains(marker), "{marker} was not filled in");
         }
+        // The URL in uPlot's banner comment is never fetched.
+        let page = page.replace("/*! https://github.com/leeoniya/uPlot", "/*!");
         for outside in ["http://", "https://", "//cdn", "@import", "url(http"] {
             let found = page.replace("http://www.w3.org/2000/svg", "").replace("http://${", "");
             assert!(!found.contains(outside), "the page mentions {outside}");
         }
         assert_eq!(page.matches("nonce=\"abc\"").count(), 2);
-        assert_eq!(page.matches("</script>").count(), 1, "the script must not hold its own end tag");
+        assert_eq!(page.matches("</script>").count(), 1, "the script must not contain its own end tag");
     }
 
     #[test]
-    fn the_policy_admits_only_what_carries_the_nonce_of_this_answer() {
+    fn csp_requires_a_fresh_nonce_per_response() {
         let (one, two) = (console(true), console(false));
         let policy =
             |response: &Response<Body>| response.headers()[CONTENT_SECURITY_POLICY].to_str().expect("ascii").to_owned();

@@ -1,75 +1,75 @@
-// Who may do what: the caller, and for those who may see it the principals and keys of the policy. Never a secret.
+// Access panel: the caller's grants and, with control.read, the policy's principals and API keys. Secrets are never shown.
 
-const PAGE_OF_KEYS = 1000, MOST_PAGES = 10;
+const LIST_PAGE_SIZE = 1000, MAX_LIST_PAGES = 10;
 
-/** Grants as one line: the action, and the streams if it is not for all. */
+/** Formats grants on one line. Stream patterns are omitted for actions that are granted on "*". */
 function grantsText(grants) {
   const entries = Object.entries(grants);
   const streams = (patterns) => (patterns.includes("*") ? "" : ` on ${patterns.map((pattern) => (pattern === "/" ? "listings" : pattern)).join(", ")}`);
-  return entries.length ? entries.map(([action, patterns]) => `${action}${streams(patterns)}`).join("; ") : "nothing";
+  return entries.length ? entries.map(([action, patterns]) => `${action}${streams(patterns)}`).join("; ") : "none";
 }
 
 class AccessPanel {
   constructor() {
-    const grants = { title: "May", fill: (cell, item) => { setText(cell, grantsText(item.grants)); cell.classList.add("wrap"); } };
-    this.principals = new Grid(byId("principals-table"), [
+    const grants = { title: "Permissions", fill: (cell, item) => { setText(cell, grantsText(item.grants)); cell.classList.add("wrap"); } };
+    this.principals = new KeyedTable(byId("principals-table"), [
       { title: "Principal", text: (item) => item.name },
-      { title: "Passwords", number: true, text: (item) => count(item.passwords) },
-      { title: "Keys", number: true, text: (item) => count(item.keys) },
+      { title: "Passwords", number: true, text: (item) => formatCount(item.passwords) },
+      { title: "Keys", number: true, text: (item) => formatCount(item.keys) },
       grants,
-    ], "The policy file names no principal.");
-    this.keys = new Grid(byId("keys-table"), [
+    ], "The policy file defines no principals.");
+    this.keys = new KeyedTable(byId("keys-table"), [
       { title: "Key", text: (item) => item.id },
       { title: "Principal", text: (item) => item.name },
-      { title: "Created", text: (item) => day(item.created * 1000) },
+      { title: "Created", text: (item) => formatDate(item.created * 1000) },
       { title: "Expires", fill: (cell, item) => {
-        setText(cell, item.expires === null ? "never" : `${day(item.expires * 1000)}${item.expired ? ", expired" : ""}`);
-        cell.classList.toggle("hot", item.expired);
+        setText(cell, item.expires === null ? "never" : `${formatDate(item.expires * 1000)}${item.expired ? ", expired" : ""}`);
+        cell.classList.toggle("warning", item.expired);
       } },
-      { title: "Grants", text: (item) => (item.own_grants ? "its own" : "the principal's") },
+      { title: "Granted to", text: (item) => (item.own_grants ? "key" : "principal") },
       grants,
-    ], "There is no key. “streamcast-uring keys add NAME” makes one.");
+    ], "No API keys. Create one with “streamcast-uring keys add NAME”.");
     session.onChange(() => this.show());
   }
 
   show() {
     const { policy, principal, anonymous, expires, grants } = session.access;
     byId("access-lists").hidden = true;
-    const own = [];
-    if (!policy) own.push(["Policy", "none: whoever reaches this broker may read, publish and see statistics"]);
-    own.push(["You are", anonymous ? "nobody who has signed in" : principal ?? "–"], ["You may", grantsText(grants)]);
-    if (expires) own.push(["Until", `${day(expires * 1000)} ${clock(expires * 1000)}`]);
-    byId("access-own").replaceChildren(...own.map(([term, text]) => el("div", {}, el("dt", { text: term }), el("dd", { text }))));
-    if (!policy) { setText(byId("access-aside"), "nobody is asked"); return; }
+    const details = [];
+    if (!policy) details.push(["Policy", "none: any client that can reach this broker may read, publish and view statistics"]);
+    details.push(["Principal", anonymous ? "anonymous" : principal ?? "–"], ["Permissions", grantsText(grants)]);
+    if (expires) details.push(["Expires", `${formatDate(expires * 1000)} ${formatTime(expires * 1000)}`]);
+    byId("access-caller").replaceChildren(...details.map(([term, text]) => el("div", {}, el("dt", { text: term }), el("dd", { text }))));
+    if (!policy) { setText(byId("access-aside"), "authentication disabled"); return; }
     setText(byId("access-aside"), "");
-    if (!session.mayAll("control.read")) {
-      setText(byId("access-aside"), `Seeing others needs control.read on *, which ${session.signedIn ? "you do" : "everybody does"} not have.`);
+    if (!session.canOnAllStreams("control.read")) {
+      setText(byId("access-aside"), "Listing principals and keys requires control.read on *.");
       return;
     }
     this.load();
   }
 
   async load() {
-    const [principals, keys] = [await this.all("principals"), await this.all("keys")];
+    const [principals, keys] = [await this.fetchAll("principals"), await this.fetchAll("keys")];
     if (!principals || !keys) return;
     byId("access-lists").hidden = false;
     this.principals.update(principals.items, (item) => item.name);
     this.keys.update(keys.items, (item) => item.id);
     const issuers = principals.first.issuers.map((issuer) => issuer.issuer);
-    setText(byId("access-aside"), `${counted(principals.items.length, "principal")}, ${counted(keys.items.length, "key")}`
-      + `${issuers.length ? `, tokens of ${issuers.join(", ")}` : ""}${principals.more || keys.more ? " and more" : ""}`);
+    setText(byId("access-aside"), `${pluralize(principals.items.length, "principal")}, ${pluralize(keys.items.length, "key")}`
+      + `${issuers.length ? `, token issuers: ${issuers.join(", ")}` : ""}${principals.more || keys.more ? " (list truncated)" : ""}`);
   }
 
-  /** All pages of a list; null if there is no answer. */
-  async all(what) {
+  /** Fetches up to MAX_LIST_PAGES pages of a control API listing. Returns null on an error. */
+  async fetchAll(resource) {
     const items = [];
     let first = null, next = null;
-    for (let page = 0; page < MOST_PAGES; page += 1) {
-      const query = new URLSearchParams({ limit: PAGE_OF_KEYS, ...(next === null ? {} : { after: next }) });
-      const { status, body } = await session.ask("GET", `${CONTROL}/${what}?${query}`);
-      if (status !== 200) { setText(byId("access-aside"), refusalText({ status, body })); return null; }
+    for (let page = 0; page < MAX_LIST_PAGES; page += 1) {
+      const query = new URLSearchParams({ limit: LIST_PAGE_SIZE, ...(next === null ? {} : { after: next }) });
+      const { status, body } = await session.request("GET", `${CONTROL_PATH}/${resource}?${query}`);
+      if (status !== 200) { setText(byId("access-aside"), controlErrorText({ status, body })); return null; }
       first ??= body;
-      items.push(...body[what]);
+      items.push(...body[resource]);
       next = body.next;
       if (next === null) break;
     }

@@ -1,21 +1,21 @@
-// How to connect to the chosen stream: lines to copy.
+// Connect panel: copyable client snippets for the selected stream.
 
-/** A word for a POSIX shell. */
-const quoted = (text) => `'${text.replaceAll("'", "'\\''")}'`;
+/** Quotes a string as one POSIX shell word. */
+const shellQuote = (text) => `'${text.replaceAll("'", "'\\''")}'`;
 
-/** JSON without the control characters that it may have unescaped: a terminal would act on them, and rub out the quote before. */
-const printable = (json) => json.replace(/[\x7f-\x9f]/g, (sign) => `\\u${sign.charCodeAt(0).toString(16).padStart(4, "0")}`);
+/** Escapes DEL and C1 control characters, which JSON allows unescaped. Pasted into a terminal, DEL could erase a shell quote. */
+const escapeControls = (json) => json.replace(/[\x7f-\x9f]/g, (character) => `\\u${character.charCodeAt(0).toString(16).padStart(4, "0")}`);
 
-/** The longest replay that is suggested. The command line fetches what lies beyond a stream's `max_replay`; other clients are refused. */
-const REPLAYED_ROWS = 100_000;
+/** Maximum stream length for which snippets replay from offset 0. Only the CLI can read further back than `max_replay`. */
+const MAX_SUGGESTED_REPLAY_ROWS = 100_000;
 
-/** A row that the schema would take, where no row is known yet. */
+/** Builds a placeholder row that is valid for the schema, for use until a real row has been received. */
 function exampleRow(columns) {
   const value = (column) => {
     const type = [column?.type ?? "string"].flat().find((name) => name !== "null");
     if (type === "object") return column.properties ? exampleRow(column.properties) : {};
     if (column?.contentEncoding) {
-      const zeros = new Uint8Array(/^bytes(\d{1,3})$/.exec(column.format)?.[1] ?? 1);
+      const zeros = new Uint8Array(/^formatBytes(\d{1,3})$/.exec(column.format)?.[1] ?? 1);
       return column.contentEncoding === "base16" ? "00".repeat(zeros.length) : btoa(String.fromCharCode(...zeros));
     }
     return { integer: 1, number: 1.5, boolean: true, array: [] }[type] ?? "text";
@@ -23,11 +23,11 @@ function exampleRow(columns) {
   return Object.fromEntries(Object.entries(columns ?? { column: {} }).map(([name, column]) => [name, value(column)]));
 }
 
-/** `row` is the JSON text of one that the stream would take; `statsPath` is null where none are served. */
-function connectLines({ name, durable, end_offset, max_replay }, row, statsPath) {
+/** Returns [label, snippet] pairs. `row` is a valid row as JSON text; `statsPath` is null if the stats endpoint is disabled. */
+function clientSnippets({ name, durable, end_offset, max_replay }, row, statsPath) {
   const address = streamAddress(name);
   const http = `${location.protocol}//${location.host}`;
-  const replays = durable && end_offset - 1 <= Math.min(max_replay ?? Infinity, REPLAYED_ROWS);
+  const replays = durable && end_offset - 1 <= Math.min(max_replay ?? Infinity, MAX_SUGGESTED_REPLAY_ROWS);
   const replay = replays ? "?offset=0" : "";
   const resume = durable ? " --offset earliest" : "";
   const python = [
@@ -36,48 +36,48 @@ function connectLines({ name, durable, end_offset, max_replay }, row, statsPath)
     "        async for offset, ts, row in rows:", "            print(offset, row)", "", "asyncio.run(main())",
   ].join("\n");
   return [
-    ["Command line", `streamcast-uring subscribe ${quoted(address)}${resume}`],
-    ["wscat (npm)", `wscat -c ${quoted(address + replay)}`],
+    ["Command line", `streamcast-uring subscribe ${shellQuote(address)}${resume}`],
+    ["wscat (npm)", `wscat -c ${shellQuote(address + replay)}`],
     ["Python (pip install streamcast==0.26.0)", python],
-    ["Publish a row", `printf '%s\\n' ${quoted(printable(row))} | streamcast-uring publish ${quoted(address)} -`],
-    ["Statistics", statsPath && `curl ${quoted(http + statsPath)}`],
-    ["Metrics for Prometheus", `curl ${quoted(`${http}/metrics`)}`],
+    ["Publish a row", `printf '%s\\n' ${shellQuote(escapeControls(row))} | streamcast-uring publish ${shellQuote(address)} -`],
+    ["Statistics", statsPath && `curl ${shellQuote(http + statsPath)}`],
+    ["Prometheus metrics", `curl ${shellQuote(`${http}/metrics`)}`],
   ];
 }
 
 async function copyText(text, node) {
-  try { await navigator.clipboard.writeText(text); return true; } catch { /* needs a secure context and permission */ }
+  try { await navigator.clipboard.writeText(text); return true; } catch { /* the Clipboard API requires a secure context and permission */ }
   const selection = getSelection();
   selection.selectAllChildren(node);
   return document.execCommand("copy");
 }
 
-class Connect {
-  constructor() { this.lines = new Map(); }
+class ConnectPanel {
+  constructor() { this.snippets = new Map(); }
 
   show(stream, row, statsPath = "/stats") {
-    setText(byId("connect-stream"), shown(stream.name));
-    for (const [label, text] of connectLines(stream, row, statsPath)) {
-      let line = this.lines.get(label);
+    setText(byId("connect-stream"), displayName(stream.name));
+    for (const [label, text] of clientSnippets(stream, row, statsPath)) {
+      let line = this.snippets.get(label);
       if (!line) {
-        line = this.make(label);
-        this.lines.set(label, line);
+        line = this.createSnippet(label);
+        this.snippets.set(label, line);
       }
       line.box.hidden = !text;
       setText(line.code, text ?? "");
     }
   }
 
-  make(label) {
+  createSnippet(label) {
     const code = el("code");
     const button = el("button", { type: "button", text: "Copy", "aria-label": `Copy: ${label}` });
     button.addEventListener("click", async () => {
       const done = await copyText(code.textContent, code);
       setText(button, done ? "Copied" : "Select and copy");
-      setText(byId("said"), done ? `${label} copied` : "Copying is not allowed here");
+      setText(byId("announcer"), done ? `${label} copied` : "Clipboard access denied");
       setTimeout(() => setText(button, "Copy"), 1600);
     });
-    const box = el("div", { class: "line" },
+    const box = el("div", { class: "snippet" },
       el("div", { class: "row" }, el("h3", { text: label }), button), el("pre", { tabindex: "0", "aria-label": label }, code));
     byId("connect").append(box);
     return { box, code };

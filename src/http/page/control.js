@@ -1,65 +1,65 @@
-// Streams that are declared at run time: the list, their buttons, the form for a new one, and the operations under way.
+// Control API panel: lists declared streams, changes their state, declares new ones and tracks the resulting operations.
 
-const CONTROL = "/control/v1", OPERATION_POLL_MS = 250, LIST_POLL_MS = 2000, KEPT_OPERATIONS = 20;
+const CONTROL_PATH = "/control/v1", OPERATION_POLL_MS = 250, LIST_POLL_MS = 2000, MAX_OPERATIONS = 20;
 const MANAGED_NAME = /^[A-Za-z0-9][A-Za-z0-9_.-]{0,127}$/;
 
-const WORDS = {
+const ERROR_DESCRIPTIONS = {
   management_disabled: "there is no [registry] in the configuration",
-  precondition_required: "there is such a stream already",
-  precondition_failed: "somebody else has changed it meanwhile",
-  transition_pending: "an operation is under way, or has failed and waits for the same wish again; one that cannot succeed is given up with `undeclare` while the broker is stopped",
-  profile_revision_changed: "the configuration lacks the storage profile of a stream, or has another revision of it; the broker's log says which",
-  forbidden: "you may not do that",
-  static_stream: "it is declared in the configuration file",
+  precondition_required: "the stream already exists",
+  precondition_failed: "the stream was modified concurrently",
+  transition_pending: "an operation is in progress or has failed; retry the same request, or stop the broker and run `undeclare` to abandon it",
+  profile_revision_changed: "a stream's storage profile is missing from the configuration or has a different revision; see the broker's log output",
+  forbidden: "permission denied",
+  static_stream: "the stream is declared in the configuration file",
 };
 
-function freshKey() {
+function newIdempotencyKey() {
   return [...crypto.getRandomValues(new Uint8Array(16))].map((byte) => byte.toString(16).padStart(2, "0")).join("");
 }
 
-/** One call, with the text of its body. Resolves to {status, body}; status 0 when the broker cannot be reached. */
+/** Calls the control API. `body` is JSON text; `match` is the expected revision, or null to create. Resolves to {status, body}. */
 async function callControl(method, path, body, match) {
   const headers = {};
   if (method !== "GET") {
     headers["Content-Type"] = "application/json";
-    headers["Idempotency-Key"] = freshKey();
+    headers["Idempotency-Key"] = newIdempotencyKey();
     headers[match === null ? "If-None-Match" : "If-Match"] = match === null ? "*" : `"${match}"`;
   }
-  return session.ask(method, CONTROL + path, { headers, body });
+  return session.request(method, CONTROL_PATH + path, { headers, body });
 }
 
-function refusalText({ status, body }) {
+function controlErrorText({ status, body }) {
   const code = body?.error?.code;
-  if (status === 0) return "the broker cannot be reached";
-  return code ? `${status} ${code.replaceAll("_", " ")}${WORDS[code] ? ` (${WORDS[code]})` : ""}` : `HTTP ${status}`;
+  if (status === 0) return "the broker is unreachable";
+  return code ? `${status} ${code.replaceAll("_", " ")}${ERROR_DESCRIPTIONS[code] ? ` (${ERROR_DESCRIPTIONS[code]})` : ""}` : `HTTP ${status}`;
 }
 
-/** What is being done, newest first; each entry is asked after until it has ended, or is not to be seen. */
-class Operations {
-  constructor(list, ended) {
-    Object.assign(this, { list, ended });
+/** List of control operations, newest first. Each is polled until it finishes or becomes inaccessible. */
+class OperationList {
+  constructor(list, onFinished) {
+    Object.assign(this, { list, onFinished });
   }
 
-  /** Resolves to whether an operation was begun and has been seen to succeed. */
-  async follow(what, answer) {
+  /** Adds an entry for `response` and polls its operation. Resolves to true if an operation was started and succeeded. */
+  async track(label, response) {
     const state = el("span", { class: "tag", text: "sent" });
-    const line = el("li", {}, el("span", { text: what }), state);
+    const line = el("li", {}, el("span", { text: label }), state);
     this.list.prepend(line);
-    while (this.list.children.length > KEPT_OPERATIONS) this.list.lastChild.remove();
-    const say = (text, tone) => {
+    while (this.list.children.length > MAX_OPERATIONS) this.list.lastChild.remove();
+    const setStatus = (text, tone) => {
       setText(state, text);
       line.setAttribute("data-tone", tone);
-      setText(byId("said"), `${what}: ${text}`);
+      setText(byId("announcer"), `${label}: ${text}`);
     };
-    if (answer.status !== 200 && answer.status !== 202) { say(refusalText(answer), "bad"); return false; }
-    if (answer.status === 200) { say("is so already", "good"); return false; }
+    if (response.status !== 200 && response.status !== 202) { setStatus(controlErrorText(response), "bad"); return false; }
+    if (response.status === 200) { setStatus("no change", "good"); return false; }
     for (;;) {
-      const { status, body } = await callControl("GET", `/operations/${answer.body.operation_id}`);
-      if (status === 200 && body.status === "succeeded") { say("done", "good"); this.ended(); return true; }
-      if (status === 200 && body.status === "failed") { say("failed; the broker's log says why", "bad"); this.ended(); return false; }
-      // Asking again does not change these.
-      if (status === 403 || status === 404) { say(`accepted, but cannot be followed: ${refusalText({ status, body })}`, "warn"); return false; }
-      say(status === 200 ? body.status : refusalText({ status, body }), "warn");
+      const { status, body } = await callControl("GET", `/operations/${response.body.operation_id}`);
+      if (status === 200 && body.status === "succeeded") { setStatus("done", "good"); this.onFinished(); return true; }
+      if (status === 200 && body.status === "failed") { setStatus("failed; see the broker's log output", "bad"); this.onFinished(); return false; }
+      // Permanent errors: stop polling.
+      if (status === 403 || status === 404) { setStatus(`accepted, status unavailable: ${controlErrorText({ status, body })}`, "warn"); return false; }
+      setStatus(status === 200 ? body.status : controlErrorText({ status, body }), "warn");
       await new Promise((done) => setTimeout(done, OPERATION_POLL_MS));
     }
   }
@@ -67,22 +67,22 @@ class Operations {
 
 class ControlPanel {
   constructor() {
-    this.operations = new Operations(byId("operations"), () => this.refresh());
-    this.grid = new Grid(byId("control-table"), [
+    this.operations = new OperationList(byId("operations"), () => this.refresh());
+    this.grid = new KeyedTable(byId("control-table"), [
       { title: "Stream", text: (view) => view.name },
-      { title: "Is", fill: (cell, view) => {
+      { title: "State", fill: (cell, view) => {
         setText(cell, view.observed.error ? `${view.observed.state} (${view.observed.error.replaceAll("_", " ")})` : view.observed.state);
-        cell.classList.toggle("hot", view.observed.state === "error");
+        cell.classList.toggle("warning", view.observed.state === "error");
       } },
-      { title: "Shall be", text: (view) => view.desired },
-      { title: "Columns", number: true, text: (view) => count(Object.keys(view.definition.schema.properties ?? {}).length) },
+      { title: "Desired state", text: (view) => view.desired },
+      { title: "Columns", number: true, text: (view) => formatCount(Object.keys(view.definition.schema.properties ?? {}).length) },
       { title: "Storage", text: (view) => view.definition.storage_profile },
-      { title: "Revision", number: true, text: (view) => count(view.revision) },
-      { title: "Change", make: (name) => el("span", { class: "buttons" }, ...[["Serve", "serving"], ["Stop", "stopped"], ["Retire", "retired"]]
-        .map(([text, wish]) => el("button", { type: "button", "aria-label": `${text} ${name}`, text, click: () => this.wish(name, wish) }))),
-        fill: (cell, view) => this.enable(cell, view) },
-    ], "No stream is declared yet. The form below declares one.");
-    Object.assign(this, { views: new Map(), turn: 0, shownTurn: 0 });
+      { title: "Revision", number: true, text: (view) => formatCount(view.revision) },
+      { title: "Actions", make: (name) => el("span", { class: "buttons" }, ...[["Serve", "serving"], ["Stop", "stopped"], ["Retire", "retired"]]
+        .map(([text, desired]) => el("button", { type: "button", "aria-label": `${text} ${name}`, text, click: () => this.setDesiredState(name, desired) }))),
+        fill: (cell, view) => this.updateButtons(cell, view) },
+    ], "No declared streams. Use the form below to declare one.");
+    Object.assign(this, { views: new Map(), generation: 0, displayedGeneration: 0 });
     byId("declare").addEventListener("submit", (event) => { event.preventDefault(); this.declare(); });
     for (const id of ["declare-name", "declare-schema"]) byId(id).addEventListener("input", () => this.validate());
     session.onChange(() => this.start());
@@ -93,11 +93,11 @@ class ControlPanel {
     byId("control-body").hidden = true;
     const none = "Streams cannot be declared: there is no [registry] in the configuration.";
     if (byId("control").getAttribute("data-managed") !== "yes") { setText(byId("control-aside"), none); return; }
-    const lacking = session.lacks("control.read", null);
-    if (lacking) { setText(byId("control-aside"), `Seeing declared streams ${lacking}.`); return; }
+    const denial = session.denialReason("control.read", null);
+    if (denial) { setText(byId("control-aside"), `Listing declared streams ${denial}.`); return; }
     const { status, body } = await callControl("GET", "");
     if (status !== 200) {
-      setText(byId("control-aside"), refusalText({ status, body }));
+      setText(byId("control-aside"), controlErrorText({ status, body }));
       if (status === 0 || status === 503) setTimeout(() => this.start(), LIST_POLL_MS);
       return;
     }
@@ -107,59 +107,59 @@ class ControlPanel {
     this.validate();
     await this.refresh();
     clearInterval(this.polling);
-    this.polling = setInterval(() => document.hidden || session.closed || this.refresh(), LIST_POLL_MS);
+    this.polling = setInterval(() => document.hidden || session.locked || this.refresh(), LIST_POLL_MS);
   }
 
   async refresh() {
-    const views = [], turn = ++this.turn;
+    const views = [], generation = ++this.generation;
     for (let query = "?limit=200"; query; ) {
       const { status, body } = await callControl("GET", `/streams${query}`);
-      // It gives way to a later one that is shown, not to one that is under way: over a slow line there always is one.
-      if (turn < this.shownTurn) return;
-      // Unlike other refusals it lasts.
+      // Discard this response only if a newer one is already displayed. On a slow link a newer request is always in flight.
+      if (generation < this.displayedGeneration) return;
+      // This error persists until the configuration changes, so display it. Other errors are left to the next poll.
       if (body?.error?.code === "profile_revision_changed") {
-        this.shownTurn = turn;
-        setText(byId("control-aside"), refusalText({ status, body }));
+        this.displayedGeneration = generation;
+        setText(byId("control-aside"), controlErrorText({ status, body }));
       }
       if (status !== 200) return;
       views.push(...body.streams);
       query = body.next_cursor ? `?limit=200&cursor=${encodeURIComponent(body.next_cursor)}` : "";
     }
-    this.shownTurn = turn;
+    this.displayedGeneration = generation;
     this.views = new Map(views.map((view) => [view.name, view]));
-    setText(byId("control-aside"), `${counted(views.length, "stream")} declared`);
+    setText(byId("control-aside"), `${pluralize(views.length, "stream")} declared`);
     this.grid.update(views, (view) => view.name);
   }
 
-  enable(cell, view) {
+  updateButtons(cell, view) {
     const [serve, stop, retire] = cell.querySelectorAll("button");
-    const lacking = session.lacks("control.mutate", view.name);
-    [serve, stop, retire].forEach((button) => (lacking ? button.setAttribute("title", `It ${lacking}`) : button.removeAttribute("title")));
-    if (lacking) { [serve, stop, retire].forEach((button) => { button.disabled = true; }); return; }
-    const waits = view.pending !== null && view.observed.state !== "error";
-    serve.disabled = waits || view.desired === "retired" || view.observed.state === "serving";
-    stop.disabled = waits || view.desired === "retired" || view.observed.state === "stopped";
-    retire.disabled = waits || view.stream_id === null || view.observed.state === "retired";
+    const denial = session.denialReason("control.mutate", view.name);
+    [serve, stop, retire].forEach((button) => (denial ? button.setAttribute("title", `This action ${denial}`) : button.removeAttribute("title")));
+    if (denial) { [serve, stop, retire].forEach((button) => { button.disabled = true; }); return; }
+    const busy = view.pending !== null && view.observed.state !== "error";
+    serve.disabled = busy || view.desired === "retired" || view.observed.state === "serving";
+    stop.disabled = busy || view.desired === "retired" || view.observed.state === "stopped";
+    retire.disabled = busy || view.stream_id === null || view.observed.state === "retired";
   }
 
-  async wish(name, state) {
-    if (state === "retired" && !confirm(`Retire ${name}? It takes no row any more, for ever.`)) return;
+  async setDesiredState(name, state) {
+    if (state === "retired" && !confirm(`Retire ${name}? It will permanently stop accepting rows.`)) return;
     const view = this.views.get(name);
     const verb = { serving: "Serve", stopped: "Stop", retired: "Retire" }[state];
-    this.operations.follow(`${verb} ${name}`, await callControl("PUT", `/streams/${encodeURIComponent(name)}/desired`, JSON.stringify({ state }), view.revision));
+    this.operations.track(`${verb} ${name}`, await callControl("PUT", `/streams/${encodeURIComponent(name)}/desired`, JSON.stringify({ state }), view.revision));
     this.refresh();
   }
 
-  /** Says what is wrong with the form, or which columns the stream would have; true if all is well. */
+  /** Validates the form and shows either the error or the resulting columns. Returns true if the form can be submitted. */
   validate() {
     const [name, editor] = [byId("declare-name"), byId("declare-schema")];
     const status = byId("declare-status");
     let schema = null, text = "", tone = "bad";
-    const nameFits = MANAGED_NAME.test(name.value);
+    const nameValid = MANAGED_NAME.test(name.value);
     try {
       schema = parseEditor(editor.value);
       const columns = columnsOf(schema);
-      text = `${counted(columns.length, "column")}: ${columns.map(([column, kind]) => `${column} ${kind}`).join(", ")}`;
+      text = `${pluralize(columns.length, "column")}: ${columns.map(([column, kind]) => `${column} ${kind}`).join(", ")}`;
       tone = "good";
       editor.removeAttribute("aria-invalid");
     } catch (error) {
@@ -167,33 +167,33 @@ class ControlPanel {
       schema = null;
       editor.setAttribute("aria-invalid", "true");
     }
-    if (schema && !nameFits) {
-      text = name.value ? "A name has letters, digits, “_”, “.”, “-”, and begins with a letter or digit" : "Give the stream a name";
+    if (schema && !nameValid) {
+      text = name.value ? "A name must start with a letter or digit and contain only letters, digits, “_”, “.” and “-”" : "Enter a stream name";
       tone = name.value ? "bad" : "warn";
     }
-    const lacking = nameFits ? session.lacks("control.mutate", name.value) : "";
-    if (schema && lacking) { text = `Declaring it ${lacking}`; tone = "bad"; }
+    const denial = nameValid ? session.denialReason("control.mutate", name.value) : "";
+    if (schema && denial) { text = `Declaring this stream ${denial}`; tone = "bad"; }
     name.toggleAttribute("aria-invalid", false);
-    if (name.value && !nameFits) name.setAttribute("aria-invalid", "true");
+    if (name.value && !nameValid) name.setAttribute("aria-invalid", "true");
     setText(status, text);
     status.setAttribute("data-tone", tone);
-    byId("declare-button").disabled = !schema || !nameFits || lacking !== "";
+    byId("declare-button").disabled = !schema || !nameValid || denial !== "";
     return !byId("declare-button").disabled;
   }
 
   async declare() {
     if (!this.validate()) return;
     const name = byId("declare-name").value, path = `/streams/${encodeURIComponent(name)}`;
-    const choices = JSON.stringify({
+    const options = JSON.stringify({
       storage_profile: byId("declare-profile").value, initialization: "create_if_absent", exactly_once: byId("declare-once").checked,
     });
-    // As it was typed: an object would put names that are numbers first, and drop one that is there twice.
-    const declaration = `{"schema":${byId("declare-schema").value},${choices.slice(1)}`;
-    const answer = await callControl("PUT", path, declaration, null);
-    const declared = this.operations.follow(`Declare ${name}`, answer);
+    // Send the schema text verbatim: a JavaScript object would reorder numeric keys and drop duplicate ones.
+    const declaration = `{"schema":${byId("declare-schema").value},${options.slice(1)}`;
+    const response = await callControl("PUT", path, declaration, null);
+    const declared = this.operations.track(`Declare ${name}`, response);
     this.refresh();
     if (byId("declare-serve").checked && await declared) {
-      this.operations.follow(`Serve ${name}`, await callControl("PUT", `${path}/desired`, JSON.stringify({ state: "serving" }), answer.body.revision));
+      this.operations.track(`Serve ${name}`, await callControl("PUT", `${path}/desired`, JSON.stringify({ state: "serving" }), response.body.revision));
     }
   }
 }

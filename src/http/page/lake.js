@@ -1,145 +1,145 @@
-// How far the rows of each stream are on their way into files and tables, and how long they are kept.
+// Storage panel (seal and publish progress of each durable stream) and retention form.
 
-const RETENTION_POLL_MS = 10000, LATE_S = 80;
-const SPANS = { s: 1, m: 60, h: 3600, d: 86400 };
-const LONGEST_SPAN_S = 3155760000;
+const RETENTION_POLL_MS = 10000, PUBLISH_LAG_WARNING_S = 80;
+const UNIT_SECONDS = { s: 1, m: 60, h: 3600, d: 86400 };
+const MAX_RETENTION_S = 3155760000;
 
-/** How far an offset is behind the end, as the table shows it. */
-function behind(cell, end, offset) {
+/** Shows an offset in `cell`, with its distance from `end` if it lags. */
+function fillOffsetLag(cell, end, offset) {
   if (offset === null || offset === undefined) { setText(cell, "–"); return; }
-  setText(cell, end > offset ? `${count(offset)} (${count(end - offset)} to go)` : count(offset));
+  setText(cell, end > offset ? `${formatCount(offset)} (${formatCount(end - offset)} behind)` : formatCount(offset));
 }
 
-function lakeGrid(choose) {
-  return new Grid(byId("lake-table"), [
-    { title: "Stream", make: (name) => el("button", { type: "button", class: "name", title: `Show ${shown(name)} below`, text: shown(name), click: () => choose(name, true) }) },
-    { title: "Next offset", number: true, text: (item) => count(item.end_offset) },
-    { title: "Sealed to", hint: "Rows before it are in files", number: true, fill: (cell, item) => behind(cell, item.rows_end, item.sealed_end) },
-    { title: "Published to", hint: "Rows before it are in the table", number: true, fill: (cell, item) => behind(cell, item.rows_end, item.published_end) },
-    { title: "Journal from", hint: "Rows before it have left the journal", number: true, text: (item) => count(item.evicted_end) },
-    { title: "Oldest unpublished", hint: "Age of the oldest row that is not in the table", number: true, fill: (cell, item) => {
-      const waits = item.published_end === null ? null : item.rows_end > item.published_end ? Math.max(1, item.unpublished_s) : 0;
-      setText(cell, waits === null ? "–" : waits === 0 ? "none" : span(waits));
-      cell.classList.toggle("hot", waits > LATE_S);
+function storageGrid(selectStream) {
+  return new KeyedTable(byId("lake-table"), [
+    { title: "Stream", make: (name) => el("button", { type: "button", class: "name", title: `Show ${displayName(name)} below`, text: displayName(name), click: () => selectStream(name, true) }) },
+    { title: "Next offset", number: true, text: (item) => formatCount(item.end_offset) },
+    { title: "Sealed to", hint: "Rows below this offset are in Parquet files", number: true, fill: (cell, item) => fillOffsetLag(cell, item.rows_end, item.sealed_end) },
+    { title: "Published to", hint: "Rows below this offset are in the Iceberg table", number: true, fill: (cell, item) => fillOffsetLag(cell, item.rows_end, item.published_end) },
+    { title: "Journal from", hint: "Rows below this offset were evicted from the journal", number: true, text: (item) => formatCount(item.evicted_end) },
+    { title: "Oldest unpublished", hint: "Age of the oldest row not yet in the Iceberg table", number: true, fill: (cell, item) => {
+      const lagSeconds = item.published_end === null ? null : item.rows_end > item.published_end ? Math.max(1, item.unpublished_s) : 0;
+      setText(cell, lagSeconds === null ? "–" : lagSeconds === 0 ? "none" : formatDuration(lagSeconds));
+      cell.classList.toggle("warning", lagSeconds > PUBLISH_LAG_WARNING_S);
     } },
-    { title: "Files", number: true, text: (item) => count(item.files) },
-    { title: "Size", number: true, text: (item) => bytes(item.file_bytes) },
-    { title: "Moving rows", fill: (cell, item) => {
+    { title: "Files", number: true, text: (item) => formatCount(item.files) },
+    { title: "Size", number: true, text: (item) => formatBytes(item.file_bytes) },
+    { title: "Maintenance", fill: (cell, item) => {
       const error = item.table_error;
-      setText(cell, error ? `${error} (${age(item.table_error_age_s)})` : "works");
-      cell.classList.toggle("hot", Boolean(error));
+      setText(cell, error ? `${error} (${formatAge(item.table_error_age_s)})` : "ok");
+      cell.classList.toggle("warning", Boolean(error));
       cell.classList.add("wrap");
     } },
-  ], "None of the streams above has a log.");
+  ], "No durable streams.");
 }
 
-/** Seconds of a span such as 30d; null for “for ever”. Throws an Error that says what is wrong. */
-function spanSeconds(text) {
+/** Parses a duration such as "30d" into seconds. Returns null for "forever" or "none"; throws on invalid input. */
+function parseDuration(text) {
   const found = /^(\d{1,10})\s*([smhd])$/.exec(text.trim());
   if (["for ever", "forever", "none"].includes(text.trim())) return null;
-  if (!found) throw new Error("give a number with s, m, h or d, such as 30d; or “for ever”");
-  const seconds = Number(found[1]) * SPANS[found[2]];
-  if (seconds < 1 || seconds > LONGEST_SPAN_S) throw new Error("it is at least 1s and at most a hundred years");
+  if (!found) throw new Error("expected a number with unit s, m, h or d (such as 30d), or “forever”");
+  const seconds = Number(found[1]) * UNIT_SECONDS[found[2]];
+  if (seconds < 1 || seconds > MAX_RETENTION_S) throw new Error("must be between 1s and 100 years");
   return seconds;
 }
 
-/** The shortest span text of some seconds. */
-function spanText(seconds) {
-  if (seconds === null) return "for ever";
-  const unit = ["d", "h", "m"].find((name) => seconds % SPANS[name] === 0) ?? "s";
-  return `${seconds / SPANS[unit]}${unit}`;
+/** Formats seconds in the largest unit that divides them; the inverse of `parseDuration`. */
+function durationInputText(seconds) {
+  if (seconds === null) return "forever";
+  const unit = ["d", "h", "m"].find((name) => seconds % UNIT_SECONDS[name] === 0) ?? "s";
+  return `${seconds / UNIT_SECONDS[unit]}${unit}`;
 }
 
 class RetentionForm {
   constructor() {
-    Object.assign(this, { name: null, kept: null, touched: false });
-    byId("retain-form").addEventListener("submit", (event) => { event.preventDefault(); this.set(); });
-    byId("retain-span").addEventListener("input", () => { this.touched = true; this.check(); });
-    setInterval(() => document.hidden || session.closed || this.look(), RETENTION_POLL_MS);
+    Object.assign(this, { name: null, retention: null, edited: false });
+    byId("retain-form").addEventListener("submit", (event) => { event.preventDefault(); this.submit(); });
+    byId("retain-duration").addEventListener("input", () => { this.edited = true; this.validate(); });
+    setInterval(() => document.hidden || session.locked || this.refresh(), RETENTION_POLL_MS);
   }
 
   show(name, durable) {
     if (name === this.name) return;
-    Object.assign(this, { name, durable, kept: null, touched: false });
-    setText(byId("retain-stream"), shown(name));
-    byId("retain-span").value = "";
-    this.facts([]);
-    this.say("");
-    this.look();
+    Object.assign(this, { name, durable, retention: null, edited: false });
+    setText(byId("retain-stream"), displayName(name));
+    byId("retain-duration").value = "";
+    this.showDetails([]);
+    this.setStatus("");
+    this.refresh();
   }
 
-  again(durable = this.durable) {
+  reload(durable = this.durable) {
     const { name } = this;
     this.name = null;
     if (name !== null) this.show(name, durable);
   }
 
-  async look() {
+  async refresh() {
     const name = this.name;
     if (name === null) return;
-    if (!this.durable || name === "") { this.facts([["Rows are kept", "not at all: they are not logged"]]); this.check(); return; }
-    const lacking = session.lacks("data.read", name);
-    if (lacking) { this.facts([["Rows are kept", `seeing it ${lacking}`]]); this.check(); return; }
-    const answer = await session.ask("GET", `${batchesPath(name)}/retention`);
+    if (!this.durable || name === "") { this.showDetails([["Retention", "none (the stream is not durable)"]]); this.validate(); return; }
+    const denial = session.denialReason("data.read", name);
+    if (denial) { this.showDetails([["Retention", `viewing ${denial}`]]); this.validate(); return; }
+    const response = await session.request("GET", `${streamApiPath(name)}/retention`);
     if (name !== this.name) return;
-    if (answer.status === 200) this.took(answer.body);
-    else this.facts([["Rows are kept", batchRefusal(answer)]]);
-    this.check();
+    if (response.status === 200) this.showRetention(response.body);
+    else this.showDetails([["Retention", batchErrorText(response)]]);
+    this.validate();
   }
 
-  took(kept) {
-    this.kept = kept;
-    const due = kept.pendingSince === null ? null : Date.parse(kept.pendingSince) + 3600e3;
-    this.facts([
-      ["Rows are kept", kept.maxAgeS === null ? "for ever" : `for ${span(kept.maxAgeS)}`],
-      ["First offset kept", count(kept.firstOffset)],
-      ["To be deleted", due === null ? "nothing" : `files below offset ${count(kept.pendingFloor)}, from ${clock(due)} on`],
+  showRetention(retention) {
+    this.retention = retention;
+    const due = retention.pendingSince === null ? null : Date.parse(retention.pendingSince) + 3600e3;
+    this.showDetails([
+      ["Retention", retention.maxAgeS === null ? "forever" : formatDuration(retention.maxAgeS)],
+      ["Earliest offset", formatCount(retention.firstOffset)],
+      ["Pending deletion", due === null ? "none" : `files below offset ${formatCount(retention.pendingFloor)}, after ${formatTime(due)}`],
     ]);
-    if (!this.touched) byId("retain-span").value = spanText(kept.maxAgeS);
+    if (!this.edited) byId("retain-duration").value = durationInputText(retention.maxAgeS);
   }
 
-  facts(list) {
-    byId("retain-facts").replaceChildren(...list.map(([term, text]) => el("div", {}, el("dt", { text: term }), el("dd", { text }))));
+  showDetails(list) {
+    byId("retain-details").replaceChildren(...list.map(([term, text]) => el("div", {}, el("dt", { text: term }), el("dd", { text }))));
   }
 
-  /** The span if it can be set, and says why not otherwise. */
-  check() {
-    const field = byId("retain-span"), button = byId("retain-button");
-    const lacking = this.name === null ? "" : session.lacksManaging(this.name);
+  /** Validates the form. Returns seconds, null for unlimited retention, or undefined if it cannot be submitted. */
+  validate() {
+    const field = byId("retain-duration"), button = byId("retain-button");
+    const denial = this.name === null ? "" : session.adminDenialReason(this.name);
     button.disabled = true;
-    field.disabled = lacking !== "" || this.kept === null;
+    field.disabled = denial !== "" || this.retention === null;
     field.removeAttribute("aria-invalid");
-    if (lacking) { this.say(`Setting it ${lacking}.`); return undefined; }
-    if (this.kept === null) return undefined;
+    if (denial) { this.setStatus(`Changing retention ${denial}.`); return undefined; }
+    if (this.retention === null) return undefined;
     try {
-      const seconds = spanSeconds(field.value);
-      button.disabled = seconds === this.kept.maxAgeS;
-      if (this.touched) this.say("");
+      const seconds = parseDuration(field.value);
+      button.disabled = seconds === this.retention.maxAgeS;
+      if (this.edited) this.setStatus("");
       return seconds;
     } catch (error) {
       field.setAttribute("aria-invalid", "true");
-      this.say(`Keep rows: ${error.message}.`, "bad");
+      this.setStatus(`Invalid retention: ${error.message}.`, "bad");
       return undefined;
     }
   }
 
-  async set() {
-    const [name, seconds] = [this.name, this.check()];
+  async submit() {
+    const [name, seconds] = [this.name, this.validate()];
     if (seconds === undefined) return;
-    const warning = `Rows of ${shown(name)} that are older than ${seconds === null ? "" : span(seconds)} are cut off within seconds, and their files deleted an hour later. Go on?`;
+    const warning = `Rows of ${displayName(name)} older than ${seconds === null ? "" : formatDuration(seconds)} will expire within seconds, and their files will be deleted an hour later. Continue?`;
     if (seconds !== null && !confirm(warning)) return;
     byId("retain-button").disabled = true;
     const headers = { "Content-Type": "application/json" };
-    const answer = await session.ask("PUT", `${batchesPath(name)}/retention`, { headers, body: JSON.stringify({ maxAgeS: seconds }) });
+    const response = await session.request("PUT", `${streamApiPath(name)}/retention`, { headers, body: JSON.stringify({ maxAgeS: seconds }) });
     if (name !== this.name) return;
-    if (answer.status !== 200) { this.check(); this.say(`Not set: ${batchRefusal(answer)}`, "bad"); return; }
-    this.touched = false;
-    this.took(answer.body);
-    this.check();
-    this.say(seconds === null ? "Rows are kept for ever." : `Rows are kept for ${span(seconds)}.`, "good");
+    if (response.status !== 200) { this.validate(); this.setStatus(`Update failed: ${batchErrorText(response)}`, "bad"); return; }
+    this.edited = false;
+    this.showRetention(response.body);
+    this.validate();
+    this.setStatus(seconds === null ? "Retention set to forever." : `Retention set to ${formatDuration(seconds)}.`, "good");
   }
 
-  say(text, tone) {
+  setStatus(text, tone) {
     const status = byId("retain-status");
     setText(status, text);
     status.toggleAttribute("data-tone", false);

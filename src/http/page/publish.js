@@ -1,50 +1,50 @@
-// Publishing a row by hand to the stream that is shown, and what the broker said to the last ones.
+// Publish panel: sends rows to the selected stream and lists the broker's recent replies.
 
-const KEPT_REPLIES = 20;
+const MAX_REPLIES = 20;
 
 class PublishForm {
   constructor() {
-    Object.assign(this, { name: null, columns: null, socket: null, opening: false, waiting: [], touched: false });
+    Object.assign(this, { name: null, columns: null, socket: null, opening: false, pending: [], edited: false });
     byId("publish-form").addEventListener("submit", (event) => { event.preventDefault(); this.send(); });
-    byId("publish-row").addEventListener("input", () => { this.touched = true; this.check(); });
+    byId("publish-row").addEventListener("input", () => { this.edited = true; this.validate(); });
   }
 
-  /** Offers `row`, as JSON text, until somebody writes another one. */
+  /** Selects a stream and prefills the editor with `row` (JSON text), unless the user has edited it. */
   show(name, row) {
     if (name !== this.name) {
       this.name = name;
-      this.touched = false;
-      this.leave();
-      setText(byId("publish-stream"), shown(name));
+      this.edited = false;
+      this.disconnect();
+      setText(byId("publish-stream"), displayName(name));
     }
-    if (!this.touched && byId("publish-row").value !== row) byId("publish-row").value = row;
-    this.check();
+    if (!this.edited && byId("publish-row").value !== row) byId("publish-row").value = row;
+    this.validate();
   }
 
-  /** The text if it can be sent: one row, or a list of rows. */
-  check() {
+  /** Validates the editor and the publish permission. Returns the JSON text of a row or an array of rows, or null. */
+  validate() {
     const field = byId("publish-row"), text = field.value.trim();
-    let wrong = null;
+    let problem = null;
     try {
       const value = JSON.parse(text);
       const rows = Array.isArray(value) ? value : [value];
-      if (!rows.length || !rows.every(isObject)) wrong = "a row is an object; several are a list of objects";
-    } catch (error) { wrong = `not JSON: ${error.message}`; }
-    if (wrong) field.setAttribute("aria-invalid", "true");
+      if (!rows.length || !rows.every(isObject)) problem = "expected an object or a non-empty array of objects";
+    } catch (error) { problem = `invalid JSON: ${error.message}`; }
+    if (problem) field.setAttribute("aria-invalid", "true");
     else field.removeAttribute("aria-invalid");
     const status = byId("publish-status");
-    setText(status, text && wrong ? wrong : "");
+    setText(status, text && problem ? problem : "");
     status.setAttribute("data-tone", "bad");
-    const lacking = this.name === null ? "" : session.lacks("data.publish", this.name);
-    if (lacking) setText(status, `Publishing ${lacking}.`);
-    byId("publish-button").disabled = wrong !== null || this.name === null || lacking !== "";
-    return wrong || lacking ? null : text;
+    const denial = this.name === null ? "" : session.denialReason("data.publish", this.name);
+    if (denial) setText(status, `Publishing ${denial}.`);
+    byId("publish-button").disabled = problem !== null || this.name === null || denial !== "";
+    return problem || denial ? null : text;
   }
 
   send() {
-    const text = this.check();
+    const text = this.validate();
     if (text === null) return;
-    this.waiting.push(text);
+    this.pending.push(text);
     if (this.socket?.greeted) this.socket.send(text);
     else if (this.socket === null && !this.opening) this.open();
   }
@@ -52,10 +52,10 @@ class PublishForm {
   async open() {
     const name = this.name;
     this.opening = true;
-    const query = await session.query("?publish");
+    const query = await session.withTicket("?publish");
     this.opening = false;
-    if (name !== this.name) { if (this.waiting.length) this.open(); return; }
-    if (query === null) { this.waiting.splice(0).forEach((text) => this.note(text, "the broker gives no ticket now; try again", "bad")); return; }
+    if (name !== this.name) { if (this.pending.length) this.open(); return; }
+    if (query === null) { this.pending.splice(0).forEach((text) => this.logReply(text, "could not obtain a WebSocket ticket; try again", "bad")); return; }
     const socket = new WebSocket(streamAddress(name) + query);
     socket.greeted = false;
     this.socket = socket;
@@ -63,42 +63,42 @@ class PublishForm {
       if (socket !== this.socket) return;
       if (!socket.greeted) {
         socket.greeted = true;
-        this.waiting.forEach((text) => socket.send(text));
+        this.pending.forEach((text) => socket.send(text));
         return;
       }
-      this.replied(data);
+      this.onReply(data);
     };
     socket.onclose = (event) => {
       if (socket !== this.socket) return;
       this.socket = null;
-      const lost = this.waiting.splice(0);
-      lost.forEach((text) => this.note(text, `${event.code} ${closeReason(event)}`, "bad"));
+      const unacknowledged = this.pending.splice(0);
+      unacknowledged.forEach((text) => this.logReply(text, `${event.code} ${closeReason(event)}`, "bad"));
     };
   }
 
-  leave() {
-    if (this.socket) leaveSocket(this.socket);
+  disconnect() {
+    if (this.socket) closeSocket(this.socket);
     this.socket = null;
-    this.waiting = [];
+    this.pending = [];
   }
 
-  replied(data) {
-    const text = this.waiting.shift() ?? "";
+  onReply(data) {
+    const text = this.pending.shift() ?? "";
     let reply = {};
-    try { reply = JSON.parse(data); } catch { /* shown as it is */ }
+    try { reply = JSON.parse(data); } catch { /* display the raw reply */ }
     if (Array.isArray(reply.ok)) {
       const offsets = reply.ok.length > 1 ? `offsets ${reply.ok[0]} to ${reply.ok.at(-1)}` : `offset ${reply.ok[0]}`;
-      const outcome = reply.ok[0] === null ? "sent to those who are connected" : `stored at ${offsets}`;
-      this.note(text, reply.ok.length ? outcome : "no rows", "good");
+      const outcome = reply.ok[0] === null ? "sent to connected subscribers" : `stored at ${offsets}`;
+      this.logReply(text, reply.ok.length ? outcome : "no rows", "good");
     } else {
-      this.note(text, [String(reply.error ?? data).replaceAll("_", " "), reply.detail].filter(Boolean).join(": "), "bad");
+      this.logReply(text, [String(reply.error ?? data).replaceAll("_", " "), reply.detail].filter(Boolean).join(": "), "bad");
     }
   }
 
-  note(text, outcome, tone) {
+  logReply(text, outcome, tone) {
     const list = byId("publish-replies");
     list.prepend(el("li", { "data-tone": tone }, el("span", { text: outcome }), el("code", { text: text.length > 200 ? `${text.slice(0, 200)}…` : text })));
-    while (list.children.length > KEPT_REPLIES) list.lastChild.remove();
-    setText(byId("said"), outcome);
+    while (list.children.length > MAX_REPLIES) list.lastChild.remove();
+    setText(byId("announcer"), outcome);
   }
 }

@@ -1,104 +1,104 @@
-// The schema of a stream as it is written in the editor: the rules of wire.md section 12, with the place of what is wrong.
+// Client-side validation for the schema editor, following docs/reference/column-types.md. Errors include the column path.
 
-const SCALARS = {
+const SCALAR_FORMATS = {
   boolean: [], integer: ["int32", "int64"], number: ["float", "double"],
   string: [],
 };
-const ANYWHERE = ["type", "title", "description"];
+const COMMON_KEYWORDS = ["type", "title", "description"];
 const RESERVED_COLUMNS = ["streamcast_ts", "litelink_offset"];
 
-class SchemaTrouble extends Error {}
+class SchemaError extends Error {}
 
-function trouble(path, why) {
-  throw new SchemaTrouble(path ? `${path}: ${why}` : why);
+function throwSchemaError(path, message) {
+  throw new SchemaError(path ? `${path}: ${message}` : message);
 }
 
 const isObject = (value) => typeof value === "object" && value !== null && !Array.isArray(value);
 
 function checkKeywords(spec, allowed, path) {
   for (const key of Object.keys(spec)) {
-    if (!ANYWHERE.includes(key) && !allowed.includes(key)) trouble(path, `“${key}” would have no effect; remove it`);
+    if (!COMMON_KEYWORDS.includes(key) && !allowed.includes(key)) throwSchemaError(path, `unsupported keyword “${key}”`);
   }
 }
 
-/** The one type of a value, and whether it may be null. */
+/** Returns a schema's single non-null type and whether it is nullable. */
 function typeOf(spec, path) {
-  if (!isObject(spec)) trouble(path, "must be an object such as {\"type\":\"string\"}");
+  if (!isObject(spec)) throwSchemaError(path, "must be an object such as {\"type\":\"string\"}");
   const types = [spec.type ?? []].flat();
-  const plain = types.filter((type) => type !== "null");
-  if (plain.length !== 1 || typeof plain[0] !== "string") trouble(path, "needs exactly one type, and “null” if it may be missing");
-  return { type: plain[0], nullable: types.includes("null") };
+  const nonNull = types.filter((type) => type !== "null");
+  if (nonNull.length !== 1 || typeof nonNull[0] !== "string") throwSchemaError(path, "must have exactly one type, plus “null” if nullable");
+  return { type: nonNull[0], nullable: types.includes("null") };
 }
 
-/** How a value is stored, as people call it. */
+/** Validates the schema of a value and returns its storage type for display, such as "list of int64". */
 function checkValue(spec, path) {
   const { type, nullable } = typeOf(spec, path);
-  const may = nullable ? "?" : "";
+  const suffix = nullable ? "?" : "";
   if (type === "array") {
     checkKeywords(spec, ["items"], path);
-    if (!isObject(spec.items)) trouble(path, "needs “items”");
-    return `list of ${checkValue(spec.items, `${path}[]`)}${may}`;
+    if (!isObject(spec.items)) throwSchemaError(path, "missing “items”");
+    return `list of ${checkValue(spec.items, `${path}[]`)}${suffix}`;
   }
   if (type === "object") {
     checkKeywords(spec, ["properties", "required", "additionalProperties"], path);
     const fields = isObject(spec.properties) && Object.keys(spec.properties).length > 0;
     const values = isObject(spec.additionalProperties);
-    if (fields === values) trouble(path, "needs either “properties” or a schema in “additionalProperties”");
-    if (values) return `map of ${checkValue(spec.additionalProperties, `${path}{}`)}${may}`;
-    return `struct {${checkProperties(spec, path).map(([name, kind]) => `${name}: ${kind}`).join(", ")}}${may}`;
+    if (fields === values) throwSchemaError(path, "must have either “properties” or a schema in “additionalProperties”");
+    if (values) return `map of ${checkValue(spec.additionalProperties, `${path}{}`)}${suffix}`;
+    return `struct {${checkProperties(spec, path).map(([name, kind]) => `${name}: ${kind}`).join(", ")}}${suffix}`;
   }
-  if (!(type in SCALARS)) trouble(path, `there is no type “${type}”`);
+  if (!(type in SCALAR_FORMATS)) throwSchemaError(path, `unknown type “${type}”`);
   const allowed = { boolean: [], integer: ["format"], number: ["format"], string: ["format", "contentEncoding"] }[type];
   checkKeywords(spec, allowed, path);
   if (type === "string" && "contentEncoding" in spec) {
-    if (!["base16", "base64"].includes(spec.contentEncoding)) trouble(path, "“contentEncoding” is base16 or base64");
-    if (typeof spec.format === "string" && !/^bytes\d+$/.test(spec.format)) trouble(path, "the format of bytes is “bytesN”, such as bytes16");
-    return `${spec.format ?? "bytes"}${may}`;
+    if (!["base16", "base64"].includes(spec.contentEncoding)) throwSchemaError(path, "“contentEncoding” must be base16 or base64");
+    if (typeof spec.format === "string" && !/^bytes\d+$/.test(spec.format)) throwSchemaError(path, "the format of a binary column must be “bytesN”, such as bytes16");
+    return `${spec.format ?? "bytes"}${suffix}`;
   }
-  if (typeof spec.format === "string" && !SCALARS[type].includes(spec.format)) {
-    trouble(path, SCALARS[type].length ? `the format is ${SCALARS[type].join(" or ")}` : "takes no format");
+  if (typeof spec.format === "string" && !SCALAR_FORMATS[type].includes(spec.format)) {
+    throwSchemaError(path, SCALAR_FORMATS[type].length ? `the format must be ${SCALAR_FORMATS[type].join(" or ")}` : "this type does not support “format”");
   }
-  return `${spec.format ?? { integer: "int64", number: "double" }[type] ?? type}${may}`;
+  return `${spec.format ?? { integer: "int64", number: "double" }[type] ?? type}${suffix}`;
 }
 
 function checkProperties(spec, path) {
   const required = spec.required ?? [];
-  if (!Array.isArray(required)) trouble(path, "“required” must be a list of names");
+  if (!Array.isArray(required)) throwSchemaError(path, "“required” must be a list of names");
   for (const name of required) {
-    if (!Object.hasOwn(spec.properties, name)) trouble(path, `“required” names ${JSON.stringify(name)}, which is no property`);
+    if (!Object.hasOwn(spec.properties, name)) throwSchemaError(path, `“required” lists unknown property ${JSON.stringify(name)}`);
   }
   return Object.entries(spec.properties).map(([name, property]) => {
     const at = path ? `${path}.${name}` : name;
     const kind = checkValue(property, at);
-    if (!required.includes(name) && !typeOf(property, at).nullable) trouble(at, "must be in “required”, or may be “null”");
+    if (!required.includes(name) && !typeOf(property, at).nullable) throwSchemaError(at, "must be in “required”, or be nullable");
     return [name, kind];
   });
 }
 
-/** The columns of a schema, [name, kind] each. Throws a SchemaTrouble. */
+/** Validates a row schema and returns [name, type] for each column. Throws SchemaError. */
 function columnsOf(schema) {
-  if (!isObject(schema)) trouble("", "the schema must be an object");
-  if (schema.type !== undefined && schema.type !== "object") trouble("", "the type of a row is “object”");
+  if (!isObject(schema)) throwSchemaError("", "the schema must be an object");
+  if (schema.type !== undefined && schema.type !== "object") throwSchemaError("", "the top-level type must be “object”");
   checkKeywords(schema, ["properties", "required", "additionalProperties"], "");
-  if (schema.additionalProperties !== undefined && schema.additionalProperties !== false) trouble("", "“additionalProperties” can only be false here");
-  if (!isObject(schema.properties) || !Object.keys(schema.properties).length) trouble("", "“properties” must name at least one column");
+  if (schema.additionalProperties !== undefined && schema.additionalProperties !== false) throwSchemaError("", "“additionalProperties” can only be false here");
+  if (!isObject(schema.properties) || !Object.keys(schema.properties).length) throwSchemaError("", "“properties” must name at least one column");
   const columns = checkProperties(schema, "");
   const seen = new Map();
   for (const [name] of columns) {
-    if (RESERVED_COLUMNS.includes(name.toLowerCase())) trouble(name, "the name is the log's own");
-    if (name.includes('"')) trouble(name, "a name cannot hold a quotation mark");
-    if (seen.has(name.toLowerCase())) trouble(name, `differs from “${seen.get(name.toLowerCase())}” only by case`);
+    if (RESERVED_COLUMNS.includes(name.toLowerCase())) throwSchemaError(name, "reserved column name");
+    if (name.includes('"')) throwSchemaError(name, "a column name must not contain a double quote");
+    if (seen.has(name.toLowerCase())) throwSchemaError(name, `differs from “${seen.get(name.toLowerCase())}” only by case`);
     seen.set(name.toLowerCase(), name);
   }
   return columns;
 }
 
-/** Parses JSON; the error names line and column. */
+/** Parses the editor's JSON. Throws SchemaError, with line and column if the browser reports a position. */
 function parseEditor(text) {
   try { return JSON.parse(text); } catch (error) {
     const at = /position (\d+)/.exec(error.message);
-    if (!at) throw new SchemaTrouble(`not JSON: ${error.message}`);
+    if (!at) throw new SchemaError(`invalid JSON: ${error.message}`);
     const before = text.slice(0, Number(at[1])).split("\n");
-    throw new SchemaTrouble(`not JSON at line ${before.length}, column ${before.at(-1).length + 1}`);
+    throw new SchemaError(`invalid JSON at line ${before.length}, column ${before.at(-1).length + 1}`);
   }
 }

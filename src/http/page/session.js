@@ -1,24 +1,24 @@
-// Who is signed in, on a broker with a policy. What was typed is kept in this page's memory and nowhere else: requests
-// carry it in a header, WebSockets get a ticket for it.
+// Authentication state and HTTP client. Credentials are held only in memory. HTTP requests send them in the Authorization
+// header; WebSockets use a ticket obtained with them.
 
-const ACCESS = "/v1/access", TICKETS = "/v1/tickets", SIGN_IN_AGAIN_MS = 2000, LONGEST_TIMER_MS = 2 ** 31 - 1;
-/** Longer than the broker takes for any answer. */
-const ANSWER_WAIT_MS = 50000;
+const ACCESS_PATH = "/v1/access", TICKETS_PATH = "/v1/tickets", ACCESS_RETRY_MS = 2000, MAX_TIMER_MS = 2 ** 31 - 1;
+/** Default inactivity timeout of an HTTP request; longer than the broker's own request timeouts. */
+const REQUEST_TIMEOUT_MS = 50000;
 
-const REFUSED = {
-  401: "That is wrong, unknown, expired or revoked.",
-  429: "Too much that was wrong came from this address. Wait a while; even what is right has to wait.",
-  503: "The broker is busy checking others, or cannot read the keys of the token's issuer. Try again.",
-  0: "The broker cannot be reached.",
+const SIGN_IN_ERRORS = {
+  401: "Invalid, expired or revoked credentials.",
+  429: "Too many failed attempts from this address. All sign-ins from it are throttled; try again later.",
+  503: "Authentication is overloaded, or the token issuer's keys are unavailable. Try again.",
+  0: "The broker is unreachable.",
 };
 
-/** Text as Basic credentials want it. */
+/** Base64 of the UTF-8 bytes, as HTTP Basic authentication requires. */
 function base64(text) {
   return btoa(String.fromCharCode(...new TextEncoder().encode(text)));
 }
 
-/** Whether a pattern of a policy covers a stream; null stands for the calls that are about no single one. */
-function covers(pattern, name) {
+/** Whether a policy pattern matches a stream name. A null name stands for listing endpoints. */
+function patternMatches(pattern, name) {
   if (pattern === "*") return true;
   if (name === null) return pattern === "/";
   return pattern.endsWith("*") ? name.startsWith(pattern.slice(0, -1)) : pattern !== "/" && name === pattern;
@@ -26,58 +26,58 @@ function covers(pattern, name) {
 
 class Session {
   constructor() {
-    Object.assign(this, { authorization: null, access: null, listeners: [], expiry: 0, isForeign: false });
-    this.wait();
+    Object.assign(this, { authorization: null, access: null, listeners: [], expiry: 0, originRejected: false });
+    this.blockRequests();
     byId("signin-form").addEventListener("submit", (event) => { event.preventDefault(); this.signIn(); });
-    byId("signin-without").addEventListener("click", () => this.open());
-    byId("who-button").addEventListener("click", () => (this.authorization ? location.reload() : this.show("", true)));
+    byId("signin-anonymous").addEventListener("click", () => this.open());
+    byId("account-button").addEventListener("click", () => (this.authorization ? location.reload() : this.showSignIn("", true)));
   }
 
-  /** Whether nobody can be asked anything before somebody has signed in: what asks by the clock leaves it then. */
-  get closed() { return byId("content").hidden; }
+  /** True while the dashboard is hidden pending sign-in. Periodic polling is suspended meanwhile. */
+  get locked() { return byId("content").hidden; }
 
-  wait() { this.opened = new Promise((open) => { this.isOpen = open; }); }
+  blockRequests() { this.ready = new Promise((open) => { this.unblockRequests = open; }); }
 
-  /** Asks the broker whether somebody has to sign in; tells `listeners` once it is known what may be done. */
+  /** Fetches the caller's grants, then shows the sign-in form or the dashboard. Retries until the broker responds. */
   async start() {
-    const { status, body } = await this.call("GET", ACCESS);
-    if (status !== 200) { setTimeout(() => this.start(), SIGN_IN_AGAIN_MS); return; }
+    const { status, body } = await this.send("GET", ACCESS_PATH);
+    if (status !== 200) { setTimeout(() => this.start(), ACCESS_RETRY_MS); return; }
     this.access = body;
-    if (body.policy && body.principal === null) this.show("");
+    if (body.policy && body.principal === null) this.showSignIn("");
     else this.open();
   }
 
-  /** Something to do whenever another one has signed in. */
+  /** Registers a listener that runs whenever the dashboard opens, including after each sign-in. */
   onChange(listener) { this.listeners.push(listener); }
 
   get signedIn() { return this.authorization !== null; }
 
-  show(why, mayGoBack = false) {
+  showSignIn(message, cancellable = false) {
     byId("content").hidden = true;
     byId("signin").hidden = false;
-    byId("signin-without").hidden = !mayGoBack;
-    if (!mayGoBack) showLink("waiting", "not signed in");
-    this.say(why);
+    byId("signin-anonymous").hidden = !cancellable;
+    if (!cancellable) showConnectionState("waiting", "not signed in");
+    this.setStatus(message);
     byId(byId("signin-name").value ? "signin-secret" : "signin-name").focus();
   }
 
-  say(text) {
+  setStatus(text) {
     setText(byId("signin-status"), text);
     byId("signin-status").setAttribute("data-tone", "bad");
   }
 
   async signIn() {
     const [name, secret] = [byId("signin-name").value, byId("signin-secret").value];
-    if (!secret) { this.say("Give a password, a key or a token."); byId("signin-secret").focus(); return; }
-    const shown = name ? `Basic ${base64(`${name}:${secret}`)}` : `Bearer ${secret}`;
-    if (!/^[\x20-\x7e]+$/.test(shown)) { this.say("A key or token has no such signs in it; for a password give the name, too."); return; }
+    if (!secret) { this.setStatus("Enter a password, API key or token."); byId("signin-secret").focus(); return; }
+    const credentials = name ? `Basic ${base64(`${name}:${secret}`)}` : `Bearer ${secret}`;
+    if (!/^[\x20-\x7e]+$/.test(credentials)) { this.setStatus("Invalid characters in the key or token. To use a password, also enter a name."); return; }
     byId("signin-button").disabled = true;
-    this.say("");
-    const { status, body } = await this.call("GET", ACCESS, { headers: { Authorization: shown } });
+    this.setStatus("");
+    const { status, body } = await this.send("GET", ACCESS_PATH, { headers: { Authorization: credentials } });
     byId("signin-button").disabled = false;
-    if (status !== 200) { this.say(REFUSED[status] ?? `The broker says ${status}.`); byId("signin-secret").select(); return; }
+    if (status !== 200) { this.setStatus(SIGN_IN_ERRORS[status] ?? `Sign-in failed with HTTP ${status}.`); byId("signin-secret").select(); return; }
     byId("signin-secret").value = "";
-    Object.assign(this, { authorization: shown, access: body });
+    Object.assign(this, { authorization: credentials, access: body });
     this.open();
   }
 
@@ -87,72 +87,72 @@ class Session {
     clearTimeout(this.expiry);
     const { policy, principal, anonymous, expires } = this.access;
     if (this.authorization && expires) {
-      const left = expires * 1000 - Date.now();
-      if (left < LONGEST_TIMER_MS) this.expiry = setTimeout(() => this.ended("Your token has expired. Sign in with a new one."), Math.max(0, left));
+      const remainingMs = expires * 1000 - Date.now();
+      if (remainingMs < MAX_TIMER_MS) this.expiry = setTimeout(() => this.expire("Your token has expired. Sign in with a new one."), Math.max(0, remainingMs));
     }
-    byId("who").hidden = !policy;
-    setText(byId("who-name"), anonymous ? "not signed in" : principal ?? "");
-    setText(byId("who-button"), this.authorization ? "Sign out" : "Sign in");
-    this.isOpen();
+    byId("account").hidden = !policy;
+    setText(byId("account-name"), anonymous ? "not signed in" : principal ?? "");
+    setText(byId("account-button"), this.authorization ? "Sign out" : "Sign in");
+    this.unblockRequests();
     this.listeners.forEach((listener) => listener());
   }
 
-  /** What was shown is good no longer. What goes on asking waits until somebody has signed in. */
-  ended(why) {
+  /** Discards expired or revoked credentials and shows the sign-in form. New requests block until the next sign-in. */
+  expire(message) {
     if (!this.authorization) return;
     clearTimeout(this.expiry);
     this.authorization = null;
-    this.wait();
-    this.show(why);
+    this.blockRequests();
+    this.showSignIn(message);
   }
 
-  /** Asks again what may be done, after something was refused. */
+  /** Reloads the caller's grants after a failed WebSocket connection. */
   async refresh() {
-    const { status, body } = await this.ask("GET", ACCESS);
+    const { status, body } = await this.request("GET", ACCESS_PATH);
     if (status === 200) this.access = body;
   }
 
-  /** Whether the caller may do this to a stream, as far as the page knows. */
-  may(action, name) {
-    return (this.access?.grants[action] ?? []).some((pattern) => covers(pattern, name));
+  /** Whether the cached grants allow `action` on a stream. */
+  can(action, name) {
+    return (this.access?.grants[action] ?? []).some((pattern) => patternMatches(pattern, name));
   }
 
-  /** The same for every stream there is or will be. */
-  mayAll(action) { return (this.access?.grants[action] ?? []).includes("*"); }
+  /** Whether the cached grants allow `action` on all streams (pattern "*"). */
+  canOnAllStreams(action) { return (this.access?.grants[action] ?? []).includes("*"); }
 
-  /** Why something cannot be done; empty if it can. */
-  lacks(action, name) {
-    if (this.may(action, name)) return "";
-    const on = name === null ? "" : ` on ${shown(name)}`;
-    return this.access?.policy ? `needs ${action}${on}, which ${this.signedIn ? "you do" : "everybody does"} not have`
-      : "needs [registry] in the configuration, or a policy";
+  /** Describes the missing permission, or returns "" if the action is allowed. */
+  denialReason(action, name) {
+    if (this.can(action, name)) return "";
+    const on = name === null ? "" : ` on ${displayName(name)}`;
+    return this.access?.policy ? `requires ${action}${on}${this.signedIn ? "" : " (not signed in)"}`
+      : "requires [registry] in the configuration, or a policy";
   }
 
-  /** The same for changes over the batch API, which a broker without a policy takes from its own host. */
-  lacksManaging(name) { return this.access && !this.access.policy ? "" : this.lacks("control.mutate", name); }
+  /** Like `denialReason`, for batch API admin calls. A broker without a policy accepts those from localhost. */
+  adminDenialReason(name) { return this.access && !this.access.policy ? "" : this.denialReason("control.mutate", name); }
 
   /**
-   * One request as it is. Resolves to {status, body}; status 0 when there was no answer, or no more of it came `within` so many
-   * milliseconds. `exact` keeps large integers.
+   * Sends a request without adding credentials. Resolves to {status, body}; status is 0 after a network error or `timeoutMs`
+   * without data. `exact` preserves integers beyond 2^53.
    */
-  async call(method, path, { headers = {}, body, exact = false, within = ANSWER_WAIT_MS } = {}) {
-    const request = new AbortController();
+  async send(method, path, { headers = {}, body, exact = false, timeoutMs = REQUEST_TIMEOUT_MS } = {}) {
+    const controller = new AbortController();
     let timer = 0;
-    const waitAnew = () => { clearTimeout(timer); timer = setTimeout(() => request.abort(), within); };
+    const resetTimeout = () => { clearTimeout(timer); timer = setTimeout(() => controller.abort(), timeoutMs); };
     try {
-      waitAnew();
-      const answer = await fetch(path, { method, headers, body, signal: request.signal, credentials: "omit", cache: "no-store" });
-      const pieces = answer.body?.pipeThrough(new TextDecoderStream()).getReader();
+      resetTimeout();
+      const response = await fetch(path, { method, headers, body, signal: controller.signal, credentials: "omit", cache: "no-store" });
+      const reader = response.body?.pipeThrough(new TextDecoderStream()).getReader();
       let text = "";
-      while (pieces) {
-        waitAnew();
-        const { done, value } = await pieces.read();
+      while (reader) {
+        resetTimeout();
+        const { done, value } = await reader.read();
         if (done) break;
         text += value;
       }
       let parsed = null;
-      try { parsed = exact ? parseRow(text) : JSON.parse(text); } catch { /* some answers have no body */ }
-      return { status: answer.status, body: parsed };
+      try { parsed = exact ? parseRow(text) : JSON.parse(text); } catch { /* empty or non-JSON body */ }
+      return { status: response.status, body: parsed };
     } catch {
       return { status: 0, body: null };
     } finally {
@@ -160,23 +160,23 @@ class Session {
     }
   }
 
-  /** One request on behalf of whoever is signed in. */
-  async ask(method, path, options = {}) {
-    await this.opened;
-    const shown = this.authorization;
-    const headers = { ...options.headers, ...(shown ? { Authorization: shown } : {}) };
-    const answer = await this.call(method, path, { ...options, headers });
-    if (answer.status === 401 && shown && shown === this.authorization) this.ended("What you signed in with is good no longer.");
-    return answer;
+  /** Sends a request with the current credentials. A 401 response ends the session. */
+  async request(method, path, options = {}) {
+    await this.ready;
+    const credentials = this.authorization;
+    const headers = { ...options.headers, ...(credentials ? { Authorization: credentials } : {}) };
+    const response = await this.send(method, path, { ...options, headers });
+    if (response.status === 401 && credentials && credentials === this.authorization) this.expire("Your credentials are no longer valid.");
+    return response;
   }
 
-  /** The query of a WebSocket, with a ticket where one is needed. Null if there is none to be had now. */
-  async query(query) {
-    await this.opened;
+  /** Returns a WebSocket query string, with a ticket appended when signed in. Returns null if no ticket could be obtained. */
+  async withTicket(query) {
+    await this.ready;
     if (!this.authorization) return query;
-    const { status, body } = await this.ask("POST", TICKETS);
-    // Tickets need no grant, so this is for the page's origin, which GETs do not name.
-    this.isForeign = status === 403;
+    const { status, body } = await this.request("POST", TICKETS_PATH);
+    // Tickets require no grant, so a 403 means the Origin check failed. Same-origin GET requests send no Origin header.
+    this.originRejected = status === 403;
     if (status !== 201) return null;
     return `${query}${query ? "&" : "?"}ticket=${encodeURIComponent(body.ticket)}`;
   }

@@ -1,9 +1,9 @@
-// WebSockets of the broker: one stream each, reopened with growing pauses.
+// WebSocket subscriptions, one per stream, that reconnect with exponential backoff.
 
-const RETRY_FIRST_MS = 500, RETRY_LAST_MS = 8000;
+const MIN_BACKOFF_MS = 500, MAX_BACKOFF_MS = 8000;
 const CREDENTIALS_EXPIRED = 4401;
-/** Refusals that asking again does not change. 4404 is none of them: a stream may be started again, or made anew. */
-const FINAL = new Set([4400, 4410, 4412, 4416]);
+/** Close codes that are not retried. 4404 is retried, because the stream may be restarted or recreated. */
+const FATAL_CLOSE_CODES = new Set([4400, 4410, 4412, 4416]);
 
 function streamPath(name) {
   return "/" + encodeURIComponent(name).replace(/'/g, "%27");
@@ -13,73 +13,73 @@ function streamAddress(name) {
   return (location.protocol === "https:" ? "wss://" : "ws://") + location.host + streamPath(name);
 }
 
-/** What a close frame says, in words and with its parts. */
+/** Formats the reason of a close frame, including its JSON fields, for display. */
 function closeReason(event) {
   let reason = null;
-  try { reason = JSON.parse(event.reason); } catch { /* not every reason is JSON */ }
+  try { reason = JSON.parse(event.reason); } catch { /* plain-text reason */ }
   if (reason === null || typeof reason !== "object") return event.reason || (event.code === 1006 ? "connection lost" : "closed");
   const { error, detail, ...rest } = reason;
-  const facts = Object.entries(rest).map(([key, value]) => `${key} ${Array.isArray(value) ? value.join(", ") : value}`);
-  return [String(error ?? "closed").replaceAll("_", " "), detail, facts.join(", ")].filter(Boolean).join(": ");
+  const fields = Object.entries(rest).map(([key, value]) => `${key} ${Array.isArray(value) ? value.join(", ") : value}`);
+  return [String(error ?? "closed").replaceAll("_", " "), detail, fields.join(", ")].filter(Boolean).join(": ");
 }
 
-/** Closes a socket. One that is still connecting is closed when it is open: browsers warn of what is closed before. */
-function leaveSocket(socket) {
+/** Closes a socket, deferring until it is open: browsers log a warning when a connecting socket is closed. */
+function closeSocket(socket) {
   if (socket.readyState === WebSocket.CONNECTING) socket.addEventListener("open", () => socket.close());
   else socket.close();
 }
 
 /**
- * A subscription. `query` is asked before each attempt, so that a resumed one can begin where the last ended.
- * Callbacks: greeting(object), frame(text), waiting(reason, code), refused(reason, code, event).
+ * A reconnecting subscription. `query` is called before each attempt, so that it can supply the offset to resume from.
+ * Callbacks: greeting(object), frame(text), retrying(reason, code), rejected(reason, code, event).
  */
 class Subscription {
   constructor(name, query, callbacks) {
-    Object.assign(this, { name, query, callbacks, pause: RETRY_FIRST_MS, ended: false, timer: 0 });
+    Object.assign(this, { name, query, callbacks, backoffMs: MIN_BACKOFF_MS, closed: false, timer: 0 });
     this.open();
   }
 
   async open() {
-    const query = await session.query(this.query());
-    if (this.ended) return;
-    const lacking = session.lacks("data.read", this.name);
-    if (lacking && session.access.policy) { this.ended = true; this.callbacks.refused(`reading ${lacking}`, 403, null); return; }
+    const query = await session.withTicket(this.query());
+    if (this.closed) return;
+    const denial = session.denialReason("data.read", this.name);
+    if (denial && session.access.policy) { this.closed = true; this.callbacks.rejected(`reading ${denial}`, 403, null); return; }
     if (query === null) {
-      if (session.isForeign) this.callbacks.waiting("a proxy has to pass Host on, with its port", 403);
-      this.later();
+      if (session.originRejected) this.callbacks.retrying("the proxy must forward the Host header, including the port", 403);
+      this.scheduleReconnect();
       return;
     }
     let greeted = false;
     const socket = new WebSocket(streamAddress(this.name) + query);
     this.socket = socket;
     socket.onmessage = ({ data }) => {
-      if (this.ended || typeof data !== "string") return;
+      if (this.closed || typeof data !== "string") return;
       if (greeted) { this.callbacks.frame(data); return; }
       greeted = true;
-      this.pause = RETRY_FIRST_MS;
+      this.backoffMs = MIN_BACKOFF_MS;
       let greeting = {};
-      try { greeting = JSON.parse(data); } catch { /* shown as a stream that tells nothing of itself */ }
+      try { greeting = JSON.parse(data); } catch { /* treat an invalid greeting as empty */ }
       this.callbacks.greeting(greeting);
     };
     socket.onclose = (event) => {
-      if (this.ended) return;
+      if (this.closed) return;
       const reason = closeReason(event);
-      if (FINAL.has(event.code)) { this.ended = true; this.callbacks.refused(reason, event.code, event); return; }
-      this.callbacks.waiting(reason, event.code);
-      if (event.code === CREDENTIALS_EXPIRED) session.ended("What you signed in with is good no longer.");
+      if (FATAL_CLOSE_CODES.has(event.code)) { this.closed = true; this.callbacks.rejected(reason, event.code, event); return; }
+      this.callbacks.retrying(reason, event.code);
+      if (event.code === CREDENTIALS_EXPIRED) session.expire("Your credentials are no longer valid.");
       else if (event.code === 1006 && session.signedIn) session.refresh();
-      this.later();
+      this.scheduleReconnect();
     };
   }
 
-  later() {
-    this.timer = setTimeout(() => this.open(), this.pause * (0.75 + Math.random() / 2));
-    this.pause = Math.min(this.pause * 2, RETRY_LAST_MS);
+  scheduleReconnect() {
+    this.timer = setTimeout(() => this.open(), this.backoffMs * (0.75 + Math.random() / 2));
+    this.backoffMs = Math.min(this.backoffMs * 2, MAX_BACKOFF_MS);
   }
 
   close() {
-    this.ended = true;
+    this.closed = true;
     clearTimeout(this.timer);
-    if (this.socket) leaveSocket(this.socket);
+    if (this.socket) closeSocket(this.socket);
   }
 }

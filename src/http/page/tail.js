@@ -1,20 +1,20 @@
-// The live tail: one subscription, the newest rows on top, a filter, and what the broker says to it.
+// Live tail panel: subscribes to the selected stream with an optional filter and shows the newest rows first.
 
-const TAIL_ROWS = 200, RECENT_ROWS = 100, TAIL_DRAW_MS = 200, UNSEEN_DRAW_MS = 1000, MAX_COLUMNS = 16;
+const TAIL_ROWS = 200, RECENT_ROWS = 100, TAIL_DRAW_MS = 200, OFFSCREEN_DRAW_MS = 1000, MAX_COLUMNS = 16;
 
-/** Whether a column of a JSON Schema takes text and no numbers. */
+/** Whether a JSON Schema column accepts strings. */
 function isText(column) {
   const types = [column?.type ?? []].flat();
   return types.includes("string") || (column?.anyOf ?? []).some(isText);
 }
 
-/** Whether a column of a JSON Schema takes numbers. */
+/** Whether a JSON Schema column accepts integers or numbers. */
 function isNumber(column) {
   const types = [column?.type ?? []].flat();
   return types.includes("integer") || types.includes("number") || (column?.anyOf ?? []).some(isNumber);
 }
 
-/** One value of the short filter form, as the column wants it: JSON text, so that large integers stay exact. */
+/** Converts one value of the `column=value` syntax to JSON text for the column's type. Staying in text keeps large integers exact. */
 function filterValue(text, column) {
   if (text === "null") return text;
   if (!text.startsWith('"') && isText(column)) return JSON.stringify(text);
@@ -25,90 +25,90 @@ function filterValue(text, column) {
 }
 
 /**
- * The filter as JSON text, or null for none. Takes JSON as it is (so that large integers stay exact), and the short form
- * `column=value other=a|b`. Throws an Error that says what is wrong.
+ * Converts filter input to the JSON text of a `where` parameter, or null if it is empty. Accepts a JSON object, passed through
+ * unchanged, or the shorthand `column=value other=a|b`. Throws on a syntax error.
  */
 function filterText(input, columns) {
   const text = input.trim();
   if (!text) return null;
   if (text.startsWith("{")) {
-    try { JSON.parse(text); } catch (error) { throw new Error(`not JSON: ${error.message}`); }
+    try { JSON.parse(text); } catch (error) { throw new Error(`invalid JSON: ${error.message}`); }
     return text;
   }
   const where = new Map();
-  const one = /"(?:[^"\\]|\\.)*"|[^\s,|]+/g;
-  const term = new RegExp(String.raw`\s*,?\s*([^\s=,{}"]+)\s*=\s*((?:${one.source})(?:\|(?:${one.source}))*)`, "y");
+  const valuePattern = /"(?:[^"\\]|\\.)*"|[^\s,|]+/g;
+  const term = new RegExp(String.raw`\s*,?\s*([^\s=,{}"]+)\s*=\s*((?:${valuePattern.source})(?:\|(?:${valuePattern.source}))*)`, "y");
   while (term.lastIndex < text.length) {
     const from = term.lastIndex;
     const found = term.exec(text);
     if (!found) throw new Error(`expected column=value at “${text.slice(from).trim()}”`);
     const [, column, raw] = found;
-    if (where.has(column)) throw new Error(`${column} is named twice; write ${column}=one|other for either`);
-    const parsed = raw.match(one).map((value) => filterValue(value, columns?.[column]));
+    if (where.has(column)) throw new Error(`${column} appears twice; use ${column}=a|b to match either value`);
+    const parsed = raw.match(valuePattern).map((value) => filterValue(value, columns?.[column]));
     where.set(column, parsed.length === 1 ? parsed[0] : `[${parsed}]`);
   }
   return `{${[...where].map(([column, value]) => `${JSON.stringify(column)}:${value}`)}}`;
 }
 
-/** Parses a row frame; integers that a double cannot hold keep their digits, for `JSON.stringify` to write again. */
+/** Parses JSON, wrapping integers beyond 2^53 in `JSON.rawJSON` so that `JSON.stringify` reproduces them exactly. */
 function parseRow(text) {
   return JSON.parse(text, (key, value, context) =>
     typeof value === "number" && Number.isInteger(value) && !Number.isSafeInteger(value) && context?.source ? JSON.rawJSON(context.source) : value);
 }
 
-/** Characters of a value that are shown: laying out megabytes stops the page for seconds. */
-const CELL_CHARACTERS = 1000;
+/** Cell text is truncated to this length, because laying out megabytes of text blocks the page for seconds. */
+const MAX_CELL_CHARS = 1000;
 
-/** A value as a cell shows it. */
-function written(value) {
+/** Formats a column value for a table cell, truncating long text. */
+function formatCell(value) {
   const text = typeof value === "string" ? value : JSON.stringify(value);
-  return text.length > CELL_CHARACTERS ? `${text.slice(0, CELL_CHARACTERS)}… (${count(text.length)} characters)` : text;
+  return text.length > MAX_CELL_CHARS ? `${text.slice(0, MAX_CELL_CHARS)}… (${formatCount(text.length)} characters)` : text;
 }
 
-/** The head of a table of rows: `fields` are the columns to show, or null for the row as it is. */
+/** Builds the header of a row table. `fields` lists the columns, or is null for a single column with the row's JSON. */
 function rowHead(fields, columns) {
   const numeric = (title) => fields && columns && isNumber(columns[title]);
   return el("tr", {}, ...["offset", "committed", ...(fields ?? ["row"])].map((title) =>
     el("th", { scope: "col", class: numeric(title) ? "n" : null, text: title })));
 }
 
-/** The cells of a row [offset, stamp, values]; with `dated` the stamp has its day. */
+/** Builds the cells for [offset, timestamp, values]. `dated` adds the date to the timestamp. */
 function rowCells([offset, ts, row], fields, columns, dated = false) {
   const cells = [
     el("td", { class: "key", text: offset === null ? "–" : String(offset) }),
-    el("td", { class: "key", text: typeof ts === "number" ? `${dated ? `${day(ts / 1000)} ` : ""}${clock(ts / 1000, true)}` : "–" }),
+    el("td", { class: "key", text: typeof ts === "number" ? `${dated ? `${formatDate(ts / 1000)} ` : ""}${formatTime(ts / 1000, true)}` : "–" }),
   ];
-  if (!fields) return [...cells, el("td", { text: written(row) })];
+  if (!fields) return [...cells, el("td", { text: formatCell(row) })];
   return [...cells, ...fields.map((field) => {
     const value = row?.[field];
-    const side = isNumber(columns?.[field]) ? "n" : "";
+    const alignment = isNumber(columns?.[field]) ? "n" : "";
     return value === undefined || value === null
-      ? el("td", { class: `key ${side}`, text: "null" }) : el("td", { class: side, text: written(value) });
+      ? el("td", { class: `key ${alignment}`, text: "null" }) : el("td", { class: alignment, text: formatCell(value) });
   })];
 }
 
 /**
- * The first offset that can be replayed, by what a refusal says; null if it says nothing of the kind. The count of a `too_old`
- * leaves out holes, and rows that come meanwhile: given the `end`, the offset leaves room for both.
+ * Derives the earliest replayable offset from a 4416 close reason, or returns null. A `too_old` reason does not account for holes
+ * or newly published rows, so if `end` is given the result is at most half of `max_replay` before it.
  */
-function earliestOf(event, end) {
+function earliestReplayableOffset(event, end) {
   let reason = null;
-  try { reason = JSON.parse(event?.reason); } catch { /* nothing of the kind */ }
+  try { reason = JSON.parse(event?.reason); } catch { /* not a JSON reason */ }
   if (reason?.why === "evicted") return reason.earliest;
   if (reason?.why !== "too_old") return null;
   return Math.max(reason.offset + reason.behind - reason.max_replay, end === null ? 0 : end - Math.floor(reason.max_replay / 2));
 }
 
-class Tail {
+class TailPanel {
   constructor(endOffsetOf, onRow) {
-    Object.assign(this, { endOffsetOf, onRow, name: null, rows: [], seen: 0, paused: false, timer: 0, subscription: null, recent: [], turn: 0 });
+    Object.assign(this, { endOffsetOf, onRow, name: null, rows: [], received: 0, paused: false, timer: 0, subscription: null, rateSamples: [], generation: 0 });
     this.table = byId("tail-table");
     byId("tail-form").addEventListener("submit", (event) => { event.preventDefault(); this.restart(); });
     byId("tail-from").addEventListener("change", () => this.restart());
     byId("tail-pause").addEventListener("click", () => this.pause(!this.paused));
     new IntersectionObserver((changes) => {
-      this.unseen = !changes.at(-1).isIntersecting;
-      if (!this.unseen && this.timer) this.drawDue();
+      this.offscreen = !changes.at(-1).isIntersecting;
+      if (!this.offscreen && this.timer) this.flushDraw();
     }).observe(byId("tail-rows"));
     setInterval(() => this.showRate(), 1000);
   }
@@ -122,17 +122,17 @@ class Tail {
 
   async restart() {
     if (this.name === null) return;
-    const turn = ++this.turn;
+    const generation = ++this.generation;
     this.subscription?.close();
     this.subscription = null;
-    Object.assign(this, { rows: [], seen: 0, next: null, greeting: null, note: "", recent: [], cuts: 0 });
+    Object.assign(this, { rows: [], received: 0, next: null, greeting: null, note: "", rateSamples: [], replayRetries: 0 });
     this.pause(false);
     const input = byId("tail-where");
     let where = null;
     try { where = filterText(input.value, this.columns); } catch (error) {
       input.setAttribute("aria-invalid", "true");
-      this.say(`Filter: ${error.message}`, "bad");
-      this.idle = "Not subscribed.";
+      this.setStatus(`Filter: ${error.message}`, "bad");
+      this.emptyText = "Not subscribed.";
       this.draw();
       return;
     }
@@ -141,11 +141,11 @@ class Tail {
     this.from = byId("tail-from").value;
     const end = this.endOffsetOf(this.name);
     if (end !== null && this.from === "recent") {
-      this.idle = "Waiting for rows…";
-      this.say("Connecting…");
+      this.emptyText = "Waiting for rows…";
+      this.setStatus("Connecting…");
       this.draw();
-      const start = await startOfLast(this.name, RECENT_ROWS, end, () => turn === this.turn);
-      if (turn !== this.turn) return;
+      const start = await findStartOfLastRows(this.name, RECENT_ROWS, end, () => generation === this.generation);
+      if (generation !== this.generation) return;
       this.next = start;
     }
     this.subscribe();
@@ -153,13 +153,13 @@ class Tail {
   }
 
   subscribe() {
-    this.idle = "Waiting for rows…";
-    this.say("Connecting…");
+    this.emptyText = "Waiting for rows…";
+    this.setStatus("Connecting…");
     this.subscription = new Subscription(this.name, () => this.query(), {
-      greeting: (greeting) => this.greeted(greeting),
-      frame: (text) => this.took(text),
-      waiting: (reason, code) => this.say(`${code} ${reason} · connecting again…`, "warn"),
-      refused: (reason, code, event) => this.refused(reason, code, event),
+      greeting: (greeting) => this.onGreetingFrame(greeting),
+      frame: (text) => this.onFrame(text),
+      retrying: (reason, code) => this.setStatus(`${code} ${reason} · reconnecting…`, "warn"),
+      rejected: (reason, code, event) => this.rejected(reason, code, event),
     });
   }
 
@@ -168,51 +168,51 @@ class Tail {
     const parts = [];
     if (this.next !== null) parts.push(`offset=${this.next}`);
     else if (end !== null && this.from === "earliest") parts.push("offset=0");
-    this.asked = parts.length > 0;
+    this.replayRequested = parts.length > 0;
     if (this.where !== null) parts.push(`where=${encodeURIComponent(this.where)}`);
     return parts.length ? `?${parts.join("&")}` : "";
   }
 
-  greeted(greeting) {
+  onGreetingFrame(greeting) {
     const differs = (key) => this.greeting !== null && JSON.stringify(this.greeting[key]) !== JSON.stringify(greeting[key]);
     if (differs("stream_id")) {
-      // Another stream has the name now, and the offsets that were seen mean nothing in it.
-      this.onAnother?.(greeting);
+      // The stream was deleted and recreated under the same name, so the saved offset is invalid.
+      this.onStreamChanged?.(greeting);
       this.restart();
       return;
     }
     if (differs("schema")) {
-      // It was migrated: offsets go on, but the rows that were seen have other columns.
+      // The schema was migrated: offsets continue, but the buffered rows have the old columns.
       this.rows = [];
-      this.onAnother?.(greeting);
+      this.onStreamChanged?.(greeting);
     }
     this.greeting = greeting;
-    this.cuts = 0;
-    // What comes while the connection is lost is replayed, also if no row came before.
+    this.replayRetries = 0;
+    // Record the resume offset now, so that a disconnect before the first row loses nothing.
     this.next ??= greeting.replay?.[0] ?? greeting.end_offset ?? null;
     this.columns = greeting.schema?.properties ?? null;
     const names = this.columns ? Object.keys(this.columns) : [];
     this.fields = names.length && names.length <= MAX_COLUMNS ? names : null;
     const filter = this.where === null ? "" : ` · where ${this.where}`;
-    this.say(`Subscribed${this.note}${filter}`, "good");
+    this.setStatus(`Subscribed${this.note}${filter}`, "good");
     this.draw();
     this.onGreeting?.(greeting);
   }
 
   /**
-   * A replay that the broker cannot serve begins with the first row that it can; if there is none, it becomes a live
-   * subscription. Anything else is final.
+   * Handles a fatal close code. An out-of-range replay (4416) is retried from the earliest replayable offset, then falls back to a
+   * live subscription. Other errors end the subscription.
    */
-  refused(reason, code, event) {
-    const earliest = code === 4416 && this.asked ? earliestOf(event, this.cuts ? this.endOffsetOf(this.name) : null) : null;
-    if (earliest !== null && this.cuts < 2) {
+  rejected(reason, code, event) {
+    const earliest = code === 4416 && this.replayRequested ? earliestReplayableOffset(event, this.replayRetries ? this.endOffsetOf(this.name) : null) : null;
+    if (earliest !== null && this.replayRetries < 2) {
       this.next = earliest;
-      this.note = `, from offset ${count(earliest)} on, ${this.cuts ? "as the beginning is too far back" : "the first that can be replayed"}`;
-      this.cuts += 1;
+      this.note = `, from offset ${formatCount(earliest)} (${this.replayRetries ? "limited by max_replay" : "earliest replayable offset"})`;
+      this.replayRetries += 1;
       this.subscribe();
       return;
     }
-    if (code === 4416 && this.asked) {
+    if (code === 4416 && this.replayRequested) {
       this.note = ` to new rows only (${reason})`;
       this.next = null;
       this.from = "live";
@@ -220,24 +220,24 @@ class Tail {
       return;
     }
     if (code === 4400 && this.where !== null) byId("tail-where").setAttribute("aria-invalid", "true");
-    this.say(`${code} ${reason}`, "bad");
-    this.idle = "Not subscribed.";
+    this.setStatus(`${code} ${reason}`, "bad");
+    this.emptyText = "Not subscribed.";
     this.draw();
   }
 
-  took(text) {
-    this.seen += 1;
+  onFrame(text) {
+    this.received += 1;
     this.rows.push(text);
     if (this.rows.length > 2 * TAIL_ROWS) this.rows.splice(0, this.rows.length - TAIL_ROWS);
     const offset = /^\[(\d+),/.exec(text);
     if (offset) this.next = Number(offset[1]) + 1;
     if (this.paused || this.timer) return;
-    // The browser lays out and paints the table also where it is scrolled out of the window.
-    this.timer = setTimeout(() => this.drawDue(), this.unseen && this.drawn ? UNSEEN_DRAW_MS : TAIL_DRAW_MS);
+    // Render less often while off screen, where the browser still pays for layout and paint.
+    this.timer = setTimeout(() => this.flushDraw(), this.offscreen && this.drawn ? OFFSCREEN_DRAW_MS : TAIL_DRAW_MS);
   }
 
-  /** Draws the rows that wait for the timer. */
-  drawDue() {
+  /** Cancels the render timer and renders the pending rows now. */
+  flushDraw() {
     clearTimeout(this.timer);
     this.timer = 0;
     this.draw();
@@ -251,7 +251,7 @@ class Tail {
     if (!paused) this.draw();
   }
 
-  say(text, tone) {
+  setStatus(text, tone) {
     const status = byId("tail-status");
     setText(status, text);
     status.toggleAttribute("data-tone", false);
@@ -259,37 +259,37 @@ class Tail {
   }
 
   showRate() {
-    this.recent = [...this.recent, this.seen].slice(-6);
-    const rate = (this.recent.at(-1) - this.recent[0]) / Math.max(1, this.recent.length - 1);
-    const held = this.paused ? `, ${count(this.seen - this.drawnSeen)} since the pause` : "";
-    setText(byId("tail-rate"), this.name === null ? "" : `${count(this.seen)} rows, ${short(rate)}/s${held}`);
+    this.rateSamples = [...this.rateSamples, this.received].slice(-6);
+    const rate = (this.rateSamples.at(-1) - this.rateSamples[0]) / Math.max(1, this.rateSamples.length - 1);
+    const pausedText = this.paused ? `, ${formatCount(this.received - this.receivedAtLastDraw)} received while paused` : "";
+    setText(byId("tail-rate"), this.name === null ? "" : `${formatCount(this.received)} rows, ${formatCompact(rate)}/s${pausedText}`);
   }
 
   draw() {
     if (this.paused) return;
     if (this.name === null) {
       this.drawn = null;
-      this.table.replaceChildren(el("tbody", {}, el("tr", {}, el("td", { class: "empty", text: "Choose a stream." }))));
+      this.table.replaceChildren(el("tbody", {}, el("tr", {}, el("td", { class: "empty", text: "Select a stream." }))));
       return;
     }
     const fields = this.fields ?? null;
     const newest = this.rows.slice(-TAIL_ROWS).reverse();
-    const fresh = this.seen - (this.drawnSeen ?? 0);
-    const marked = fresh < 50 && !this.unseen ? fresh : 0;
-    // Rows that are there stay, unless the list was begun anew or another greeting may have changed the columns.
-    const stay = this.drawn?.rows === this.rows && this.drawn.greeting === this.greeting;
-    const added = (stay ? newest.slice(0, fresh) : newest).map((text, index) => this.drawRow(text, fields, index < marked));
-    if (stay) {
+    const fresh = this.received - (this.receivedAtLastDraw ?? 0);
+    const highlighted = fresh < 50 && !this.offscreen ? fresh : 0;
+    // Reuse existing DOM rows unless the buffer was reset or a new greeting may have changed the columns.
+    const incremental = this.drawn?.rows === this.rows && this.drawn.greeting === this.greeting;
+    const added = (incremental ? newest.slice(0, fresh) : newest).map((text, index) => this.drawRow(text, fields, index < highlighted));
+    if (incremental) {
       const body = this.table.tBodies[0];
       for (const row of body.querySelectorAll(".fresh")) row.classList.remove("fresh");
       body.prepend(...added);
-      for (let over = body.childElementCount - TAIL_ROWS; over > 0; over -= 1) body.lastElementChild.remove();
+      for (let excess = body.childElementCount - TAIL_ROWS; excess > 0; excess -= 1) body.lastElementChild.remove();
     } else {
-      if (!added.length) added.push(el("tr", {}, el("td", { class: "empty", colspan: 2 + (fields?.length ?? 1), text: this.idle })));
+      if (!added.length) added.push(el("tr", {}, el("td", { class: "empty", colspan: 2 + (fields?.length ?? 1), text: this.emptyText })));
       this.table.replaceChildren(el("thead", {}, rowHead(fields, this.columns)), el("tbody", {}, ...added));
     }
     this.drawn = newest.length ? { rows: this.rows, greeting: this.greeting } : null;
-    this.drawnSeen = this.seen;
+    this.receivedAtLastDraw = this.received;
     if (newest.length) this.onRow(this.name, newest[0]);
   }
 
