@@ -221,10 +221,10 @@ fn the_host_is_tuned_only_for_cores_and_interfaces_that_it_has() {
         Command::new(script).arg("--dry-run").args(arguments).output().unwrap()
     };
     for (arguments, told) in [
-        (&["--cores", "0,x"][..], "not a list of cores"),
-        (&["--cores", "0,3-1"], "the lower one comes first"),
-        (&["--cores", "0,9999"], "no core 9999"),
-        (&["--cores", "0", "--nic", "nope"], "no interface nope"),
+        (&["--cores", "0,x"][..], "invalid core list"),
+        (&["--cores", "0,3-1"], "invalid core range 3-1"),
+        (&["--cores", "0,9999"], "core 9999 is not online"),
+        (&["--cores", "0", "--nic", "nope"], "unknown network interface nope"),
     ] {
         let output = tune(arguments);
         assert!(output.status.code() == Some(2) && output.stdout.is_empty(), "{output:?}");
@@ -232,7 +232,7 @@ fn the_host_is_tuned_only_for_cores_and_interfaces_that_it_has() {
     }
     let output = tune(&["--cores", "0", "--nic", "lo"]);
     assert!(
-        output.status.success() && String::from_utf8_lossy(&output.stderr).contains("lo has no interrupts"),
+        output.status.success() && String::from_utf8_lossy(&output.stderr).contains("lo has no MSI IRQs"),
         "{output:?}"
     );
 }
