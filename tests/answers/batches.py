@@ -1,4 +1,4 @@
-"""The batch API: every refusal, and every form of an answer."""
+"""Scenarios that trigger every error and response format of the batch API."""
 
 import asyncio
 import contextlib
@@ -6,7 +6,7 @@ import json
 import sqlite3
 
 from broker import A, PATIENCE_S, stream
-from guarded_broker import ONE_ROW, Guarded, Late, basic
+from guarded_broker import ONE_ROW, RecordingBroker, DelayedBodyRequest, basic
 
 S = "/v1/streams"
 FORMS = ("text/event-stream", "application/x-ndjson", "application/vnd.apache.arrow.stream")
@@ -15,7 +15,7 @@ FREE = 64 << 10
 WAITERS = 768
 ROOM = 256 << 20
 
-#: Every call about one stream, with a body that would do.
+#: Every per-stream operation, with a valid body.
 CALLS = [
     ("GET", S + "/{}", None), ("PATCH", S + "/{}", {"validator": None}), ("DELETE", S + "/{}", None),
     ("POST", S + "/{}/entries", {"entries": [ONE_ROW]}), ("GET", S + "/{}/entries", None),
@@ -24,15 +24,15 @@ CALLS = [
 ]
 
 
-async def what_was_sent() -> None:
-    async with Guarded() as broker:
+async def invalid_requests() -> None:
+    async with RecordingBroker() as broker:
         for method, target, body in CALLS:
             await broker.wants(404, "stream_not_found", method, target.format("nope"), body)
             await broker.wants(409, "stream_not_durable", method, target.format("live"), body)
             await broker.wants(400, "invalid_request", method, target.format("%ff"), body)
             if body is not None:
-                await coded(broker, method, target.format("t"), body)
-        await coded(broker, "POST", S, {"name": "coded"})
+                await assert_gzip_rejected(broker, method, target.format("t"), body)
+        await assert_gzip_rejected(broker, "POST", S, {"name": "coded"})
         await broker.wants(409, "stream_is_configured", "DELETE", f"{S}/t")
         await broker.wants(409, "stream_exists", "POST", S, {"name": "t"})
         made = (await broker.wants(201, None, "POST", S, {"name": "e"})).json
@@ -63,8 +63,8 @@ async def what_was_sent() -> None:
         ]:
             await broker.wants(status, code, "POST", f"{S}/t/erasures", raw=body)
         for target in (f"{S}/t/entries", f"{S}/t/erasures"):
-            # Refused by what it announces: nothing of it is sent.
-            late = await Late(broker, "POST", target, {}, length=LARGE + 1).open()
+            # Rejected by its Content-Length; the body is never sent.
+            late = await DelayedBodyRequest(broker, "POST", target, {}, length=LARGE + 1).open()
             answer = await late.answer()
             assert (answer.status, answer.code) == (413, "request_too_large")
             late.close()
@@ -83,21 +83,21 @@ async def what_was_sent() -> None:
             (b'{"maxAgeS":86400}', 200, None),
         ]:
             await broker.wants(status, code, "PUT", f"{S}/t/retention", raw=body)
-        # As it was given, and not as 86400.0.
+        # The value is echoed as an integer, not as 86400.0.
         assert '"maxAgeS":86400,' in (await broker.wants(200, None, "GET", f"{S}/t/retention")).body
         await broker.wants(400, "invalid_request", "GET", f"{S}/t/erasures?limit=x")
         await broker.wants(200, None, "GET", f"{S}/t/erasures")
-        # A stream that is no more, by its id.
+        # A deleted stream, addressed by id.
         gone = (await broker.wants(202, None, "DELETE", f"{S}/e")).json
         assert gone["state"] == "deleting" and gone["id"] == made["id"]
         for method, target, body in CALLS:
             await broker.wants(410, "stream_deleted", method, target.format(made["id"]), body)
-        # One that takes no more.
+        # A declared stream, which is retired further down.
         await broker.declare("r")
         await broker.wants(409, "stream_exists", "POST", S, {"name": "r"})
         await broker.desire("r", "serving", 1)
         await broker.wants(409, "stream_is_declared", "DELETE", f"{S}/r")
-        # One that may come back.
+        # A stopped stream is only temporarily unavailable.
         stopped = (await broker.wants(200, None, "GET", f"{S}/r")).json["id"]
         await broker.desire("r", "stopped", 2)
         for method, target, body in CALLS:
@@ -108,15 +108,15 @@ async def what_was_sent() -> None:
         await broker.wants(200, None, "GET", f"{S}/r/entries")
 
 
-async def coded(broker: Guarded, method: str, target: str, body: dict) -> None:
-    """A body that is said to be compressed is not taken for what it is."""
+async def assert_gzip_rejected(broker: RecordingBroker, method: str, target: str, body: dict) -> None:
+    """Asserts that a body with `Content-Encoding: gzip` is rejected with 415."""
     answer = await broker.wants(415, "identity_encoding_required", method, target, body, headers={"Content-Encoding": "gzip"})
     assert answer.headers["accept-encoding"] == "identity" and "Content-Encoding" in answer.json["error"]["message"], answer.body
 
 
 async def taken_over() -> None:
-    """A stream whose table is here and belongs to another data root, until that one deletes it."""
-    async with Guarded() as former, Guarded() as heir:
+    """A stream whose table was taken over by another data root cannot be deleted until that root deletes it."""
+    async with RecordingBroker() as former, RecordingBroker() as heir:
         await former.wants(201, None, "POST", S, {"name": "e"})
         await former.wants(200, None, "POST", f"{S}/e/entries", {"entries": [ONE_ROW]})
         await asyncio.gather(former.stop(), heir.stop())
@@ -124,7 +124,7 @@ async def taken_over() -> None:
         heir.tool("restore", "e", "--published", f"file://{former.root}")
         await asyncio.gather(former.start(), heir.start())
         await former.wants(409, "stream_is_taken_over", "DELETE", f"{S}/e")
-        # Nor is it deleted while the disk does not tell whose it is.
+        # Deletion also fails while the table's owner cannot be read.
         [hint] = former.root.glob("e/*/published/*/metadata/version-hint.text")
         aside = hint.rename(hint.with_name("aside"))
         hint.symlink_to(hint.name)
@@ -138,9 +138,9 @@ async def taken_over() -> None:
         await former.wants(202, None, "DELETE", f"{S}/e")
 
 
-async def rows_that_left() -> None:
-    """Rows that only the published table has, and then nobody."""
-    async with Guarded(stream("t", A), stream("p", A, replay_published=True)) as broker:
+async def evicted_rows() -> None:
+    """Reads rows that exist only in the published table, before and after its files are deleted."""
+    async with RecordingBroker(stream("t", A), stream("p", A, replay_published=True)) as broker:
         cursors = {}
         for name in ("t", "p"):
             body = {"entries": [{"id": n, "price": 1} for n in range(50)]}
@@ -158,22 +158,22 @@ async def rows_that_left() -> None:
             assert [one["entry"]["id"] for one in page.json["entries"]] == list(range(4, 50))
         for files in broker.root.rglob("p/**/*.parquet"):
             files.unlink()
-        # Not the page that was read a moment ago: it is kept for others who ask for the same.
+        # Wait for the page that was just read to leave the replay cache.
         await asyncio.sleep(0.2)
         await broker.wants(503, "unavailable", "GET", f"{S}/p/entries?after={cursors['p']}")
 
 
-async def how_long_rows_are_kept() -> None:
-    """A stream whose whole history is guarded, and documents that cannot be read."""
+async def retention_errors() -> None:
+    """Retention errors: a history guard, and unreadable stream metadata."""
     guard = {"registry.history_guards.t.stream_id": "00000000-0000-4000-8000-000000000000",
              "registry.history_guards.t.known_offset": 1, "registry.history_guards.t.known_row.id": 1}
     target = f"{S}/t/retention"
-    async with Guarded(**guard) as broker:
+    async with RecordingBroker(**guard) as broker:
         before = (await broker.wants(200, None, "GET", target)).json
         await broker.wants(409, "history_is_guarded", "PUT", target, {"maxAgeS": 60})
         assert (await broker.ask("GET", target)).json == before
         await broker.wants(409, "history_is_guarded", "POST", f"{S}/t/erasures", {"where": {"id": 1}})
-    async with Guarded() as broker:
+    async with RecordingBroker() as broker:
         [versions] = broker.root.rglob("t.metadata")
         away = versions.rename(versions.with_name("away"))
         versions.write_text("not a directory")
@@ -184,13 +184,13 @@ async def how_long_rows_are_kept() -> None:
         assert (await broker.wants(200, None, "GET", target)).json == before
 
 
-async def a_journal_that_does_not_take_more() -> None:
-    async with Guarded() as broker:
+async def locked_journal() -> None:
+    async with RecordingBroker() as broker:
         await broker.wants(201, None, "POST", S, {"name": "e"})
         await broker.wants(200, None, "POST", f"{S}/t/entries", {"entries": [ONE_ROW]})
         before = (await broker.ask("GET", f"{S}/t/entries")).json
         with contextlib.closing(sqlite3.connect(broker.root / "journal.db", isolation_level=None, timeout=30)) as other:
-            # Somebody else writes and does not end.
+            # Another connection holds the write lock.
             other.execute("BEGIN IMMEDIATE")
             for method, target, body in CALLS:
                 if method in ("POST", "PATCH"):
@@ -204,10 +204,10 @@ async def a_journal_that_does_not_take_more() -> None:
         await broker.wants(200, None, "POST", f"{S}/t/entries", {"entries": [ONE_ROW]})
 
 
-async def too_much_at_once() -> None:
-    async with Guarded() as broker:
-        # As many bodies as there is room for, none of which ends. Each has its room once more than a little of it is there.
-        held = [await Late(broker, "POST", f"{S}/t/entries", {}, length=LARGE).open() for _ in range(ROOM // LARGE)]
+async def overload() -> None:
+    async with RecordingBroker() as broker:
+        # Fill the memory budget with unfinished bodies. Each reserves its full length once more than `FREE` bytes have arrived.
+        held = [await DelayedBodyRequest(broker, "POST", f"{S}/t/entries", {}, length=LARGE).open() for _ in range(ROOM // LARGE)]
         for one in held:
             one.writer.write(b" " * (FREE + 1))
         long = lambda target, body: broker.ask("POST", target.format("t"), raw=json.dumps(body).encode() + b" " * FREE)
@@ -216,11 +216,11 @@ async def too_much_at_once() -> None:
                 await asyncio.sleep(0.05)
         answers = await asyncio.gather(*(long(target, body) for method, target, body in CALLS if method == "POST"))
         assert {answer.code for answer in answers} == {"too_many_requests"}, answers
-        # A short one needs none.
+        # A small body needs no reservation.
         await broker.wants(200, None, "POST", f"{S}/t/entries", {"entries": [ONE_ROW]})
         for one in held:
             one.close()
-        # As many readers that follow as there may be.
+        # Open the maximum number of waiting readers.
         asked = f"GET {S}/t/entries HTTP/1.1\r\nHost: x\r\nAccept: text/event-stream\r\nAuthorization: {basic('admin')['Authorization']}\r\n\r\n"
         followers = []
         for _ in range(WAITERS):
@@ -231,7 +231,7 @@ async def too_much_at_once() -> None:
             assert b" 200 " in await asyncio.wait_for(reader.readline(), PATIENCE_S)
         await broker.wants(429, "too_many_requests", "GET", f"{S}/t/entries?after=head&wait=1")
         await broker.wants(429, "too_many_requests", "GET", f"{S}/t/entries", headers={"Accept": "text/event-stream"})
-        # Whoever does not wait is answered on.
+        # Reads that do not wait are still served.
         await broker.wants(200, None, "GET", f"{S}/t/entries")
         for _, writer in followers:
             writer.close()

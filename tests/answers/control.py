@@ -1,4 +1,4 @@
-"""The control API: what each change is refused for, in a broker of each kind that refuses."""
+"""Scenarios that trigger every error of the control API."""
 
 import asyncio
 import contextlib
@@ -6,14 +6,14 @@ import signal
 import sqlite3
 
 from broker import A, stream
-from guarded_broker import Guarded, Late, declaration
+from guarded_broker import RecordingBroker, DelayedBodyRequest, declaration
 
 WIDER = A | {"properties": A["properties"] | {"more": {"type": ["string", "null"]}}}
 TARGETS = [("PUT", "/control/v1/streams/{}"), ("PUT", "/control/v1/streams/{}/desired"), ("POST", "/control/v1/streams/{}/migrations")]
 
 
 def bodies(stream_id: str = "x") -> list[dict]:
-    """A good body for each of the three changes."""
+    """Returns a valid body for each of the three mutating operations."""
     return [declaration(max_replay=7), {"state": "serving"}, {"stream_id": stream_id, "schema": WIDER, "sort_by": []}]
 
 
@@ -21,9 +21,9 @@ def changes(name: str, stream_id: str = "x"):
     return [(method, target.format(name), body) for (method, target), body in zip(TARGETS, bodies(stream_id))]
 
 
-async def what_was_sent() -> None:
-    """The checks before anything is looked up, and those on the state that a change is meant for."""
-    async with Guarded(**{"registry.control_max_bytes": 4_096}) as broker:
+async def invalid_requests() -> None:
+    """Request validation, preconditions, idempotency keys and pagination."""
+    async with RecordingBroker(**{"registry.control_max_bytes": 4_096}) as broker:
         await broker.wants(200, None, "GET", "/control/v1")
         await broker.wants(404, "unknown_operation", "GET", "/control/v1/operations/" + "0" * 32)
         await broker.wants(404, "unknown_stream", "GET", "/control/v1/streams/a")
@@ -44,12 +44,12 @@ async def what_was_sent() -> None:
             await broker.wants(422, "invalid_name", method, target.replace("/a", "/.a"), body)
         for method, target, body in changes("nope")[1:]:
             await broker.wants(404, "unknown_stream", method, target, body)
-        # Under one key: the same again, and another.
+        # Reuse an idempotency key with the same body and with a different one.
         key = {"Idempotency-Key": "same", "If-Match": '"1"'}
         for method, target, body in changes("a"):
             headers = key | {"Idempotency-Key": f"same-{target}"}
             if target.endswith("desired"):
-                # It is served first: only a stream with a log migrates.
+                # Serve the stream first: only a stream with a log can be migrated.
                 await broker.ended(await broker.ask(method, target, body, headers=headers))
                 await broker.wants(409, "idempotency_mismatch", method, target, {"state": "stopped"}, headers=headers)
             elif target.endswith("migrations"):
@@ -66,27 +66,27 @@ async def what_was_sent() -> None:
                 assert (accepted.status, accepted.headers["etag"]) == (200, '"1"'), accepted.body
                 await broker.wants(409, "idempotency_mismatch", method, target, body, headers=headers)
         assert first.headers["location"].startswith("/control/v1/operations/")
-        # The list and its cursors.
+        # Pagination of the stream list.
         await broker.declare("b")
         page = (await broker.wants(200, None, "GET", "/control/v1/streams?limit=1")).json
         await broker.declare("c")
         await broker.wants(409, "collection_changed", "GET", f"/control/v1/streams?cursor={page['next_cursor']}")
         await broker.wants(400, "invalid_pagination", "GET", "/control/v1/streams?limit=0")
-        # Who there is.
+        # The principal and key lists.
         for listed in ("principals", "keys"):
             await broker.wants(400, "invalid_pagination", "GET", f"/control/v1/{listed}?limit=0")
             page = (await broker.wants(200, None, "GET", f"/control/v1/{listed}")).json
             names = [one["name"] for one in page[listed]]
             assert names == (["admin", "nobody"] if listed == "principals" else []), page
-    async with Guarded(managed=False) as broker:
+    async with RecordingBroker(managed=False) as broker:
         for method, target, body in changes("a"):
             await broker.wants(403, "management_disabled", method, target, body)
 
 
-async def what_a_stream_allows() -> None:
+async def state_conflicts() -> None:
     guard = {"registry.history_guards.ledger.stream_id": "00000000-0000-4000-8000-000000000000",
              "registry.history_guards.ledger.known_offset": 1, "registry.history_guards.ledger.known_row.id": 1}
-    async with Guarded(**guard) as broker:
+    async with RecordingBroker(**guard) as broker:
         put, desired, migrations = (target for _, target in TARGETS)
 
         async def change(code, target: str, body, name="a", status=None):
@@ -112,25 +112,25 @@ async def what_a_stream_allows() -> None:
         await change("invalid_migration", migrations, {}, status=422)
         await change("identity_mismatch", migrations, migration | {"stream_id": "x"})
         await change("invalid_declaration", migrations, migration | {"schema": {}}, status=422)
-        # Each would be accepted without its query. The revision is the same after them.
+        # Each would be accepted without its query string. None changes the revision.
         await change("query_not_allowed", desired + "?dryRun=true", {"state": "retired"}, status=400)
         await change("query_not_allowed", put + "?dryRun", declaration(max_replay=7), status=400)
         await change("query_not_allowed", migrations + "?x=1", migration, status=400)
         await change(None, desired + "?", {"state": "stopped"})
         await broker.desire("a", "retired", 3)
         await change("retired_stream", desired, {"state": "serving"})
-        # A stream whose history is not to be begun anew.
+        # A stream with a history guard.
         await broker.wants(403, "history_prefix_protected", "PUT", put.format("ledger"), declaration(), headers={"If-None-Match": "*"})
         await broker.declare("ledger", initialization="open_existing")
         await change("history_prefix_protected", desired, {"state": "retired"}, "ledger", status=403)
         await change("history_prefix_protected", migrations, migration, "ledger", status=403)
-        # One that cannot be served waits for the same again.
+        # After a failed transition, only a retry of that transition is accepted.
         await broker.declare("broken", initialization="open_existing")
         assert await broker.desire("broken", "serving", 1) == "failed"
         await change("transition_pending", put, declaration(), "broken")
         await change("transition_pending", desired, {"state": "stopped"}, "broken")
         await change("transition_pending", migrations, migration, "broken")
-        # The host gives a profile another revision.
+        # The operator changes a storage profile's revision.
         await broker.stop()
         broker.adapter.settings["registry.profiles.local.revision"] = "9"
         await broker.start()
@@ -138,10 +138,10 @@ async def what_a_stream_allows() -> None:
         await broker.wants(409, "profile_revision_changed", "GET", "/control/v1/streams/a")
 
 
-async def too_much_at_once() -> None:
-    async with Guarded(**{"registry.max_pending": 1}) as broker:
+async def overload() -> None:
+    async with RecordingBroker(**{"registry.max_pending": 1}) as broker:
         await broker.declare("a")
-        # More calls at a time than the broker takes, if they come fast enough.
+        # Try to exceed the limit on concurrent requests, which depends on timing.
         wanted = {operation for operation in TARGETS}
         for _ in range(20):
             calls = [broker.ask(method, target, body) for method, target, body in changes("a") * 12]
@@ -151,7 +151,7 @@ async def too_much_at_once() -> None:
                     wanted.discard(operation)
             if not wanted:
                 break
-        # One operation that has failed is all that may be pending.
+        # With `max_pending` 1, a single failed operation fills the queue.
         await broker.desire("a", "serving", 1)
         await broker.desire("a", "stopped", 2)
         view = (await broker.ask("GET", "/control/v1/streams/a")).json
@@ -161,25 +161,25 @@ async def too_much_at_once() -> None:
             await broker.wants(429, "operation_queue_full", method, target, body, headers={"If-Match": f'"{view["revision"]}"'})
 
 
-async def a_disk_that_fails() -> None:
-    async with Guarded() as broker:
+async def locked_registry() -> None:
+    async with RecordingBroker() as broker:
         await broker.declare("a")
         await broker.desire("a", "serving", 1)
         await broker.desire("a", "stopped", 2)
         view = (await broker.ask("GET", "/control/v1/streams/a")).json
         with contextlib.closing(sqlite3.connect(broker.root / "registry.db", isolation_level=None)) as other:
-            # Somebody else writes and does not end.
+            # Another connection holds the write lock.
             other.execute("BEGIN IMMEDIATE")
             for method, target, body in changes("a", view["stream_id"]):
                 await broker.wants(500, "internal_error", method, target, body, headers={"If-Match": f'"{view["revision"]}"'})
             other.execute("ROLLBACK")
-        # None of them was done, not even by half.
+        # None of the changes was applied, even partially.
         assert (await broker.ask("GET", "/control/v1/streams/a")).json == view
         await broker.desire("a", "serving", view["revision"])
 
 
-async def a_broker_that_stops() -> None:
-    """Calls whose bodies come after the end has begun. Again, if one of the changes has not heard of that."""
+async def shutdown_in_progress() -> None:
+    """Sends request bodies after shutdown has begun, retrying until each operation has returned `control_unavailable`."""
     wanted = {target for _, target, _ in changes("late")}
     for _ in range(5):
         codes = await stopping_codes()
@@ -190,10 +190,10 @@ async def a_broker_that_stops() -> None:
 
 
 async def stopping_codes() -> list[tuple[str, str | None]]:
-    async with Guarded(stream("t", A)) as broker:
-        # Whoever asks is known by then: the calls wait for their bodies and for nothing else.
+    async with RecordingBroker(stream("t", A)) as broker:
+        # Cache the credentials first, so that the requests wait only for their bodies.
         await broker.wants(200, None, "GET", "/control/v1")
-        calls = [await Late(broker, method, target, body).open() for method, target, body in changes("late") * 12]
+        calls = [await DelayedBodyRequest(broker, method, target, body).open() for method, target, body in changes("late") * 12]
         await asyncio.sleep(1)
         broker.signal(signal.SIGTERM)
         answers = []

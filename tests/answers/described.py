@@ -1,4 +1,4 @@
-"""What a broker says that it may answer, and what it has answered."""
+"""Compares the responses listed in the broker's OpenAPI document with the responses observed."""
 
 import json
 import re
@@ -6,15 +6,14 @@ from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[2]
 
-#: Answers that no request can bring about for sure, and the unit test that shows them. Some of them take more requests at
-#: once than a fast broker lets wait.
+#: Responses that cannot be triggered reliably from outside, each with the unit test that covers it.
 SHOWN_ELSEWHERE = {
     (429, "control_unavailable"): ("src/registry/tests/calls.rs", "no_more_calls_are_judged_at_once_than_operations_may_wait"),
     (503, "broker_unavailable"): ("src/http/control/tests.rs", "a_broker_that_ends_takes_no_calls"),
     (503, "broker_stopping"): ("src/registry/tests/judged.rs", "a_broker_that_stops_between_two_checks_says_so"),
 }
 
-#: Statuses and codes of the two contracts: wire.md section 11 and docs/batches.md, "Errors". The description has to have all.
+#: Statuses and error codes of the control and batch API contracts. The OpenAPI document must list all of them.
 CONTRACTS = {
     "/control/v1": {
         (401, "authentication_required"), (403, "forbidden"), (503, "broker_unavailable"), (428, "idempotency_key_required"),
@@ -41,8 +40,8 @@ CONTRACTS = {
 }
 
 
-class Ledger:
-    """Answers by operation, against the description at /openapi.json."""
+class ResponseCoverage:
+    """Records the observed responses per operation and checks them against `/openapi.json`."""
 
     def __init__(self, document: dict):
         self.named: dict[tuple[str, str], set] = {}
@@ -56,7 +55,7 @@ class Ledger:
         return list(self.named)
 
     def operation(self, method: str, target: str) -> tuple[str, str]:
-        """The operation that a request is one of."""
+        """Returns the documented operation that matches a request."""
         parts = target.split("?")[0].split("/")
         for known, path in self.named:
             pattern = path.split("/")
@@ -65,13 +64,13 @@ class Ledger:
         raise AssertionError(f"{method} {target} is not described")
 
     def take(self, method: str, target: str, status: int, code: str | None) -> None:
-        """Notes an answer, which has to be one that is described."""
+        """Records a response and asserts that it is documented."""
         operation = self.operation(method, target)
         assert (status, code) in self.named[operation], f"{method} {target}: {status} {code} is not described"
         self.had[operation].add((status, code))
 
     def missing(self) -> list[str]:
-        """What is described and was never had."""
+        """Lists documented responses that were never observed."""
         lines = []
         for (method, path), named in self.named.items():
             for status, code in sorted(named - self.had[method, path], key=str):
@@ -83,7 +82,7 @@ class Ledger:
         return lines
 
     def undescribed(self) -> list[str]:
-        """What the contracts have and the description has not."""
+        """Lists contract responses that the OpenAPI document lacks."""
         lines = []
         for prefix, wanted in CONTRACTS.items():
             named = set().union(*(codes for (_, path), codes in self.named.items() if path.startswith(prefix)))
@@ -98,7 +97,7 @@ def described(responses: dict):
         yield from ((int(status), code) for code in codes)
 
 
-class Answer:
+class ApiResponse:
     def __init__(self, status: int, headers: dict, body: str):
         self.status, self.headers, self.body = status, headers, body
 

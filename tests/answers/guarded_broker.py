@@ -1,4 +1,4 @@
-"""A broker with a policy and a registry, and a client whose every answer goes into the ledger."""
+"""A broker with a policy and a registry, and an HTTP client that records every response for coverage."""
 
 import asyncio
 import json
@@ -8,7 +8,7 @@ from itertools import count
 from pathlib import Path
 
 from broker import A, ADAPTER, Broker, stream
-from described import Answer, Ledger
+from described import ApiResponse, ResponseCoverage
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "conformance"))
 from harness.control import basic  # noqa: E402
@@ -28,14 +28,14 @@ def hashed() -> str:
     return _hashes[0]
 
 
-class NoRoom(OSError):
-    """There were as many connections as may be. That is said before a request is looked at, so it is no operation's answer."""
+class ConnectionLimitReached(OSError):
+    """The broker is at its connection limit. This 503 is sent before routing, so it belongs to no operation."""
 
 
-class Guarded(Broker):
-    """`admin` may do everything and `nobody` nothing."""
+class RecordingBroker(Broker):
+    """A broker whose responses are recorded. Principal `admin` has every grant and principal `nobody` has none."""
 
-    ledger: Ledger | None = None
+    ledger: ResponseCoverage | None = None
 
     def __init__(self, *streams: dict, failures: int = 100_000, managed: bool = True, **settings):
         if managed:
@@ -50,12 +50,12 @@ class Guarded(Broker):
 
     async def start(self, timeout: float = 60) -> None:
         await super().start(timeout)
-        if Guarded.ledger is None:
+        if RecordingBroker.ledger is None:
             answer = await http(self.port, "GET", "/openapi.json", headers=basic("admin"))
-            Guarded.ledger = Ledger(json.loads(answer.text))
+            RecordingBroker.ledger = ResponseCoverage(json.loads(answer.text))
 
-    async def ask(self, method: str, target: str, body=None, *, user="admin", headers=None, raw: bytes | None = None) -> Answer:
-        """One request. Changes of the control API are given a key and a media type, unless `headers` says otherwise."""
+    async def ask(self, method: str, target: str, body=None, *, user="admin", headers=None, raw: bytes | None = None) -> ApiResponse:
+        """Sends one request. Adds a content type and, for control API changes, an idempotency key; `headers` overrides both."""
         sent = basic(user) | {"Content-Type": "application/json"}
         if target.startswith("/control") and method != "GET":
             sent["Idempotency-Key"] = f"key-{next(_keys)}"
@@ -63,23 +63,23 @@ class Guarded(Broker):
         if raw is None and body is not None:
             raw = json.dumps(body).encode()
         event = await http(self.port, method, target, headers=sent, body=raw)
-        return self.took(method, target, Answer(event.code, event.headers, event.text))
+        return self.took(method, target, ApiResponse(event.code, event.headers, event.text))
 
-    def took(self, method: str, target: str, answer: Answer) -> Answer:
+    def took(self, method: str, target: str, answer: ApiResponse) -> ApiResponse:
         if answer.status == 503 and not answer.body:
-            raise NoRoom
+            raise ConnectionLimitReached
         self.ledger.take(method, target, answer.status, answer.code)
         if answer.status in (429, 503):
             assert answer.headers.get("retry-after"), (method, target, answer.headers)
         return answer
 
-    async def wants(self, status: int, code: str | None, *request, **how) -> Answer:
+    async def wants(self, status: int, code: str | None, *request, **how) -> ApiResponse:
         answer = await self.ask(*request, **how)
         assert (answer.status, answer.code) == (status, code), (request, how, answer.status, answer.body, "wanted", status, code)
         return answer
 
-    async def ended(self, answer: Answer) -> str:
-        """Waits for an operation; how it ended."""
+    async def ended(self, answer: ApiResponse) -> str:
+        """Waits for an operation to finish and returns its final status."""
         assert answer.status == 202, answer.body
         while True:
             operation = (await self.ask("GET", f"/control/v1/operations/{answer.json['operation_id']}")).json
@@ -90,7 +90,7 @@ class Guarded(Broker):
     async def desire(self, name: str, state: str, match: int) -> str:
         return await self.ended(await self.ask("PUT", f"/control/v1/streams/{name}/desired", {"state": state}, headers={"If-Match": f'"{match}"'}))
 
-    async def declare(self, name: str, **members) -> Answer:
+    async def declare(self, name: str, **members) -> ApiResponse:
         answer = await self.ask("PUT", f"/control/v1/streams/{name}", declaration(**members), headers={"If-None-Match": "*"})
         assert await self.ended(answer) == "succeeded"
         return answer
@@ -100,36 +100,36 @@ def declaration(**members) -> dict:
     return {"schema": A, "storage_profile": "local", "initialization": "create_if_absent"} | members
 
 
-class Late:
-    """A request whose body comes when somebody says so."""
+class DelayedBodyRequest:
+    """An HTTP request whose body is sent only when `finish` is called."""
 
-    def __init__(self, broker: Guarded, method: str, target: str, body, headers: dict | None = None, length: int | None = None):
+    def __init__(self, broker: RecordingBroker, method: str, target: str, body, headers: dict | None = None, length: int | None = None):
         self.broker, self.method, self.target, self.body = broker, method, target, json.dumps(body).encode()
         length = length or len(self.body)
         fields = basic("admin") | {"Host": "x", "Content-Type": "application/json", "Content-Length": str(length)}
-        if target.startswith("/control/"):  # batches have their keys in the body
+        if target.startswith("/control/"):  # the batch API takes its idempotency key in the body
             fields["Idempotency-Key"] = f"key-{next(_keys)}"
         fields |= headers or {}
         self.head = f"{method} {target} HTTP/1.1\r\n" + "".join(f"{name}: {value}\r\n" for name, value in fields.items()) + "\r\n"
 
-    async def open(self) -> "Late":
+    async def open(self) -> "DelayedBodyRequest":
         self.reader, self.writer = await asyncio.open_connection("127.0.0.1", self.broker.port)
         self.writer.write(self.head.encode())
         await self.writer.drain()
         return self
 
-    async def finish(self) -> Answer | None:
-        """Sends the body; the answer, or none if the broker is gone."""
+    async def finish(self) -> ApiResponse | None:
+        """Sends the body and returns the response, or None if the connection is gone."""
         try:
             self.writer.write(self.body)
             return await self.answer()
         except (OSError, asyncio.IncompleteReadError):
             return None
 
-    async def answer(self) -> Answer:
+    async def answer(self) -> ApiResponse:
         status, headers = await asyncio.wait_for(read_head(self.reader), 60)
         body = await self.reader.readexactly(int(headers["content-length"]))
-        return self.broker.took(self.method, self.target, Answer(status, headers, body.decode()))
+        return self.broker.took(self.method, self.target, ApiResponse(status, headers, body.decode()))
 
     def close(self) -> None:
         self.writer.close()

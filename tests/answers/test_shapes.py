@@ -1,16 +1,16 @@
-"""The shapes in the description of the API, as programs that make clients or check calls take them."""
+"""Schemas in the OpenAPI document, as client generators and validators interpret them."""
 
 import json
 
 from broker import A, Broker, Case, http, stream
 
-#: The most that `transport_max_bytes` can be.
+#: Upper bound of `transport_max_bytes`.
 LARGEST_FRAME = 1 << 27
 ARROW = "application/vnd.apache.arrow.stream"
 
 
 def objects(part, place: str = "#"):
-    """Every JSON object in a document, and its place."""
+    """Yields the JSON pointer and value of every object in a document."""
     if isinstance(part, dict):
         yield place, part
     if isinstance(part, (dict, list)):
@@ -18,10 +18,10 @@ def objects(part, place: str = "#"):
             yield from objects(inner, f"{place}/{key}")
 
 
-class Shapes(Case):
+class OpenApiSchemas(Case):
     maxDiff = None
 
-    async def test_they_fit_the_broker(self):
+    async def test_schemas_match_the_brokers_behaviour(self):
         async with Broker(stream("t", A), transport_max_bytes=LARGEST_FRAME) as broker:
             document = json.loads((await http(broker.port, "GET", "/openapi.json")).text)
             with self.subTest("an object with any members says so, or TypeScript is told that it has none"):

@@ -1,4 +1,4 @@
-"""One story through every call of the official client, on a stream of trades."""
+"""The official Python client's publish and subscribe API, on a stream of trades."""
 
 import asyncio
 import json
@@ -32,7 +32,7 @@ def trade(i: int) -> dict:
 
 
 async def refusal(sending) -> Exception | None:
-    """The exception of a send. (assertRaises would clear the client's frames, and with them its reader.)"""
+    """Returns the exception raised by a send, or None. `assertRaises` would clear the stack frames of the client's reader."""
     try:
         await sending
     except sc.StreamcastError as error:
@@ -40,7 +40,7 @@ async def refusal(sending) -> Exception | None:
     return None
 
 
-class Calls(Case):
+class OfficialClientApi(Case):
     async def asyncSetUp(self):
         await super().asyncSetUp()
         self.broker = Broker(stream("trades", TRADES), stream("orders", TRADES, exactly_once=True))
@@ -53,7 +53,7 @@ class Calls(Case):
         self.scratch.cleanup()
         await self.broker.__aexit__()
 
-    async def test_send_submit_and_send_many(self):
+    async def test_send_submit_and_send_many_return_offsets_in_order(self):
         async with sc.connect(self.uri) as live, sc.publish(self.uri) as pub:
             self.assertEqual(await pub.send(trade(1)), 1)
             futures = [await pub.submit(trade(i)) for i in range(2, 402)]
@@ -71,7 +71,7 @@ class Calls(Case):
         async with sc.connect(self.uri, offset=sc.EARLIEST) as replay:
             self.assertEqual([await replay.recv() for _ in range(200)], first)
 
-    async def test_where_live_and_replayed(self):
+    async def test_where_filters_live_and_replayed_rows(self):
         where = {"symbol": ["AAA", "BBB"], "venue": None}
         want = [i for i in range(1, 301) if trade(i)["symbol"] != "CCC" and trade(i)["venue"] is None]
         async with sc.connect(self.uri, where=where) as live, sc.publish(self.uri) as pub:
@@ -83,17 +83,17 @@ class Calls(Case):
         async with sc.connect(self.uri, where={"raw": "0A"}, offset=1) as replay:
             self.assertEqual((await replay.recv())[0], 10)
 
-    async def test_live_rows_come_at_once_after_a_replay_that_had_none(self):
+    async def test_live_row_arrives_promptly_after_an_empty_replay(self):
         async with sc.publish(self.uri) as pub:
             await pub.send_many([trade(i) for i in range(1, 101)])
             async with sc.connect(self.uri, where={"size": 101}, offset=50) as sub:
-                # The replay is over by then.
+                # Let the replay finish.
                 await asyncio.sleep(0.5)
                 await pub.send(trade(101))
-                # With the next ping, which is 20 s away, it would come in any case.
+                # The timeout is shorter than the 20 s until the next ping, which would flush the row anyway.
                 self.assertEqual((await asyncio.wait_for(sub.recv(), 10))[0], 101)
 
-    async def test_a_cursor_goes_to_the_command_line_and_back(self):
+    async def test_cursor_file_is_shared_between_the_cli_and_the_client(self):
         path = Path(self.scratch.name) / "cursor"
         async with sc.publish(self.uri) as pub:
             await pub.send_many([trade(i) for i in range(1, 21)])
@@ -120,8 +120,8 @@ class Calls(Case):
                 seen.append((await sub.recv())[0])
         self.assertEqual(seen, list(range(1, 151)))
 
-    async def test_many_publishers_and_subscribers(self):
-        """Ten of each at the same time: one order, the same for everybody."""
+    async def test_concurrent_publishers_and_subscribers_see_one_order(self):
+        """Runs ten publishers and ten subscribers at once."""
 
         async def publish(k: int):
             async with sc.publish(self.uri) as pub:
@@ -143,7 +143,7 @@ class Calls(Case):
             sizes = [row["size"] for _, _, row in views[0] if row["size"] // 1000 == k]
             self.assertEqual(sizes, [k * 1000 + i for i in range(200)])
 
-    async def test_exactly_once_numbers(self):
+    async def test_sequence_numbers_deduplicate_and_detect_gaps(self):
         async with sc.publish(self.orders, publisher="desk/1 é") as pub:
             self.assertEqual(await pub.send_many([trade(i) for i in range(1, 51)], seq=1), list(range(1, 51)))
             self.assertEqual(await pub.send(trade(50), seq=50), 50)
@@ -153,7 +153,7 @@ class Calls(Case):
         async with sc.publish(self.orders, publisher="desk/1 é") as pub:
             self.assertEqual((pub.info.publisher.last_seq, pub.info.publisher.last_offset), (50, 50))
 
-    async def test_refused_rows_name_their_column(self):
+    async def test_rejected_row_error_names_the_column(self):
         async with sc.publish(self.uri) as pub:
             bad = {"symbol": "A", "price": "much", "size": 1}
             strange = {"symbol": "A", "price": 1.5, "size": 1, "colour": "red"}
@@ -163,7 +163,7 @@ class Calls(Case):
                 self.assertIn(column, str(refused))
             self.assertEqual(await pub.send(trade(1)), 1)
 
-    async def test_a_filter_with_an_operator_is_told_the_whole_way_out(self):
+    async def test_filter_with_an_operator_is_rejected_with_an_untruncated_reason(self):
         with self.assertRaises(websockets.ConnectionClosed) as closed:
             async with websockets.connect(f"{self.uri}?where=" + quote('{"price":{"gt":1}}')) as refused:
                 await refused.recv()

@@ -1,4 +1,4 @@
-"""Compressed frames: one compression for everybody, whenever they join, and the same rows as in clear."""
+"""permessage-deflate: subscribers share compressed frames whenever they join, and get the same rows as without compression."""
 
 import asyncio
 import contextlib
@@ -20,15 +20,15 @@ def tick(n: int) -> dict:
 
 
 async def taken(subscription, until: int = COUNT) -> list:
-    """Everything up to and with a row."""
+    """Returns all rows up to and including offset `until`."""
     rows = []
     while not rows or rows[-1][0] < until:
         rows.append(await subscription.recv())
     return rows
 
 
-class Compression(Case):
-    async def test_who_takes_compressed_frames_gets_the_same_rows(self):
+class PermessageDeflate(Case):
+    async def test_compressed_subscribers_get_the_same_rows(self):
         async with Broker(stream("r", A), compression=True) as broker, contextlib.AsyncExitStack() as stack:
             uri = broker.uri("r")
             enter = stack.enter_async_context
@@ -36,7 +36,7 @@ class Compression(Case):
             plain = asyncio.create_task(taken(await enter(sc.connect(uri))))
             readers = []
             for first in range(1, COUNT + 1, 100):
-                # Some live, some from the first row, some filtered: all of them join between two others.
+                # Live, replaying and filtered subscribers all join mid-stream.
                 deflated = {"compression": "deflate"}
                 readers.append((first, lambda n: True, taken(await enter(sc.connect(uri, **deflated)))))
                 if first % 500 == 1:
@@ -54,9 +54,9 @@ class Compression(Case):
             made, read = (counted[f'streamcast_deflate_{what}_bytes_total{{shard="0"}}'] for what in ("made", "read"))
             self.assertLess(2 * made, read)
 
-    async def test_a_subscriber_too_slow_goes_on_from_the_log_and_comes_back(self):
+    async def test_slow_compressed_subscriber_catches_up_from_the_log(self):
         slow = {**stream("r", A), "slow": "replay", "max_backlog": 100}
-        # Who does not read sees no ping and no pong, for however long a busy machine takes.
+        # A client that is not reading handles no pings or pongs, so disable keepalive on both sides.
         async with Broker(slow, compression=True, keepalive_ping_s=600) as broker:
             uri = broker.uri("r")
             async with sc.connect(uri, compression="deflate", ping_interval=None) as late, sc.publish(uri) as pub:
@@ -65,14 +65,14 @@ class Compression(Case):
                 got = [(await late.recv())[0] for _ in range(200_000)]
                 self.assertEqual(got, list(range(1, 200_001)))
 
-    async def test_a_replay_that_the_stream_runs_away_from_is_not_held_up_by_compressing(self):
-        """A filter leaves so little of each page that the peer always waits for the next."""
+    async def test_replay_that_falls_behind_the_stream_stops_compressing(self):
+        """The filter leaves so little of each page that the subscriber always waits for the next one."""
         async with Broker(stream("r", A, slow="replay", max_backlog=4, max_replay=None), compression=True) as broker:
             await broker.publish("r", *[rows(0, 5_000)] * 100)
             publisher, _ = await broker.attach("r", "?publish")
 
             async def replay(live: int) -> list[bool]:
-                """Which frames are compressed, if so many rows come behind the greeting."""
+                """Returns which frames of a replay are compressed when `live` rows are published after the greeting."""
                 peer = await Conn.open(broker.port, "/r?offset=1&where=%7B%22id%22:7%7D", OFFER)
                 await peer.recv()
                 for _ in range(live):
@@ -86,7 +86,7 @@ class Compression(Case):
                 return compressed
 
             self.assertTrue(any((await replay(0))[-5:]))
-            # A replay may be through before the disk has taken the live rows. One during which it has taken none tells nothing.
+            # A replay can finish before any live row is committed. Such an attempt is inconclusive and is not counted.
             replays = 0
             async with asyncio.timeout(PATIENCE_S):
                 while replays < 10:
@@ -96,15 +96,15 @@ class Compression(Case):
                     replays += len(publisher.frames) > answered
             self.fail("it was compressed to its end")
 
-    async def test_rows_that_came_during_a_replay_are_compressed_too(self):
-        """A way that carries the stream only compressed would never catch up with them otherwise."""
+    async def test_rows_published_during_a_replay_are_compressed_too(self):
+        """Otherwise a link that can carry the stream only in compressed form would never catch up."""
         self.assertGreater(await self.compressed_behind_a_replay(""), 0.9)
 
-    async def test_but_not_conflated_ones_of_which_the_log_would_give_more(self):
+    async def test_conflated_rows_published_during_a_replay_are_not_compressed(self):
         self.assertEqual(await self.compressed_behind_a_replay("&conflate=id&every_ms=1"), 0)
 
     async def compressed_behind_a_replay(self, query: str) -> float:
-        """The share of the rows that came while a long replay was not read."""
+        """Returns the compressed fraction of the rows published while a long replay was stalled."""
         old, live = 400_000, 4_000
         async with Broker(stream("r", A, max_replay=None), compression=True, keepalive_ping_s=600) as broker:
             await broker.publish("r", *(rows(first, 5_000) for first in range(0, old, 5_000)))
@@ -121,7 +121,7 @@ class Compression(Case):
             peer.writer.close()
             return sum(compressed[old:]) / live
 
-    async def test_an_offer_is_taken_up_from_subscribers_and_only_if_configured(self):
+    async def test_compression_is_negotiated_only_for_subscribers_and_only_if_enabled(self):
         for configured in (False, True):
             async with Broker(stream("r", A), compression=configured) as broker:
                 uri = broker.uri("r")
@@ -130,7 +130,7 @@ class Compression(Case):
                                      ["permessage-deflate"] if configured else [])
                     self.assertEqual(publisher.protocol.extensions, [])
                     await subscriber.recv()
-                    # What a subscriber says is read and thrown away, compressed or not.
+                    # Messages from a subscriber are discarded, compressed or not.
                     await subscriber.send("hello " * 100)
                     await publisher.send('{"id": 1}')
 

@@ -1,4 +1,4 @@
-"""The client's own machinery for crashes (outbox, inbox, cursor) while the broker is killed again and again."""
+"""The official client's outbox, inbox and cursor while the broker is killed repeatedly."""
 
 import asyncio
 import contextlib
@@ -23,10 +23,10 @@ def row(who: int, i: int) -> dict:
 
 
 async def supervised(session) -> None:
-    """Run a session to its end, starting it again when the client has stopped for good.
+    """Runs `session` to completion, restarting it after `InvalidMessage`.
 
-    It does so when a connection ends between TCP's handshake and HTTP's answer, which a kill at that very moment
-    makes happen with any server (wire.md section 9.3). Everything else it has to get over by itself.
+    The client does not retry a connection that ends between the TCP handshake and the HTTP response, which a kill can cause with
+    any server. It must recover from everything else by itself.
     """
     while True:
         try:
@@ -35,7 +35,7 @@ async def supervised(session) -> None:
             await asyncio.sleep(0.05)
 
 
-class Kills(Case):
+class ClientRecoveryAfterKill(Case):
     async def asyncSetUp(self):
         await super().asyncSetUp()
         declared = {"max_replay": None}
@@ -52,13 +52,13 @@ class Kills(Case):
     def path(self, name: str) -> Path:
         return Path(self.scratch.name) / name
 
-    async def storm(self, kills: int = KILLS) -> None:
+    async def kill_repeatedly(self, kills: int = KILLS) -> None:
         for _ in range(kills):
             await asyncio.sleep(self.random.uniform(0.1, 0.5))
             await self.broker.restart(kill=True)
 
     async def outbox(self, who: int) -> None:
-        """One writer with a store of its own; a few rows at a time, so that the kills fall between them."""
+        """Runs one outbox with its own store, sending small batches so that kills fall between them."""
         store = await sc.SqliteStore.open(self.path(f"out{who}.db"))
         stored = 0
 
@@ -77,7 +77,7 @@ class Kills(Case):
         await store.close()
 
     async def store_at_earliest(self, name: str) -> sc.SqliteStore:
-        """A store with the position of the subscriber `name`, which may be given once only."""
+        """Returns a store with subscriber `name` positioned at the earliest offset. The position can be set only once."""
         store = await sc.SqliteStore.open(self.path(f"{name}.db"))
         async with sc.inbox(self.broker.uri("x"), subscriber=name, store=store, offset=sc.EARLIEST):
             return store
@@ -89,7 +89,7 @@ class Kills(Case):
             async with contextlib.AsyncExitStack() as stack:
                 box = None
                 while box is None:
-                    # An inbox connects again only once it is open.
+                    # An inbox reconnects only after its first successful open.
                     try:
                         opening = sc.inbox(self.broker.uri("x"), subscriber=name, store=store, **RETRY)
                         box = await stack.enter_async_context(opening)
@@ -105,11 +105,11 @@ class Kills(Case):
         await store.close()
         return got
 
-    async def test_outboxes_and_inboxes_exactly_once(self):
+    async def test_outboxes_and_inboxes_deliver_exactly_once(self):
         stores = {name: await self.store_at_earliest(name) for name in ("reader0", "reader1")}
         writers = [asyncio.create_task(self.outbox(who)) for who in range(3)]
         readers = [asyncio.create_task(self.inbox(name, store, 3 * ROWS)) for name, store in stores.items()]
-        await self.storm()
+        await self.kill_repeatedly()
         await asyncio.gather(*writers)
         log = await self.broker.log_of("x")
         self.assertEqual([offset for offset, _, _ in log], list(range(1, 3 * ROWS + 1)))
@@ -119,9 +119,9 @@ class Kills(Case):
         for got in await asyncio.gather(*readers):
             self.assertEqual(got, [(offset, value) for offset, _, value in log])
 
-    async def test_publisher_resends_what_was_not_acked(self):
-        """publish(publisher=) by hand: after each kill go on from the mark in the greeting."""
-        done, storm = 0, asyncio.create_task(self.storm(6))
+    async def test_publisher_resends_unacknowledged_rows(self):
+        """Uses `publish(publisher=...)` directly, resuming from the greeting's mark after each kill."""
+        done, storm = 0, asyncio.create_task(self.kill_repeatedly(6))
         while done < 5000:
             try:
                 async with sc.publish(self.broker.uri("x"), publisher="hand") as pub:
@@ -146,7 +146,7 @@ class Kills(Case):
         log = await self.broker.log_of("x")
         self.assertEqual([value["id"] for _, _, value in log], list(range(1, 5001)))
 
-    async def test_cursor_over_kills(self):
+    async def test_cursor_resumes_without_gaps_after_kills(self):
         """A consumer that only keeps a cursor file misses nothing and repeats only what it had not committed."""
         path, seen = self.path("cursor"), []
 
@@ -170,13 +170,13 @@ class Kills(Case):
                             sub.commit()
                 await asyncio.sleep(0.05)
 
-        # The cursor's first connection starts at the live end, so it has to be there before the first row.
+        # A new cursor starts at the live end, so connect before the first row is published.
         async with sc.connect(self.broker.uri("r"), cursor=path) as sub, sc.publish(self.broker.uri("r")) as pub:
             await pub.send(row(1, 0))
             seen.append((await sub.recv())[0])
             sub.commit()
         async with asyncio.timeout(240):
-            await asyncio.gather(publish(), consume(), self.storm(6))
+            await asyncio.gather(publish(), consume(), self.kill_repeatedly(6))
         self.assertEqual(seen, list(range(1, len(seen) + 1)))
 
 

@@ -1,4 +1,4 @@
-"""Clients that know nothing of streamcast: `wscat` from npm and plain HTTP."""
+"""Interoperability with a generic WebSocket client, `wscat` from npm."""
 
 import asyncio
 import shutil
@@ -13,7 +13,7 @@ VERSION = "6.1.0"
 
 
 def wscat() -> str:
-    """The command, installed below tests/.cache on first use."""
+    """Returns the path of `wscat`, installing it under tests/.cache on first use."""
     found = CACHE / "node_modules" / ".bin" / "wscat"
     if not found.exists():
         if not shutil.which("npm"):
@@ -25,8 +25,8 @@ def wscat() -> str:
     return str(found)
 
 
-class Wscat(Case):
-    async def test_replays_then_follows(self):
+class WscatClient(Case):
+    async def test_wscat_replays_then_receives_live_rows(self):
         command = wscat()
         async with Broker(stream("trades", A)) as broker:
             for i in range(1, 4):

@@ -1,4 +1,4 @@
-"""`streamcast-uring demo`, DuckDB on its table, and the official client's snapshot and live view beside it."""
+"""`streamcast-uring demo`, read by DuckDB and by the official client's snapshot and live views."""
 
 import asyncio
 import json
@@ -23,9 +23,9 @@ import readers  # noqa: E402
 
 BINARY = os.environ.get("STREAMCAST_BIN", str(TESTS.parent / "target/release/streamcast-uring"))
 SECONDS = float(os.environ.get("DEMO_SECONDS", "25"))
-# flush_every of the demo, and what a table may trail by besides (docs/operations.md).
+# The demo's `flush_every`, and the additional table lag that is allowed, in seconds.
 FLUSH_S, SLACK_S = 10, 20
-# Old enough for a row to be called a second old, and what a busy machine may add.
+# Maximum age of a live view's newest row in seconds, with slack for a busy machine.
 LIVE_S = 20
 
 
@@ -34,12 +34,12 @@ def say(text: str) -> None:
 
 
 async def counted(view) -> list:
-    """Rows, the last offset and the newest stamp of a snapshot or a live view, by SQL."""
+    """Returns the row count, last offset and newest timestamp of a snapshot or live view."""
     table = await view.sql("SELECT count(*) AS n, max(litelink_offset) AS last, max(streamcast_ts) AS newest FROM log").read_all()
     return list(table.to_pylist()[0].values())
 
 
-class Demo(unittest.TestCase):
+class DemoCommand(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
         folder = tempfile.TemporaryDirectory(prefix="demo-")
@@ -65,13 +65,13 @@ class Demo(unittest.TestCase):
             return next(entry["end_offset"] for entry in json.loads(answer.read())["streams"] if entry["name"] == "trades")
 
     def in_table(self):
-        """What DuckDB counts with the banner's own query: rows, first and last offset, and the stamp of the last row."""
+        """Returns the row count, first and last offset, and newest timestamp of the table named in the banner."""
         table = re.search(r"iceberg_scan\('([^']+)'\)", self.banner)[1]
         return self.db.execute(
             f"SELECT count(*), min(litelink_offset), max(litelink_offset), max(streamcast_ts) FROM iceberg_scan('{table}')"
         ).fetchone()
 
-    def test_1_rows_in_the_table_are_the_offsets(self):
+    def test_1_table_has_contiguous_offsets_and_bounded_lag(self):
         looks = 0
         while (ran := time.monotonic() - self.began) < SECONDS or looks < 2:
             self.assertLess(ran, SECONDS + 120, "the table does not come")
@@ -91,33 +91,33 @@ class Demo(unittest.TestCase):
             self.assertLessEqual(last, self.end_offset() - 1)
             self.assertLess(trails_s, FLUSH_S + SLACK_S)
 
-    def test_2_the_lines_of_the_banner_work(self):
+    def test_2_banner_duckdb_snippet_works(self):
         script = re.search(r"pip install duckdb\n(.*?)\nEND", self.banner, re.S)[1]
         self.assertIn("INSTALL iceberg; LOAD iceberg; ", script)
-        # The extension comes with the test environment: nothing is downloaded.
+        # The Iceberg extension is preinstalled in the test environment, so skip its download.
         shown = []
         names = {"duckdb": SimpleNamespace(sql=lambda text: self.db.sql(text).fetchall()), "print": shown.append}
         exec(script.replace("INSTALL iceberg; LOAD iceberg; ", "").replace("import duckdb\n", ""), names)  # noqa: S102
         (rows, last), = shown[0]
         self.assertEqual(rows, last)
 
-    def test_2_the_lines_that_follow_the_trades_work(self):
+    def test_2_banner_subscribe_snippets_work(self):
         line = re.search(r"^.* subscribe .*$", self.banner, re.M)[0]
         offset, _, row = json.loads(subprocess.run(f"{line} --limit 1", shell=True, stdout=subprocess.PIPE, check=True, timeout=60).stdout)
         self.assertIn(row["symbol"], ("BTC-USD", "ETH-USD"))
 
-        class Enough(Exception):
+        class StopSnippet(Exception):
             pass
 
         def until_that_row(*shown):
             if shown[0] >= offset:
-                raise Enough(*shown)
+                raise StopSnippet(*shown)
 
-        with self.assertRaises(Enough) as ended:
+        with self.assertRaises(StopSnippet) as ended:
             exec(re.search(r"pip install streamcast\S*\n(.*?)\nEND", self.banner, re.S)[1], {"print": until_that_row})  # noqa: S102
         self.assertEqual(ended.exception.args, (offset, row))
 
-    def test_3_snapshot_and_live_of_the_official_client(self):
+    def test_3_official_client_snapshot_and_live_views_are_current(self):
         asyncio.run(self.official())
 
     async def official(self):
@@ -128,7 +128,7 @@ class Demo(unittest.TestCase):
             rows, last, _ = await counted(snapshot)
             self.assertEqual(rows, last)
             say(f"snapshot, published    {rows:8,} rows")
-        # The feed may have stood still since the flush.
+        # Wait for a row newer than the flush, in case the demo's publisher stalled.
         async with asyncio.timeout(60):
             while self.end_offset() - 1 <= last:
                 await asyncio.sleep(0.1)
@@ -139,7 +139,7 @@ class Demo(unittest.TestCase):
             say(f"snapshot, as of LATEST {now:8,} rows")
         async with await Stream.live(broker) as live:
             best = LIVE_S
-            # A machine that stands still for a moment makes an answer old; one of them is young.
+            # A scheduling pause can make any one result stale, so require only one fresh result.
             for turn in range(50):
                 if turn >= 5 and best < 1:
                     break
@@ -157,6 +157,6 @@ class Demo(unittest.TestCase):
                 await asyncio.sleep(0.5)
             self.assertLess(best, 1, "no answer over data a second old")
 
-    def test_4_it_ends_in_order(self):
+    def test_4_sigterm_exits_with_zero(self):
         self.process.terminate()
         self.assertEqual(self.process.wait(60), 0)

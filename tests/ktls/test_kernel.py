@@ -7,12 +7,12 @@ import ssl
 
 from broker import PATIENCE_S, row, rows
 from guarded import basic, upgrade
-from test_tls import Secured, trusting
+from test_tls import TlsTestCase, trusting
 
 SUITES = ["ECDHE-ECDSA-AES128-GCM-SHA256", "ECDHE-ECDSA-AES256-GCM-SHA384", "ECDHE-ECDSA-CHACHA20-POLY1305"]
 
 
-class Records(Secured):
+class Records(TlsTestCase):
     kernel = "auto"
 
     def blocking(self, target: str = "/r") -> ssl.SSLSocket:

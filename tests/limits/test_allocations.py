@@ -1,4 +1,4 @@
-"""A row takes no more allocations of a shard for many subscribers than for few (architecture.md, I12)."""
+"""A shard's heap allocations per row do not grow with the number of subscribers."""
 
 import asyncio
 import json
@@ -18,7 +18,7 @@ from test_late_shard import thread_of
 
 SUBSCRIBERS = {"few": 4, "many": 164}
 ROWS = 9
-#: One allocation for each batch of sends would make 5 more.
+#: Tolerance in allocations. One allocation per batch of sends would add 5.
 SPARE = 2
 COMPRESSED = {"Sec-WebSocket-Extensions": "permessage-deflate"}
 
@@ -27,7 +27,7 @@ def where(*names: str) -> str:
     return "?where=" + quote(json.dumps({"name": names}))
 
 
-class Allocations(Case):
+class AllocationsPerRow(Case):
     @classmethod
     def setUpClass(cls):
         cls.home = Path(cls.enterClassContext(tempfile.TemporaryDirectory()))
@@ -39,8 +39,8 @@ class Allocations(Case):
             counts.seek(4 * thread)
             return int.from_bytes(counts.read(4), sys.byteorder)
 
-    async def usual_for_a_row(self, broker: Broker, name: str, query, headers, tls) -> int:
-        """The median, which leaves out buffers that grow and what happens by the clock."""
+    async def median_allocations_per_row(self, broker: Broker, name: str, query, headers, tls) -> int:
+        """Returns the median allocations per row, which excludes buffer growth and periodic tasks."""
         attaching = (broker.attach(name, query(number), headers=headers, tls=tls) for number in range(SUBSCRIBERS[name]))
         peers = [peer for peer, _ in await soon(asyncio.gather(*attaching))]
         publisher, _ = await broker.attach(name, "?publish", tls=tls)
@@ -61,20 +61,20 @@ class Allocations(Case):
         streams = [stream(name, A, durable=durable) for name in SUBSCRIBERS]
         prefix = ["env", f"LD_PRELOAD={self.library}", f"ALLOCATIONS={self.counts}"]
         async with Broker(*streams, prefix=prefix, args=[*TWO_CORES, *args], compression=True) as broker:
-            few, many = [await self.usual_for_a_row(broker, name, query, headers, tls) for name in SUBSCRIBERS]
+            few, many = [await self.median_allocations_per_row(broker, name, query, headers, tls) for name in SUBSCRIBERS]
         self.assertAlmostEqual(many, few + for_each * (SUBSCRIBERS["many"] - SUBSCRIBERS["few"]), delta=SPARE)
 
-    async def test_plain_subscribers_take_none(self):
+    async def test_plain_subscribers_add_no_allocations(self):
         await self.check()
 
-    async def test_nor_do_those_who_share_a_filter_and_compressed_frames_of_a_live_only_stream(self):
+    async def test_compressed_subscribers_sharing_a_filter_on_a_live_only_stream_add_no_allocations(self):
         await self.check(lambda _: where("x"), COMPRESSED, durable=False)
 
-    async def test_nor_those_with_a_filter_each_whether_a_compressor_is_left_for_them_or_not(self):
+    async def test_compressed_subscribers_with_distinct_filters_add_no_allocations(self):
         await self.check(lambda number: where("x", str(number)), COMPRESSED)
 
     @unittest.skipUnless(shutil.which("openssl"), "makes its certificate with openssl")
-    async def test_under_tls_each_record_takes_one(self):
+    async def test_tls_adds_one_allocation_per_record(self):
         cert, key = certificate(self.home, "server")
         await self.check(tls=ssl.create_default_context(cafile=cert), args=["--tls-cert", cert, "--tls-key", key], for_each=1)
 

@@ -1,4 +1,4 @@
-"""Several runs of `publish` that set their refused rows aside in one file (operations.md)."""
+"""Concurrent `publish` runs that share one dead-letter file (`--refused`)."""
 
 import asyncio
 import fcntl
@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from broker import PATIENCE_S, A, Broker, eventually, row, stream
-from test_commands import Commands, lines, proxy, told
+from test_commands import CliTestCase, lines, proxy, wait_for_stderr
 from test_places import ids
 
 OTHER = json.dumps({"line": 1, "detail": "bad", "row": "{}", "publisher": "other", "stream": "r"}).encode() + b"\n"
@@ -17,20 +17,20 @@ CLOCK_NANOSLEEP = {"x86_64": "230", "aarch64": "115"}
 
 
 def waits(process) -> bool:
-    """Whether it is between two attempts to get a lock."""
+    """Returns whether the process is sleeping between two attempts to take a file lock."""
     with suppress(FileNotFoundError, ProcessLookupError):
         return Path(f"/proc/{process.pid}/syscall").read_text().split()[0] == CLOCK_NANOSLEEP[os.uname().machine]
     return False
 
 
-class SharedFile(Commands):
+class SharedDeadLetterFile(CliTestCase):
     async def asyncSetUp(self):
         await super().asyncSetUp()
         self.broker = await self.enterAsyncContext(Broker(stream("r", A, exactly_once=True)))
         self.file = self.broker.home / "refused"
         self.words = "publish", self.broker.uri("r"), "--publisher", "p", "--refused", self.file
 
-    async def test_a_line_that_another_run_is_writing_is_not_cut_off(self):
+    async def test_partial_line_of_a_run_holding_the_lock_is_not_truncated(self):
         with open(self.file, "ab", buffering=0) as other:
             fcntl.lockf(other, fcntl.LOCK_EX, 1)
             other.write(OTHER[:20])
@@ -40,10 +40,10 @@ class SharedFile(Commands):
         self.assertEqual(await process.wait(), 0)
         self.assertEqual(self.file.read_bytes(), OTHER)
 
-    async def test_a_run_does_not_wait_for_the_flock_that_has_begun_it(self):
+    async def test_publish_does_not_block_on_a_flock_held_by_its_wrapper(self):
         await self.command(*self.words, prefix=("flock", "--no-fork", self.file), given=lines(1))
 
-    async def test_a_signal_ends_the_wait_for_the_file(self):
+    async def test_sigterm_interrupts_the_wait_for_the_file_lock(self):
         process = await self.begin(*self.words)
         process.stdin.write(b"no row\n")
         await eventually(lambda: self.file.exists() and self.file.read_bytes().endswith(b"\n"), "nothing is set aside")
@@ -54,7 +54,7 @@ class SharedFile(Commands):
             process.terminate()
             self.assertIn("the command is to end", await self.end(process, 4))
 
-    async def test_half_a_line_that_another_run_leaves_does_not_spoil_the_next(self):
+    async def test_partial_line_left_by_another_run_does_not_corrupt_the_next_entry(self):
         process = await self.begin(*self.words)
         process.stdin.write(b"no row\n")
         await eventually(lambda: self.file.exists() and self.file.read_bytes().endswith(b"\n"), "nothing is set aside")
@@ -65,7 +65,7 @@ class SharedFile(Commands):
         await self.command(*self.words, given=b"no row\n" + rest)
         self.assertEqual(await ids(self.broker), [0, 1, 2])
 
-    async def test_a_run_of_the_wrong_input_takes_no_row_from_the_right_one(self):
+    async def test_run_with_the_wrong_input_does_not_make_a_later_run_skip_rows(self):
         await self.command(*self.words, given=lines(5))
         said = await self.command(*self.words, code=1, given=b"id\n1\n2\n")
         self.assertEqual(self.file.read_bytes(), b"")
@@ -73,8 +73,8 @@ class SharedFile(Commands):
         await self.command(*self.words, given=lines(10))
         self.assertEqual(await ids(self.broker), list(range(10)))
 
-    async def test_no_line_is_set_aside_that_another_run_has_stored(self):
-        """The first stands still with a refusal on its way, and the broker is made to take that row."""
+    async def test_row_stored_by_a_concurrent_run_is_not_dead_lettered(self):
+        """The first run is paused with a rejection in flight while the broker's size limit is raised to accept that row."""
         given, is_stopped = f"{row(0)}\n{row(1, 'x' * 300)}\n{row(2)}\n".encode(), False
 
         def stop_at_the_refusal(data: bytes, _) -> bytes:
@@ -103,8 +103,8 @@ class SharedFile(Commands):
         self.assertEqual((await ids(self.broker))[-3:], [2, 3, 4])
         self.assertEqual((second.returncode, b"another run" in said), (4, True), said)
 
-    async def test_a_run_that_waits_for_the_broker_keeps_only_its_own_input_out(self):
+    async def test_run_waiting_for_the_broker_locks_out_only_its_own_publisher_id(self):
         async with proxy(self.broker, lambda *_: None) as uri:
-            await told(await self.begin("publish", uri, *self.words[2:], "--wait", PATIENCE_S), "trying again")
+            await wait_for_stderr(await self.begin("publish", uri, *self.words[2:], "--wait", PATIENCE_S), "trying again")
             self.assertIn("another run", await self.command(*self.words, code=4))
             await self.command("publish", self.broker.uri("r"), "--publisher", "q", "--refused", self.file, given=lines(1))

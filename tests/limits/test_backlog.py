@@ -1,4 +1,4 @@
-"""What a subscriber may be behind: `max_backlog` frames, `max_backlog_bytes`, and the policy `slow` (wire.md section 8)."""
+"""Slow subscribers: `max_backlog`, `max_backlog_bytes` and the `slow` policy."""
 
 import asyncio
 import itertools
@@ -8,12 +8,12 @@ import unittest
 
 from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, Closed, http, parsed, row, rows, soon, stream
 
-TINY = 4096  # bytes of receive buffer: a peer that does not read blocks the broker's socket soon
+TINY = 4096  # receive buffer in bytes; small, so that a peer that does not read soon blocks the broker's sends
 WIDE = "x" * 2000
 
 
 async def drain(peer, last: int | None = None, soon_s: float = 0.5) -> tuple[list[int], Closed | None]:
-    """Offsets of everything that still comes until the close. With `last`, until that one and what comes soon after it."""
+    """Returns the offsets received and the close, if any. With `last`, stops `soon_s` seconds after that offset."""
     offsets: list[int] = []
     try:
         while last is None or not offsets or offsets[-1] < last:
@@ -28,15 +28,15 @@ async def drain(peer, last: int | None = None, soon_s: float = 0.5) -> tuple[lis
 
 
 async def until_dropped(broker: Broker, text: str) -> None:
-    """Publishes a frame to `r` again and again, until a subscriber was dropped."""
+    """Publishes `text` to stream `r` repeatedly until a subscriber is dropped as too slow."""
     async with asyncio.timeout(PATIENCE_S):
         while not any(count for name, count in (await broker.metrics()).items() if "too_slow" in name):
             (reply,) = await broker.publish("r", text)
             assert "ok" in reply, reply
 
 
-async def until_stuck(broker: Broker) -> None:
-    """Waits until a long replay has begun and has stood for three seconds. One that still takes something is moved back to the log."""
+async def until_replay_stalls(broker: Broker) -> None:
+    """Waits until a long replay has started and then made no progress for three seconds, so that it counts as stalled."""
     sent, since = 0, time.monotonic()
     async with asyncio.timeout(PATIENCE_S):
         while True:
@@ -49,8 +49,8 @@ async def until_stuck(broker: Broker) -> None:
             await asyncio.sleep(0.1)
 
 
-class Stalled:
-    """A subscriber that does not read from its socket until it is told to."""
+class StalledSubscriber:
+    """A subscriber that does not read from its socket until `wake` is called."""
 
     @classmethod
     async def open(cls, broker: Broker, target: str):
@@ -63,18 +63,18 @@ class Stalled:
         peer.transport.resume_reading()
 
 
-class Backlog(Case):
+class SubscriberBacklog(Case):
     async def fill(self, broker: Broker, name: str, frames: int, batch: int = 50) -> int:
-        """Publish until well past what kernel buffers hold."""
+        """Publishes `frames` batches of wide rows, to overflow the kernel's socket buffers. Returns the row count."""
         replies = await broker.publish(name, *(rows(i * batch, batch, WIDE) for i in range(frames)))
         self.assertTrue(all("ok" in reply for reply in replies), replies[:1])
         return frames * batch
 
-    async def test_stalled_subscriber_gets_a_prefix_and_4429(self):
+    async def test_stalled_subscriber_gets_a_contiguous_prefix_then_close_4429(self):
         async with Broker(stream("r", A, max_backlog=64)) as broker:
-            stalled, _ = await Stalled.open(broker, "r")
+            stalled, _ = await StalledSubscriber.open(broker, "r")
             quick, _ = await broker.attach("r")
-            # One batch at a time, so that a subscriber that reads is never more than one behind.
+            # Publish one batch at a time, so the reading subscriber is never more than one batch behind.
             publisher, _ = await broker.attach("r", "?publish")
             total, seen = 0, []
             for i in range(160):
@@ -84,7 +84,7 @@ class Backlog(Case):
                 while len(seen) < total:
                     seen += [json.loads(payload)[0] for payload in await asyncio.wait_for(quick.take(), PATIENCE_S)]
             self.assertEqual(seen, list(range(1, total + 1)), "a subscriber that reads was disturbed")
-            Stalled.wake(stalled)
+            StalledSubscriber.wake(stalled)
             offsets, end = await drain(stalled)
             self.assertEqual(offsets, list(range(1, len(offsets) + 1)), "not a contiguous prefix")
             self.assertLess(len(offsets), total)
@@ -93,7 +93,7 @@ class Backlog(Case):
             dropped = sum(v for k, v in counts.items() if k.startswith("streamcast_connections_closed") and "too_slow" in k)
             self.assertEqual(dropped, 1)
 
-    async def test_who_was_dropped_gets_no_more_of_a_stream_that_is_deleted(self):
+    async def test_dropped_subscriber_does_not_get_its_backlog_after_the_stream_is_deleted(self):
         async with Broker() as broker:
             await http(broker.port, "POST", "/v1/streams", body=b'{"name":"h"}')
             stalled, _ = await broker.attach("h", receive_buffer=TINY)
@@ -106,7 +106,7 @@ class Backlog(Case):
             self.assertEqual((offsets, end.code), (list(range(1, len(offsets) + 1)), 4429))
             self.assertLess(len(offsets), 8192)
 
-    async def test_whom_erasures_send_to_the_log_is_not_dropped_for_a_large_batch(self):
+    async def test_subscriber_demoted_to_replay_by_erasures_is_not_dropped_for_a_large_batch(self):
         async def publish(count: int, pause_s: float):
             peer, _ = await broker.attach("r", "?publish")
             while True:
@@ -134,33 +134,33 @@ class Backlog(Case):
                 task.cancel()
             self.assertEqual(ended, [])
 
-    async def test_one_batch_beyond_the_backlog_drops_nobody_that_reads(self):
+    async def test_batch_larger_than_max_backlog_does_not_drop_a_reading_subscriber(self):
         async with Broker(stream("r", A, max_backlog=4)) as broker:
             peer, _ = await broker.attach("r")
             await broker.publish("r", rows(0, 500))
             offsets, end = await drain(peer, 500)
             self.assertEqual((offsets, end), (list(range(1, 501)), None))
 
-    async def test_the_console_tells_the_lag_of_a_subscriber_with_a_filter(self):
+    async def test_console_reports_the_lag_of_a_filtered_subscriber(self):
         async with Broker(stream("r", A)) as broker:
-            stalled, _ = await Stalled.open(broker, "r?where=%7B%22id%22:0%7D")
+            stalled, _ = await StalledSubscriber.open(broker, "r?where=%7B%22id%22:0%7D")
             self.addCleanup(stalled.abort)
             console, _ = await broker.attach("_console")
             async with asyncio.timeout(PATIENCE_S):
                 while not any(told["lag_frames"] for sample in await console.take() for told in json.loads(sample)[2]["streams"]):
                     await broker.publish("r", *[row(0, WIDE * 10)] * 100)
 
-    async def test_rows_that_do_not_match_are_no_backlog(self):
+    async def test_filtered_out_rows_do_not_count_as_backlog(self):
         async with Broker(stream("r", A, max_backlog=4)) as broker:
-            peer, _ = await Stalled.open(broker, "r?where=%7B%22name%22:%22y%22%7D")
+            peer, _ = await StalledSubscriber.open(broker, "r?where=%7B%22name%22:%22y%22%7D")
             await self.fill(broker, "r", 100)
             await broker.publish("r", row(1, "y"))
-            Stalled.wake(peer)
+            StalledSubscriber.wake(peer)
             offsets, end = await drain(peer, 5001)
             self.assertEqual((offsets, end), ([5001], None))
 
-    async def test_rows_go_out_while_many_feeds_keep_the_shard_busy(self):
-        """Each has to look at every row. Who reads all that it is sent is not to pay for that."""
+    async def test_rows_are_sent_promptly_while_many_feeds_load_the_shard(self):
+        """Every feed inspects every row. A subscriber that keeps reading must not be dropped or demoted because of that."""
         async with Broker(stream("r", A, max_backlog=1_000_000), args=TWO_CORES, max_backlog_bytes=4 << 20) as broker:
             peer, _ = await broker.attach("r")
             others = [await broker.attach("r", f"?conflate=name&every_ms={every}") for every in range(1, 401)]
@@ -177,39 +177,39 @@ class Backlog(Case):
             counts = await broker.metrics()
             self.assertEqual(sum(v for k, v in counts.items() if k.startswith("streamcast_demoted_subscribers_total")), 0)
 
-    async def test_bytes_are_bounded_too(self):
-        """Large rows stay below max_backlog frames and would fill the memory."""
+    async def test_stalled_subscriber_is_dropped_at_max_backlog_bytes(self):
+        """Large rows stay below `max_backlog` frames, so only the byte limit bounds memory."""
         async with Broker(stream("r", A), max_backlog_bytes=4 << 20) as broker:
             before = broker.resident_bytes()
-            stalled, _ = await Stalled.open(broker, "r")
-            # One at a time until its socket is full: before that it is the broker that would be behind.
+            stalled, _ = await StalledSubscriber.open(broker, "r")
+            # Publish one row at a time until the socket is full; until then any lag would be the broker's own.
             for i in range(20):
                 await broker.publish("r", row(i, "x" * 500_000))
             replies = await broker.publish("r", *(row(i, "x" * 500_000) for i in range(100)))
             self.assertTrue(all("ok" in reply for reply in replies))
             self.assertLess(broker.resident_bytes() - before, 100 << 20)
-            Stalled.wake(stalled)
+            StalledSubscriber.wake(stalled)
             offsets, end = await drain(stalled)
             self.assertEqual(offsets, list(range(1, len(offsets) + 1)))
             self.assertEqual(end.code, 4429)
 
-    async def test_a_replay_that_outlasts_the_backlog_goes_on_from_the_log(self):
-        """A reader that takes its time and never stops: what comes live meanwhile is far more than its backlog."""
+    async def test_slow_replay_continues_from_the_log_when_live_rows_exceed_the_backlog(self):
+        """The subscriber reads slowly but steadily while far more than `max_backlog` live rows arrive."""
         stood_s = []
         for _ in range(5):
             try:
-                return await self.outlast(stood_s)
+                return await self.replay_slowly_under_load(stood_s)
             except Closed:
-                # Nor may the machine: a reader that takes nothing for two seconds has stopped.
+                # Retry if the test itself was paused: a subscriber that reads nothing for two seconds counts as stalled.
                 if stood_s.pop() < 1:
                     raise
         self.fail("the machine stands still all the time")
 
-    async def outlast(self, stood_s: list[float]) -> None:
-        """Puts down for how long nothing was read at most."""
+    async def replay_slowly_under_load(self, stood_s: list[float]) -> None:
+        """Runs one attempt and appends its longest gap between reads, in seconds, to `stood_s`."""
         async with Broker(stream("r", A, max_backlog=16, max_replay=None)) as broker:
             before = await self.fill(broker, "r", 150)
-            peer, hello = await Stalled.open(broker, "r?offset=1")
+            peer, hello = await StalledSubscriber.open(broker, "r?offset=1")
             self.assertEqual(hello["replay"], [1, before + 1])
             offsets: list[int] = []
             stood_s.append(0)
@@ -218,7 +218,7 @@ class Backlog(Case):
             async def trickle(count: int, pause: float) -> None:
                 nonlocal read
                 while len(offsets) < count:
-                    Stalled.wake(peer)
+                    StalledSubscriber.wake(peer)
                     try:
                         offsets.extend(json.loads(payload)[0] for payload in await asyncio.wait_for(peer.take(), PATIENCE_S))
                     finally:
@@ -240,8 +240,8 @@ class Backlog(Case):
                 await trickle(total, 0)
             self.assertEqual(offsets, list(range(1, total + 1)))
 
-    async def test_a_replay_of_a_busy_stream_is_not_dropped_in_its_first_moments(self):
-        """With the default backlog, which a stream of 100,000 rows a second fills in 80 ms."""
+    async def test_replay_of_a_busy_stream_is_not_dropped_at_its_start(self):
+        """Uses the default backlog, which a stream of 100,000 rows per second fills in 80 ms."""
         async with Broker(stream("r", A)) as broker:
             before = await self.fill(broker, "r", 150)
             publisher, _ = await broker.attach("r", "?publish")
@@ -252,15 +252,15 @@ class Backlog(Case):
             self.assertIsNone(end)
             self.assertEqual(offsets, list(range(1, before + 9_001)))
 
-    async def test_who_still_reads_its_replay_from_the_socket_is_not_dropped(self):
-        """The broker is through with the log long before its peer is."""
+    async def test_subscriber_still_draining_its_replay_from_the_socket_is_not_dropped(self):
+        """The broker finishes reading the log long before the subscriber has received it."""
         async with Broker(stream("r", A, max_backlog=300)) as broker:
             before = await self.fill(broker, "r", 8)
             peer, _ = await broker.attach("r", "?offset=1", receive_buffer=TINY)
             seen: list[int] = []
 
             async def trickle() -> None:
-                Stalled.wake(peer)
+                StalledSubscriber.wake(peer)
                 seen.extend(json.loads(payload)[0] for payload in await asyncio.wait_for(peer.take(), PATIENCE_S))
                 peer.transport.pause_reading()
                 await asyncio.sleep(0.02)
@@ -271,62 +271,62 @@ class Backlog(Case):
             while not live.done():
                 await trickle()
             total = before + await live
-            Stalled.wake(peer)
+            StalledSubscriber.wake(peer)
             offsets, end = await drain(peer, total)
             self.assertIsNone(end)
             self.assertEqual(seen + offsets, list(range(1, total + 1)))
 
-    async def test_a_replay_that_pauses_goes_on_from_the_log(self):
-        """With the default backlog: while the broker still reads the log for it, and when all of that is in its socket."""
+    async def test_paused_replay_continues_from_the_log(self):
+        """Uses the default backlog. Pauses once mid-replay and once with the whole replay in the socket buffer."""
         for frames in 150, 8:
             with self.subTest(frames):
                 async with Broker(stream("r", A)) as broker:
                     before = await self.fill(broker, "r", frames)
-                    peer, _ = await Stalled.open(broker, "r?offset=1")
-                    await until_stuck(broker)
+                    peer, _ = await StalledSubscriber.open(broker, "r?offset=1")
+                    await until_replay_stalls(broker)
                     await broker.publish("r", *[rows(0, 1_000, "x" * 300)] * 40)
-                    Stalled.wake(peer)
+                    StalledSubscriber.wake(peer)
                     offsets, end = await drain(peer, before + 40_000)
                     self.assertIsNone(end)
                     self.assertEqual(offsets, list(range(1, before + 40_001)))
 
-    async def test_a_replay_that_stands_still_is_bound_by_a_small_backlog_however_old_it_is(self):
+    async def test_stalled_replay_is_dropped_at_a_small_max_backlog(self):
         async with Broker(stream("r", A, max_backlog=16, max_replay=None)) as broker:
             before = await self.fill(broker, "r", 150)
-            peer, _ = await Stalled.open(broker, "r?offset=1")
-            await until_stuck(broker)
+            peer, _ = await StalledSubscriber.open(broker, "r?offset=1")
+            await until_replay_stalls(broker)
             await broker.publish("r", *(row(i) for i in range(40)))
-            Stalled.wake(peer)
+            StalledSubscriber.wake(peer)
             offsets, end = await drain(peer)
             self.assertEqual(offsets, list(range(1, len(offsets) + 1)))
             self.assertTrue(before + 16 <= len(offsets) < before + 40, len(offsets))
             self.assertEqual((end.code, json.loads(end.reason)), (4429, {"error": "too_slow", "backlog": 16}))
 
-    async def test_slow_replay_serves_a_stalled_subscriber_from_the_log(self):
+    async def test_slow_replay_policy_serves_a_stalled_subscriber_from_the_log(self):
         async with Broker(stream("r", A, max_backlog=16, max_replay=None, slow="replay")) as broker:
-            peer, _ = await Stalled.open(broker, "r")
-            filtered, _ = await Stalled.open(broker, "r?where=%7B%22name%22:%22y%22%7D")
+            peer, _ = await StalledSubscriber.open(broker, "r")
+            filtered, _ = await StalledSubscriber.open(broker, "r?where=%7B%22name%22:%22y%22%7D")
             total = await self.fill(broker, "r", 200)
             last = await broker.publish("r", *(row(i, "y") for i in range(40)))
             for waiting, want in ((peer, range(1, total + 41)), (filtered, range(total + 1, total + 41))):
-                Stalled.wake(waiting)
+                StalledSubscriber.wake(waiting)
                 offsets, end = await drain(waiting, want[-1])
                 self.assertEqual((offsets, end), (list(want), None))
-            # Back on the feed: what comes now comes live.
+            # Both subscribers have rejoined the feed, so the next row arrives live.
             (reply,) = await broker.publish("r", row(1, "y"))
             for waiting in (peer, filtered):
                 offsets, end = await drain(waiting, reply["ok"][0])
                 self.assertEqual((offsets, end), ([last[-1]["ok"][0] + 1], None))
 
-    async def test_who_comes_back_from_the_log_has_each_row_that_it_wants_however_few_came_meanwhile(self):
-        """One, up to its backlog, or more. Rows with the id 0 are not for the filter."""
+    async def test_demoted_subscriber_rejoins_the_feed_without_missing_rows(self):
+        """One row, a full backlog, or more is published while it is demoted. Rows with id 0 do not match the filter."""
         for query, ids, counts in ("", (0, 1), (1, 4, 5)), ("?where=%7B%22id%22:1%7D", (1,), (2,)):
             with self.subTest(query):
                 async with Broker(stream("r", A, max_backlog=4, max_replay=None, slow="replay"), args=TWO_CORES) as broker:
                     peer, _ = await broker.attach("r", query, receive_buffer=65_536)
 
                     async def publish(*sent: int, name: str = "") -> list[int]:
-                        """The offsets of those that it wants."""
+                        """Publishes rows with these ids and returns the offsets of those that match the filter."""
                         replies = await broker.publish("r", *(row(i, name) for i in sent))
                         return [reply["ok"][0] for i, reply in zip(sent, replies) if i in ids]
 
@@ -337,39 +337,39 @@ class Backlog(Case):
                     for meanwhile in counts:
                         peer.transport.pause_reading()
                         before, want = await demoted(), []
-                        # So wide that its backlog is more than is read ahead for it.
+                        # The rows are wide enough for the backlog to exceed the replay read-ahead.
                         while await demoted() == before:
                             want += await publish(next(turns), name="x" * 500_000)
                             self.assertLess(len(want), 200, "it stays in the feed")
                         last = want[-1]
                         want += await publish(*[1, 0, 1, 0, 1][:meanwhile])
-                        Stalled.wake(peer)
+                        StalledSubscriber.wake(peer)
                         offsets, _ = await drain(peer, last, soon_s=0)
                         want += await publish(0, 1)
                         more, end = await drain(peer, want[-1], soon_s=0)
                         self.assertEqual((offsets + more, end), (want, None), meanwhile)
 
-    async def test_who_is_alone_in_the_log_for_long_comes_back_to_the_feed(self):
-        """Nobody is in the feed meanwhile, for longer than a shard gets the rows of a stream that nobody follows."""
+    async def test_only_subscriber_rejoins_the_feed_after_a_long_demotion(self):
+        """The feed stays empty for longer than a shard keeps receiving rows of a stream without subscribers."""
         async with Broker(stream("r", A, max_backlog=16, max_replay=None, slow="replay")) as broker:
-            peer, _ = await Stalled.open(broker, "r")
+            peer, _ = await StalledSubscriber.open(broker, "r")
             await self.fill(broker, "r", 150)
             await asyncio.sleep(8)
             await self.fill(broker, "r", 2)
-            Stalled.wake(peer)
+            StalledSubscriber.wake(peer)
             for total in (7600, 7650):
                 offsets, end = await drain(peer, total)
                 self.assertEqual((offsets[-1:], end), ([total], None))
                 await self.fill(broker, "r", 1)
 
-    async def test_slow_replay_keeps_memory_flat(self):
+    async def test_slow_replay_policy_keeps_memory_bounded(self):
         async with Broker(stream("r", A, max_backlog=16, max_replay=None, slow="replay"), max_backlog_bytes=4 << 20) as broker:
-            peers = [(await Stalled.open(broker, "r"))[0] for _ in range(20)]
+            peers = [(await StalledSubscriber.open(broker, "r"))[0] for _ in range(20)]
             await self.fill(broker, "r", 100)
             early = broker.resident_bytes()
             await self.fill(broker, "r", 600)
             self.assertLess(broker.resident_bytes() - early, 48 << 20)
-            Stalled.wake(peers[0])
+            StalledSubscriber.wake(peers[0])
             offsets, end = await drain(peers[0], 35_000)
             self.assertEqual((offsets, end), (list(range(1, 35_001)), None))
 

@@ -1,4 +1,4 @@
-"""What the connections of a shard may hold together: `max_shard_buffer_bytes` (docs/wire.md section 8)."""
+"""Per-shard limits on connection buffers and filters: `max_shard_buffer_bytes` and `max_shard_filter_bytes`."""
 
 import asyncio
 import json
@@ -8,29 +8,29 @@ from urllib.parse import quote
 
 from broker import A, PATIENCE_S, Broker, Case, Closed, row, rows, stream
 from harness.ws import PING, TEXT, frame
-from test_backlog import TINY, Stalled, drain
+from test_backlog import TINY, StalledSubscriber, drain
 from test_shedding import ONE_SHARD, peak_bytes
 
 BOUND = 8 << 20
 LARGE = frame(TEXT, row(0, "x" * 1_000_000).encode())
 
 
-async def figure(broker: Broker, name: str) -> float:
+async def shard_metric(broker: Broker, name: str) -> float:
     return (await broker.metrics())[f'streamcast_{name}{{shard="0"}}']
 
 
 async def settled(broker: Broker, name: str) -> float:
-    """A figure, once it is not zero and has not changed for a second."""
+    """Returns a metric once it is non-zero and has not changed for one second."""
     async with asyncio.timeout(PATIENCE_S):
         before = 0
-        while (now := await figure(broker, name)) != before or not now:
+        while (now := await shard_metric(broker, name)) != before or not now:
             before = now
             await asyncio.sleep(1)
     return now
 
 
-def deaf(broker: Broker, query: str) -> socket.socket:
-    """Asks for an upgrade and reads nothing. With the packets of an Ethernet the broker's socket takes far less than on loopback."""
+def non_reading_peer(broker: Broker, query: str) -> socket.socket:
+    """Sends an upgrade request and reads nothing. An Ethernet-sized MSS keeps the broker's send buffer small."""
     peer = socket.socket()
     peer.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, TINY)
     peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 1460)
@@ -42,19 +42,19 @@ def deaf(broker: Broker, query: str) -> socket.socket:
 
 
 def greeting_of(peer: socket.socket) -> dict:
-    """What a `deaf` peer was sent first, if that is more than 64 KiB."""
+    """Reads the greeting from a raw socket. The greeting must be longer than 64 KiB."""
     with peer.makefile("rb") as bytes_in:
         while bytes_in.readline().strip():
             pass
         return json.loads(bytes_in.read(int.from_bytes(bytes_in.read(10)[2:])))
 
 
-class Buffers(Case):
+class ShardBufferLimit(Case):
     def broker(self, **declared) -> Broker:
         settings = dict(max_shard_buffer_bytes=BOUND, max_inbound_bytes=4 << 20, keepalive_ping_s=600)
         return Broker(stream("r", A, **declared), args=ONE_SHARD, **settings)
 
-    async def test_large_messages_of_many_take_turns_and_nothing_is_refused(self):
+    async def test_large_messages_from_many_publishers_are_throttled_not_rejected(self):
         async with self.broker(durable=False) as broker:
             peers = [(await broker.attach("r", "?publish"))[0] for _ in range(200)]
             before = peak_bytes(broker)
@@ -66,10 +66,10 @@ class Buffers(Case):
             for peer in peers * 2:
                 self.assertIn("ok", json.loads(await asyncio.wait_for(peer.first(), PATIENCE_S)))
             self.assertLess(peak_bytes(broker) - before, 50 << 20)
-            self.assertGreater(await figure(broker, "read_waits_total"), 0)
-            self.assertEqual(await figure(broker, "incoming_bytes"), 0)
+            self.assertGreater(await shard_metric(broker, "read_waits_total"), 0)
+            self.assertEqual(await shard_metric(broker, "incoming_bytes"), 0)
 
-    async def test_messages_that_wait_for_the_writer_count(self):
+    async def test_messages_waiting_for_the_writer_count_toward_the_limit(self):
         async with self.broker(max_inbound=1) as broker:
             peers = [(await broker.attach("r", "?publish"))[0] for _ in range(150)]
             for peer in peers:
@@ -77,16 +77,16 @@ class Buffers(Case):
             replies = asyncio.gather(*(peer.first() for peer in peers))
             async with asyncio.timeout(2 * PATIENCE_S):
                 while not replies.done():
-                    self.assertLess(await figure(broker, "incoming_bytes"), 2 * BOUND + len(peers) * (32 << 10))
+                    self.assertLess(await shard_metric(broker, "incoming_bytes"), 2 * BOUND + len(peers) * (32 << 10))
                     await asyncio.sleep(0.05)
             self.assertEqual(sorted(json.loads(reply)["ok"][0] for reply in await replies), list(range(1, 151)))
 
-    async def test_who_sits_on_half_a_message_goes_when_others_need_the_room(self):
+    async def test_peer_stalled_mid_message_is_closed_when_the_buffer_is_needed(self):
         async with self.broker() as broker:
             sitters = [(await broker.attach("r", query))[0] for query in ["?publish", "?where=%7B%22id%22:7%7D"] * 6]
             for sitter in sitters:
                 sitter.transport.write(LARGE[:-1])
-                await figure(broker, "incoming_bytes")
+                await shard_metric(broker, "incoming_bytes")
             self.assertGreater(await settled(broker, "incoming_bytes"), BOUND)
             self.assertEqual(await broker.publish("r", rows(0, 2)), [{"ok": [1, 2]}])
             publisher, _ = await broker.attach("r", "?publish")
@@ -95,28 +95,28 @@ class Buffers(Case):
             offsets, end = await drain(sitters[0])
             self.assertEqual((offsets, end.code), ([], 1013))
 
-    async def test_stalled_replays_keep_little_and_miss_nothing(self):
+    async def test_stalled_replays_buffer_little_and_miss_no_rows(self):
         async with self.broker() as broker:
             await broker.publish("r", *(rows(0, 400, "x" * 2000) for _ in range(10)))
-            peers = [(await Stalled.open(broker, "r?offset=0"))[0] for _ in range(100)]
+            peers = [(await StalledSubscriber.open(broker, "r?offset=0"))[0] for _ in range(100)]
             self.assertLess(await settled(broker, "outgoing_bytes"), BOUND + len(peers) * (48 << 10))
             quick, _ = await broker.attach("r", "?offset=0")
-            Stalled.wake(peers[-1])
+            StalledSubscriber.wake(peers[-1])
             for peer in (quick, peers[-1]):
                 self.assertEqual(await drain(peer, 4000), (list(range(1, 4001)), None))
 
-    async def test_greetings_that_nobody_takes_share_their_schema(self):
+    async def test_unread_greetings_share_one_copy_of_the_schema(self):
         columns = {f"c{i}_{'x' * 100}": {"type": ["integer", "null"]} for i in range(3200)}
         declared = stream("r", {"type": "object", "properties": columns})
         async with Broker(declared, args=ONE_SHARD, max_shard_buffer_bytes=BOUND) as broker:
-            peers = [deaf(broker, query) for query in ["", "?publish", "?offset=0"] * 30]
+            peers = [non_reading_peer(broker, query) for query in ["", "?publish", "?offset=0"] * 30]
             self.assertLess(await settled(broker, "outgoing_bytes"), len(peers) << 10)
             for peer in peers[:3]:
                 self.assertEqual(list((await asyncio.to_thread(greeting_of, peer))["schema"]["properties"]), list(columns))
             for peer in peers:
                 peer.close()
 
-    async def test_pongs_that_nobody_reads_count(self):
+    async def test_unread_pongs_count_toward_the_limit(self):
         pings = frame(PING, b"x" * 125) * 50_000
         async with self.broker() as broker:
             peers = [(await broker.attach("r", receive_buffer=TINY))[0] for _ in range(30)]
@@ -127,10 +127,10 @@ class Buffers(Case):
             self.assertEqual(await broker.publish("r", row(0)), [{"ok": [1]}])
 
 
-class Filters(Case):
-    """`max_shard_filter_bytes`."""
+class ShardFilterLimit(Case):
+    """The per-shard memory limit for filters, `max_shard_filter_bytes`."""
 
-    async def test_long_filters_are_refused_while_others_have_the_room(self):
+    async def test_large_filter_is_closed_with_1013_while_the_limit_is_used_up(self):
         def where(name: str, values: int) -> str:
             return "?where=" + quote(json.dumps({name: list(range(values))}, separators=(",", ":")), safe=",")
 
@@ -149,11 +149,11 @@ class Filters(Case):
             for peer in peers:
                 peer.close()
             async with asyncio.timeout(PATIENCE_S):
-                while await figure(broker, "filter_bytes") > 1 << 20:
+                while await shard_metric(broker, "filter_bytes") > 1 << 20:
                     await asyncio.sleep(0.05)
             await broker.attach("r", where("again", 5_000))
 
-    async def test_one_that_never_fits_is_refused_for_good(self):
+    async def test_filter_larger_than_the_limit_is_closed_with_4400(self):
         query = "?where=" + quote(json.dumps({"c": list(range(5_000))}, separators=(",", ":")), safe=",")
         async with Broker(stream("r"), args=ONE_SHARD, max_shard_filter_bytes=1 << 20) as broker:
             with self.assertRaises(Closed) as end:
@@ -161,17 +161,17 @@ class Filters(Case):
             self.assertEqual(end.exception.code, 4400)
             self.assertIn("fewer values", end.exception.reason)
 
-    async def test_one_that_has_most_of_the_room_can_come_back(self):
+    async def test_subscriber_whose_filter_uses_most_of_the_limit_can_reconnect(self):
         query = "?where=" + quote(json.dumps({"c": list(range(2_000))}, separators=(",", ":")), safe=",")
         async with Broker(stream("r"), args=ONE_SHARD, max_shard_filter_bytes=1 << 20) as broker:
             for _ in range(3):
                 peer, _ = await broker.attach("r", query)
                 peer.abort()
                 async with asyncio.timeout(PATIENCE_S):
-                    while await figure(broker, "connections") > 0:
+                    while await shard_metric(broker, "connections") > 0:
                         await asyncio.sleep(0.01)
 
-    async def test_one_that_repeats_a_value_counts_by_its_text(self):
+    async def test_filter_with_repeated_values_is_charged_for_its_text_size(self):
         query = "?where=" + quote('{"c":[%s]}' % ",".join(["1e15"] * 12_000), safe=",")
         async with Broker(stream("r"), args=ONE_SHARD, max_shard_filter_bytes=1 << 20) as broker:
             with self.assertRaises(Closed) as end:

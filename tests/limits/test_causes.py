@@ -1,4 +1,4 @@
-"""Connections that the broker ends are counted, when it does and by its reason: docs/operations.md says to alert on that."""
+"""Metrics and log lines for closed connections: each close is counted once, under its cause."""
 
 import asyncio
 import json
@@ -8,11 +8,11 @@ import unittest
 from websockets import ConnectionClosed
 
 from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, Closed, row, rows, stream
-from test_backlog import WIDE, Stalled
+from test_backlog import WIDE, StalledSubscriber
 
 
-async def comes_to(broker: Broker, name: str, is_it) -> float:
-    """Waits until the sum of the series that have `name` in theirs is as wanted; that sum."""
+async def wait_for_metric(broker: Broker, name: str, is_it) -> float:
+    """Waits until the sum of the metric series containing `name` satisfies the predicate, and returns that sum."""
     found = None
     try:
         async with asyncio.timeout(PATIENCE_S):
@@ -23,22 +23,22 @@ async def comes_to(broker: Broker, name: str, is_it) -> float:
     return found
 
 
-class Causes(Case):
+class CloseCauses(Case):
     async def closed(self, broker: Broker, cause: str, count: int) -> None:
-        await comes_to(broker, f'cause="{cause}"', lambda found: found == count)
+        await wait_for_metric(broker, f'cause="{cause}"', lambda found: found == count)
 
-    async def test_a_subscriber_counts_when_it_is_dropped_and_not_again_when_it_is_killed(self):
+    async def test_dropped_subscriber_is_counted_once_as_too_slow(self):
         async with Broker(stream("r", A, max_backlog=64)) as broker:
-            stalled, _ = await Stalled.open(broker, "r")
+            stalled, _ = await StalledSubscriber.open(broker, "r")
             await broker.publish("r", *(rows(i * 50, 50, WIDE) for i in range(160)))
             await self.closed(broker, "too_slow", 1)
             self.assertEqual((await broker.metrics())['streamcast_stream_subscribers{stream="r"}'], 1, "it is not let go yet")
             stalled.abort()
-            await comes_to(broker, "streamcast_stream_subscribers", lambda found: found == 0)
+            await wait_for_metric(broker, "streamcast_stream_subscribers", lambda found: found == 0)
             await self.closed(broker, "too_slow", 1)
             await self.closed(broker, "peer", 1)
 
-    async def test_who_is_sent_away_and_goes_without_a_word_has_not_left_by_itself(self):
+    async def test_peer_that_aborts_after_a_protocol_close_is_counted_under_protocol(self):
         async with Broker(stream("r", A, max_message_bytes=1024)) as broker:
             publisher, _ = await broker.attach("r", "?publish")
             publisher.send(row(1, WIDE).encode())
@@ -49,11 +49,11 @@ class Causes(Case):
             await self.closed(broker, "protocol", 1)
             await self.closed(broker, "peer", 0)
 
-    async def test_the_log_tells_of_a_row_that_is_too_large_for_a_subscriber(self):
+    async def test_row_too_large_for_a_subscriber_is_logged_with_a_rate_limit(self):
         import streamcast
 
         async with Broker(stream("r", A), args=TWO_CORES) as broker:
-            # It may come in, and grows on its way out.
+            # The row just fits the inbound limit; its outbound frame is larger.
             await broker.publish("r", row(1, "x" * ((1 << 20) - len(row(1, "")))))
             async with streamcast.connect(broker.uri("r"), offset=streamcast.EARLIEST, max_size=2 << 20) as subscriber:
                 await subscriber.recv()

@@ -1,4 +1,4 @@
-"""How many connections there may be, and how long one may take to say what it wants or to prove that it lives."""
+"""Connection limits, request timeouts, keepalive, and shutdown with open connections."""
 
 import asyncio
 import contextlib
@@ -12,11 +12,11 @@ import unittest
 from broker import A, PATIENCE_S, Broker, Case, Closed, Conn, Peer, Refused, eventually, http, row, rows, soon, stream
 from harness.server import free_port
 from peer import CLOSE, PING, frame, upgrade
-from test_causes import comes_to
+from test_causes import wait_for_metric
 
 
 async def ends(reader, within: float) -> tuple[bytes, float]:
-    """What a socket says until it ends, and after how many seconds."""
+    """Reads until EOF. Returns the bytes received and the elapsed seconds."""
     began = time.monotonic()
     said = b""
     with contextlib.suppress(ConnectionError):
@@ -26,9 +26,9 @@ async def ends(reader, within: float) -> tuple[bytes, float]:
     return said, time.monotonic() - began
 
 
-class Connections(Case):
-    async def test_max_connections(self):
-        """One more is not served; it never gets half an answer; and a place that becomes free is used."""
+class ConnectionLimits(Case):
+    async def test_connection_beyond_max_connections_waits_for_a_free_slot(self):
+        """The extra connection gets no greeting while the limit is reached; a freed slot is reused."""
         async with Broker(stream("r", A), max_connections=20) as broker:
             held = [(await broker.attach("r"))[0] for _ in range(20)]
             late = asyncio.create_task(broker.attach("r"))
@@ -45,7 +45,7 @@ class Connections(Case):
                     except (Closed, Refused, OSError):
                         await asyncio.sleep(0.05)
 
-    async def test_the_control_address_takes_few_websockets_beyond_them(self):
+    async def test_control_listener_allows_few_websockets_beyond_max_connections(self):
         control = free_port()
         async with Broker(stream("r", A), max_connections=20, control_listen=f"127.0.0.1:{control}") as broker:
             for port in [broker.port] + [control] * (20 + 16 - 1):
@@ -57,7 +57,7 @@ class Connections(Case):
             with self.assertRaisesRegex(Closed, "1013"):
                 await late.first()
 
-    async def test_a_connection_waits_while_the_process_gets_no_descriptor(self):
+    async def test_connection_waits_while_file_descriptors_are_exhausted(self):
         async with Broker(stream("r", A)) as broker:
             subscriber, _ = await broker.attach("r")
             publisher, _ = await broker.attach("r", "?publish")
@@ -70,8 +70,8 @@ class Connections(Case):
             resource.prlimit(broker.process.pid, resource.RLIMIT_NOFILE, limits)
             self.assertEqual((await late)[1]["end_offset"], 2)
 
-    async def test_whoever_comes_alone_after_a_crowd_is_let_in(self):
-        """For a crowd a shard leaves its doorbell off, whether it is less than, just or more than it accepts in a row."""
+    async def test_single_connection_after_a_burst_is_accepted(self):
+        """A shard disables accept notifications during a burst. Covers bursts below, at and above its accept batch size."""
         async with Broker(stream("r", A)) as broker:
             await broker.ready()
             for count in (20, 64, 150):
@@ -84,7 +84,7 @@ class Connections(Case):
                         await asyncio.sleep(0.05)
                         await soon(broker.attach("r"))
 
-    async def test_sockets_that_linger_take_no_more_descriptors(self):
+    async def test_lingering_sockets_do_not_exceed_the_descriptor_budget(self):
         async with Broker(stream("r", A), max_connections=20) as broker:
             await broker.publish("r", row(1))
             before, most = broker.open_files(), 0
@@ -96,7 +96,7 @@ class Connections(Case):
                 most = max(most, broker.open_files())
             self.assertLessEqual(most, before + 30)
 
-    async def test_a_flood_of_pings_that_comes_with_the_request_is_answered_to_the_last(self):
+    async def test_ping_flood_pipelined_with_the_upgrade_is_answered_to_the_end(self):
         async with Broker(stream("r", A)) as broker:
             reader, writer = await asyncio.open_connection("127.0.0.1", broker.port)
             writer.write(upgrade("/r", broker.port) + frame(PING, b"") * 5_000 + frame(PING, b"last"))
@@ -104,7 +104,7 @@ class Connections(Case):
                 await reader.readuntil(b"\x8a\x04last")
             writer.close()
 
-    async def test_descriptors_are_given_back(self):
+    async def test_file_descriptors_are_released(self):
         async with Broker(stream("r", A)) as broker:
             await broker.publish("r", row(1))
             before = broker.open_files()
@@ -120,8 +120,8 @@ class Connections(Case):
                 await http(broker.port, "GET", "/stats")
             await eventually(lambda: broker.open_files() <= before + 2, "descriptors are still open")
 
-    async def test_silence_before_the_request_ends(self):
-        """Nothing at all, half a head, and a head that drips: none may stay for ever."""
+    async def test_incomplete_request_times_out(self):
+        """Covers a silent client, a partial request head, and a head that is sent slowly."""
         async with Broker(stream("r", A)) as broker:
 
             async def silent(first: bytes, drip: bytes):
@@ -146,8 +146,8 @@ class Connections(Case):
             for seconds in await asyncio.gather(silent(b"", b""), silent(head, b""), silent(head, b"A: b\r\n")):
                 self.assertTrue(1 < seconds < 35, f"ended after {seconds:.1f} s")
 
-    async def test_keepalive(self):
-        """A peer that answers pings stays, one that does not is closed 1011 (wire.md section 1.1)."""
+    async def test_peer_that_misses_pongs_is_closed_with_1011(self):
+        """A peer that answers pings stays connected."""
         async with Broker(stream("r", A), keepalive_ping_s=1, keepalive_timeout_s=4) as broker:
             alive = await Conn.open(broker.port, "/r")
             deaf = await Conn.open(broker.port, "/r")
@@ -155,7 +155,7 @@ class Connections(Case):
             for peer in (alive, deaf, publisher):
                 await peer.recv()
             deaf.pong_automatically = publisher.pong_automatically = False
-            # Longer than the broker waits for a pong, which is longer than a machine stands still.
+            # Wait longer than the pong timeout, which in turn is longer than a typical scheduling pause.
             living = asyncio.create_task(alive.recv(7))
             for peer in (deaf, publisher):
                 began = time.monotonic()
@@ -163,7 +163,7 @@ class Connections(Case):
                 self.assertEqual((event.kind, event.code, event.text), ("close", 1011, "keepalive ping timeout"))
                 self.assertLess(time.monotonic() - began, 20)
                 peer.abort()
-            await comes_to(broker, 'cause="keepalive"', lambda closed: closed == 2)
+            await wait_for_metric(broker, 'cause="keepalive"', lambda closed: closed == 2)
             self.assertEqual((await living).kind, "timeout")
             await broker.publish("r", row(1))
             self.assertEqual((await alive.recv()).kind, "text")
@@ -197,7 +197,7 @@ class Connections(Case):
                     got += peer.recv(1 << 16) or self.fail("closed")
                 self.assertLess(got.index(b"anybody?"), 3 << 19)
 
-    async def test_a_close_is_echoed_with_data_queued(self):
+    async def test_close_is_echoed_ahead_of_queued_data(self):
         async with Broker(stream("r", A, max_replay=None)) as broker:
             batch = "[" + ",".join([row(1, "x" * 1000)] * 500) + "]"
             await broker.publish("r", *[batch] * 60)
@@ -212,9 +212,9 @@ class Connections(Case):
             self.assertLess(rows, 30_000, "the close waited for the whole replay")
 
 
-class Stopping(Case):
+class ShutdownWithConnections(Case):
     async def stalled(self, broker: Broker) -> list:
-        """Peers that do not read, do not answer, or are in the middle of something."""
+        """Opens peers that do not read, have sent half a frame, or have sent nothing."""
         batch = "[" + ",".join([row(1, "x" * 1000)] * 500) + "]"
         await broker.publish("r", *[batch] * 40)
         peers = [await Conn.open(broker.port, "/r?offset=1", rcvbuf=4096) for _ in range(5)]
@@ -224,7 +224,7 @@ class Stopping(Case):
         return [*peers, half, silent]
 
     async def test_sigterm_ends_within_stop_timeout(self):
-        # The peers use up half of it. A writer that has not closed the journal in the rest makes the stop a failure.
+        # The peers use half of the timeout. Shutdown fails unless the writer closes the journal in the other half.
         async with Broker(stream("r", A, max_replay=None), stop_timeout_s=12) as broker:
             peers = await self.stalled(broker)
             began = time.monotonic()
@@ -232,11 +232,11 @@ class Stopping(Case):
             self.assertLess(time.monotonic() - began, 12 + 6)
             del peers
 
-    async def test_second_sigterm_ends_at_once(self):
+    async def test_second_sigterm_exits_immediately(self):
         async with Broker(stream("r", A, max_replay=None), stop_timeout_s=60) as broker:
             peers = await self.stalled(broker)
             broker.process.terminate()
-            # Two that are pending at once are one.
+            # Wait for the first signal to be handled: pending signals are coalesced.
             await eventually(lambda: '"stopping"' in broker.log_path.read_text(), "the first is not heard of")
             await asyncio.sleep(0.5)
             if broker.alive:
@@ -247,7 +247,7 @@ class Stopping(Case):
             self.assertEqual(len(await broker.log_of("r")), 20_000)
             del peers
 
-    async def test_peers_are_told_1001(self):
+    async def test_shutdown_closes_peers_with_1001(self):
         for number in signal.SIGTERM, signal.SIGINT:
             async with Broker(stream("r", A), prefix=("env", "--default-signal=INT")) as broker:
                 sub, pub = await Conn.open(broker.port, "/r"), await Conn.open(broker.port, "/r?publish")
@@ -260,8 +260,8 @@ class Stopping(Case):
                 self.assertEqual(await asyncio.to_thread(broker.process.wait, PATIENCE_S), 0)
 
 
-class Replays(Case):
-    async def test_stalled_replays_hold_little_and_disturb_nobody(self):
+class StalledReplays(Case):
+    async def test_stalled_replays_use_bounded_memory_and_do_not_delay_live_rows(self):
         async with Broker(stream("r", A, max_replay=None)) as broker:
             batch = "[" + ",".join([row(1, "x" * 500)] * 1000) + "]"
             await broker.publish("r", *[batch] * 100)

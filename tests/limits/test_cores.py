@@ -1,4 +1,4 @@
-"""Who runs on which core, and what is told of that and of the shards' work (operations.md)."""
+"""CPU affinity and priority of broker threads, io_uring startup errors, and per-shard metrics."""
 
 import json
 import os
@@ -11,16 +11,16 @@ from pathlib import Path
 from broker import A, PATIENCE_S, TWO_CORES, Broker, StartFailed, eventually, row, rows, soon, stream
 from faults import injecting
 from harness.server import OWN_ADAPTER, Adapter, Server
-from test_backlog import WIDE, Stalled
-from test_causes import comes_to
-from test_commands import Commands
-from test_late_shard import held, thread_of
+from test_backlog import WIDE, StalledSubscriber
+from test_causes import wait_for_metric
+from test_commands import CliTestCase
+from test_late_shard import paused_thread, thread_of
 
 ALLOWED = sorted(os.sched_getaffinity(0))
 
 
-class Cores(Commands):
-    async def test_a_core_that_is_not_there_is_named_and_the_others_are_used(self):
+class CpuAffinityAndShardMetrics(CliTestCase):
+    async def test_unavailable_core_is_reported_and_the_others_are_used(self):
         core = ALLOWED[0]
         self.assertIn("not there: 8000", await self.command("--check", "--cores", f"{core},8000"))
         async with Broker(stream("r", A), args=["--cores", f"{core},8000"]) as broker:
@@ -28,48 +28,48 @@ class Cores(Commands):
             self.assertEqual([line["unavailable"] for line in told if "unavailable" in line], ["8000"])
             self.assertEqual([(line["shards"], line["writer"]) for line in told if line["message"] == "cores"], [(str(core), core)])
 
-    async def test_an_option_with_no_core_that_is_there_is_named(self):
+    async def test_option_with_no_available_core_is_rejected_by_name(self):
         for option in "--cores", "--writer-core", "--background-cores":
             self.assertRegex(await self.command("--check", option, 8000, code=2), rf"none of the cores 8000 .*\({option}\)")
 
     @unittest.skipIf(len(ALLOWED) < 2, "needs two cores")
-    async def test_threads_are_where_they_were_asked_to_be(self):
+    async def test_threads_are_pinned_to_the_configured_cores(self):
         first, second = ALLOWED[:2]
         for words, wanted in (
             (["--cores", f"{first},{second}"], (first, second, second)),
             (["--cores", second, "--writer-core", first, "--background-cores", second], (second, first, second)),
         ):
             async with Broker(stream("r", A), args=words) as broker:
-                # All three have worked then.
+                # Make sure that the shard, writer and HTTP threads have all run.
                 await broker.publish("r", rows(0, 1))
                 await broker.metrics()
                 found = [os.sched_getaffinity(thread_of(broker, name)) for name in ("shard-0", "sc-writer", "http")]
                 self.assertEqual(found, [{core} for core in wanted], words)
                 lake = thread_of(broker, "sc-lake")
-                # No start waits for it to settle.
+                # Startup does not wait for the maintenance thread to set its affinity.
                 await eventually(lambda: os.sched_getaffinity(lake) == {wanted[2]}, "rows are moved on other cores")  # noqa: B023
 
     @unittest.skipIf(len(ALLOWED) < 2, "needs two cores")
-    async def test_the_adapter_keeps_a_broker_to_its_cores_wherever_the_caller_is(self):
+    async def test_adapter_pins_the_broker_regardless_of_the_callers_affinity(self):
         first, second = ALLOWED[:2]
         for caller in f"{first}", f"{first},{second}":
             with self.subTest(caller=caller), tempfile.TemporaryDirectory() as home:
-                # Nor does the caller's locale matter.
+                # The caller's locale must not matter either.
                 prefix = ["env", "LC_ALL=C", "PYTHONUTF8=0", f"CORES={second}", "taskset", "-c", caller]
                 server = Server(Adapter(str(OWN_ADAPTER)), Path(home) / "root", {"streams": [stream("größe", A)]}, prefix)
                 try:
                     await server.start()
-                    # Threads that are not pinned have what the first one has.
+                    # Unpinned threads inherit the main thread's affinity.
                     self.assertEqual(os.sched_getaffinity(server.process.pid), {second})
                 finally:
                     server.kill()
 
     @unittest.skipIf(len(ALLOWED) < 2, "needs two cores")
-    async def test_the_writer_steps_ahead_of_a_busy_program_on_its_core(self):
+    async def test_writer_raises_its_priority_when_a_process_competes_for_its_core(self):
         if os.nice(0) != 0 or subprocess.run(["nice", "-n", "-10", "nice"], capture_output=True).stdout != b"-10\n":
             self.skipTest("needs the right to a niceness of -10")
         first, second = ALLOWED[:2]
-        # In the broker's session: niceness counts only within a group of the scheduler, and a session may be one.
+        # Run the busy loop in the broker's session: niceness applies only within a scheduler autogroup.
         beside = ["sh", "-c", f'taskset -c {second} sh -c "while kill -0 $$; do :; done" & exec "$@"', "sh"]
         async with Broker(stream("r", A), prefix=beside, args=["--cores", f"{first},{second}"]) as broker:
             await broker.publish("r", rows(0, 1))
@@ -78,7 +78,7 @@ class Cores(Commands):
                 self.assertLess(time.monotonic(), deadline, "it stays where it is")
                 await broker.publish("r", rows(0, 1))
 
-    async def test_a_kernel_that_refuses_io_uring_is_told_of_with_the_way_out(self):
+    async def test_io_uring_setup_failure_is_reported_with_a_remedy(self):
         for error, way_out in ("EPERM", "io_uring_disabled=0"), ("ENOSYS", "seccomp profile"), ("ENOMEM", "LimitMEMLOCK"):
             broker = Broker(stream("r", A), prefix=injecting("io_uring_setup", f"error={error}"))
             self.addAsyncCleanup(broker.__aexit__)
@@ -86,14 +86,14 @@ class Cores(Commands):
                 await broker.start()
             self.assertFalse(broker.root.exists(), error)
 
-    async def test_a_shard_that_is_kept_waiting_counts_a_stall(self):
+    async def test_blocked_shard_counts_a_stall(self):
         async with Broker(stream("r", A), prefix=injecting("accept4", "delay_exit=20ms")) as broker:
-            await comes_to(broker, "streamcast_stalls_total", bool)
+            await wait_for_metric(broker, "streamcast_stalls_total", bool)
 
-    async def test_streams_without_a_log_need_no_writer(self):
+    async def test_live_only_streams_do_not_need_the_writer(self):
         async with Broker(stream("typed", A, durable=False), stream("any", durable=False), args=TWO_CORES) as broker:
             await broker.ready()
-            with held(broker, "sc-writer"):
+            with paused_thread(broker, "sc-writer"):
                 for name in "typed", "any":
                     subscriber, _ = await soon(broker.attach(name))
                     self.assertIn("ok", (await soon(broker.publish(name, row(7))))[0])
@@ -103,28 +103,28 @@ class Cores(Commands):
         async with Broker(stream("r", A), args=TWO_CORES) as broker:
             for query in ("", "?where=%7B%22id%22:1%7D", "?where=%7B%22id%22:2%7D") * 3:
                 self.addCleanup((await broker.attach("r", query))[0].abort)
-            await comes_to(broker, "streamcast_feeds{", lambda found: found == 3)
+            await wait_for_metric(broker, "streamcast_feeds{", lambda found: found == 3)
 
-    async def test_a_subscriber_that_is_behind_shows_in_the_lag_of_its_shard(self):
+    async def test_lagging_subscriber_shows_in_the_shard_lag_metric(self):
         async with Broker(stream("r", A, max_backlog=100_000), args=["--cores", ALLOWED[0]]) as broker:
-            peer, _ = await Stalled.open(broker, "r")
+            peer, _ = await StalledSubscriber.open(broker, "r")
             await broker.publish("r", *[rows(0, 100, WIDE)] * 50)
-            await comes_to(broker, 'streamcast_feed_max_lag_frames{shard="0"}', lambda found: 0 < found <= 5000)
-            await comes_to(broker, 'streamcast_longest_turn_seconds{shard="0"}', bool)
+            await wait_for_metric(broker, 'streamcast_feed_max_lag_frames{shard="0"}', lambda found: 0 < found <= 5000)
+            await wait_for_metric(broker, 'streamcast_longest_turn_seconds{shard="0"}', bool)
             peer.abort()
-            await comes_to(broker, 'streamcast_feed_max_lag_frames{shard="0"}', lambda found: found == 0)
+            await wait_for_metric(broker, 'streamcast_feed_max_lag_frames{shard="0"}', lambda found: found == 0)
 
-    async def test_so_does_one_that_was_sent_back_to_the_log_and_on_the_console_without_any_new_row(self):
+    async def test_demoted_subscriber_shows_in_the_lag_metric_and_the_console_while_idle(self):
         async with Broker(stream("r", A, max_backlog=1000, slow="replay"), args=["--cores", ALLOWED[0]]) as broker:
-            peer, _ = await Stalled.open(broker, "r")
+            peer, _ = await StalledSubscriber.open(broker, "r")
             await broker.publish("r", *[rows(0, 100, WIDE)] * 200)
-            await comes_to(broker, "streamcast_demoted_subscribers_total{", bool)
-            await comes_to(broker, 'streamcast_feed_max_lag_frames{shard="0"}', lambda found: 10_000 < found <= 20_000)
+            await wait_for_metric(broker, "streamcast_demoted_subscribers_total{", bool)
+            await wait_for_metric(broker, 'streamcast_feed_max_lag_frames{shard="0"}', lambda found: 10_000 < found <= 20_000)
             console, _ = await broker.attach("_console")
             samples = [json.loads(await soon(console.first()))[2] for _ in range(3)]
             self.assertGreater(samples[-1]["streams"][0]["lag_frames"], 10_000)
             peer.abort()
-            await comes_to(broker, 'streamcast_feed_max_lag_frames{shard="0"}', lambda found: found == 0)
+            await wait_for_metric(broker, 'streamcast_feed_max_lag_frames{shard="0"}', lambda found: found == 0)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Commands on a data root and what is declared for its streams, in the configuration or over the control API."""
+"""Offline commands and startup against streams declared in the configuration or through the control API."""
 
 import asyncio
 import json
@@ -9,17 +9,17 @@ import unittest
 from broker import A, PATIENCE_S, Broker, StartFailed, eventually, http, row, stream
 from disks import unmounted
 from stored import execute
-from test_commands import Commands, carried_out, declare, lines
+from test_commands import CliTestCase, wait_for_operations, declare, lines
 from test_places import WIDER, ids, publishing, schema_file
 
 GUARD = {f"registry.history_guards.r.{key}": value for key, value in (("stream_id", "x"), ("known_offset", 1), ("known_row.id", 0))}
 
 
-class Declared(Commands):
+class DeclaredStreams(CliTestCase):
     def offline(self, broker: Broker, *words, **how):
         return self.command(*words, "--config", broker.home / "streamcast.toml", "--root", broker.root, **how)
 
-    async def test_looking_at_a_new_stream_or_being_refused_does_not_settle_where_its_table_is(self):
+    async def test_read_only_or_rejected_commands_do_not_fix_the_table_location(self):
         broker = publishing()
         self.addAsyncCleanup(broker.__aexit__)
         await self.command("create", "r", "--schema", schema_file(broker, A), "--root", broker.root)
@@ -31,7 +31,7 @@ class Declared(Commands):
         await broker.start()
         self.assertEqual(await broker.publish("r", row(0)), [{"ok": [1]}])
 
-    async def test_the_marks_of_a_retired_stream_go_in_steps_and_none_is_left_for_its_revival(self):
+    async def test_marks_of_a_retired_stream_are_deleted_in_batches_and_none_survives_revive(self):
         async with Broker(registry={}) as broker:
             journal = broker.root / "journal.db"
             remote = "remote", "--broker", f"http://127.0.0.1:{broker.port}"
@@ -40,7 +40,7 @@ class Declared(Commands):
             await broker.stop()
             numbers = "WITH RECURSIVE numbers(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < 20000)"
             execute(journal, f"{numbers} INSERT INTO marks SELECT id, 'p' || n, 1, 1, 0 FROM streams, numbers")
-            # It undoes the transaction that comes to the last one.
+            # The trigger aborts the transaction that deletes the last mark.
             execute(journal, "CREATE TRIGGER last BEFORE DELETE ON marks WHEN old.publisher = 'z' BEGIN SELECT raise(ABORT, 'kept'); END")
             await broker.start()
             await self.begin(*remote, "retire", "r")
@@ -52,7 +52,7 @@ class Declared(Commands):
                 await self.offline(broker, verb, "r")
             self.assertEqual(execute(journal, "SELECT count(*) FROM marks"), [(0,)])
 
-    async def test_a_command_that_fails_behind_its_change_says_that_the_change_holds(self):
+    async def test_command_that_fails_after_its_commit_reports_that_the_change_took_effect(self):
         async with publishing() as broker:
             await broker.publish("r", row(0))
             await broker.stop()
@@ -66,7 +66,7 @@ class Declared(Commands):
             await broker.start()
             self.assertEqual(await ids(broker), [0])
 
-    async def test_a_migration_that_is_repeated_takes_the_old_log_out_of_the_local_tier(self):
+    async def test_retried_migration_evicts_the_old_log_from_the_local_tier(self):
         broker = Broker(**{"registry.profiles.local.revision": "1"})
         broker.adapter.settings["registry.profiles.local.published"] = f"file://{broker.home}/tables"
         async with broker:
@@ -81,7 +81,7 @@ class Declared(Commands):
             await self.remote(broker, "migrate", "r", "--schema", schema_file(broker, WIDER))
             self.assertEqual(execute(broker.root / "lake.db", "SELECT local FROM files"), [(0,)])
 
-    async def test_what_can_never_succeed_is_given_up_with_its_declaration(self):
+    async def test_undeclare_clears_an_operation_that_can_never_succeed(self):
         async with Broker(registry={}) as broker:
             await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
             await broker.publish("r", row(0))
@@ -97,11 +97,11 @@ class Declared(Commands):
             await self.remote(broker, "create", "typo", "--schema", schema_file(broker, WIDER))
             await self.remote(broker, "create", "r", "--schema", schema_file(broker, A), "--open-existing")
             self.assertEqual(await ids(broker), [0])
-            # Under the key that it had before.
+            # Reuses the idempotency key of the removed declaration.
             await declare(broker, "again", A)
             await self.remote(broker, "streams", "again")
 
-    async def test_a_start_that_the_registry_refuses_migrates_nothing(self):
+    async def test_startup_rejected_by_the_registry_migrates_nothing(self):
         async with Broker(registry={}) as broker:
             await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
             await broker.stop()
@@ -112,7 +112,7 @@ class Declared(Commands):
             await broker.start()
             self.assertEqual(await broker.publish("r", row(0)), [{"ok": [1]}])
 
-    async def test_nothing_is_restored_into_a_data_root_that_could_not_start(self):
+    async def test_restore_rejects_an_unusable_data_root_path(self):
         async with publishing() as old:
             await old.publish("r", row(0))
             await old.stop()
@@ -120,14 +120,14 @@ class Declared(Commands):
             self.assertIn("percent sign", told)
             await self.offline(old, "flush", "r")
 
-    async def test_a_declaration_that_cannot_be_read_is_not_taken_for_none(self):
+    async def test_corrupt_declaration_is_an_error_not_a_missing_one(self):
         async with Broker(registry={}) as broker:
             await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
             await broker.stop()
             execute(broker.root / "registry.db", "UPDATE streams SET definition = '{'")
             self.assertIn('declaration of stream "r" cannot be read', await self.offline(broker, "retire", "r", code=4))
 
-    async def test_rows_are_loaded_where_the_profile_of_a_stream_says(self):
+    async def test_ingest_writes_to_the_location_of_the_storage_profile(self):
         broker = Broker(**{"registry.profiles.far.revision": "1"})
         broker.adapter.settings["registry.profiles.far.published"] = f"file://{broker.home}/tables"
         async with broker:
@@ -140,12 +140,12 @@ class Declared(Commands):
             await broker.start()
             await self.remote(broker, "serve", "r")
             self.assertEqual(await ids(broker), [0, 1])
-            # That place is the host's own.
+            # The control API must not reveal the profile's location.
             for path in "/control/v1", "/control/v1/streams", "/control/v1/streams/r":
                 told = (await http(broker.port, "GET", path)).text
                 self.assertEqual(('"far"' in told, broker.home.name in told), (True, False), told)
 
-    async def test_no_stream_is_made_that_could_not_be_served_as_it_is_declared(self):
+    async def test_create_rejects_a_stream_that_conflicts_with_its_declaration(self):
         async with Broker(stream("live", A, durable=False), registry={}) as broker:
             await self.remote(broker, "create", "r", "--schema", schema_file(broker, A), "--sort-by", "id", "--stopped")
             await broker.stop()
@@ -154,7 +154,7 @@ class Declared(Commands):
             await broker.start()
             await self.remote(broker, "serve", "r")
 
-    async def test_a_guarded_history_is_not_ended_before_its_stream_is_declared(self):
+    async def test_history_guard_blocks_migrate_retire_and_undeclare_of_an_undeclared_stream(self):
         async with Broker(registry={}) as broker:
             await broker.stop()
             await self.offline(broker, "create", "g", "--schema", schema_file(broker, A))
@@ -163,7 +163,7 @@ class Declared(Commands):
             for words in ("migrate", "g", "--schema", schema_file(broker, WIDER)), ("retire", "g"), ("undeclare", "g"):
                 self.assertIn("is guarded", await self.offline(broker, *words, code=2))
 
-    async def test_the_command_declares_what_a_guard_asks_for(self):
+    async def test_remote_create_can_declare_the_settings_a_history_guard_requires(self):
         async with Broker(registry={}) as broker:
             made = await http(broker.port, "POST", "/v1/streams", body=json.dumps({"name": "r", "schema": A}).encode())
             self.assertEqual(made.code, 201)
@@ -176,7 +176,7 @@ class Declared(Commands):
             await self.remote(broker, "create", "r", "--schema", schema_file(broker, A), *whole)
             self.assertEqual(await ids(broker), [0])
 
-    async def test_a_stream_is_not_served_unless_it_is_what_its_guard_says(self):
+    async def test_stream_that_violates_its_history_guard_is_not_served(self):
         async with Broker(registry={}) as broker:
             whole = "--exactly-once", "--replay-published", "--max-replay", "unbounded"
             lacking = {"once": whole[1:], "published": whole[:1] + whole[2:], "bounded": whole[:2]}
@@ -207,7 +207,7 @@ class Declared(Commands):
                 self.assertIn(f'\\"{name}\\" {why}', broker.log_path.read_text())
                 self.assertEqual((await http(broker.port, "GET", f"/v1/streams/{name}/entries")).code, 404)
 
-    async def test_a_guarded_stream_is_not_served_without_the_rows_of_a_lost_machine(self):
+    async def test_guarded_stream_is_not_served_after_a_restore_that_skipped_offsets(self):
         broker = Broker()
         tables = f"file://{broker.home}/tables"
         unguarded = broker.adapter.settings = {"registry.profiles.local.revision": "1", "registry.profiles.local.published": tables}
@@ -230,7 +230,7 @@ class Declared(Commands):
             await broker.publish("r", row(1))
             self.assertEqual(await ids(broker), [0, 1])
 
-    async def test_a_guarded_name_is_not_given_to_a_new_stream_and_a_start_migrates_none(self):
+    async def test_history_guard_blocks_stream_creation_and_migration_at_startup(self):
         guards = {f"registry.history_guards.{name}.{key}": value for name in ("g", "r")
                   for key, value in (("stream_id", "x"), ("known_offset", 1), ("known_row.id", 0))}
         async with Broker(stream("r", A), **guards) as broker:
@@ -245,7 +245,7 @@ class Declared(Commands):
             config.write_text(re.sub("(?m)^schema(_file)? = .*$", lambda _: wider, before))
             self.assertIn("is guarded", await self.offline(broker, "serve", "--listen", "127.0.0.1:0", code=2))
 
-    async def test_a_migration_says_what_a_start_would_make_of_the_old_declaration(self):
+    async def test_migrate_warns_about_an_outdated_declaration_in_the_configuration(self):
         async with Broker(stream("r", A)) as broker:
             await broker.stop()
             config = broker.home / "streamcast.toml"
@@ -257,7 +257,7 @@ class Declared(Commands):
             config.write_text(re.sub("(?m)^schema(_file)? = .*$", 'schema_file = "schema.json"', before))
             self.assertNotIn("still declared", await self.offline(broker, *migrate))
 
-    async def test_a_retention_from_before_its_guard_cuts_nothing_off_and_can_be_taken_back(self):
+    async def test_retention_set_before_a_history_guard_deletes_nothing_and_can_be_unset(self):
         async with Broker(registry={}) as broker:
             await http(broker.port, "POST", "/v1/streams", body=json.dumps({"name": "r", "schema": A}).encode())
             await broker.publish("r", row(0))
@@ -271,13 +271,13 @@ class Declared(Commands):
             answer = await http(broker.port, "PUT", "/v1/streams/r/retention", body=b'{"maxAgeS":null}')
             self.assertEqual((answer.code, json.loads(answer.text).get("pendingFloor")), (200, None), answer.text)
 
-    async def test_what_was_accepted_before_its_guard_does_not_end_a_log(self):
+    async def test_migrate_or_retire_accepted_before_a_history_guard_is_not_applied(self):
         for verb in "migrate", "retire":
             async with Broker(registry={}) as broker:
                 await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
                 await broker.publish("r", row(0))
                 await self.remote(broker, "stop", "r")
-                # It fails for want of the documents, and every start takes it up again.
+                # The operation fails without the stream metadata and is retried at every startup.
                 (broker.root / "r").rename(broker.home / "away")
                 await self.remote(broker, verb, "r", *["--schema", schema_file(broker, WIDER)] * (verb == "migrate"), code=3)
                 await broker.stop()
@@ -289,7 +289,7 @@ class Declared(Commands):
                         await asyncio.sleep(0.05)
                 self.assertEqual(json.loads((broker.root / "r/r.metadata.json").read_text())["sealed_logs"], [])
 
-    async def test_a_start_without_the_registry_leaves_its_streams_as_they_are_declared(self):
+    async def test_startup_without_the_registry_still_protects_declared_streams(self):
         async with Broker(registry={}) as broker:
             await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
             await self.remote(broker, "create", "s", "--schema", schema_file(broker, A), "--stopped")
@@ -311,7 +311,7 @@ class Declared(Commands):
             with self.assertRaisesRegex(StartFailed, "remote migrate"):
                 await broker.start()
 
-    async def test_of_a_stream_and_a_declaration_with_other_columns_that_come_at_once_one_is_refused(self):
+    async def test_only_one_of_a_concurrent_create_and_conflicting_declaration_succeeds(self):
         async def made(name: str, after_s: float):
             await asyncio.sleep(after_s)
             return await http(broker.port, "POST", "/v1/streams", body=json.dumps({"name": name, "schema": A}).encode())
@@ -321,7 +321,7 @@ class Declared(Commands):
                 answers = await asyncio.gather(made(f"s{turn}", turn % 8 * 0.0003), declare(broker, f"s{turn}", WIDER))
                 self.assertIn([answer.code for answer in answers], ([201, 409], [409, 202]))
 
-    async def test_no_stream_is_declared_again_under_a_profile_that_has_another_place(self):
+    async def test_redeclaration_is_rejected_after_the_profile_location_changes(self):
         broker = Broker(**{"registry.profiles.far.revision": "1"})
         broker.adapter.settings["registry.profiles.far.published"] = f"file://{broker.home}/tables"
         async with broker:
@@ -334,7 +334,7 @@ class Declared(Commands):
             answer = await http(broker.port, "PUT", "/control/v1/streams/r", headers=headers, body=json.dumps(view["definition"]).encode())
             self.assertIn("immutable_storage", answer.text)
 
-    async def test_a_deletion_that_cannot_end_keeps_the_name_from_its_own_place_alone(self):
+    async def test_stuck_deletion_reserves_the_name_only_at_its_own_location(self):
         async with publishing() as broker:
             await broker.stop()
             broker.config["streams"] = []
@@ -346,17 +346,17 @@ class Declared(Commands):
                 self.assertEqual(await broker.publish("r", row(0)), [{"ok": [1]}])
                 self.assertIn('"deleting"', (await http(broker.port, "GET", f"/v1/streams/{gone['id']}")).text)
 
-    async def test_no_table_is_begun_where_a_deletion_that_goes_on_would_take_it_along(self):
+    async def test_table_is_not_created_inside_the_directory_of_a_pending_deletion(self):
         broker = Broker(stream("data", A))
         [declared] = broker.config["streams"]
         declared["published"] = f"file://{broker.home}/tables"
-        # Its table would be the directory `data` of the old one.
+        # The new table would be the old table's `data` directory.
         within = f"{declared['published']}/data"
         async with broker:
             await broker.stop()
             broker.config["streams"] = []
             broker.adapter.settings |= {"registry.profiles.within.revision": "1", "registry.profiles.within.published": within}
-            # Without its directory, the deletion cannot end.
+            # The deletion cannot finish while its directory is missing.
             (broker.home / "tables/data").rename(broker.home / "away")
             await broker.start()
             await http(broker.port, "DELETE", "/v1/streams/data")
@@ -369,7 +369,7 @@ class Declared(Commands):
             await self.remote(broker, "create", "data", "--schema", schema_file(broker, A), "--profile", "within", code=3)
             self.assertFalse((broker.home / "tables/data").exists())
 
-    async def test_a_stream_that_has_come_back_from_a_backup_is_not_said_to_be_deleted(self):
+    async def test_stream_restored_from_a_backup_is_not_reported_as_deleted(self):
         async with Broker(registry={}) as broker:
             made = await http(broker.port, "POST", "/v1/streams", body=json.dumps({"name": "r", "schema": A}).encode())
             by_id = f"/v1/streams/{json.loads(made.text)['id']}"
@@ -389,7 +389,7 @@ class Declared(Commands):
             await self.remote(broker, "create", "r", "--schema", schema_file(broker, A), "--open-existing")
             self.assertIn("stream_is_declared", (await http(broker.port, "DELETE", by_id)).text)
 
-    async def test_a_second_declaration_is_checked_as_the_first(self):
+    async def test_redeclaration_is_validated_like_the_first_declaration(self):
         broker = Broker(**{"registry.profiles.far.revision": "1", "registry.profiles.local.revision": "1"})
         broker.adapter.settings["registry.profiles.far.published"] = f"file://{broker.home}/tables"
         async with broker:
@@ -399,10 +399,10 @@ class Declared(Commands):
                 headers |= {"Idempotency-Key": profile, "Content-Type": "application/json"}
                 answer = await http(broker.port, "PUT", "/control/v1/streams/r", headers=headers, body=body.encode())
                 self.assertEqual(answer.code, code, answer.text)
-                await carried_out(broker, "r")
+                await wait_for_operations(broker, "r")
             self.assertIn("immutable_storage", answer.text)
 
-    async def test_no_stream_is_restored_that_could_not_be_served_as_it_is_declared(self):
+    async def test_restore_rejects_a_stream_that_conflicts_with_its_declaration(self):
         async with publishing() as old, Broker(registry={}) as new:
             await old.publish("r", row(0))
             await old.stop()
@@ -412,7 +412,7 @@ class Declared(Commands):
             self.assertIn("with other columns", told)
             await self.offline(old, "flush", "r")
 
-    async def test_no_stream_is_restored_whose_profile_has_another_place(self):
+    async def test_restore_rejects_a_location_that_differs_from_the_storage_profile(self):
         new = Broker(**{"registry.profiles.far.revision": "1"})
         new.adapter.settings["registry.profiles.far.published"] = f"file://{new.home}/elsewhere"
         async with publishing() as old, new:
@@ -421,7 +421,7 @@ class Declared(Commands):
             await new.stop()
             self.assertIn("elsewhere", await self.offline(new, "restore", "r", "--published", f"file://{old.home}/tables", code=4))
 
-    async def test_no_stream_is_restored_or_made_against_the_configuration(self):
+    async def test_restore_and_create_reject_conflicts_with_the_configuration(self):
         async with publishing() as old:
             await old.publish("r", row(0))
             await old.stop()
@@ -437,7 +437,7 @@ class Declared(Commands):
             await self.offline(old, "flush", "r")
             await self.command("restore", "r", "--published", tables, *place)
 
-    async def test_a_stream_can_be_migrated_after_the_largest_message_was_lowered(self):
+    async def test_migration_succeeds_after_transport_max_bytes_is_lowered(self):
         async with Broker(registry={}) as broker:
             await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
             await self.remote(broker, "stop", "r")
@@ -446,7 +446,7 @@ class Declared(Commands):
             await broker.start()
             await self.remote(broker, "migrate", "r", "--schema", schema_file(broker, WIDER))
 
-    async def test_a_restore_revives_no_stream_that_the_broker_would_retire_again(self):
+    async def test_restore_does_not_revive_a_stream_declared_as_retired(self):
         async with Broker(registry={}) as broker:
             await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
             await self.remote(broker, "retire", "r")
@@ -457,7 +457,7 @@ class Declared(Commands):
                 shutil.copy(file, broker.root)
             self.assertIn("for ever", await self.offline(broker, "restore", "r", "--published", f"file://{old}", "--revive", code=2))
 
-    async def test_no_column_is_dropped_for_another_of_its_name(self):
+    async def test_schema_with_a_duplicate_column_name_is_rejected(self):
         async with Broker() as broker:
             body = b'{"name":"s","schema":{"properties":{"a":{"type":"integer"},"a":{"type":"string"}},"required":["a"]}}'
             answer = await http(broker.port, "POST", "/v1/streams", body=body)

@@ -1,4 +1,4 @@
-"""A full disk: `commit_failed`, nothing lost, nothing half, and back to work when there is room (wire.md section 4.3)."""
+"""Full disk: commits fail atomically with `commit_failed`, no acknowledged row is lost, and freeing space recovers."""
 
 import asyncio
 import contextlib
@@ -11,17 +11,17 @@ from pathlib import Path
 
 from broker import A, PATIENCE_S, Broker, Case, eventually, http, rows, stream
 from disks import fill, greedy, small_disk
-from test_causes import comes_to
+from test_causes import wait_for_metric
 
 
 async def fill_all(disk: Path, broker: Broker, leave: int = 0) -> None:
-    """Leaves the broker only the room that it keeps for its write-ahead log, and so many bytes."""
+    """Fills the disk, leaving only the preallocated WAL and `leave` bytes."""
     await eventually(lambda: (broker.root / "journal.db-wal").stat().st_size >= 20 << 20, "the whole log")
     fill(disk, leave)
 
 
 async def is_inserted(broker: Broker, count: int) -> bool:
-    """So many entries of 10 KB, into the stream `h`."""
+    """Inserts `count` entries of 10 KB into stream `h` and returns whether that succeeded."""
     body = {"idempotencyKey": os.urandom(8).hex(), "entries": [{"text": os.urandom(5000).hex()} for _ in range(count)]}
     return (await http(broker.port, "POST", "/v1/streams/h/entries", body=json.dumps(body).encode())).code == 200
 
@@ -34,11 +34,11 @@ def has_files(disk: Path) -> bool:
     return any(name.endswith(".parquet") for *_, names in os.walk(disk) for name in names)
 
 
-class Full(Case):
-    # Nobody is dropped here for reading slowly.
+class FullDisk(Case):
+    # The large backlog keeps slow subscribers from being dropped.
     STREAMS = (stream("r", A, max_replay=None, max_backlog=1_000_000), stream("x", A, max_replay=None, exactly_once=True))
 
-    async def test_a_log_that_cannot_grow_starts_over_when_nothing_comes(self):
+    async def test_wal_that_cannot_grow_is_reset_when_idle(self):
         async def is_stored() -> bool:
             peer.send(rows(0, 1).encode())
             return "ok" in json.loads(await peer.first())
@@ -53,7 +53,7 @@ class Full(Case):
                     await asyncio.sleep(1)
 
     async def until_failed(self, broker: Broker, query: str, name: str) -> tuple[list[int], int]:
-        """Publish until a commit fails; the offsets acked, and the first sequence number that was not."""
+        """Publishes until a commit fails. Returns the acknowledged offsets and the first failed sequence number."""
         peer, hello = await broker.attach(name, query)
         acked, seq = [], (hello.get("publisher") or {"last_seq": 0})["last_seq"] + 1
         for _ in range(4000):
@@ -73,7 +73,7 @@ class Full(Case):
         self.assertEqual([offset for offset, _, _ in log], list(range(1, len(log) + 1)))
         self.assertEqual(len(log), len(acked), "more or fewer rows than were acked")
 
-    async def test_commits_fail_and_recover(self):
+    async def test_commits_fail_on_a_full_disk_and_recover_without_a_restart(self):
         with small_disk(64) as disk:
             async with Broker(*self.STREAMS, root=disk / "root") as broker:
                 watcher, _ = await broker.attach("r")
@@ -82,12 +82,12 @@ class Full(Case):
                 acked, _ = await self.until_failed(broker, "?publish", "r")
                 marked, failed = await self.until_failed(broker, "?publish&publisher=p", "x")
                 acked = [*range(1, 101), *acked]
-                # It still serves, and what was acked is all there is.
+                # Reads still work and return exactly the acknowledged rows.
                 await self.check(broker, "r", acked)
                 await self.check(broker, "x", marked)
                 _, hello = await broker.attach("x", "?publish&publisher=p")
                 self.assertEqual(hello["publisher"]["last_seq"], failed - 1, "the mark moved without its rows")
-                # Room again: no restart is needed, and the sequence goes on where it stopped.
+                # After space is freed, the sequence continues without a restart.
                 ballast.unlink()
                 peer, _ = await broker.attach("x", "?publish&publisher=p")
                 for _ in range(300):
@@ -116,35 +116,35 @@ class Full(Case):
 
     @contextlib.asynccontextmanager
     async def full_with_files(self):
-        """A disk that is full, and a broker on it whose stream `h` has published 200 entries."""
+        """Yields a full disk and a broker on it whose stream `h` has 200 rows in its table."""
         with small_disk(96) as disk:
             broker = Broker(root=disk / "root")
             broker.config["maintenance"] = {"flush_every": 0.1, "seal_every": 0.02, "publish_every": 0.05}
             async with broker:
                 await http(broker.port, "POST", "/v1/streams", body=b'{"name":"h"}')
                 self.assertTrue(await is_inserted(broker, 200))
-                await comes_to(broker, "stream_published_end_offset", lambda end: end > 200)
+                await wait_for_metric(broker, "stream_published_end_offset", lambda end: end > 200)
                 self.assertTrue(has_files(disk))
                 await fill_all(disk, broker)
                 yield disk, broker
 
-    async def test_the_deletion_of_a_stream_makes_room(self):
+    async def test_deleting_a_stream_frees_disk_space(self):
         async with self.full_with_files() as (disk, broker):
             self.assertTrue(await is_deleted(broker))
             await eventually(lambda: not has_files(disk), "its files")
 
-    async def test_a_deletion_frees_files_although_the_journal_takes_no_other_commit(self):
+    async def test_deletion_frees_files_when_the_journal_accepts_no_other_commit(self):
         async with self.full_with_files() as (disk, broker):
             for count in 200, 5, 1:
                 while await is_inserted(broker, count):
                     pass
-            # The broker may take the room for something else first.
+            # Free space in small steps: the broker may use it for something else first.
             while not await is_deleted(broker):
                 os.truncate(disk / "ballast", (disk / "ballast").stat().st_size - (128 << 10))
                 os.sync()
             await eventually(lambda: not has_files(disk), "its files")
 
-    async def test_the_log_gets_its_length_when_there_is_room_again(self):
+    async def test_wal_is_preallocated_once_space_is_available(self):
         with small_disk(64) as disk:
             ballast = fill(disk, leave=8 << 20)
             async with Broker(*self.STREAMS, root=disk / "root") as broker:
@@ -155,8 +155,8 @@ class Full(Case):
                 await broker.publish("r", rows(0, 1))
                 await eventually(is_whole, "the whole log")
 
-    async def test_killed_with_a_full_disk(self):
-        """kill -9 with no room left: the next start serves what was acked."""
+    async def test_acknowledged_rows_survive_sigkill_on_a_full_disk(self):
+        """The next startup serves them whether or not space has been freed."""
         with small_disk(64) as disk:
             async with Broker(*self.STREAMS, root=disk / "root") as broker:
                 await broker.publish("r", rows(0, 100))
@@ -172,7 +172,7 @@ class Full(Case):
                 await self.check(broker, "r", acked)
                 self.assertIn("ok", (await broker.publish("r", rows(0, 10)))[0])
 
-    async def test_stopped_before_the_disk_was_full(self):
+    async def test_broker_restarts_on_a_disk_that_filled_while_it_was_stopped(self):
         with small_disk(64) as disk:
             async with Broker(*self.STREAMS, root=disk / "root") as broker:
                 await broker.publish("r", rows(0, 100))
@@ -183,7 +183,7 @@ class Full(Case):
                         await self.check(broker, "r", [*range(1, 101)])
                         await broker.stop()
 
-    async def test_a_disk_without_a_free_byte_is_started_on_and_no_failed_row_comes_back(self):
+    async def test_broker_starts_with_no_free_space_and_failed_rows_do_not_reappear(self):
         with small_disk(64) as disk:
             async with Broker(*self.STREAMS, root=disk / "root") as broker:
                 await fill_all(disk, broker)
@@ -192,7 +192,7 @@ class Full(Case):
                     acked += more
                 await broker.restart(kill=True)
                 await self.check(broker, "r", acked)
-                # Somebody has taken the lock file for a stale one, and its room is gone as well.
+                # Also start without the lock file, as if an operator had removed it and its space had been reused.
                 broker.kill()
                 (broker.root / "journal.lock").rename(disk / "stale")
                 with contextlib.suppress(OSError), open(disk / "crumbs", "wb", buffering=0) as out:
@@ -201,8 +201,8 @@ class Full(Case):
                 await broker.start()
                 await self.check(broker, "r", acked)
 
-    async def test_a_start_gives_no_room_away_that_it_needs(self):
-        """Whatever has filled the disk goes on, and takes each block that is freed. At first the log can be moved without any."""
+    async def test_startup_does_not_release_preallocated_space(self):
+        """A competing writer takes every freed block. The first WAL checkpoint needs no extra space."""
         with small_disk(64) as disk:
             async with Broker(*self.STREAMS, root=disk / "root") as broker:
                 await broker.restart(kill=True)
@@ -219,7 +219,7 @@ class Full(Case):
                         await broker.restart(kill=True)
                     await self.check(broker, "r", acked)
 
-    async def test_a_stream_that_is_retired_or_half_made_keeps_no_other_from_being_served(self):
+    async def test_retired_or_half_created_stream_does_not_block_startup_on_a_full_disk(self):
         with small_disk(64) as disk:
             async with Broker(*self.STREAMS, root=disk / "root") as broker:
                 await broker.stop()
@@ -229,7 +229,7 @@ class Full(Case):
                 await fill_all(disk, broker)
                 acked, _ = await self.until_failed(broker, "?publish", "r")
                 broker.kill()
-                # As if the kill had come between its record and its documents.
+                # Simulate a crash between the journal record and the stream metadata write.
                 (broker.root / "h").rename(disk / "h")
                 with greedy(disk):
                     await broker.start()
@@ -239,7 +239,7 @@ class Full(Case):
                     while (await http(broker.port, "GET", "/v1/streams/h")).code != 200:
                         await asyncio.sleep(0.5)
 
-    async def test_what_a_seal_has_left_waits_for_room_in_the_catalog(self):
+    async def test_leftover_seal_intent_does_not_block_startup_when_the_catalog_is_full(self):
         with small_disk(64) as disk:
             broker = Broker(*self.STREAMS, root=disk / "root")
             broker.config["maintenance"] = {"flush_every": 3600}
@@ -257,7 +257,7 @@ class Full(Case):
                     await broker.restart(kill=True)
                     await self.check(broker, "r", acked)
 
-    async def test_the_catalog_keeps_its_room_when_its_log_is_emptied(self):
+    async def test_catalog_wal_stays_preallocated_after_truncation(self):
         with small_disk(64) as disk:
             async with Broker(root=disk / "root") as broker:
                 await http(broker.port, "POST", "/v1/streams", body=b'{"name":"h"}')
@@ -267,13 +267,13 @@ class Full(Case):
                 await http(broker.port, "DELETE", "/v1/streams/h")
                 await eventually(lambda: (found := log.stat()).st_size < length and found.st_blocks * 512 >= 8 << 20, "no room")
 
-    async def test_no_ack_and_no_row_for_what_failed(self):
-        """Frames pipelined into a full disk: each gets one reply, and only committed rows are seen."""
+    async def test_failed_commits_are_neither_acknowledged_nor_delivered(self):
+        """Frames pipelined onto a full disk each get one reply, and subscribers see only committed rows."""
         with small_disk(64) as disk:
             async with Broker(*self.STREAMS, root=disk / "root") as broker:
                 watcher, _ = await broker.attach("r")
                 fill(disk, leave=512 << 10)
-                # More than the whole disk holds, so that a log that has its space already is filled, too.
+                # Publish more than the whole disk holds, so that the preallocated WAL fills up too.
                 replies = await broker.publish("r", *(rows(i * 100, 100, "x" * 200) for i in range(3000)))
                 self.assertEqual(len(replies), 3000)
                 acked = [offset for reply in replies if "ok" in reply for offset in reply["ok"]]

@@ -1,4 +1,4 @@
-"""Finished logs: retention inside of one, erasures after a restore, and what readers leave out by statistics and bounds."""
+"""Logs closed by a migration: retention, erasure after a restore, and pruning by statistics and column bounds."""
 
 import json
 import shutil
@@ -7,7 +7,7 @@ import unittest
 
 from broker import A, Broker, Case, http, rows, stream
 from test_loss import flushed
-from test_places import WIDER, an_hour_passes, publishing, schema_file
+from test_places import WIDER, expire_retention_grace, publishing, schema_file
 
 
 def columns(**properties: dict) -> dict:
@@ -22,7 +22,7 @@ def table(directory):
 
 
 async def in_files(broker: Broker, *frames: str) -> None:
-    """Leaves the broker stopped, with a file of `r` for each frame."""
+    """Publishes each frame to `r` and flushes it to its own Parquet file. Leaves the broker stopped."""
     for frame in frames:
         await broker.publish("r", frame)
         await flushed(broker)
@@ -37,11 +37,11 @@ async def snapshot(broker: Broker, *filters: tuple, **as_of: int) -> list[int]:
         return (await taken.scan(filters=filters).read_all())["litelink_offset"].to_pylist()
 
 
-class Finished(Case):
-    async def test_retention_cuts_inside_of_it(self):
+class ClosedLogs(Case):
+    async def test_retention_removes_a_prefix_of_a_closed_log(self):
         async with publishing() as broker:
             await in_files(broker, rows(1, 2))
-            # The rest comes a day later: stamps never fall.
+            # Move the last timestamp a day ahead. Timestamps never decrease, so later rows are a day newer.
             with sqlite3.connect(broker.root / "journal.db") as journal:
                 journal.execute("UPDATE streams SET last_ts_us = last_ts_us + 86400e6")
             journal.close()
@@ -51,13 +51,13 @@ class Finished(Case):
             broker.tool("retain", "r", "--max-age", "1ms")
             self.assertIn("rows below offset 3 are cut off", broker.tool("maintain", "r"))
             self.assertEqual(await snapshot(broker), [3, 4])
-            an_hour_passes(broker.root)
+            expire_retention_grace(broker.root)
             self.assertIn("files below offset 3 would be deleted", broker.tool("retain", "r", "--dry-run"))
             broker.tool("maintain", "r")
             self.assertEqual(await snapshot(broker), [3, 4])
             self.assertEqual(table(broker.home / "tables/r/r").scan().to_arrow()["id"].to_pylist(), [3, 4])
 
-    async def test_rows_are_erased_from_it_after_a_restore(self):
+    async def test_rows_are_erased_from_a_closed_log_after_a_restore(self):
         async with publishing() as broker:
             await in_files(broker, rows(1, 3))
             broker.tool("migrate", "r", "--schema", schema_file(broker, WIDER))
@@ -71,7 +71,7 @@ class Finished(Case):
             self.assertEqual(table(broker.home / "tables/r/r").scan().to_arrow()["id"].to_pylist(), [1, 3])
             self.assertEqual(await snapshot(broker), [1, 3])
 
-    async def test_and_after_one_from_a_backup_that_does_not_know_of_a_purge(self):
+    async def test_rows_are_erased_after_a_restore_from_a_backup_older_than_a_purge(self):
         async def erase(number: int) -> None:
             await broker.start()
             answer = await http(broker.port, "POST", "/v1/streams/r/erasures", body=b'{"where":{"id":%d}}' % number)
@@ -93,17 +93,17 @@ class Finished(Case):
             await erase(4)
             self.assertEqual(table(old / "r/r/published/r").scan().to_arrow()["id"].to_pylist(), [1, 3, 5])
 
-    async def test_a_snapshot_as_of_a_time_inside_of_it_has_the_rows_until_then(self):
+    async def test_snapshot_as_of_a_time_inside_a_closed_log_has_the_rows_up_to_then(self):
         async with Broker(stream("r", A)) as broker:
             for first in 1, 3, 5:
                 await broker.publish("r", rows(first, 2))
             stamps = [stamp for _, stamp, _ in await broker.log_of("r")]
-            # No start has seen a row of this log.
+            # The broker has never started with rows in this log.
             await broker.stop()
             broker.tool("migrate", "r", "--schema", schema_file(broker, WIDER))
             self.assertEqual([await snapshot(broker, as_of_ts=stamps[at]) for at in (0, 2)], [[1, 2], [1, 2, 3, 4]])
 
-    async def test_its_statistics_of_narrow_numbers_outlast_the_next_migration(self):
+    async def test_int32_and_float_statistics_survive_the_next_migration(self):
         import pyarrow.parquet
 
         narrow = {"i": {"type": "integer", "format": "int32"}, "f": {"type": "number", "format": "float"}}
@@ -116,8 +116,8 @@ class Finished(Case):
             self.assertEqual([await snapshot(broker, term) for term in (("i", "<", 0), ("f", "<=", -1.5))], [[2], [3]])
 
 
-class Bounds(Case):
-    async def test_no_file_is_left_out_that_has_a_long_value(self):
+class ColumnBounds(Case):
+    async def test_truncated_bounds_do_not_prune_files_with_long_values(self):
         from pyiceberg.expressions import EqualTo
 
         texts = ["a" + "€" * 40, "\U0010ffff" * 17, "\ud7ff" * 40, "\b\f" * 40]

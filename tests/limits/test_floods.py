@@ -1,4 +1,4 @@
-"""Publishers that do not pause: while shards cannot keep up, and while the broker stops."""
+"""Publishers that never pause: backpressure when shards fall behind, and shutdown under load."""
 
 import asyncio
 import itertools
@@ -21,7 +21,7 @@ SHARDS = {
 
 
 async def bare(broker: Broker, query: str = "") -> socket.socket:
-    """The socket of a connection to `r` that has had its greeting."""
+    """Returns the raw socket of a connection to `r` after its greeting."""
     peer, _ = await broker.attach("r", query)
     taken = peer.transport.get_extra_info("socket").dup()
     peer.transport.close()
@@ -29,9 +29,9 @@ async def bare(broker: Broker, query: str = "") -> socket.socket:
 
 
 def flood(publisher: socket.socket, readers: list[socket.socket], payload: bytes, frames: int) -> int:
-    """Publishes as fast as the broker reads; the fewest bytes that a reader got before all had as many as were sent, or one was closed.
+    """Publishes as fast as the broker reads, until all is delivered or a reader is closed.
 
-    Readers throw away unseen what comes, and nothing is sent unless they have just done so: they keep up on any machine.
+    Returns the lowest byte count of any reader. Readers discard their data before every send, so they keep up on any machine.
     """
     frame = memoryview(struct.pack("!BBQI", 0x81, 0xFF, len(payload), 0) + payload)
     got, sent, nowhere = dict.fromkeys(readers, 0), 0, bytearray(64 << 20)
@@ -47,7 +47,7 @@ def flood(publisher: socket.socket, readers: list[socket.socket], payload: bytes
 
 
 async def publish_on(peer, frame: str, acknowledged: list) -> None:
-    """Keeps some frames under way until it is closed."""
+    """Keeps several frames in flight until the connection is closed."""
     try:
         for sent in itertools.count():
             peer.send(frame.encode())
@@ -58,7 +58,7 @@ async def publish_on(peer, frame: str, acknowledged: list) -> None:
 
 
 async def count_rows(peer) -> tuple[int, int | None]:
-    """How many rows come before the close, and its code."""
+    """Returns the number of frames received before the close, and the close code."""
     count = 0
     try:
         while True:
@@ -67,7 +67,7 @@ async def count_rows(peer) -> tuple[int, int | None]:
         return count, end.code
 
 
-class Floods(Case):
+class PublisherFloods(Case):
     async def flooded(self, broker: Broker, readers: int, frames: int) -> None:
         sockets = [await bare(broker, query) for query in ["?publish", *[""] * readers]]
         for each in sockets:
@@ -75,7 +75,7 @@ class Floods(Case):
         payload = rows(0, 5, "x" * 100_000).encode()
         self.assertGreaterEqual(await asyncio.to_thread(flood, sockets[0], sockets[1:], payload, frames), frames * len(payload))
 
-    async def test_publishers_of_a_live_only_stream_wait_for_shards_and_for_no_subscriber(self):
+    async def test_live_only_publishers_are_throttled_by_shards_but_not_by_subscribers(self):
         for name, args in SHARDS.items():
             with self.subTest(name):
                 async with Broker(stream("r", A, durable=False), args=args, max_backlog_bytes=64 << 20, keepalive_ping_s=600) as broker:
@@ -85,9 +85,9 @@ class Floods(Case):
                     stalled.transport.resume_reading()
                     self.assertEqual((await asyncio.wait_for(count_rows(stalled), PATIENCE_S))[1], 4429)
 
-    async def test_who_is_behind_for_want_of_sends_goes_on_from_the_log(self):
-        """The second row comes before much is sent of the first, which fits into a socket."""
-        settings = {"max_backlog_bytes": 1 << 20, "keepalive_ping_s": 600}  # a ping would push out what was left lying
+    async def test_subscriber_behind_because_of_the_brokers_own_sends_continues_from_the_log(self):
+        """The second row arrives before much of the first is sent, although the first fits into a socket buffer."""
+        settings = {"max_backlog_bytes": 1 << 20, "keepalive_ping_s": 600}  # a ping would flush data that was wrongly left unsent
         async with Broker(stream("r", A, group_commit=False), args=SHARDS["one shard"], **settings) as broker:
             peers = [(await broker.attach("r"))[0] for _ in range(100)]
             await broker.publish("r", *(row(i, "x" * 800_000) for i in range(2)))
@@ -96,7 +96,7 @@ class Floods(Case):
                 offsets = [json.loads(await asyncio.wait_for(peer.first(), PATIENCE_S))[0] for _ in range(3)]
                 self.assertEqual(offsets, [1, 2, 3])
 
-    async def test_subscribers_have_all_that_was_acknowledged_when_they_are_closed(self):
+    async def test_subscribers_receive_every_acknowledged_row_before_shutdown(self):
         for (name, args), durable, attempt in itertools.product(SHARDS.items(), (True, False), range(3)):
             with self.subTest(name, durable=durable, attempt=attempt):
                 async with Broker(stream("r", A, durable=durable), args=args, stop_timeout_s=PATIENCE_S) as broker:
@@ -110,7 +110,7 @@ class Floods(Case):
                         await publishing
                         self.assertEqual(await asyncio.gather(*reading), [(len(acknowledged), 1001)] * 6)
 
-    async def test_a_full_socket_whose_peer_has_said_all_lets_its_shard_sleep(self):
+    async def test_half_closed_peer_with_a_full_socket_does_not_make_the_shard_spin(self):
         async with Broker(stream("r", A, durable=False), args=SHARDS["one shard"]) as broker:
 
             async def turns() -> float:
@@ -130,7 +130,7 @@ class Floods(Case):
             taken.settimeout(PATIENCE_S)
             self.assertEqual(b"".join(iter(lambda: taken.recv(1 << 20), b""))[-4:], b"\x88\x02\x03\xe8")
 
-    async def test_a_stop_does_not_wait_for_a_sync_of_every_queued_frame(self):
+    async def test_shutdown_does_not_wait_for_one_fsync_per_queued_frame(self):
         async with Broker(stream("r", A, group_commit=False, max_in_flight=4096, max_backlog=100_000)) as broker:
             reading = asyncio.create_task(count_rows((await broker.attach("r"))[0]))
             publishers = [(await broker.attach("r", "?publish"))[0] for _ in range(15)]
@@ -144,7 +144,7 @@ class Floods(Case):
                 self.assertEqual((await reading, set(codes)), ((sum(answers), 1001), {1001}))
             self.assertEqual(await asyncio.to_thread(broker.process.wait, PATIENCE_S), 0)
 
-    async def test_without_a_log_a_reader_that_is_behind_gets_its_backlog_at_a_stop(self):
+    async def test_lagging_live_only_subscriber_gets_its_backlog_at_shutdown(self):
         async with Broker(stream("r", A, durable=False), stop_timeout_s=PATIENCE_S) as broker:
             peer, _ = await broker.attach("r", receive_buffer=4096)
             peer.transport.pause_reading()

@@ -1,4 +1,4 @@
-"""A migration or a retirement that its document has and the journal lacks, at a start without room (operations.md)."""
+"""Startup on a full disk after a migration or retirement that reached the stream metadata but not the journal."""
 
 import asyncio
 import json
@@ -12,14 +12,14 @@ from pathlib import Path
 
 from broker import A, ADAPTER, PATIENCE_S, Broker, http, row, stream
 from disks import greedy, small_disk
-from test_commands import Commands, carried_out, declare
+from test_commands import CliTestCase, wait_for_operations, declare
 from test_places import WIDER, ids, schema_file
 
-#: Leaves the write-ahead log no room for a commit. Closing would delete its index as well.
-WITHOUT_LOG = "import os, sqlite3, sys; db = sqlite3.connect(sys.argv[1]); db.execute('PRAGMA wal_checkpoint(TRUNCATE)'); os._exit(0)"
+#: Truncates the WAL so that a commit needs new disk space. Exits without closing, which would delete the WAL index.
+TRUNCATE_WAL = "import os, sqlite3, sys; db = sqlite3.connect(sys.argv[1]); db.execute('PRAGMA wal_checkpoint(TRUNCATE)'); os._exit(0)"
 
 
-def with_steps(broker: Broker, steps: str, *words) -> subprocess.CompletedProcess:
+def run_with_failpoints(broker: Broker, steps: str, *words) -> subprocess.CompletedProcess:
     command = [ADAPTER.program(), *words, "--root", broker.root]
     return subprocess.run(command, env=os.environ | {"STREAMCAST_STEPS": steps}, capture_output=True, text=True, timeout=PATIENCE_S)
 
@@ -28,38 +28,38 @@ async def status(broker: Broker, name: str) -> int:
     return (await http(broker.port, "GET", f"/v1/streams/{name}")).code
 
 
-class HalfWay(Commands):
+class InterruptedLifecycleOnFullDisk(CliTestCase):
     STREAMS = (stream("r", A), stream("x", A, exactly_once=True))
 
-    async def cut_off(self, broker: Broker, *words) -> None:
-        """Kills a command on `x` when its document is written. A twin tells which step that is."""
+    async def kill_after_metadata_commit(self, broker: Broker, *words) -> None:
+        """Kills a command on `x` just after its metadata commit. A run on a second broker finds the failpoint number."""
         async with Broker(*self.STREAMS) as twin:
             for each in (twin, broker):
                 for name in "rx":
                     await each.publish(name, row(0))
                 await each.stop()
-            [step] = re.findall(r"step (\d+): document committed", with_steps(twin, "print", *words).stderr)
-        self.assertEqual(with_steps(broker, step, *words).returncode, -signal.SIGKILL)
-        subprocess.run([sys.executable, "-c", WITHOUT_LOG, broker.root / "journal.db"], check=True, timeout=PATIENCE_S)
+            [step] = re.findall(r"step (\d+): document committed", run_with_failpoints(twin, "print", *words).stderr)
+        self.assertEqual(run_with_failpoints(broker, step, *words).returncode, -signal.SIGKILL)
+        subprocess.run([sys.executable, "-c", TRUNCATE_WAL, broker.root / "journal.db"], check=True, timeout=PATIENCE_S)
 
-    async def test_a_retired_stream_is_served(self):
+    async def test_half_retired_stream_is_served(self):
         with small_disk(64) as disk:
             async with Broker(*self.STREAMS, root=disk / "root") as broker:
-                await self.cut_off(broker, "retire", "x")
+                await self.kill_after_metadata_commit(broker, "retire", "x")
                 with greedy(disk):
                     await broker.start()
                     self.assertEqual(await ids(broker), [0])
                     self.assertEqual([found[0] for found in await broker.log_of("x")], [1])
                     self.assertIn("leaves the journal at a later start", broker.log_path.read_text())
 
-    async def comes_back(self, *declared: dict) -> None:
+    async def check_half_migrated(self, *declared: dict) -> None:
         with small_disk(64) as disk:
             async with Broker(*self.STREAMS, root=disk / "root") as broker:
-                await self.cut_off(broker, "migrate", "x", "--schema", schema_file(broker, WIDER))
+                await self.kill_after_metadata_commit(broker, "migrate", "x", "--schema", schema_file(broker, WIDER))
                 broker.config["streams"] = [self.STREAMS[0], *declared]
-                await self.waits_for_room(broker, disk)
+                await self.check_unavailable_until_space_is_freed(broker, disk)
 
-    async def waits_for_room(self, broker: Broker, disk: Path) -> None:
+    async def check_unavailable_until_space_is_freed(self, broker: Broker, disk: Path) -> None:
         with greedy(disk):
             await broker.start()
             self.assertEqual(await ids(broker), [0])
@@ -73,16 +73,16 @@ class HalfWay(Commands):
         wider = json.dumps(json.loads(row(1)) | {"venue": "v"})
         self.assertEqual(await broker.publish("x", wider), [{"ok": [2]}])
 
-    async def test_a_migrated_stream_waits_for_room(self):
-        # Side by side, for each takes half a minute. In loops of their own: they block, and a handshake has only seconds.
+    async def test_half_migrated_stream_is_unavailable_until_space_is_freed(self):
+        # Each case takes 30 s, so run them in parallel. They block, so each needs its own event loop to avoid handshake timeouts.
         async with asyncio.TaskGroup() as cases:
             for declared in [stream("x", WIDER)], [stream("x", WIDER, migrate=True)], []:
-                cases.create_task(asyncio.to_thread(asyncio.run, self.comes_back(*declared)))
+                cases.create_task(asyncio.to_thread(asyncio.run, self.check_half_migrated(*declared)))
 
-    async def test_a_declaration_is_compared_with_the_columns_that_it_is_going_to_have(self):
+    async def test_declaration_is_checked_against_the_schema_of_the_pending_migration(self):
         with small_disk(64) as disk:
             async with Broker(*self.STREAMS, root=disk / "root", registry={}) as broker:
-                await self.cut_off(broker, "migrate", "x", "--schema", schema_file(broker, WIDER))
+                await self.kill_after_metadata_commit(broker, "migrate", "x", "--schema", schema_file(broker, WIDER))
                 broker.config["streams"] = [self.STREAMS[0]]
                 with greedy(disk):
                     await broker.start()
@@ -90,20 +90,20 @@ class HalfWay(Commands):
                 (disk / "greedy").unlink()
                 os.sync()
                 self.assertEqual([(await declare(broker, "x", schema)).code for schema in (A, WIDER)], [409, 202])
-                await carried_out(broker, "x")
+                await wait_for_operations(broker, "x")
                 await self.remote(broker, "serve", "x")
                 self.assertEqual(await status(broker, "x"), 200)
 
-    async def test_one_whose_log_the_catalog_has_no_room_for(self):
+    async def test_migrated_stream_is_unavailable_until_the_catalog_has_space_for_its_log(self):
         with small_disk(64) as disk:
             async with Broker(*self.STREAMS, root=disk / "root") as broker:
                 for name in "rx":
                     await broker.publish(name, row(0))
                 await broker.stop()
                 broker.tool("migrate", "x", "--schema", schema_file(broker, WIDER))
-                subprocess.run([sys.executable, "-c", WITHOUT_LOG, broker.root / "lake.db"], check=True, timeout=PATIENCE_S)
+                subprocess.run([sys.executable, "-c", TRUNCATE_WAL, broker.root / "lake.db"], check=True, timeout=PATIENCE_S)
                 broker.config["streams"] = [self.STREAMS[0], stream("x", WIDER, exactly_once=True)]
-                await self.waits_for_room(broker, disk)
+                await self.check_unavailable_until_space_is_freed(broker, disk)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Bounds of plain HTTP: heads, fields, bodies, waiting, and how many at a time."""
+"""HTTP limits: request heads, headers, bodies, memory, timeouts and concurrency."""
 
 import asyncio
 import socket
@@ -9,7 +9,7 @@ from broker import A, PATIENCE_S, Broker, Case, http, row, rows, stream
 
 
 async def ask(broker: Broker, request: bytes, within: float = PATIENCE_S) -> bytes:
-    """Send bytes; the first line of the answer, or nothing if the connection just ended."""
+    """Sends raw bytes. Returns the response's status line, or `b""` if the connection ends first."""
     reader, writer = await asyncio.open_connection("127.0.0.1", broker.port)
     try:
         writer.write(request)
@@ -31,13 +31,13 @@ async def insert(broker: Broker, entries: str) -> bytes:
     return await ask(broker, INSERT % len(body) + body)
 
 
-class LittleMemory(Case):
-    """There is room for 4 MiB of bodies, and as much for answers and for filters."""
+class HttpMemoryBudget(Case):
+    """The broker has 4 MiB each for request bodies, responses and filters."""
 
     def setUp(self):
         self.peers = []
 
-    async def test_bodies_take_turns_and_those_that_do_not_come_take_nothing(self):
+    async def test_bodies_queue_for_memory_and_unsent_bodies_reserve_none(self):
         async with Broker(stream("r", A), max_memory_bytes=64 << 20) as broker:
             silent = [(await asyncio.open_connection("127.0.0.1", broker.port))[1] for _ in range(100)]
             for writer in silent:
@@ -46,7 +46,7 @@ class LittleMemory(Case):
             self.assertEqual(await insert(broker, rows(0, 70, LONG)), b"HTTP/1.1 200 OK")
 
     def stalled(self, broker: Broker, query: str, accept: str) -> bytes:
-        """The status of a read of which nothing more is taken."""
+        """Starts a read, returns its status code, and never reads the rest of the response."""
         peer = socket.socket()
         self.peers.append(peer)
         self.addCleanup(peer.close)
@@ -56,7 +56,7 @@ class LittleMemory(Case):
         peer.sendall(f"GET /v1/streams/r/entries?{query} HTTP/1.1\r\nHost: localhost\r\nAccept: {accept}\r\n\r\n".encode())
         return peer.recv(12)[-3:]
 
-    async def test_long_filters_of_readers_share_as_much(self):
+    async def test_large_filters_get_429_when_the_filter_budget_is_used_up(self):
         def where(values: int) -> str:
             return "where=%7B%22id%22:[" + ",".join(map(str, range(values))) + "]%7D"
 
@@ -71,7 +71,7 @@ class LittleMemory(Case):
             self.assertEqual(told, [b"200", b"200", b"429", b"200"])
             self.assertEqual([await erase("now"), await erase("before")], [429, 200])
 
-    async def test_pages_get_short_where_downloads_are_not_taken(self):
+    async def test_pages_shrink_while_stalled_downloads_hold_memory(self):
         async def is_short() -> bool:
             return len((await http(broker.port, "GET", "/v1/streams/r/entries")).text) < 1 << 20
 
@@ -81,11 +81,11 @@ class LittleMemory(Case):
                 self.assertFalse(await is_short())
                 for _ in range(30):
                     self.assertEqual(self.stalled(broker, "offset=0", accept), b"200")
-                # While they stand, and not only while they are read.
+                # Wait until the downloads have stalled: they must still count against the budget.
                 await asyncio.sleep(1)
                 self.assertTrue(await is_short(), accept)
 
-    async def test_events_that_have_begun_wait_for_room_for_a_long_row(self):
+    async def test_open_event_stream_waits_for_memory_for_a_large_row(self):
         async with Broker(stream("r", A), max_memory_bytes=64 << 20) as broker:
             await broker.publish("r", *[rows(0, 400, "x" * 2000)] * 12)
             reader, writer = await asyncio.open_connection("127.0.0.1", broker.port)
@@ -100,7 +100,7 @@ class LittleMemory(Case):
                 peer.close()
             await asyncio.wait_for(reader.readuntil(b"\ndata: "), PATIENCE_S)
 
-    async def test_a_download_that_waits_for_room_ends_when_its_reader_leaves(self):
+    async def test_download_waiting_for_memory_ends_when_the_client_disconnects(self):
         async with Broker(stream("r", A), max_memory_bytes=64 << 20) as broker:
             await broker.publish("r", *[rows(0, 400, "x" * 2000)] * 12, rows(0, 1, "short"), rows(0, 1, "x" * 900_000))
             for _ in range(30):
@@ -113,19 +113,19 @@ class LittleMemory(Case):
             writer.write_eof()
             self.assertLess(len(await asyncio.wait_for(reader.read(), PATIENCE_S)), 900_000)
 
-    async def test_short_bodies_do_not_wait_for_long_ones(self):
+    async def test_small_bodies_do_not_wait_behind_large_ones(self):
         async with Broker(stream("r", A), max_memory_bytes=64 << 20) as broker:
             _, stalled = await asyncio.open_connection("127.0.0.1", broker.port)
             self.addCleanup(stalled.close)
             stalled.write(INSERT % (8 << 20) + b" " * 100_000)
-            # Until it has all the room.
+            # Retry until the stalled request holds the whole budget.
             while (answer := await insert(broker, rows(0, 1, LONG))) == b"HTTP/1.1 200 OK":
                 pass
             self.assertEqual(answer, b"HTTP/1.1 429 Too Many Requests")
             self.assertEqual(await insert(broker, rows(0, 1)), b"HTTP/1.1 200 OK")
 
 
-class Http(Case):
+class HttpLimits(Case):
     async def asyncSetUp(self):
         await super().asyncSetUp()
         self.broker = Broker(stream("r", A))
@@ -134,18 +134,18 @@ class Http(Case):
     async def asyncTearDown(self):
         await self.broker.__aexit__()
 
-    async def well(self):
+    async def assert_healthy(self):
         self.assertEqual((await http(self.broker.port, "GET", "/healthz")).code, 200)
         self.assertIn("ok", (await self.broker.publish("r", row(1)))[0])
 
     async def refused(self, request: bytes, *codes: int):
-        """Answered with one of these, or the connection ends; never a success."""
+        """Asserts that the request gets one of `codes` or a disconnect, and that the broker stays healthy."""
         line = await ask(self.broker, request)
         if line:
             self.assertIn(int(line.split()[1]), codes, line)
-        await self.well()
+        await self.assert_healthy()
 
-    async def test_a_download_without_chunks_that_breaks_off_does_not_look_whole(self):
+    async def test_interrupted_http_1_0_download_ends_with_a_reset(self):
         await self.broker.publish("r", *(rows(i * 500, 500, "x" * 1000) for i in range(60)))
 
         async def download(meanwhile) -> int:
@@ -163,15 +163,15 @@ class Http(Case):
             with self.assertRaises(ConnectionResetError):
                 await download(meanwhile)
 
-    async def test_a_connection_without_chunks_is_said_to_be_kept_only_if_it_is(self):
-        await self.well()
+    async def test_http_1_0_keep_alive_is_announced_only_when_honored(self):
+        await self.assert_healthy()
         for field, is_kept in (b"Accept: */*", True), (b"Accept: application/x-ndjson", False), (b"Content-Length: 999999999", False):
             reader, writer = await asyncio.open_connection("127.0.0.1", self.broker.port)
             self.addCleanup(writer.close)
             writer.write(b"GET /v1/streams/r/entries HTTP/1.0\r\nConnection: keep-alive\r\n%s\r\n\r\n" % field)
             self.assertEqual(b"keep-alive" in await reader.readuntil(b"\r\n\r\n"), is_kept, field)
 
-    async def test_a_change_that_is_never_answered_is_in_the_audit_log(self):
+    async def test_unanswered_mutation_is_in_the_audit_log(self):
         reader, writer = await asyncio.open_connection("127.0.0.1", self.broker.port)
         self.addCleanup(writer.close)
         writer.write(b"POST /v1/streams/r/erasures HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\nContent-Length: 9\r\n\r\n")
@@ -179,29 +179,29 @@ class Http(Case):
         self.assertEqual(await self.broker.stop(), 0)
         self.assertIn('"path":"/v1/streams/r/erasures","status":499', self.broker.log_path.read_text())
 
-    async def test_head_bytes(self):
+    async def test_oversized_request_head_is_rejected(self):
         await self.refused(b"GET /stats HTTP/1.1\r\nHost: x\r\nA: " + b"b" * (1 << 20) + b"\r\n\r\n", 400, 431)
 
-    async def test_header_count(self):
+    async def test_too_many_headers_are_rejected(self):
         fields = b"".join(b"X-%d: y\r\n" % i for i in range(1000))
         await self.refused(b"GET /stats HTTP/1.1\r\nHost: x\r\n" + fields + b"\r\n", 400, 431)
 
-    async def test_target_bytes(self):
+    async def test_oversized_request_target_is_rejected(self):
         await self.refused(b"GET /" + b"a" * (1 << 18) + b" HTTP/1.1\r\nHost: x\r\n\r\n", 400, 404, 414, 431)
 
-    async def test_body_bytes(self):
+    async def test_oversized_body_is_rejected(self):
         head = b"POST /stats HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % (1 << 30)
         await self.refused(head + b"x" * 65_536, 405, 413)
 
-    async def test_unanswered_requests_in_one_connection(self):
-        """Pipelined requests are answered in order, one after the other."""
+    async def test_pipelined_requests_are_all_answered(self):
+        """Fifty-one requests pipelined on one connection each get a response."""
         reader, writer = await asyncio.open_connection("127.0.0.1", self.broker.port)
         writer.write(b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n" * 50)
         writer.write(b"GET /healthz HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
         answer = await asyncio.wait_for(reader.read(), PATIENCE_S)
         self.assertEqual(answer.count(b"HTTP/1.1 200"), 51)
 
-    async def test_who_pipelines_is_not_answered_thousands_of_times_before_somebody_else(self):
+    async def test_pipelining_client_does_not_starve_other_clients(self):
         reader, writer = await asyncio.open_connection("127.0.0.1", self.broker.port, limit=1 << 30)
         self.addCleanup(writer.transport.abort)
         writer.write(b"GET /stats HTTP/1.1\r\nHost: x\r\n\r\n" * 300_000)
@@ -211,7 +211,7 @@ class Http(Case):
             counts.append((await self.broker.metrics())['streamcast_http_answers_total{route="stats",status="200"}'])
         self.assertLess(min(after - before for before, after in zip(counts, counts[1:])), 800, counts)
 
-    async def test_a_refusal_before_the_body_arrives_whatever_the_client_would_upgrade_to(self):
+    async def test_early_error_response_is_delivered_with_or_without_an_upgrade_header(self):
         head = b"POST /v1/streams/none/entries HTTP/1.1\r\nHost: localhost\r\nContent-Length: 400000\r\n%s\r\n"
 
         def answer(upgrade: bytes) -> bytes:
@@ -225,7 +225,7 @@ class Http(Case):
                             peer.sendall(b" " * 16_000)
                         return b"".join(iter(lambda: peer.recv(4096), b""))
                 except ConnectionError:
-                    # The broker reads on for two seconds after its answer.
+                    # The broker drains the request body for two seconds after its response.
                     if time.monotonic() - began < 2:
                         raise
             self.fail("the machine stands still all the time")
@@ -233,7 +233,7 @@ class Http(Case):
         for upgrade in b"", b"Connection: Upgrade\r\nUpgrade: h2c\r\n":
             self.assertTrue(answer(upgrade).startswith(b"HTTP/1.1 404"))
 
-    async def test_idle_connections_end(self):
+    async def test_idle_connection_times_out(self):
         reader, writer = await asyncio.open_connection("127.0.0.1", self.broker.port)
         writer.write(b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n")
         await reader.readuntil(b"\r\n\r\n")
@@ -241,8 +241,8 @@ class Http(Case):
         await asyncio.wait_for(reader.read(), 100)
         self.assertGreater(time.monotonic() - began, 0.5)
 
-    async def test_many_at_once_do_not_starve_streams(self):
-        """More HTTP connections than are served at once: the rest hear 503 or wait, streams go on."""
+    async def test_many_http_connections_do_not_starve_publishers(self):
+        """Under a burst of HTTP connections, excess requests wait, get 503 or are disconnected, and publishing continues."""
 
         async def one():
             try:
@@ -258,7 +258,7 @@ class Http(Case):
         codes = set(await asyncio.gather(*asking))
         self.assertLessEqual(codes, {200, 503, 0})
         self.assertIn(200, codes)
-        await self.well()
+        await self.assert_healthy()
 
 
 if __name__ == "__main__":

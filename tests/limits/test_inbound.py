@@ -1,5 +1,4 @@
-"""What publishers may have under way: `max_inbound`, `max_inbound_bytes`, `max_in_flight`, `max_message_bytes` and the
-transport's ceiling (wire.md sections 4.2, 4.5, 4.6)."""
+"""Publisher limits: `max_inbound`, `max_inbound_bytes`, `max_in_flight`, `max_message_bytes` and `transport_max_bytes`."""
 
 import asyncio
 import contextlib
@@ -19,16 +18,16 @@ def unacknowledged(writer: asyncio.StreamWriter) -> int:
     return struct.unpack("i", fcntl.ioctl(writer.get_extra_info("socket").fileno(), termios.TIOCOUTQ, bytes(4)))[0]
 
 
-class Inbound(Case):
+class InboundLimits(Case):
     async def flood(self, broker: Broker, name: str, publishers: int, frames: int, batch: int) -> list[int]:
-        """Everybody sends at once, without waiting; all offsets given out."""
+        """Publishes from all publishers at once without waiting for replies. Returns all assigned offsets."""
         texts = [rows(0, batch)] * frames
         replies = await asyncio.gather(*(broker.publish(name, *texts) for _ in range(publishers)))
         self.assertTrue(all("ok" in reply for answers in replies for reply in answers))
         return [offset for answers in replies for reply in answers for offset in reply["ok"]]
 
-    async def test_the_rest_of_a_message_does_not_wait_for_a_delayed_acknowledgement(self):
-        """A client without TCP_NODELAY sends its second piece when the first is acknowledged."""
+    async def test_partial_message_does_not_wait_for_a_delayed_tcp_ack(self):
+        """A client without TCP_NODELAY sends its second segment only after the first is acknowledged."""
         async with Broker(stream("r"), stream("quiet"), args=TWO_CORES) as broker:
             conn, other = [await Conn.open(broker.port, "/r?publish") for _ in range(2)]
             await conn.recv(PATIENCE_S)
@@ -41,18 +40,18 @@ class Inbound(Case):
             whole = frame(TEXT, b"{}")
             fragments = (frame(TEXT, b"{", fin=False), frame(CONT, b"}"))
             for first, rest in [(frame(PONG, b""), whole), (whole[:6], whole[6:]), fragments]:
-                # Prompt replies teach the kernel to delay.
+                # Prompt replies switch the kernel to delayed ACKs.
                 for _ in range(20):
                     await ask(conn, whole)
                 conn.writer.write(first)
-                # The one shard is done with the piece by then.
+                # After two round trips on another connection, the only shard has processed the first segment.
                 for _ in range(2):
                     await ask(other, whole)
                 self.assertEqual(unacknowledged(conn.writer), 0)
                 await ask(conn, rest)
             conn.abort()
 
-            # What a subscriber says gets no reply either, and its next ping or its close would wait.
+            # A subscriber's messages get no reply either, so a delayed ACK would stall its next ping or close.
             conn = await Conn.open(broker.port, "/quiet")
             await conn.recv(PATIENCE_S)
             for _ in range(20):
@@ -69,7 +68,7 @@ class Inbound(Case):
                 who[1].write(data)
                 await asyncio.wait_for(who[0].readuntil(b'{"status":"ok"}'), PATIENCE_S)
 
-            # The same with the one thread of HTTP.
+            # Repeat the check for the HTTP thread.
             conn, other = [await asyncio.open_connection("127.0.0.1", broker.port) for _ in range(2)]
             whole = b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n"
             for _ in range(20):
@@ -82,12 +81,12 @@ class Inbound(Case):
             conn[1].close()
             other[1].close()
 
-    async def test_max_inbound_throttles_and_refuses_nothing(self):
+    async def test_max_inbound_throttles_without_rejecting(self):
         async with Broker(stream("r", A, max_inbound=20)) as broker:
             offsets = await self.flood(broker, "r", publishers=6, frames=200, batch=5)
             self.assertEqual(sorted(offsets), list(range(1, 6001)))
 
-    async def test_what_waits_for_room_is_counted(self):
+    async def test_backpressured_bytes_are_reported_in_metrics(self):
         async with Broker(stream("r", A, max_inbound=20)) as broker:
 
             async def held() -> float:
@@ -106,12 +105,12 @@ class Inbound(Case):
                 while await held():
                     await asyncio.sleep(0.1)
 
-    async def test_a_batch_beyond_max_inbound_enters_alone(self):
+    async def test_batch_larger_than_max_inbound_is_accepted(self):
         async with Broker(stream("r", A, max_inbound=20)) as broker:
             offsets = await self.flood(broker, "r", publishers=3, frames=10, batch=100)
             self.assertEqual(sorted(offsets), list(range(1, 3001)))
 
-    async def test_a_long_frame_is_not_starved_by_short_ones(self):
+    async def test_large_frame_is_not_starved_by_small_ones(self):
         for bound, settings, short, long in [
             (dict(max_inbound=40), {}, row(1), rows(0, 100)),
             ({}, dict(max_inbound_bytes=1 << 20), row(1, "x" * 20_000), row(2, "x" * 1_000_000)),
@@ -138,7 +137,7 @@ class Inbound(Case):
                             task.cancel()
                             peer.close()
 
-    async def test_max_inbound_bytes_throttles_and_refuses_nothing(self):
+    async def test_max_inbound_bytes_throttles_without_rejecting(self):
         async with Broker(stream("r", A), stream("s", A), max_inbound_bytes=1 << 20) as broker:
             before = broker.resident_bytes()
             wide = [row(i, "x" * 200_000) for i in range(50)]
@@ -146,7 +145,7 @@ class Inbound(Case):
             self.assertTrue(all("ok" in reply for replies in answers for reply in replies))
             self.assertLess(broker.resident_bytes() - before, 96 << 20)
 
-    async def test_short_frames_of_a_wide_stream_give_way_to_other_publishers(self):
+    async def test_small_frames_of_a_wide_stream_yield_to_other_publishers(self):
         wide = {"type": "object", "properties": {f"c{i}": {"type": ["integer", "null"]} for i in range(500)}}
         async with Broker(stream("w", wide, durable=False)) as broker:
             marks, _ = await broker.attach("w", "?where=%7B%22c0%22:%5B1,2%5D%7D")
@@ -162,14 +161,14 @@ class Inbound(Case):
                 frames += await marks.take()
             self.assertEqual([json.loads(frame)[-1]["c0"] for frame in frames], [2, 1])
 
-    async def test_max_in_flight_stops_reading_a_publisher_that_does_not(self):
+    async def test_max_in_flight_pauses_a_publisher_that_does_not_read_replies(self):
         async with Broker(stream("r", A, max_in_flight=4)) as broker:
             deaf, _ = await broker.attach("r", "?publish", receive_buffer=4096)
             deaf.transport.pause_reading()
             text, sent = rows(0, 50, "x" * 100).encode(), 0
 
             async def blocked() -> bool:
-                """Nothing more goes out for a while, in the middle of which the broker answers somebody else."""
+                """Returns whether the socket stays unwritable while the broker still answers other clients."""
                 for _ in range(2):
                     with contextlib.suppress(TimeoutError):
                         await asyncio.wait_for(deaf.drained(), 1)
@@ -191,8 +190,8 @@ class Inbound(Case):
                 replies += len(await asyncio.wait_for(deaf.take(), PATIENCE_S))
             self.assertEqual(replies, sent)
 
-    async def test_a_publisher_that_was_forgotten_for_4096_others_goes_on_at_its_mark(self):
-        """Of the offsets of its rows only the last is told then (wire.md section 5.3)."""
+    async def test_publisher_evicted_from_the_cache_by_4096_others_resumes_at_its_mark(self):
+        """After the eviction, only the last duplicate row's offset is reported."""
         async with Broker(stream("r", A, exactly_once=True)) as broker:
             publisher, _ = await broker.attach("r", "?publish&publisher=p")
 
@@ -203,14 +202,14 @@ class Inbound(Case):
             self.assertEqual(await send(1, 2), {"ok": [1, 2]})
             for first in range(0, 4096, 128):
                 for other, _ in await asyncio.gather(*(broker.attach("r", f"?publish&publisher={first + i}") for i in range(128))):
-                    # With a reset, or thousands of sockets would stay in the system's tables for a minute.
+                    # Close with a reset, or thousands of sockets would stay in TIME_WAIT for a minute.
                     other.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
                     other.abort()
             self.assertEqual(await send(1, 3), {"ok": [None, 2, 3], "dup": 2})
             self.assertEqual([found["id"] for _, _, found in await broker.log_of("r")], [1, 2, 3])
 
-    async def test_max_message_bytes(self):
-        """A8: exactly at the limit is a frame, one beyond it is 1009 behind the replies owed."""
+    async def test_message_over_max_message_bytes_is_closed_with_1009(self):
+        """A message exactly at the limit is accepted. A longer one gets close 1009 after the pending replies."""
         async with Broker(stream("r", A, max_message_bytes=200)) as broker:
             peer, _ = await broker.attach("r", "?publish")
             fits = row(1, "x" * (200 - len(row(1, ""))))
@@ -229,8 +228,8 @@ class Inbound(Case):
             self.assertEqual((end.code, json.loads(end.reason)), (1009, want))
             self.assertEqual(len(await broker.log_of("r")), 3)
 
-    async def test_a_publisher_that_is_closed_holds_its_stream_no_longer(self):
-        """A stream that is stopped waits for its publishers, and this one does not hang up."""
+    async def test_closed_publisher_is_detached_before_it_disconnects(self):
+        """Stopping a stream waits for its publishers, so one that ignores the Close frame must no longer count."""
         async with Broker(stream("r", A, max_message_bytes=200)) as broker:
             peer = await Conn.open(broker.port, "/r?publish")
             await peer.recv()
@@ -238,7 +237,7 @@ class Inbound(Case):
             self.assertEqual((await peer.recv()).code, 1009)
             self.assertEqual((await broker.metrics())['streamcast_stream_publishers{stream="r"}'], 0)
 
-    async def test_the_ceiling_counts_a_message_and_not_its_fragments(self):
+    async def test_transport_max_bytes_applies_to_the_reassembled_message(self):
         async with Broker(stream("r", A), transport_max_bytes=4096) as broker:
             for query in ("?publish", ""):
                 peer = await Conn.open(broker.port, f"/r{query}")
@@ -249,7 +248,7 @@ class Inbound(Case):
                 event = await peer.recv()
                 self.assertEqual((event.kind, event.code), ("close", 1009), query)
 
-    async def test_the_ceiling_may_be_lower_than_a_ping_is_long(self):
+    async def test_transport_max_bytes_does_not_apply_to_pings(self):
         async with Broker(stream("r", A), transport_max_bytes=64) as broker:
             peer = await Conn.open(broker.port, "/r?publish")
             await peer.recv()
@@ -261,7 +260,7 @@ class Inbound(Case):
             peer.send_frame(1, row(2).encode().ljust(65))
             self.assertEqual((await peer.recv()).code, 1009)
 
-    async def test_an_announced_length_reserves_nothing(self):
+    async def test_announced_frame_length_allocates_no_memory(self):
         async with Broker(stream("r", A)) as broker:
             before = broker.resident_bytes()
             peers = []
@@ -273,7 +272,7 @@ class Inbound(Case):
             await broker.publish("r", row(1))
             self.assertLess(broker.resident_bytes() - before, 24 << 20)
 
-    async def test_control_frames_are_short_and_whole(self):
+    async def test_oversized_or_fragmented_control_frame_is_rejected(self):
         async with Broker(stream("r", A)) as broker:
             for what in (dict(opcode=9, payload=b"x" * 126), dict(opcode=9, payload=b"x", fin=False)):
                 peer = await Conn.open(broker.port, "/r?publish")

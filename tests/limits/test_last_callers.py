@@ -1,4 +1,4 @@
-"""Who has connected when a stop begins gets an answer: a reset ends the official client for good."""
+"""Connections still in the accept queue at shutdown get a response, because the official client does not retry a reset."""
 
 import contextlib
 import signal
@@ -11,15 +11,15 @@ from pathlib import Path
 
 from broker import A, ADAPTER, PATIENCE_S, TWO_CORES, Broker, eventually, stream
 from harness.ws import upgrade
-from test_late_shard import CALM_ALLOCATOR, Late, held
+from test_late_shard import PRESIZED_ARENAS, PausedThreadTestCase, paused_thread
 
 
-class LastCallers(Late):
-    async def test_those_who_wait_at_the_listener_are_answered(self):
-        async with Broker(stream("r", A), args=TWO_CORES, prefix=CALM_ALLOCATOR, stop_timeout_s=4 * PATIENCE_S) as broker:
+class AcceptQueueAtShutdown(PausedThreadTestCase):
+    async def test_connections_in_the_accept_queue_are_answered(self):
+        async with Broker(stream("r", A), args=TWO_CORES, prefix=PRESIZED_ARENAS, stop_timeout_s=4 * PATIENCE_S) as broker:
             call = await self.ready_caller(broker)
-            with held(broker, "shard-0"):
-                # More than it accepts in a row.
+            with paused_thread(broker, "shard-0"):
+                # More connections than one accept batch.
                 callers = [self.enterContext(socket.create_connection(("127.0.0.1", broker.port), PATIENCE_S)) for _ in range(100)]
                 for caller in callers:
                     caller.sendall(upgrade("/r?publish", broker.port))
@@ -33,7 +33,7 @@ class LastCallers(Late):
             api.request("GET", "/healthz")
             api.getresponse().read()
 
-    async def test_so_are_those_who_wait_for_a_place(self):
+    async def test_connections_waiting_for_a_connection_slot_are_answered(self):
         async with Broker(stream("r", A), args=TWO_CORES, max_connections=20, stop_timeout_s=4 * PATIENCE_S) as broker:
             self.fill(broker.port, 20)
             callers = [self.enterContext(socket.create_connection(("127.0.0.1", broker.port), PATIENCE_S)) for _ in range(100)]
@@ -42,7 +42,7 @@ class LastCallers(Late):
             broker.signal(signal.SIGTERM)
             self.assertEqual([caller.recv(12) for caller in callers], [b"HTTP/1.1 101"] * len(callers))
 
-    async def test_at_the_socket_of_a_service_manager_they_wait_for_the_next_broker(self):
+    async def test_connections_on_an_activation_socket_stay_queued_for_the_next_broker(self):
         home = Path(self.enterContext(tempfile.TemporaryDirectory()))
         (home / "streamcast.toml").write_text("max_connections = 20\n")
         listener = self.enterContext(socket.create_server(("127.0.0.1", 0)))

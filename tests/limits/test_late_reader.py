@@ -1,4 +1,4 @@
-"""A reader that is overtaken while it finds out where a read starts: what is erased and purged meanwhile has not been evicted."""
+"""Paused replay readers. Rows purged while a reader locates its start offset must not be reported as evicted."""
 
 import asyncio
 import contextlib
@@ -13,8 +13,8 @@ from pathlib import Path
 
 from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, Peer, eventually, row, stream
 from test_backlog import drain
-from test_causes import comes_to
-from test_late_shard import CALM_ALLOCATOR, has_ended, held, thread_of
+from test_causes import wait_for_metric
+from test_late_shard import PRESIZED_ARENAS, has_ended, paused_thread, thread_of
 from test_taken_back import calls, erased, inserted, until_pages_are_read
 
 ROWS, ERASED = 30, 10
@@ -23,7 +23,7 @@ EVICTED_END, SEALED_BYTES = (f'streamcast_stream_{name}{{stream="r"}}' for name 
 
 
 def stops_after(broker: Broker, step, reads: int) -> bool:
-    """Lets the reader read so often from a file; at other calls it may have a lock. False if it has answered before."""
+    """Steps the reader through `reads` file reads, where it holds no lock. Returns False if it replies first."""
     io = Path(f"/proc/{broker.process.pid}/task/{thread_of(broker, 'sc-reader-0')}/io")
     read, written = calls(io)
     for _ in until_pages_are_read(broker, 1):
@@ -37,22 +37,22 @@ def stops_after(broker: Broker, step, reads: int) -> bool:
     return False
 
 
-class LateReader(Case):
+class PausedReader(Case):
     async def purged_after_each_read(self, ask) -> None:
-        """`ask` sends a request, and gives a function that awaits the offsets of its answer."""
+        """Purges rows after each file read in turn. `ask` sends a request and returns an async function that gives the offsets received."""
         for reads in itertools.count(1):
-            broker = Broker(stream("r", A), args=TWO_CORES, reader_threads=1, prefix=CALM_ALLOCATOR)
+            broker = Broker(stream("r", A), args=TWO_CORES, reader_threads=1, prefix=PRESIZED_ARENAS)
             broker.config["maintenance"] = dict.fromkeys(("flush_every", "seal_every", "publish_every", "clean_every"), 0.05)
             async with broker:
                 ids = await inserted(broker, [{"id": id, "price": 1} for id in range(ROWS)])
-                await comes_to(broker, EVICTED_END, lambda end: end > ROWS)
+                await wait_for_metric(broker, EVICTED_END, lambda end: end > ROWS)
                 whole_bytes = (await broker.metrics())[SEALED_BYTES]
-                with held(broker, "sc-reader-0") as step:
+                with paused_thread(broker, "sc-reader-0") as step:
                     answer = await ask(broker)
                     if not stops_after(broker, step, reads):
                         return self.assertGreater(reads, 1, "it has read nothing")
                     self.assertEqual(await erased(broker, entryIds=ids[:ERASED]), ERASED)
-                    await comes_to(broker, SEALED_BYTES, lambda size: size != whole_bytes)
+                    await wait_for_metric(broker, SEALED_BYTES, lambda size: size != whole_bytes)
                 self.assertEqual(await answer(), LEFT, f"held after {reads} reads")
 
     async def replay_from(self, offset: int) -> None:
@@ -67,13 +67,13 @@ class LateReader(Case):
 
         await self.purged_after_each_read(ask)
 
-    async def test_a_replay_goes_on_behind_rows_that_are_purged_meanwhile(self):
+    async def test_replay_skips_rows_purged_concurrently(self):
         await self.replay_from(1)
 
-    async def test_so_does_one_from_the_earliest(self):
+    async def test_replay_from_earliest_skips_rows_purged_concurrently(self):
         await self.replay_from(0)
 
-    async def test_a_cursor_does_not_expire_by_it(self):
+    async def test_concurrent_purge_does_not_expire_an_http_cursor(self):
         async def ask(broker: Broker):
             api = self.enterContext(contextlib.closing(HTTPConnection("127.0.0.1", broker.port, timeout=PATIENCE_S)))
             api.request("GET", "/v1/streams/r/entries?offset=1")
@@ -86,29 +86,29 @@ class LateReader(Case):
 
         await self.purged_after_each_read(ask)
 
-    async def test_replays_from_a_directory_that_hangs_keep_no_others_waiting(self):
+    async def test_replays_from_a_hung_directory_do_not_block_other_streams(self):
         tables = Path(self.enterContext(tempfile.TemporaryDirectory()))
         broker = Broker(stream("r", A, published=tables.as_uri()), stream("other", A), reader_threads=1)
         broker.config["maintenance"] = dict.fromkeys(("flush_every", "seal_every", "publish_every", "clean_every"), 0.05)
         async with broker:
             await broker.publish("other", row(1))
             await broker.publish("r", row(1))
-            await comes_to(broker, EVICTED_END, lambda end: end > 1)
+            await wait_for_metric(broker, EVICTED_END, lambda end: end > 1)
             await eventually(lambda: any(tables.rglob("*-m0.avro")), "it is not published")
             (file,) = tables.rglob("*.parquet")
             file.unlink()
             os.mkfifo(file)
             async with asyncio.timeout(PATIENCE_S):
-                # More than there are threads of any kind.
+                # More replays than there are threads in any pool.
                 for _ in range(8):
                     await broker.attach("r", "?offset=1")
                 self.assertEqual([offset for offset, *_ in await broker.log_of("other")], [1])
 
-    async def test_a_stop_does_not_wait_for_one_that_never_comes_back(self):
-        """As from a directory that hangs."""
+    async def test_shutdown_does_not_wait_for_a_hung_reader(self):
+        """Simulates a reader blocked on a hung file system."""
         async with Broker(stream("r", A), args=TWO_CORES, stop_timeout_s=PATIENCE_S) as broker:
             await broker.publish("r", row(1))
-            with held(broker, "sc-reader-0"):
+            with paused_thread(broker, "sc-reader-0"):
                 broker.signal(signal.SIGTERM)
                 await eventually(lambda: has_ended(broker), "it does not end")
             self.assertEqual(await broker.stop(), 0)

@@ -1,4 +1,4 @@
-"""A shard that does not answer: streams are taken out of service without it, and what waits for it is bounded. And a late writer."""
+"""Broker behaviour while a shard, a reader or the writer is paused with ptrace: bounded queues, erasure, fencing and shutdown."""
 
 import asyncio
 import contextlib
@@ -20,15 +20,15 @@ from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, Closed, Peer, eventua
 from faults import injecting
 from harness.ws import CLOSE, TEXT, frame, upgrade
 from test_backlog import drain
-from test_causes import comes_to
+from test_causes import wait_for_metric
 from websockets import ConnectionClosed, connect
 
 PTRACE_DETACH, PTRACE_SYSCALL, PTRACE_SEIZE, PTRACE_INTERRUPT = 17, 24, 0x4206, 0x4207
 ANY_CHILD = 0x40000000  # __WALL
-#: For a broker of which a thread goes step by step. glibc grows and shrinks the arena of a thread under a lock, for which anybody
-#: waits who frees something of it. So each arena has its whole size at once.
-CALM_ALLOCATOR = ["env", f"MALLOC_TOP_PAD_={64 << 20}", f"MALLOC_MMAP_THRESHOLD_={32 << 20}"]
-#: The numbers of epoll_wait and epoll_pwait, and that of fcntl.
+#: Command prefix for a broker that is single-stepped. glibc resizes an arena under a lock that also blocks other threads' frees,
+#: so each arena is allocated at its full size up front.
+PRESIZED_ARENAS = ["env", f"MALLOC_TOP_PAD_={64 << 20}", f"MALLOC_MMAP_THRESHOLD_={32 << 20}"]
+#: System call numbers of epoll_wait and epoll_pwait, and of fcntl.
 EPOLL_WAITS, FCNTL = {"x86_64": ("232", "281"), "aarch64": ("22",)}, {"x86_64": ("72",), "aarch64": ("25",)}
 QUEUED_ROWS = 'streamcast_stream_queued_rows{stream="r"}'
 
@@ -40,14 +40,14 @@ def ptrace(request: int, thread: int) -> int:
 def names_of_threads(broker: Broker) -> dict[int, str]:
     names = {}
     for task in Path(f"/proc/{broker.process.pid}/task").iterdir():
-        # Some end when they have been idle for a while.
+        # Idle pool threads may exit during the scan.
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):
             names[int(task.name)] = (task / "comm").read_text().strip()
     return names
 
 
 def thread_of(broker: Broker, name: str) -> int:
-    """The oldest: they are listed by age, and numbers begin anew. It takes its name when it first runs, for which no start waits."""
+    """Returns the id of the oldest thread with this name, waiting until one has named itself. /proc lists threads by age; ids can wrap."""
     deadline = time.monotonic() + PATIENCE_S
     while not (threads := [thread for thread, found in names_of_threads(broker).items() if found == name]):
         assert time.monotonic() < deadline, f"there is no {name}"
@@ -55,7 +55,7 @@ def thread_of(broker: Broker, name: str) -> int:
     return threads[0]
 
 
-def is_in(broker: Broker, name: str, calls: dict) -> bool:
+def is_in_syscall(broker: Broker, name: str, calls: dict) -> bool:
     return Path(f"/proc/{thread_of(broker, name)}/syscall").read_text().split()[0] in calls[os.uname().machine]
 
 
@@ -66,13 +66,13 @@ def refuses(broker: Broker) -> bool:
 
 
 def has_ended(broker: Broker) -> bool:
-    """Also while one of its threads is held, and it cannot be waited for."""
+    """Returns whether the process has exited. Works while a thread is traced, when `wait` would not return."""
     return ") Z " in Path(f"/proc/{broker.process.pid}/stat").read_text()
 
 
 @contextlib.contextmanager
-def held(broker: Broker, name: str):
-    """Holds one thread while the others go on. Gives a function that lets it go into a system call or out of one."""
+def paused_thread(broker: Broker, name: str):
+    """Pauses one broker thread with ptrace. Yields a function that runs it to the next system call entry or exit."""
     thread = thread_of(broker, name)
     if ptrace(PTRACE_SEIZE, thread) != 0:
         raise unittest.SkipTest("ptrace is not allowed here")
@@ -81,7 +81,7 @@ def held(broker: Broker, name: str):
         ptrace(request, thread)
         os.waitpid(thread, ANY_CHILD)
 
-    # A step that never ends, or steps that never get there, fail the test and do not hang it.
+    # The watchdog turns a step or a stepping loop that never ends into a failure instead of a hang.
     watchdog = threading.Timer(5 * PATIENCE_S, broker.process.kill)
     watchdog.start()
     try:
@@ -90,7 +90,7 @@ def held(broker: Broker, name: str):
     finally:
         watchdog.cancel()
         if ptrace(PTRACE_DETACH, thread) != 0:
-            # It has ended with its process, of which nobody is told before this.
+            # The process has exited. Reap the traced thread, or the exit is never reported to the parent.
             os.waitpid(thread, ANY_CHILD)
 
 
@@ -98,15 +98,15 @@ def unread_bytes(port: int, peer_port: int) -> int:
     return tcp_queues()[port, peer_port][1]
 
 
-async def dear_filters(broker: Broker, name: str, count: int) -> None:
-    """Subscribers who are asked about every row that has 1 for its id or its price, and get none that has 0 for the other."""
+async def attach_expensive_filters(broker: Broker, name: str, count: int) -> None:
+    """Attaches subscribers whose filters are evaluated for each row with id or price 1, and reject it if the other is 0."""
     for number in range(count):
         await broker.attach(name, "?where=" + quote(json.dumps({"id": [1, 10 + number], "price": [1, 10 + number]})))
 
 
-class Late(Case):
+class PausedThreadTestCase(Case):
     def caller(self, broker: Broker):
-        """One connection for all calls: a new one would have to be accepted by the shard."""
+        """Returns a request function that reuses one HTTP connection, since a paused shard accepts no new ones."""
         api = self.enterContext(contextlib.closing(HTTPConnection("127.0.0.1", broker.port, timeout=PATIENCE_S)))
 
         def call(method: str, path: str, **body) -> int:
@@ -118,21 +118,21 @@ class Late(Case):
         return call
 
     async def ready_caller(self, broker: Broker):
-        """The same, connected. A shard answers a moment before the broker says that it is ready."""
+        """Like `caller`, but connects and waits for `/readyz`. A shard starts answering slightly before readiness."""
         call = self.caller(broker)
         await eventually(lambda: call("GET", "/readyz") == 200, "it is not ready")
         return call
 
 
-class LateShard(Late):
-    async def test_it_begins_although_it_loses_its_core_just_before(self):
-        """Behind each of its first calls, for longer than its executor would let a task run."""
+class PausedShard(PausedThreadTestCase):
+    async def test_shard_starts_despite_being_descheduled_during_startup(self):
+        """Each of its first io_uring calls is delayed by more than the executor's time slice."""
         slow = injecting("io_uring_enter", "delay_exit=120ms:when=1..3")
         async with Broker(stream("r", A), args=TWO_CORES, prefix=slow) as broker:
             await self.ready_caller(broker)
 
-    async def test_rows_for_which_its_inbox_had_no_room_leave_no_gap(self):
-        """256 MiB of other rows fill it. Of these it only hears that there were some, and their subscriber goes on from the log."""
+    async def test_rows_skipped_by_a_full_shard_inbox_leave_no_gap(self):
+        """256 MiB of another stream fill the inbox. The shard learns only that rows were skipped, and replays them from the log."""
         async with Broker(*(stream(name, A) for name in ("filling", "skipped", "quiet")), args=TWO_CORES) as broker:
             call = self.caller(broker)
 
@@ -143,7 +143,7 @@ class LateShard(Late):
             filling, skipped, quiet = [(await broker.attach(name))[0] for name in ("filling", "skipped", "quiet")]
             filling.transport.pause_reading()
             insert("skipped", 2)
-            with held(broker, "shard-0"):
+            with paused_thread(broker, "shard-0"):
                 for _ in range(260):
                     insert("filling", 16, "x" * 65_536)
                 insert("skipped", 3)
@@ -153,49 +153,49 @@ class LateShard(Late):
             self.assertGreater((await broker.metrics())['streamcast_demoted_subscribers_total{shard="0"}'], 0)
             self.assertGreater((await broker.metrics())['streamcast_skipped_blocks_total{shard="0"}'], 0)
 
-    async def test_it_has_less_room_where_memory_is_short(self):
+    async def test_shard_inbox_shrinks_with_max_memory_bytes(self):
         async with Broker(stream("r", A), args=TWO_CORES, max_memory_bytes=256 << 20) as broker:
             call = await self.ready_caller(broker)
             witness, _ = await broker.attach("r", "?where=" + quote('{"id":7}'))
-            with held(broker, "shard-0"):
+            with paused_thread(broker, "shard-0"):
                 for _ in range(40):
                     entries = [{"id": 1, "price": 1, "name": "x" * 65_536}] * 16 + [{"id": 7, "price": 7}]
                     self.assertEqual(call("POST", "/v1/streams/r/entries", entries=entries), 200)
             self.assertEqual(await drain(witness, 680), (list(range(17, 681, 17)), None))
             self.assertEqual((await broker.metrics())['streamcast_skipped_blocks_total{shard="0"}'], 8)
 
-    async def test_what_waits_for_it_is_counted_without_its_help(self):
+    async def test_inbox_bytes_are_reported_while_the_shard_is_paused(self):
         async with Broker(stream("r", A), args=TWO_CORES) as broker:
             call, figure = await self.ready_caller(broker), 'streamcast_inbox_bytes{shard="0"}'
             witness, _ = await broker.attach("r")
-            with held(broker, "shard-0"):
+            with paused_thread(broker, "shard-0"):
                 self.assertEqual(call("POST", "/v1/streams/r/entries", entries=[{"id": 1, "price": 1, "name": "x" * 5000}]), 200)
                 self.assertEqual(call("GET", "/metrics"), 200)
                 self.assertIn(metrics(self.last_body.decode()).get(figure), range(5000, 5200))
             self.assertEqual(await drain(witness, 1), ([1], None))
             self.assertEqual((await broker.metrics())[figure], 0)
 
-    async def test_a_row_that_is_erased_while_it_waits_for_it_is_not_sent(self):
+    async def test_row_erased_while_in_the_shard_inbox_is_not_sent(self):
         async with Broker(stream("r", A), stream("between", A), args=TWO_CORES) as broker:
             call = await self.ready_caller(broker)
             subscriber, _ = await broker.attach("r")
             await broker.attach("between", "?where=" + quote('{"id":0}'))
-            with held(broker, "shard-0"):
+            with paused_thread(broker, "shard-0"):
                 self.assertEqual(call("POST", "/v1/streams/r/entries", entries=[{"id": id, "price": 1} for id in (1, 2, 3)]), 200)
-                # More than it takes in one turn.
+                # More rows than the shard handles in one loop iteration.
                 for _ in range(64):
                     self.assertEqual(call("POST", "/v1/streams/between/entries", entries=[{"id": 1, "price": 1}] * 5000), 200)
                 self.assertEqual(call("POST", "/v1/streams/r/erasures", where={"id": 2}), 200)
             await broker.publish("r", row(4))
             self.assertEqual(await drain(subscriber, 5), ([1, 3, 5], None))
 
-    async def test_nor_when_its_stream_is_deleted_meanwhile(self):
+    async def test_erased_row_in_the_shard_inbox_is_not_sent_after_its_stream_is_deleted(self):
         async with Broker(stream("between", A), args=TWO_CORES) as broker:
             call = self.caller(broker)
             self.assertEqual(call("POST", "/v1/streams", name="r", schema=A), 201)
             subscriber, _ = await broker.attach("r")
             await broker.attach("between", "?where=" + quote('{"id":0}'))
-            with held(broker, "shard-0"):
+            with paused_thread(broker, "shard-0"):
                 self.assertEqual(call("POST", "/v1/streams/r/entries", entries=[{"id": id, "price": 1} for id in (1, 2, 3)]), 200)
                 for _ in range(64):
                     self.assertEqual(call("POST", "/v1/streams/between/entries", entries=[{"id": 1, "price": 1}] * 5000), 200)
@@ -206,70 +206,70 @@ class LateShard(Late):
             self.assertNotIn(2, offsets)
             self.assertIn("1001", str(end))
 
-    async def test_nor_is_one_that_a_feed_has_when_the_erasure_waits(self):
+    async def test_row_in_a_feed_is_not_sent_while_its_erasure_is_in_the_shard_inbox(self):
         async with Broker(stream("r", A), stream("between", A), args=TWO_CORES) as broker:
             call = self.caller(broker)
             subscriber, _ = await broker.attach("r")
             subscriber.transport.pause_reading()
-            # Its rows take many turns, in each of which the other subscriber is sent more.
-            await dear_filters(broker, "between", 300)
+            # Expensive filters spread these rows over many loop iterations, each of which sends more to the first subscriber.
+            await attach_expensive_filters(broker, "between", 300)
             for id in range(1, 17):
                 self.assertEqual(call("POST", "/v1/streams/r/entries", entries=[{"id": id, "price": 1, "name": "x" * 65_536}] * 16), 200)
             await broker.publish("r", row(17))
-            with held(broker, "shard-0"):
+            with paused_thread(broker, "shard-0"):
                 for _ in range(1000):
                     self.assertEqual(call("POST", "/v1/streams/between/entries", entries=[{"id": 1, "price": 0}, {"id": 0, "price": 1}] * 25), 200)
                 self.assertEqual(call("POST", "/v1/streams/r/erasures", where={"id": 16}), 200)
             subscriber.transport.resume_reading()
             self.assertEqual(await drain(subscriber, 257), ([*range(1, 241), 257], None))
 
-    async def test_a_greeting_promises_no_last_row_whose_erasure_was_answered_before(self):
-        async with Broker(stream("r", A), args=TWO_CORES, reader_threads=1, prefix=CALM_ALLOCATOR) as broker:
+    async def test_greeting_replay_range_excludes_an_already_erased_last_row(self):
+        async with Broker(stream("r", A), args=TWO_CORES, reader_threads=1, prefix=PRESIZED_ARENAS) as broker:
             call = self.caller(broker)
             self.assertEqual(call("POST", "/v1/streams/r/entries", entries=[{"id": id, "price": 1} for id in (1, 2, 3)]), 200)
             await broker.attach("r")
             with contextlib.ExitStack() as reader:
-                reader.enter_context(held(broker, "sc-reader-0"))
+                reader.enter_context(paused_thread(broker, "sc-reader-0"))
                 subscriber = await Peer.open(broker.port, "/r?offset=0")
-                # The shard has asked the reader by the time it answers anybody else.
+                # Once the shard answers another client, it has sent its request to the reader.
                 await broker.attach("r")
-                with held(broker, "shard-0"):
+                with paused_thread(broker, "shard-0"):
                     reader.close()
-                    # That has told the shard where the replay starts by the time it looks for this row.
+                    # The reader reports the replay's start to the shard before it looks up this row.
                     self.assertEqual(call("POST", "/v1/streams/r/erasures", where={"id": 3}), 200)
             hello = json.loads(await subscriber.first())
             self.assertEqual((hello["replay"], await drain(subscriber, 2)), ([1, 3], ([1, 2], None)))
 
-    def make_late(self, call, commits: int) -> None:
-        """Commits of 2,000 rows to `dear`, of which the last has the id 7."""
+    def build_shard_backlog(self, call, commits: int) -> None:
+        """Commits batches of 2,000 rows to stream `dear`. The last row of each has id 7."""
         entries = [{"id": number % 2, "price": 1 - number % 2} for number in range(1999)] + [{"id": 7, "price": 7}]
         for _ in range(commits):
             self.assertEqual(call("POST", "/v1/streams/dear/entries", entries=entries), 200)
 
-    async def test_a_new_connection_does_not_wait_for_the_rows_before_it(self):
-        async with Broker(stream("dear", A), args=TWO_CORES, prefix=CALM_ALLOCATOR) as broker:
+    async def test_new_connection_does_not_wait_for_the_shards_row_backlog(self):
+        async with Broker(stream("dear", A), args=TWO_CORES, prefix=PRESIZED_ARENAS) as broker:
             call = await self.ready_caller(broker)
-            await dear_filters(broker, "dear", 20)
+            await attach_expensive_filters(broker, "dear", 20)
             witness, _ = await broker.attach("dear", "?where=" + quote('{"id":7}'))
-            with held(broker, "shard-0") as step:
-                self.make_late(call, 200)
+            with paused_thread(broker, "shard-0") as step:
+                self.build_shard_backlog(call, 200)
                 new = self.enterContext(socket.create_connection(("127.0.0.1", broker.port), PATIENCE_S))
                 new.sendall(upgrade("/dear?publish", broker.port))
-                await eventually(lambda: unread_bytes(broker.port, new.getsockname()[1]) and is_in(broker, "doorbell", EPOLL_WAITS), "no ring")
+                await eventually(lambda: unread_bytes(broker.port, new.getsockname()[1]) and is_in_syscall(broker, "doorbell", EPOLL_WAITS), "no ring")
                 while not select.select([new], [], [], 0)[0]:
                     step()
                 before, _ = await drain(witness, 2000)
             self.assertLess(len(before), 200)
             self.assertEqual(before + (await drain(witness, 400_000))[0], list(range(2000, 400_001, 2000)))
 
-    async def test_a_stop_does_not_wait_for_them_beyond_its_time(self):
-        """Three eighths of that are left to the writer, which has to move its log. However fast the shard is, it is later."""
-        async with Broker(stream("dear", A), args=TWO_CORES, stop_timeout_s=16, prefix=CALM_ALLOCATOR) as broker:
+    async def test_shutdown_does_not_wait_for_the_shards_row_backlog_past_its_timeout(self):
+        """Three eighths of the timeout are reserved for the writer's WAL checkpoint. The shard is paused past its share."""
+        async with Broker(stream("dear", A), args=TWO_CORES, stop_timeout_s=16, prefix=PRESIZED_ARENAS) as broker:
             call = await self.ready_caller(broker)
-            await dear_filters(broker, "dear", 1000)
+            await attach_expensive_filters(broker, "dear", 1000)
             witness, _ = await broker.attach("dear", "?where=" + quote('{"id":7}'))
-            with held(broker, "shard-0") as step:
-                self.make_late(call, 500)
+            with paused_thread(broker, "shard-0") as step:
+                self.build_shard_backlog(call, 500)
                 broker.signal(signal.SIGTERM)
                 while "no longer accepting" not in broker.log_path.read_text():
                     step()
@@ -279,13 +279,13 @@ class LateShard(Late):
             self.assertLess(len(offsets), 500)
             self.assertEqual(offsets, list(range(2000, 2000 * len(offsets) + 1, 2000)))
 
-    async def test_a_row_that_was_read_before_a_deletion_ends_its_publisher_and_is_in_no_other_stream(self):
-        async with Broker(args=TWO_CORES, prefix=CALM_ALLOCATOR) as broker:
+    async def test_row_read_before_a_deletion_closes_its_publisher_and_reaches_no_other_stream(self):
+        async with Broker(args=TWO_CORES, prefix=PRESIZED_ARENAS) as broker:
             call = self.caller(broker)
             self.assertEqual(call("POST", "/v1/streams", name="old", schema=A), 201)
             publisher, _ = await broker.attach("old", "?publish")
             ports = broker.port, publisher.transport.get_extra_info("sockname")[1]
-            with held(broker, "shard-0") as step:
+            with paused_thread(broker, "shard-0") as step:
                 publisher.send(row(1).encode())
                 while not unread_bytes(*ports):
                     time.sleep(0.01)
@@ -297,15 +297,15 @@ class LateShard(Late):
                 await publisher.first()
             self.assertEqual(await broker.publish("new", row(2)), [{"ok": [1]}])
 
-    async def test_a_name_whose_publisher_has_gone_is_free_even_for_one_that_has_ended_before_it_is_read(self):
-        """Such a one takes the name from nobody (wire.md section 5.4)."""
+    async def test_released_publisher_id_can_be_claimed_by_a_half_closed_connection(self):
+        """A half-closed connection supersedes no publisher, so its claim succeeds only if the id was released."""
         async with Broker(stream("r", A, exactly_once=True), args=TWO_CORES) as broker:
             for leave in Peer.close, Peer.abort:
                 former, _ = await broker.attach("r", "?publish&publisher=p")
-                before = await comes_to(broker, "connections_closed_total", lambda _: True)
+                before = await wait_for_metric(broker, "connections_closed_total", lambda _: True)
                 leave(former)
-                await comes_to(broker, "connections_closed_total", lambda closed: closed > before)
-                with held(broker, "shard-0"):
+                await wait_for_metric(broker, "connections_closed_total", lambda closed: closed > before)
+                with paused_thread(broker, "shard-0"):
                     hasty = self.enterContext(socket.create_connection(("127.0.0.1", broker.port), PATIENCE_S))
                     hasty.sendall(upgrade("/r?publish&publisher=p", broker.port))
                     hasty.shutdown(socket.SHUT_WR)
@@ -313,14 +313,14 @@ class LateShard(Late):
                     self.assertIn(b'"publisher":{"id":"p","last_seq":0', said.read())
 
 
-class LateReader(Late):
-    async def test_filtered_subscribers_that_come_back_together_share_what_is_read(self):
+class SharedReplayReads(PausedThreadTestCase):
+    async def test_filtered_subscribers_that_resume_together_share_reads(self):
         async with Broker(stream("r", A, max_replay=None), args=TWO_CORES, reader_threads=1) as broker:
             call = self.caller(broker)
             for _ in range(20):
                 self.assertEqual(call("POST", "/v1/streams/r/entries", entries=[{"id": id % 200, "price": 1} for id in range(5000)]), 200)
             starts = [1 + 3 * id for id in range(200)]
-            with held(broker, "sc-reader-0"):
+            with paused_thread(broker, "sc-reader-0"):
                 peers = [await Peer.open(broker.port, f"/r?offset={start}&where=" + quote(f'{{"id":{id}}}')) for id, start in enumerate(starts)]
             wanted = [[offset for offset in range(id + 1, 100_001, 200) if offset >= start] for id, start in enumerate(starts)]
             for peer in peers:
@@ -329,14 +329,14 @@ class LateReader(Late):
             self.assertEqual(found, [(offsets, None) for offsets in wanted])
             self.assertGreater((await broker.metrics())["streamcast_replay_shared_rows_total"], 50_000)
 
-    async def test_so_do_those_who_conflate(self):
+    async def test_conflating_subscribers_that_resume_together_share_reads(self):
         async with Broker(stream("r", A, max_replay=None), args=TWO_CORES, reader_threads=1) as broker:
             call = self.caller(broker)
-            # Every thousandth row is the only one of its key.
+            # Every thousandth row has a unique key.
             ids = [offset if offset % 1000 == 0 else offset % 7 for offset in range(1, 50_001)]
             for at in range(0, len(ids), 5000):
                 self.assertEqual(call("POST", "/v1/streams/r/entries", entries=[{"id": id, "price": 1} for id in ids[at:at + 5000]]), 200)
-            with held(broker, "sc-reader-0"):
+            with paused_thread(broker, "sc-reader-0"):
                 peers = [await Peer.open(broker.port, f"/r?offset={start}&conflate=id") for start in range(1, 51)]
             for peer in peers:
                 await peer.first()
@@ -346,12 +346,12 @@ class LateReader(Late):
             self.assertLess((await broker.metrics())["streamcast_replay_rows_total"], 25 * 50_000)
 
 
-class LateWriter(Late):
-    async def test_a_frame_that_waits_behind_the_claim_of_a_successor_is_not_stored(self):
+class PausedWriter(PausedThreadTestCase):
+    async def test_frame_queued_behind_a_successors_claim_is_not_stored(self):
         async with Broker(stream("r", A, exactly_once=True), args=TWO_CORES) as broker:
             former, _ = await broker.attach("r", "?publish&publisher=p")
-            with held(broker, "sc-writer"):
-                # The shard has passed the claim on by the time it answers anybody else.
+            with paused_thread(broker, "sc-writer"):
+                # Once the shard answers another client, it has forwarded the claim to the writer.
                 successor = await Peer.open(broker.port, "/r?publish&publisher=p")
                 await broker.attach("r", "?publish")
                 former.send(f"[1,{row(1)}]".encode())
@@ -363,18 +363,18 @@ class LateWriter(Late):
             self.assertEqual(json.loads(await successor.first()), {"ok": [1]})
             self.assertEqual([found["id"] for _, _, found in await broker.log_of("r")], [2])
 
-    async def test_a_run_that_is_back_does_not_end_a_newer_one_that_is_not_greeted_yet(self):
+    async def test_reconnecting_run_does_not_supersede_a_newer_run_awaiting_its_greeting(self):
         async with Broker(stream("r", A, exactly_once=True), args=TWO_CORES) as broker:
             def claim(run: str):
                 return connect(broker.uri("r") + "?publish&publisher=p", additional_headers={"Streamcast-Run": run}, proxy=None)
 
             await (await claim("1")).recv()
-            with held(broker, "sc-writer"):
+            with paused_thread(broker, "sc-writer"):
                 newer, older, _ = await claim("2"), await claim("1 after 0"), await broker.attach("r", "?publish")
             self.assertIn("last_seq", await newer.recv())
             with self.assertRaisesRegex(ConnectionClosed, "4409"):
                 await older.recv()
-            # Afterwards the journal tells. A row is in the way of neither the run that has sent it nor one that knows of it.
+            # After a restart the journal decides. A stored row fences neither the run that sent it nor a run that has seen it.
             await newer.send(f"[1,{row(1)}]")
             await newer.recv()
             for run in "2 after 0", "3 after 1":
@@ -382,32 +382,32 @@ class LateWriter(Late):
                 with self.assertRaisesRegex(ConnectionClosed, "4409"):
                     await (await claim("1 after 0")).recv()
                 self.assertIn('"last_seq":1', await (await claim(run)).recv())
-            # Nor is the run that is going to be refused, if both are back at once.
+            # A run that will be rejected does not block the valid one when both reconnect at once.
             await broker.restart(kill=True)
-            with held(broker, "sc-writer"):
+            with paused_thread(broker, "sc-writer"):
                 older, newer, _ = await claim("1 after 0"), await claim("2 after 0"), await broker.attach("r", "?publish")
             with self.assertRaisesRegex(ConnectionClosed, "4409"):
                 await older.recv()
             self.assertIn('"last_seq":1', await newer.recv())
 
-    async def test_a_publisher_whose_frames_were_not_stored_is_told_so_whatever_else_ends_it(self):
+    async def test_superseded_publisher_with_unstored_frames_gets_4409_over_other_close_codes(self):
         for last in frame(CLOSE, (1000).to_bytes(2, "big")), frame(TEXT, b" " * 201):
             async with Broker(stream("r", A, exactly_once=True, max_message_bytes=200), args=TWO_CORES) as broker:
                 former, _ = await broker.attach("r", "?publish&publisher=p")
-                with held(broker, "sc-writer"):
+                with paused_thread(broker, "sc-writer"):
                     former.send(f"[1,{row(1)}]".encode())
-                    await comes_to(broker, QUEUED_ROWS, lambda found: found > 0)
+                    await wait_for_metric(broker, QUEUED_ROWS, lambda found: found > 0)
                     successor = await Peer.open(broker.port, "/r?publish&publisher=p")
                     await broker.attach("r", "?publish")
                     former.transport.write(frame(TEXT, f"[2,{row(2)}]".encode()) + last)
-                    await comes_to(broker, QUEUED_ROWS, lambda found: found > 1)
+                    await wait_for_metric(broker, QUEUED_ROWS, lambda found: found > 1)
                 with self.assertRaisesRegex(Closed, "4409"):
                     while True:
                         self.assertEqual(json.loads(await former.first()), {"ok": [1]})
                 self.assertEqual(json.loads(await successor.first())["publisher"]["last_seq"], 1)
 
-    async def test_an_erasure_is_not_answered_before_the_shards_know_of_it(self):
-        async with Broker(stream("r", A), stream("other", A), args=TWO_CORES, prefix=CALM_ALLOCATOR) as broker:
+    async def test_erasure_is_not_acknowledged_before_the_shards_are_notified(self):
+        async with Broker(stream("r", A), stream("other", A), args=TWO_CORES, prefix=PRESIZED_ARENAS) as broker:
             call = self.caller(broker)
             subscriber, _ = await broker.attach("r")
             subscriber.transport.pause_reading()
@@ -415,168 +415,171 @@ class LateWriter(Late):
                 self.assertEqual(call("POST", "/v1/streams/r/entries", entries=[{"id": id, "price": 1, "name": "x" * 65_536}] * 16), 200)
             await broker.publish("r", row(17))
             other, _ = await broker.attach("other", "?publish")
-            with held(broker, "sc-writer") as step:
+            with paused_thread(broker, "sc-writer") as step:
                 erasure = asyncio.create_task(http(broker.port, "POST", "/v1/streams/r/erasures", body=b'{"where":{"id":16}}'))
                 while not (await asyncio.wait([erasure], timeout=0.05))[0]:
-                    # No step ends while it has nothing to do.
+                    # Give the writer work: a step never returns while it is idle.
                     other.send(row(1).encode())
                     step()
                 self.assertEqual(erasure.result().code, 200)
-                while is_in(broker, "sc-writer", FCNTL):  # There SQLite has a mutex that the reader needs.
+                while is_in_syscall(broker, "sc-writer", FCNTL):  # In fcntl, SQLite holds a mutex that the reader needs.
                     step()
                 subscriber.transport.resume_reading()
                 self.assertEqual(await drain(subscriber, 257), ([*range(1, 241), 257], None))
 
     async def queued(self, broker: Broker, figure: str, names: str, text: str, count: int, least: int = 1) -> float:
-        """A figure of the queue when a publisher of each of these streams has sent more than gets in. Afterwards all is stored."""
+        """Overfills the paused writer's queue from one publisher per name and returns the metric.
+
+        Then checks that all frames are stored.
+        """
         publishers = [(await broker.attach(name, "?publish"))[0] for name in names]
-        with held(broker, "sc-writer"):
+        with paused_thread(broker, "sc-writer"):
             for publisher in publishers:
                 publisher.transport.write(frame(TEXT, text.encode()) * count)
-            # The shard takes a turn for each question, and has stopped reading when three of them change nothing.
-            seen = [await comes_to(broker, figure, lambda found: found >= least)]
+            # Each scrape runs a shard loop iteration. Three scrapes without a change mean that it has stopped reading.
+            seen = [await wait_for_metric(broker, figure, lambda found: found >= least)]
             while len(seen) < 4 or len(set(seen[-4:])) > 1:
                 seen.append((await broker.metrics())[figure])
         for publisher in publishers * count:
             self.assertIn("ok", json.loads(await asyncio.wait_for(publisher.first(), PATIENCE_S)))
         return seen[-1]
 
-    async def test_each_publisher_has_max_in_flight_frames_queued_and_no_more(self):
+    async def test_each_publisher_queues_at_most_max_in_flight_frames(self):
         async with Broker(stream("r", A, max_in_flight=4), args=TWO_CORES) as broker:
             self.assertEqual(await self.queued(broker, QUEUED_ROWS, "rr", rows(0, 3), 20), 2 * 4 * 3)
 
-    async def test_a_stream_has_max_inbound_rows_queued_and_no_more(self):
+    async def test_stream_queues_at_most_max_inbound_rows(self):
         async with Broker(stream("r", A, max_inbound=20), args=TWO_CORES) as broker:
             for batch, most in (1, 20), (7, 14), (21, 21):
                 self.assertEqual(await self.queued(broker, QUEUED_ROWS, "rr", rows(0, batch), 15), most, batch)
 
-    async def test_all_streams_together_have_max_inbound_bytes_queued_and_no_more(self):
+    async def test_all_streams_together_queue_at_most_max_inbound_bytes(self):
         async with Broker(stream("r", A), stream("s", A), args=TWO_CORES, max_inbound_bytes=1 << 20) as broker:
             text = row(1, "x" * 20_000)
-            # The last eighth is for the first frame of a stream.
+            # The last eighth is reserved for each stream's first frame.
             least, most = (7 << 17) - len(text), (7 << 17) + len(text)
             found = await self.queued(broker, "streamcast_queued_bytes", "rs", text, 50, least)
             self.assertTrue(least <= found <= most, found)
 
-    async def test_a_flooded_stream_leaves_room_for_others_as_far_as_max_inbound_bytes_goes(self):
+    async def test_flooded_stream_leaves_part_of_max_inbound_bytes_to_other_streams(self):
         others = "stuvwxyz"
         async with Broker(*(stream(name, A) for name in "r" + others), args=TWO_CORES, max_inbound_bytes=1 << 20) as broker:
             text = row(1, "x" * 20_000)
             flood, *publishers = [(await broker.attach(name, "?publish"))[0] for name in "r" + others]
-            with held(broker, "sc-writer"):
+            with paused_thread(broker, "sc-writer"):
                 flood.transport.write(frame(TEXT, text.encode()) * 60)
-                await comes_to(broker, "streamcast_held_bytes", lambda found: found > 0)
+                await wait_for_metric(broker, "streamcast_held_bytes", lambda found: found > 0)
                 for publisher in publishers:
                     publisher.send(text.encode())
-                # Of 52 frames that fit the flood has 45. One of each stream that is left out waits.
-                await comes_to(broker, "streamcast_held_bytes", lambda found: found >= 2 * len(text))
+                # The flood takes 45 of the 52 frames that fit. Each stream that does not fit has one frame backpressured.
+                await wait_for_metric(broker, "streamcast_held_bytes", lambda found: found >= 2 * len(text))
                 figures = await broker.metrics()
             self.assertEqual(sum(figures[QUEUED_ROWS.replace('"r"', f'"{name}"')] for name in others), 7)
             self.assertLessEqual(figures["streamcast_queued_bytes"], 1 << 20)
 
-    async def test_streams_that_wait_for_room_get_it_in_turn(self):
+    async def test_backpressured_streams_are_admitted_round_robin(self):
         streams = (stream(name, A, max_message_bytes=2 << 20) for name in "rs")
         async with Broker(*streams, args=TWO_CORES, max_inbound_bytes=1 << 20, transport_max_bytes=2 << 20) as broker:
-            # There is room for one at a time.
+            # Only one such frame fits in the queue.
             text = row(1, "x" * (1 << 20))
             publishers = [(await broker.attach(name, "?publish"))[0] for name in "rrrrrs"]
-            with held(broker, "sc-writer"):
+            with paused_thread(broker, "sc-writer"):
                 for count, publisher in enumerate(publishers):
                     publisher.send(text.encode())
-                    await comes_to(broker, "streamcast_held_bytes" if count else QUEUED_ROWS, lambda found: found > count * len(text))
+                    await wait_for_metric(broker, "streamcast_held_bytes" if count else QUEUED_ROWS, lambda found: found > count * len(text))
             for publisher in publishers:
                 self.assertIn("ok", json.loads(await asyncio.wait_for(publisher.first(), PATIENCE_S)))
             stamps = sorted([(stamp, name) for name in "rs" for _, stamp, _ in await broker.log_of(name)])
             self.assertEqual("".join(name for _, name in stamps), "rrsrrr")
 
-    async def test_a_crowd_of_streams_that_is_told_of_room_now_and_then_is_served_to_the_last(self):
+    async def test_many_backpressured_streams_are_all_eventually_admitted(self):
         names = [f"s{number}" for number in range(40)]
         streams = (stream(name, A, group_commit=False) for name in names)
         async with Broker(*streams, args=TWO_CORES, max_inbound_bytes=1 << 20) as broker:
             await self.queued(broker, "streamcast_queued_bytes", names, row(1, "x" * 100_000), 2, 1 << 19)
 
-    async def test_who_has_waited_a_second_longer_is_left_half_of_the_room(self):
-        """As if its shard were slow to come for it. And no longer than it waits."""
+    async def test_publisher_that_has_waited_a_second_longer_is_reserved_half_the_queue(self):
+        """This protects a publisher on a slow shard. The reservation ends when it is admitted."""
         async with Broker(stream("r", A, max_inbound=20), args=TWO_CORES) as broker:
             elder, younger = [(await broker.attach("r", "?publish"))[0] for _ in range(2)]
-            with held(broker, "sc-writer"):
+            with paused_thread(broker, "sc-writer"):
                 younger.send(rows(0, 5).encode())
-                await comes_to(broker, QUEUED_ROWS, lambda found: found == 5)
+                await wait_for_metric(broker, QUEUED_ROWS, lambda found: found == 5)
                 elder.send(rows(0, 16).encode())
-                elders = await comes_to(broker, "streamcast_held_bytes", lambda found: found > 0)
+                elders = await wait_for_metric(broker, "streamcast_held_bytes", lambda found: found > 0)
                 await asyncio.sleep(1.1)
                 younger.transport.write(frame(TEXT, row(1).encode()) * 20)
-                await comes_to(broker, "streamcast_held_bytes", lambda found: found > elders)
+                await wait_for_metric(broker, "streamcast_held_bytes", lambda found: found > elders)
                 self.assertEqual((await broker.metrics())[QUEUED_ROWS], 10)
-                # An insert is not told of room, and would never be the elder.
+                # HTTP inserts are exempt: they get no capacity notifications and could never become the oldest waiter.
                 entries = b'{"entries":%s}' % rows(0, 1).encode()
                 insert = asyncio.create_task(http(broker.port, "POST", "/v1/streams/r/entries", body=entries))
-                await comes_to(broker, QUEUED_ROWS, lambda found: found == 11)
+                await wait_for_metric(broker, QUEUED_ROWS, lambda found: found == 11)
             self.assertEqual((await insert).code, 200)
             for publisher in [elder] + [younger] * 21:
                 self.assertIn("ok", json.loads(await asyncio.wait_for(publisher.first(), PATIENCE_S)))
             self.assertEqual(await self.queued(broker, QUEUED_ROWS, "r", row(1), 30), 20)
 
-    async def test_publishers_that_wait_for_room_get_it_in_the_order_they_came(self):
+    async def test_backpressured_publishers_are_admitted_in_arrival_order(self):
         async with Broker(stream("r", A, max_inbound=1), args=TWO_CORES) as broker:
-            # More than are tried at a commit.
+            # More publishers than are retried per commit.
             publishers = [(await broker.attach("r", "?publish"))[0] for _ in range(40)]
-            with held(broker, "sc-writer"):
+            with paused_thread(broker, "sc-writer"):
                 for publisher in publishers:
                     publisher.send(row(1).encode())
                     ports = broker.port, publisher.transport.get_extra_info("sockname")[1]
                     await eventually(lambda: not unread_bytes(*ports), "it is not read")
-                await broker.metrics()  # The shard has lined the last one up by then.
+                await broker.metrics()  # After this round trip the shard has queued the last one.
             replies = [json.loads(await asyncio.wait_for(publisher.first(), PATIENCE_S)) for publisher in publishers]
             self.assertEqual(replies, [{"ok": [offset]} for offset in range(1, 41)])
 
-    async def test_a_stop_that_waits_for_it_is_not_ready_and_answers_what_was_queued(self):
+    async def test_shutdown_waiting_for_the_writer_is_not_ready_and_acknowledges_queued_rows(self):
         async with Broker(stream("r", A), args=TWO_CORES, stop_timeout_s=4 * PATIENCE_S) as broker:
             call = await self.ready_caller(broker)
             publisher, _ = await broker.attach("r", "?publish")
-            with held(broker, "sc-writer"):
-                await self.stop_behind_a_row(broker, publisher)
+            with paused_thread(broker, "sc-writer"):
+                await self.stop_with_queued_row(broker, publisher)
                 await eventually(lambda: "no longer accepting" in broker.log_path.read_text(), "it does not stop")
                 self.assertEqual((call("GET", "/readyz"), call("GET", "/healthz")), (503, 200))
                 await eventually(lambda: refuses(broker), "it still listens")
             self.assertEqual(json.loads(await publisher.first()), {"ok": [1]})
             self.assertEqual(await asyncio.to_thread(broker.process.wait, PATIENCE_S), 0)
 
-    async def test_a_stop_that_cannot_wait_for_it_ends_with_1_and_says_why(self):
+    async def test_shutdown_that_times_out_on_the_writer_exits_with_1_and_logs_why(self):
         async with Broker(stream("r", A), args=TWO_CORES, stop_timeout_s=1) as broker:
             publisher, _ = await broker.attach("r", "?publish")
-            with held(broker, "sc-writer"):
-                await self.stop_behind_a_row(broker, publisher)
+            with paused_thread(broker, "sc-writer"):
+                await self.stop_with_queued_row(broker, publisher)
                 await eventually(lambda: has_ended(broker), "it does not end")
             self.assertEqual(await asyncio.to_thread(broker.process.wait, PATIENCE_S), 1)
             self.assertIn("the writer did not commit what was queued", broker.log_path.read_text())
             with self.assertRaises(Closed):
                 await publisher.first()
 
-    async def test_a_second_signal_does_not_wait_for_it(self):
+    async def test_second_signal_does_not_wait_for_the_writer(self):
         async with Broker(stream("r", A), args=TWO_CORES, stop_timeout_s=4 * PATIENCE_S) as broker:
             publisher, _ = await broker.attach("r", "?publish")
-            with held(broker, "sc-writer"):
-                await self.stop_behind_a_row(broker, publisher)
-                # Those that follow at once are the same request.
+            with paused_thread(broker, "sc-writer"):
+                await self.stop_with_queued_row(broker, publisher)
+                # Signals in quick succession count as one, so keep sending.
                 await eventually(lambda: os.kill(broker.process.pid, signal.SIGTERM) or has_ended(broker), "it does not end")
             self.assertEqual(await asyncio.to_thread(broker.process.wait, PATIENCE_S), 128 + signal.SIGTERM)
 
-    async def test_what_has_waited_for_it_is_grouped_as_is_configured(self):
+    async def test_queued_frames_are_group_committed_as_configured(self):
         for declared, settings, commits in ({}, {}, 1), ({"group_commit": False}, {}, 10), ({}, {"group_rows": 2}, 5):
             async with Broker(stream("r", A, **declared), args=TWO_CORES, **settings) as broker:
                 publishers = [(await broker.attach("r", "?publish"))[0] for _ in range(10)]
-                with held(broker, "sc-writer"):
+                with paused_thread(broker, "sc-writer"):
                     for publisher in publishers:
                         publisher.send(row(1).encode())
-                    await comes_to(broker, QUEUED_ROWS, lambda found: found == 10)
-                await comes_to(broker, "streamcast_group_rows_sum", lambda found: found == 10)
-                # The last may be counted a moment before it is queued.
+                    await wait_for_metric(broker, QUEUED_ROWS, lambda found: found == 10)
+                await wait_for_metric(broker, "streamcast_group_rows_sum", lambda found: found == 10)
+                # The last frame may show in the metric just before it is queued, which adds a commit.
                 self.assertIn((await broker.metrics())["streamcast_group_rows_count"], (commits, commits + 1), (declared, settings))
 
-    async def stop_behind_a_row(self, broker: Broker, publisher: Peer) -> None:
+    async def stop_with_queued_row(self, broker: Broker, publisher: Peer) -> None:
         publisher.send(row(1).encode())
-        await comes_to(broker, QUEUED_ROWS, bool)
+        await wait_for_metric(broker, QUEUED_ROWS, bool)
         broker.signal(signal.SIGTERM)
 
 

@@ -1,4 +1,4 @@
-"""A journal that has lost acknowledged rows: the start is refused, and `accept-loss` goes on behind them."""
+"""Lost or damaged database files: startup detects the loss of acknowledged rows, and `accept-loss` continues past them."""
 
 import asyncio
 import itertools
@@ -36,7 +36,7 @@ def remote(broker: Broker, *words) -> str:
 
 
 async def purged(broker: Broker, within_s: float) -> bool:
-    """Whether the last erasure is said to be purged in that time."""
+    """Returns whether the latest erasure is reported as purged within `within_s` seconds."""
     for _ in range(int(within_s * 20)):
         if json.loads((await http(broker.port, "GET", "/v1/streams/r/erasures")).text)["erasures"][0]["purgedAt"]:
             return True
@@ -53,8 +53,8 @@ async def kept(broker: Broker) -> list:
     return [(offset, found["id"]) for offset, _, found in await broker.log_of("r")]
 
 
-class Loss(Case):
-    async def test_a_stream_that_was_made_within_the_lost_commits_is_told_of(self):
+class DataLoss(Case):
+    async def test_stream_created_in_lost_commits_is_reported(self):
         async with Broker(stream("r", A)) as broker:
             await broker.stop()
             earlier = shutil.copy(broker.root / "journal.db", broker.home)
@@ -68,7 +68,7 @@ class Loss(Case):
             await broker.start()
             await eventually(lambda: re.search("notes.* that the journal does not have", broker.log_path.read_text()), "the warning")
 
-    async def test_a_journal_of_an_earlier_stream_of_the_name_takes_no_files_from_the_later_one(self):
+    async def test_journal_of_an_earlier_stream_with_the_same_name_deletes_no_files(self):
         async with Broker(stream("r", A)) as broker:
             broker.config["streams"] = [stream("r", WIDER, migrate=True)]
             await broker.restart()
@@ -87,7 +87,7 @@ class Loss(Case):
             await broker.start()
             self.assertEqual(await kept(broker), [(1, 1), (2, 2), (3, 3)])
 
-    async def test_offsets_of_lost_rows_are_not_given_out_again(self):
+    async def test_offsets_of_lost_rows_are_not_reused(self):
         async with Broker(stream("r", A), stream("whole", A)) as broker:
             await broker.publish("r", rows(1, 3))
             await broker.publish("whole", row(1))
@@ -95,7 +95,7 @@ class Loss(Case):
             earlier = shutil.copy(broker.root / "journal.db", broker.home)
             with closing(sqlite3.connect(earlier)) as journal:
                 journal.executescript("ALTER TABLE marks DROP run; PRAGMA user_version = 6")
-            # These get into a file, and the next are in the journal alone.
+            # These rows reach a Parquet file; the next ones exist only in the journal.
             await broker.start()
             await broker.publish("r", rows(4, 2))
             await flushed(broker)
@@ -107,7 +107,7 @@ class Loss(Case):
 
             with self.assertRaisesRegex(StartFailed, r"offsets 4 to 9 of stream .*accept-loss"):
                 await broker.start()
-            # Not even its format is raised: that commit would be laid over the right file, if that were put back.
+            # Not even the format upgrade may commit: its WAL would be applied to the correct database if that were restored.
             self.assertEqual([log.name for log in broker.root.glob("journal.db-wal") if log.stat().st_size], [])
             self.assertEqual(broker.tool("accept-loss"), f"r: offsets 6 to 9 are given up; the next row gets {10 + FENCE}\n")
             self.assertEqual(broker.tool("accept-loss"), "no stream that the journal knows has lost rows\n")
@@ -123,18 +123,18 @@ class Loss(Case):
             await broker.stop()
             self.assertIn("6 rows are published", broker.tool("flush", "r"))
 
-    async def test_a_loss_is_noticed_though_the_ends_could_not_be_noted_for_a_while(self):
+    async def test_loss_is_detected_after_the_high_watermark_file_was_temporarily_unwritable(self):
         async with Broker(stream("r", A)) as broker:
             await broker.stop()
             earlier, ends = shutil.copy(broker.root / "journal.db", broker.home), broker.root / "journal.ends"
-            # As when there is no room, or no descriptor.
+            # Make the open fail, as it would without disk space or file descriptors.
             aside = ends.rename(broker.home / "ends")
             ends.mkdir()
             await broker.start()
             await broker.publish("r", row(1))
             ends.rmdir()
             aside.rename(ends)
-            # It is tried again after a second.
+            # The broker retries after one second.
             await asyncio.sleep(1.1)
             await broker.publish("r", row(2))
             broker.kill()
@@ -143,14 +143,14 @@ class Loss(Case):
             with self.assertRaisesRegex(StartFailed, r"offsets 1 to 2 of stream .*accept-loss"):
                 await broker.start()
 
-    async def test_an_orderly_stop_leaves_every_database_whole_in_its_file(self):
+    async def test_clean_shutdown_leaves_every_wal_empty(self):
         async with Broker(stream("r", A), registry={}) as broker:
             await broker.publish("r", rows(1, 3))
             remote(broker, "create", "m", "--schema", schema_file(broker, A))
             await broker.stop()
             self.assertEqual([log.name for log in broker.root.glob("*-wal") if log.stat().st_size], [])
 
-            # A backup of it gets nothing from the logs that a crash has left where it is put back.
+            # Restoring the backup over a crashed data root also overwrites the stale WALs.
             backup = shutil.copytree(broker.root, broker.home / "backup")
             await broker.start()
             await broker.publish("r", rows(4, 3))
@@ -161,12 +161,12 @@ class Loss(Case):
             await broker.start()
             self.assertEqual(await kept(broker), [(1, 1), (2, 2), (3, 3)])
 
-            # Nor does a command leave commits that would be laid over a file that is put back.
+            # Offline commands also leave no WAL frames that could be applied to a restored database.
             await broker.stop()
             broker.tool("migrate", "r", "--schema", schema_file(broker, WIDER))
             self.assertEqual([log.name for log in broker.root.glob("*-wal") if log.stat().st_size], [])
 
-    async def test_a_log_that_is_deleted_under_a_broker_is_saved_by_a_stop(self):
+    async def test_deleted_wal_is_checkpointed_before_the_broker_exits(self):
         for name in "journal.db-wal", "lake.db-wal", "registry.db-wal":
             with self.subTest(name):
                 async with Broker(stream("r", A), registry={}) as broker:
@@ -178,18 +178,18 @@ class Loss(Case):
                     await broker.start()
                     self.assertEqual(await kept(broker), [(1, 1), (2, 2), (3, 3)])
 
-    async def test_a_file_that_is_emptied_under_a_broker_ends_it_and_does_not_spoil_the_other(self):
+    async def test_truncated_journal_or_wal_stops_the_broker_and_blocks_the_next_startup(self):
         for name, refusal in ("journal.db-wal", "offsets 4 to .*accept-loss"), ("journal.db", "missing or empty"):
             with self.subTest(name):
                 async with Broker(stream("r", A)) as broker:
                     await broker.publish("r", rows(1, 3))
                     await broker.restart()
-                    # Keeps the log out of the file, however slow the test is.
+                    # An open read transaction blocks checkpoints, however slowly the test runs.
                     with closing(sqlite3.connect(f"file:{broker.root}/journal.db?mode=ro", uri=True)) as reader:
                         reader.executescript("BEGIN; SELECT * FROM sqlite_schema")
                         await broker.publish("r", rows(4, 300))
                         os.truncate(broker.root / name, 0)
-                    # Each pause in the commits has the log moved, unless that is still under way.
+                    # Each pause between commits starts a checkpoint, unless one is still running.
                     async with asyncio.timeout(PATIENCE_S):
                         while broker.process.poll() is None:
                             with suppress(Closed, OSError):
@@ -200,16 +200,16 @@ class Loss(Case):
                     with self.assertRaisesRegex(StartFailed, refusal):
                         await broker.start()
 
-    async def test_nothing_is_committed_to_a_log_that_was_emptied_and_its_database_stays_whole(self):
+    async def test_truncated_wal_accepts_no_commit_and_its_database_stays_intact(self):
         for name in "journal.db", "lake.db", "registry.db":
             with self.subTest(name):
                 async with Broker(stream("r", A), registry={}) as broker:
                     with closing(sqlite3.connect(f"file:{broker.root / name}?mode=ro", uri=True)) as reader:
                         reader.executescript("BEGIN; SELECT * FROM sqlite_schema")
-                        # This takes commits in each of the three.
+                        # Creating a stream commits to all three databases.
                         remote(broker, "create", "m", "--schema", schema_file(broker, A))
                         os.truncate(broker.root / f"{name}-wal", 0)
-                        await asyncio.sleep(0.02)  # Longer than the journal goes without a look.
+                        await asyncio.sleep(0.02)  # Longer than the interval between the journal's WAL checks.
                         with self.assertRaises((OSError, EOFError)):
                             await declare(broker, "n", A)
                             await http(broker.port, "POST", "/v1/streams", body=b'{"name":"o"}')
@@ -219,7 +219,7 @@ class Loss(Case):
                     with closing(sqlite3.connect(broker.root / name)) as database:
                         self.assertEqual(database.execute("PRAGMA integrity_check").fetchall(), [("ok",)])
 
-    async def test_a_catalog_that_is_emptied_under_a_broker_stops_it_with_all_rows_in_their_table(self):
+    async def test_truncated_catalog_stops_the_broker_with_all_rows_in_the_table(self):
         broker = cleaning_often()
         tables = broker.config["streams"][0]["published"] = f"file://{broker.home}/tables"
         async with broker:
@@ -232,7 +232,7 @@ class Loss(Case):
             shutil.rmtree(broker.root)
             self.assertIn("has 3 rows", broker.tool("restore", "r", "--published", tables))
 
-    async def test_a_damaged_catalog_is_refused_with_the_way_out(self):
+    async def test_corrupt_catalog_fails_startup_with_a_remedy(self):
         async with Broker(stream("r", A)) as broker:
             await broker.publish("r", rows(1, 3))
             await broker.stop()
@@ -244,7 +244,7 @@ class Loss(Case):
             await broker.start()
             self.assertEqual(await kept(broker), [(1, 1), (2, 2), (3, 3)])
 
-    async def test_a_start_without_the_catalog_takes_no_later_row_for_the_first(self):
+    async def test_startup_without_the_catalog_does_not_record_a_wrong_start_timestamp(self):
         async with Broker(stream("r", A)) as broker:
             await broker.publish("r", row(1))
             await flushed(broker)
@@ -253,7 +253,7 @@ class Loss(Case):
             await broker.start()
             await broker.publish("r", row(2))
             await broker.stop()
-            # As if both rows had come in the first run.
+            # Roll the stream metadata back, as if both rows had arrived in the first run.
             shutil.rmtree(versions)
             unstamped.rename(versions)
             right = (broker.root / "lake.db").rename(broker.home / "lake.db")
@@ -264,7 +264,7 @@ class Loss(Case):
             document = json.loads((broker.root / "r/r.metadata.json").read_text())
             self.assertEqual(document["live_log"]["start_ts"], (await broker.log_of("r"))[0][1])
 
-            # Nor does a command that writes a lost document anew.
+            # A command that recreates lost stream metadata records the same timestamp.
             await broker.stop()
             shutil.rmtree(versions)
             (broker.root / "r/r.metadata.json").unlink()
@@ -272,7 +272,7 @@ class Loss(Case):
             anew = json.loads((broker.root / "r/r.metadata.json").read_text())
             self.assertEqual(anew["live_log"]["start_ts"], document["live_log"]["start_ts"])
 
-    async def test_a_deleted_log_is_saved_though_somebody_reads_or_the_stop_comes_first(self):
+    async def test_deleted_wal_is_recovered_despite_an_open_reader_or_an_early_shutdown(self):
         for name, way in itertools.product(("journal.db", "lake.db", "registry.db"), ("read", "stopped")):
             with self.subTest(name, way=way):
                 async with Broker(stream("r", A), registry={}) as broker:
@@ -292,8 +292,8 @@ class Loss(Case):
                     self.assertEqual(await kept(broker), [(1, 1), (2, 2), (3, 3)])
                     self.assertRegex(remote(broker, "streams"), "^m .*revision 2")
 
-    async def test_nothing_is_called_purged_while_a_reader_keeps_the_log_of_the_catalog(self):
-        # A flush at the full minute could put the row into a file, which would be kept for an hour.
+    async def test_erasure_is_not_reported_purged_while_a_reader_pins_the_catalog_wal(self):
+        # Disable periodic flushes: one could write the row to a file that is retained for an hour.
         async with cleaning_often(flush_every=0) as broker:
             with closing(sqlite3.connect(f"file:{broker.root}/lake.db?mode=ro", uri=True)) as reader:
                 reader.executescript("BEGIN; SELECT * FROM sqlite_schema")
@@ -302,7 +302,7 @@ class Loss(Case):
                 self.assertFalse(await purged(broker, 8))
             self.assertTrue(await purged(broker, PATIENCE_S))
 
-    async def test_no_erasure_is_taken_while_the_documents_of_earlier_logs_are_away(self):
+    async def test_erasure_is_rejected_while_the_metadata_of_earlier_logs_is_missing(self):
         async with cleaning_often() as broker:
             await broker.publish("r", rows(1, 3))
             await broker.stop()
@@ -315,7 +315,7 @@ class Loss(Case):
             self.assertEqual(answer.code, 503)
             self.assertIn("nothing else tells of its earlier logs", answer.text)
 
-    async def test_a_restore_knows_of_offsets_that_were_left_out(self):
+    async def test_restore_accounts_for_offsets_skipped_by_accept_loss(self):
         broker = Broker(stream("r", A))
         tables = broker.config["streams"][0]["published"] = f"file://{broker.home}/tables"
         async with broker:
@@ -333,7 +333,7 @@ class Loss(Case):
             await broker.start()
             self.assertEqual(await broker.publish("r", row(5)), [{"ok": [5 + 2 * FENCE]}])
 
-    async def test_a_stream_without_a_schema_comes_back_from_its_table_as_one(self):
+    async def test_schemaless_stream_is_restored_from_its_table_as_schemaless(self):
         broker = Broker(stream("r", None, durable=True))
         tables = broker.config["streams"][0]["published"] = f"file://{broker.home}/tables"
         async with broker:
@@ -345,7 +345,7 @@ class Loss(Case):
             self.assertIn("ok", (await broker.publish("r", '{"other":2}'))[0])
             self.assertEqual([row for _, _, row in await broker.log_of("r")], [{"any": 1}, {"other": 2}])
 
-    async def test_what_files_and_documents_know_is_kept(self):
+    async def test_accept_loss_keeps_rows_and_erasures_recorded_in_files_and_metadata(self):
         async with Broker(stream("r", A)) as broker:
             await broker.publish("r", rows(1, 3))
             await broker.stop()
@@ -360,7 +360,7 @@ class Loss(Case):
             await broker.start()
             self.assertEqual(await kept(broker), [(1, 1), (3, 3), (5, 5), (6, 6)])
 
-    async def test_and_so_is_an_erasure_that_only_a_file_knows_of(self):
+    async def test_accept_loss_keeps_an_erasure_recorded_only_in_a_parquet_file(self):
         async with Broker(stream("r", A)) as broker:
             await broker.publish("r", rows(1, 3))
             broker.kill()
@@ -377,7 +377,7 @@ class Loss(Case):
             await broker.publish("r", row(9))
             self.assertEqual([number for _, number in await kept(broker)], [1, 3, 9])
 
-    async def test_files_of_a_later_journal_are_not_taken_for_a_bulk_load(self):
+    async def test_files_newer_than_the_journal_are_not_mistaken_for_a_bulk_load(self):
         async with Broker(stream("r", A)) as broker:
             await broker.publish("r", rows(1, 3))
             await flushed(broker)
@@ -392,7 +392,7 @@ class Loss(Case):
             self.assertIn(f"the next row gets {6 + FENCE}", broker.tool("accept-loss"))
             await broker.start()
 
-    async def test_rows_before_an_erasure_are_told(self):
+    async def test_accept_loss_reports_rows_lost_before_an_erasure(self):
         async with Broker(stream("r", A)) as broker:
             await broker.publish("r", rows(1, 3))
             await broker.stop()
@@ -404,7 +404,7 @@ class Loss(Case):
             shutil.copy(earlier, broker.root)
             self.assertEqual(broker.tool("accept-loss"), f"r: offsets 4 to 6 are given up; the next row gets {8 + FENCE}\n")
 
-    async def test_rows_in_a_table_are_not_given_up(self):
+    async def test_accept_loss_refuses_to_discard_rows_that_are_in_the_table(self):
         async with Broker(stream("r", A)) as broker:
             await broker.publish("r", rows(1, 3))
             await flushed(broker)
@@ -417,7 +417,7 @@ class Loss(Case):
             with self.assertRaisesRegex(AssertionError, "rows up to offset 5, and lake.db knows of none from 4 on"):
                 broker.tool("accept-loss")
 
-    async def test_a_catalog_from_before_a_merge_is_told_of(self):
+    async def test_catalog_from_before_a_compaction_is_reported(self):
         async with Broker(stream("r", A)) as broker:
             for number in range(1, 9):
                 await broker.publish("r", row(number))
@@ -427,7 +427,7 @@ class Loss(Case):
             earlier, parts = shutil.copy(broker.root / "lake.db", broker.home), list(broker.root.glob("r/**/sealed/*.parquet"))
             broker.tool("maintain", "r")
             self.assertTrue(list(broker.root.glob("r/**/compacted/*.parquet")))
-            # As it is done when no state of the table has them any more.
+            # Delete the inputs, as garbage collection does once no snapshot references them.
             for part in parts:
                 part.unlink(missing_ok=True)
             await broker.start()
@@ -437,7 +437,7 @@ class Loss(Case):
             await broker.start()
             await eventually(lambda: "files that lake.db names are missing" in broker.log_path.read_text(), "the warning")
 
-    async def test_a_start_that_is_refused_records_no_stream(self):
+    async def test_failed_startup_records_no_stream(self):
         async with Broker(stream("r", A)) as broker:
             await broker.stop()
             (broker.home / "file").touch()

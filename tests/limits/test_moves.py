@@ -1,4 +1,4 @@
-"""Tables in the data root, which name their files by one path while the root has got another, or is another by now."""
+"""Tables inside a data root that was moved, symlinked, or restored into another data root, while they keep their absolute paths."""
 
 import json
 import shutil
@@ -6,7 +6,7 @@ from pathlib import Path
 
 from broker import A, Broker, Case, eventually, http, row, rows, stream
 from stored import execute
-from test_places import WIDER, an_hour_passes, document_of, has_any, schema_file
+from test_places import WIDER, expire_retention_grace, edit_stream_metadata, has_any, schema_file
 
 
 def move_and_link(broker: Broker) -> None:
@@ -22,12 +22,12 @@ def drop_the_first_log(broker: Broker) -> None:
     broker.tool("retain", "r", "--max-age", "1ms")
     broker.tool("maintain", "r")
     broker.tool("retain", "r", "--max-age", "1d")
-    an_hour_passes(broker.root)
+    expire_retention_grace(broker.root)
     broker.tool("maintain", "r")
 
 
 def published(broker: Broker) -> list[int]:
-    """The ids in all tables of `r`, as PyIceberg reads them."""
+    """Returns the ids in all Iceberg tables of stream `r`, read with PyIceberg."""
     from pyiceberg.table import StaticTable
 
     document, found = json.loads((broker.root / "r/r.metadata.json").read_text()), []
@@ -39,9 +39,9 @@ def published(broker: Broker) -> list[int]:
     return sorted(found)
 
 
-class Moves(Case):
+class MovedDataRoot(Case):
     async def with_rows(self) -> Broker:
-        """A broker that has stopped, with three rows in the table of `r`, which its configuration does not name."""
+        """Returns a stopped broker with three rows in the table of `r`, and `r` removed from its configuration."""
         broker = await self.enterAsyncContext(Broker(stream("r", A)))
         await broker.publish("r", rows(1, 3))
         await broker.stop()
@@ -49,7 +49,7 @@ class Moves(Case):
         broker.config["streams"] = []
         return broker
 
-    async def test_behind_a_link_no_file_of_a_table_is_taken_for_a_copy(self):
+    async def test_table_files_behind_a_symlink_are_not_deleted_as_local_copies(self):
         for verb in "migrate", "retire", "flush":
             with self.subTest(verb):
                 broker = await self.with_rows()
@@ -59,7 +59,7 @@ class Moves(Case):
                 self.assertEqual(execute(broker.root / "lake.db", "SELECT uri FROM trash"), [])
                 self.assertEqual(published(broker), [1, 2, 3])
 
-    async def test_files_that_were_sealed_before_a_move_are_published_where_they_are(self):
+    async def test_files_sealed_before_a_move_are_published_at_the_new_path(self):
         broker = Broker(stream("r", A))
         broker.config["maintenance"] = {"flush_every": 0.1, "publish_every": 3600}
         async with broker:
@@ -70,30 +70,30 @@ class Moves(Case):
             broker.tool("flush", "r")
             self.assertEqual((published(broker), old.exists()), ([1], False))
 
-    async def test_a_log_that_is_dropped_takes_no_later_table_along(self):
+    async def test_dropping_a_log_does_not_delete_a_later_table(self):
         for is_nested in False, True:
             with self.subTest(is_nested=is_nested):
                 broker = await self.with_rows()
                 move_and_link(broker)
                 broker.tool("migrate", "r", "--schema", schema_file(broker, WIDER))
-                with document_of(broker.root) as document:
+                with edit_stream_metadata(broker.root) as document:
                     self.assertEqual(document["live_log"]["published"], f"file://{broker.root}/r/r-v2/published")
                     if is_nested:
                         document["live_log"]["published"] = document["sealed_logs"][0]["published"]
-                # As when the new disk is mounted in the old place.
+                # Simulate mounting the new disk at the old path.
                 broker.root.unlink()
                 (broker.home / "disk").rename(broker.root)
                 broker.tool("retain", "r", "--max-age", "1ms")
                 broker.tool("maintain", "r")
                 broker.tool("retain", "r", "--max-age", "1d")
                 load(broker, 4)
-                an_hour_passes(broker.root)
+                expire_retention_grace(broker.root)
                 broker.tool("maintain", "r")
                 self.assertFalse((broker.root / "r/r/published/r/metadata/version-hint.text").exists())
                 self.assertEqual(published(broker), [4])
 
     async def taken_over(self) -> tuple[Broker, Path, Path]:
-        """A retired stream that a second data root has revived, and whose first log it has dropped; and the two roots."""
+        """Retires a stream, revives it in a second data root and drops its first log. Returns the broker and both roots."""
         broker = await self.with_rows()
         former, heir = broker.root, broker.home / "new"
         broker.tool("retire", "r")
@@ -103,14 +103,14 @@ class Moves(Case):
         load(broker, 4)
         return broker, former, heir
 
-    async def test_a_stream_that_another_data_root_has_revived_is_not_revived_again(self):
+    async def test_stream_revived_by_another_data_root_cannot_be_revived_again(self):
         broker, broker.root, _ = await self.taken_over()
         with self.assertRaisesRegex(AssertionError, "belongs to"):
             broker.tool("revive", "r")
 
-    async def test_a_log_that_is_dropped_takes_no_table_of_another_data_root_along(self):
+    async def test_dropping_a_log_does_not_delete_a_table_of_another_data_root(self):
         broker, former, heir = await self.taken_over()
-        # As if it had been revived before the other one had published anything.
+        # Hide the table, as if the other data root had not published anything yet.
         table = former / "r/r/published/r-v2"
         aside = table.rename(broker.home / "aside")
         broker.root = former
@@ -120,8 +120,8 @@ class Moves(Case):
         broker.root = heir
         self.assertEqual(published(broker), [4])
 
-    async def begun_anew(self, broker: Broker, former: Path) -> None:
-        """The former root deletes its stream, and has the row 7 in another one of the name."""
+    async def recreate_in_former_root(self, broker: Broker, former: Path) -> None:
+        """Deletes the stream in the former data root, recreates it and loads a row with id 7."""
         broker.root = former
         await broker.start()
         self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/r")).code, 202)
@@ -129,14 +129,14 @@ class Moves(Case):
         broker.tool("create", "r", "--schema", schema_file(broker, A))
         load(broker, 7)
 
-    async def test_a_deletion_that_is_taken_up_again_spares_the_next_stream_of_the_former_root(self):
+    async def test_resumed_deletion_spares_a_stream_recreated_in_the_former_root(self):
         broker = await self.with_rows()
         former, heir = broker.root, broker.home / "new"
         broker.root = heir
         broker.tool("restore", "r", "--published", f"file://{former}")
-        with document_of(heir) as document:
+        with edit_stream_metadata(heir) as document:
             remains = heir / ".deleted" / document["stream_id"]
-        # Its documents stay when its table is gone, as after a crash.
+        # Block the cleanup so that the stream metadata outlives the table, as after a crash.
         remains.mkdir(parents=True)
         (remains / ".doomed").touch()
         await broker.start()
@@ -144,14 +144,14 @@ class Moves(Case):
         await eventually(lambda: "cannot be cleared yet" in broker.log_path.read_text(), "the end of the table")
         broker.kill()
         (remains / ".doomed").unlink()
-        await self.begun_anew(broker, former)
+        await self.recreate_in_former_root(broker, former)
         broker.root = heir
         await broker.start()
         await eventually(lambda: not remains.exists(), "the end of the deletion")
         broker.root = former
         self.assertEqual(published(broker), [7])
 
-    async def test_a_log_that_is_dropped_once_more_spares_the_next_stream_of_the_former_root(self):
+    async def test_retried_log_drop_spares_a_stream_recreated_in_the_former_root(self):
         broker = await self.with_rows()
         former, heir = broker.root, broker.home / "new"
         broker.root = heir
@@ -159,16 +159,16 @@ class Moves(Case):
         broker.tool("migrate", "r", "--schema", schema_file(broker, WIDER))
         broker.tool("retain", "r", "--max-age", "1ms")
         broker.tool("maintain", "r")
-        an_hour_passes(heir)
-        # As if a crash had come between the table and the document.
+        expire_retention_grace(heir)
+        # Simulate a crash between deleting the table and updating the stream metadata.
         shutil.rmtree(former / "r/r/published/r")
-        await self.begun_anew(broker, former)
+        await self.recreate_in_former_root(broker, former)
         broker.root = heir
         broker.tool("maintain", "r")
         broker.root = former
         self.assertEqual(published(broker), [7])
 
-    async def test_the_former_root_is_waited_for_where_it_is_a_mount_point(self):
+    async def test_unmounted_former_root_blocks_writes_until_it_is_mounted(self):
         for name, is_link in ("", False), ("r", False), ("r", True):
             with self.subTest(name, is_link=is_link):
                 broker = await self.with_rows()
@@ -191,7 +191,7 @@ class Moves(Case):
                 broker.tool("flush", "r")
                 self.assertEqual(published(broker), [1, 2, 3, 4])
 
-    async def test_a_journal_that_a_refused_command_has_made_in_its_mount_point_is_not_the_former_root(self):
+    async def test_journal_created_in_the_empty_mount_point_is_not_mistaken_for_the_former_root(self):
         broker = await self.with_rows()
         former, heir = broker.root, broker.home / "new"
         broker.root = heir
@@ -215,7 +215,7 @@ class Moves(Case):
         broker.tool("flush", "r")
         self.assertEqual(published(broker), [1, 2, 3, 4])
 
-    async def test_a_move_while_the_former_root_is_away_leaves_the_table_there(self):
+    async def test_move_while_the_former_root_is_unmounted_keeps_the_table_location(self):
         broker = await self.with_rows()
         former, broker.root = broker.root, broker.home / "new"
         broker.tool("restore", "r", "--published", f"file://{former}")
@@ -243,7 +243,7 @@ class Moves(Case):
         await eventually(lambda: not has_any(broker, "r.metadata"), "the deletion")
         self.assertEqual(list(former.rglob("*.parquet")), [])
 
-    async def test_a_copy_with_tables_goes_on_only_behind_a_link(self):
+    async def test_copied_data_root_with_tables_needs_a_symlink_at_the_original_path(self):
         broker = await self.with_rows()
         original, broker.root = broker.root, shutil.copytree(broker.root, broker.home / "copy")
         (original / "journal.db").unlink()
@@ -254,11 +254,11 @@ class Moves(Case):
         load(broker, 4)
         self.assertEqual(published(broker), [1, 2, 3, 4])
 
-    async def test_a_deletion_that_is_taken_up_again_spares_what_was_restored_meanwhile(self):
+    async def test_resumed_deletion_spares_a_stream_restored_in_the_meantime(self):
         broker = await self.with_rows()
         former, heir = broker.root, broker.home / "new"
         await broker.start()
-        # As if the crash had come before anything was moved.
+        # Block the deletion, as if the broker had crashed before moving any file.
         (former / ".deleted").touch()
         self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/r")).code, 202)
         broker.kill()
@@ -274,7 +274,7 @@ class Moves(Case):
         broker.root = former
         with self.assertRaisesRegex(AssertionError, "belongs to"):
             broker.tool("create", "r", "--schema", schema_file(broker, A))
-        # It ends when the other one has deleted the stream, too.
+        # The first deletion finishes once the other data root has deleted the stream too.
         broker.root = heir
         await broker.start()
         self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/r")).code, 202)
@@ -284,7 +284,7 @@ class Moves(Case):
         await broker.start()
         await eventually(lambda: not has_any(broker, "r.metadata"), "the first deletion")
 
-    async def test_a_deletion_goes_by_the_plain_copy_of_a_document_that_is_damaged(self):
+    async def test_deletion_falls_back_to_the_plain_copy_of_corrupt_stream_metadata(self):
         broker = await self.with_rows()
         former, heir = broker.root, broker.home / "new"
         broker.root = heir
@@ -299,16 +299,16 @@ class Moves(Case):
         await eventually(lambda: not has_any(broker, "r.metadata"), "the deletion")
         self.assertEqual(list(former.rglob("*.parquet")), [])
 
-    async def test_behind_a_link_a_deletion_spares_the_next_stream_of_the_name(self):
+    async def test_deletion_behind_a_symlink_spares_a_recreated_stream(self):
         broker = await self.with_rows()
         move_and_link(broker)
         shutil.copytree(broker.root / "r", broker.home / "kept")
-        with document_of(broker.root) as document:
+        with edit_stream_metadata(broker.root) as document:
             remains = broker.root / ".deleted" / document["stream_id"]
         await broker.start()
         self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/r")).code, 202)
         await broker.stop()
-        # As if the stop had come before anything was cleared away.
+        # Simulate a shutdown before any cleanup.
         shutil.rmtree(remains, ignore_errors=True)
         shutil.copytree(broker.home / "kept", broker.root / "r", dirs_exist_ok=True)
         execute(broker.root / "journal.db", "UPDATE deleted SET purged_us = NULL")
@@ -319,14 +319,14 @@ class Moves(Case):
         await eventually(lambda: not remains.exists(), "the end of the deletion")
         self.assertEqual(published(broker), [7])
 
-    async def test_rows_that_retention_has_cut_off_are_replayed_and_erased_after_a_restore_as_before(self):
+    async def test_rows_cut_off_by_retention_can_still_be_replayed_and_erased_after_a_restore(self):
         broker = await self.with_rows()
         broker.tool("migrate", "r", "--schema", schema_file(broker, WIDER))
         await broker.start()
         await broker.publish("r", rows(4, 4))
         await broker.stop()
         broker.tool("flush", "r")
-        with document_of(broker.root) as document:
+        with edit_stream_metadata(broker.root) as document:
             document |= {"sealed_logs": [], "manifest": None}
             document["live_log"]["start_offset"] = 6
         former, broker.root = broker.root, broker.home / "new"

@@ -1,4 +1,4 @@
-"""What an operation that was cut off or has failed leaves to do is not forgotten when something else comes first."""
+"""Work left by an interrupted or failed lifecycle operation is completed later, even if another operation comes first."""
 
 import json
 import re
@@ -10,16 +10,16 @@ from contextlib import closing
 from broker import A, Broker, eventually, http, row, stream
 from disks import locked, unmounted
 from stored import properties, query
-from test_commands import Commands, carried_out, revise
+from test_commands import CliTestCase, wait_for_operations, revise
 from test_places import schema_file
 
 
-class Owed(Commands):
+class UnfinishedOperations(CliTestCase):
     async def put(self, broker: Broker, path: str, revision: int, body: dict) -> None:
         answer = await revise(broker, path, revision, body)
         self.assertEqual(answer.code, 202, answer.text)
 
-    async def test_a_stop_that_a_declaration_takes_the_place_of_publishes_the_last_rows(self):
+    async def test_failed_stop_superseded_by_a_declaration_still_publishes_the_last_rows(self):
         broker = Broker(**{"registry.profiles.local.revision": "1"})
         broker.adapter.settings["registry.profiles.local.published"] = f"file://{broker.home}/tables"
         broker.config["maintenance"] = {"flush_every": 3600}
@@ -35,11 +35,11 @@ class Owed(Commands):
             broker.adapter.settings["registry.profiles.local.revision"] = "2"
             await broker.start()
             await self.put(broker, "r", view["revision"], view["definition"])
-            await carried_out(broker, "r")
+            await wait_for_operations(broker, "r")
             await self.remote(broker, "stop", "r")
             self.assertEqual(query(broker.root / "lake.db", "SELECT published_end FROM logs"), [(3,)])
 
-    async def test_a_retirement_that_a_start_completes_marks_its_table(self):
+    async def test_retirement_completed_at_startup_marks_the_table_as_retired(self):
         async def stopped(broker: Broker, steps: str) -> None:
             await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
             await broker.publish("r", row(0))
@@ -53,15 +53,15 @@ class Owed(Commands):
             self.assertIn("litelink.retired", properties(twin.root / "r/r/published/r"))
             await stopped(broker, *re.findall(r"step (\d+): journal follows", twin.log_path.read_text()))
             revision = json.loads((await http(broker.port, "GET", "/control/v1/streams/r")).text)["revision"]
-            # The retirement waits for the lock of its documents, so the answer comes before the kill.
+            # Hold the stream metadata lock so that the response arrives before the failpoint kills the broker.
             with locked(broker.root / "r/r.metadata"):
                 await self.put(broker, "r/desired", revision, {"state": "retired"})
             await eventually(lambda: broker.process.poll() is not None, "the kill")
             broker.prefix = []
-            await self.is_marked_by_a_start(broker)
+            await self.assert_startup_marks_table(broker)
             await self.remote(broker, "retire", "r")
 
-    async def test_a_retirement_by_a_command_that_is_killed_is_marked_by_the_broker(self):
+    async def test_broker_marks_the_table_after_a_killed_retire_command(self):
         async def retire(broker: Broker, steps: str, code: int) -> str:
             await broker.publish("r", row(0))
             await broker.stop()
@@ -73,15 +73,15 @@ class Owed(Commands):
         async with Broker(stream("r", A)) as twin, Broker(stream("r", A)) as broker:
             [step] = re.findall(r"step (\d+): journal follows", await retire(twin, "print", 0))
             await retire(broker, step, -signal.SIGKILL)
-            await self.is_marked_by_a_start(broker)
+            await self.assert_startup_marks_table(broker)
 
-    async def is_marked_by_a_start(self, broker: Broker) -> None:
+    async def assert_startup_marks_table(self, broker: Broker) -> None:
         is_marked = lambda: "litelink.retired" in properties(broker.root / "r/r/published/r")  # noqa: E731
         self.assertFalse(is_marked())
         await broker.start()
         await eventually(is_marked, "no mark")
 
-    async def test_an_operation_that_a_start_could_not_keep_is_kept_later(self):
+    async def test_operation_result_that_startup_could_not_persist_is_persisted_later(self):
         async with Broker(registry={}) as broker:
             (broker.root / "r").write_text("in the way")
             await self.remote(broker, "create", "r", "--schema", schema_file(broker, A), code=3)

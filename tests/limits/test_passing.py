@@ -1,4 +1,4 @@
-"""A stream that is recorded and out of service for a while is not said to be unknown."""
+"""A stream that exists but is temporarily unavailable is never reported as not found."""
 
 import asyncio
 import contextlib
@@ -14,8 +14,8 @@ from test_unwritable import create, use_up_inodes
 STREAMS = "/v1/streams"
 
 
-async def doors(broker: Broker, name: str) -> set[int]:
-    """What HTTP, a subscriber and a publisher are told; 200 for whoever is let in."""
+async def access_codes(broker: Broker, name: str) -> set[int]:
+    """Returns the status or close codes that HTTP, a subscriber and a publisher get. 200 means accepted."""
     codes = {(await http(broker.port, "GET", f"{STREAMS}/{name}")).code}
     for query in "", "?publish":
         try:
@@ -27,47 +27,47 @@ async def doors(broker: Broker, name: str) -> set[int]:
 
 
 @contextlib.contextmanager
-def refusing(broker: Broker):
-    """Nothing is recorded as long as somebody else writes."""
+def journal_locked(broker: Broker):
+    """Holds the journal's write lock so that the broker cannot commit."""
     with contextlib.closing(sqlite3.connect(broker.root / "journal.db", PATIENCE_S, isolation_level=None)) as other:
         other.execute("BEGIN IMMEDIATE")
         yield
 
 
-class Passing(Case):
+class TemporarilyUnavailableStream(Case):
     async def served(self, broker: Broker, name: str) -> None:
         async with asyncio.timeout(2 * PATIENCE_S):
-            while await doors(broker, name) != {200}:
+            while await access_codes(broker, name) != {200}:
                 await asyncio.sleep(0.5)
 
-    async def test_a_stream_is_not_unknown_before_its_deletion_is_recorded(self):
+    async def test_stream_is_not_404_until_its_deletion_is_committed(self):
         async with Broker() as broker:
             self.assertEqual(await create(broker, "h"), 201)
             told = set()
-            with refusing(broker):
+            with journal_locked(broker):
                 deletion = asyncio.create_task(http(broker.port, "DELETE", f"{STREAMS}/h"))
                 while not deletion.done():
-                    told |= await doors(broker, "h")
+                    told |= await access_codes(broker, "h")
             self.assertEqual((deletion.result().code, told - {200, 503, 1001}), (503, set()))
             await self.served(broker, "h")
             self.assertEqual((await http(broker.port, "DELETE", f"{STREAMS}/h")).code, 202)
-            self.assertEqual(await doors(broker, "h"), {404, 4404})
+            self.assertEqual(await access_codes(broker, "h"), {404, 4404})
             self.assertEqual(await create(broker, "h"), 201)
 
-    async def test_who_has_waited_for_a_deletion_that_failed_is_not_told_that_it_is_gone(self):
+    async def test_requests_queued_behind_a_failed_deletion_get_503(self):
         async with Broker() as broker:
             self.assertEqual(await create(broker, "h"), 201)
             made = json.loads((await http(broker.port, "GET", f"{STREAMS}/h")).text)["id"]
-            with refusing(broker):
+            with journal_locked(broker):
                 answers = await asyncio.gather(*(http(broker.port, "DELETE", f"{STREAMS}/{made}") for _ in range(8)))
             self.assertEqual({answer.code for answer in answers}, {503})
 
-    async def test_a_stream_that_stays_half_made_is_not_unknown(self):
+    async def test_half_created_stream_is_503_not_404(self):
         with small_disk(64) as disk:
             async with Broker(root=disk / "root") as broker:
                 use_up_inodes(disk)
                 crumbs, kept = list((disk / "crumbs").iterdir()), []
-                # One more inode each time, until it is made.
+                # Free one more inode per attempt, until the stream is recorded.
                 for number in range(20):
                     while os.statvfs(disk).f_ffree < number:
                         crumbs.pop().unlink()
@@ -77,21 +77,21 @@ class Passing(Case):
                         if kept := journal.execute("SELECT name FROM streams").fetchall():
                             break
                 self.assertTrue(kept, "no creation has failed at its last file")
-                self.assertEqual(await doors(broker, kept[0][0]), {503, 1001})
+                self.assertEqual(await access_codes(broker, kept[0][0]), {503, 1001})
                 for crumb in crumbs:
                     crumb.unlink()
                 await self.served(broker, kept[0][0])
 
-    async def test_a_stream_that_a_start_has_no_room_for_is_not_unknown(self):
+    async def test_stream_that_cannot_be_opened_on_a_full_disk_is_503_not_404(self):
         with small_disk(64) as disk:
             async with Broker(root=disk / "root") as broker:
                 self.assertEqual(await create(broker, "h"), 201)
                 made = json.loads((await http(broker.port, "GET", f"{STREAMS}/h")).text)["id"]
                 await fill_all(disk, broker)
                 broker.kill()
-                # As if the kill had come between its record and its documents.
+                # Simulate a crash between the journal record and the stream metadata write.
                 (broker.root / "h").rename(disk / "h")
                 with greedy(disk):
                     await broker.start()
-                    self.assertEqual((await create(broker, "h"), await doors(broker, "h")), (409, {503, 1001}))
+                    self.assertEqual((await create(broker, "h"), await access_codes(broker, "h")), (409, {503, 1001}))
                     self.assertEqual((await http(broker.port, "GET", f"{STREAMS}/{made}")).code, 503)

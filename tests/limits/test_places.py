@@ -1,4 +1,4 @@
-"""Tables in a directory of their own: one whose disk is not mounted, and one that another data root has taken over."""
+"""Table locations: unmounted disks, overlapping directories, claims, and takeover by another data root."""
 
 import asyncio
 import fnmatch
@@ -16,11 +16,11 @@ from broker import ADAPTER, A, Broker, Case, StartFailed, eventually, http, row,
 from disks import unmounted
 
 WIDER = {**A, "properties": A["properties"] | {"venue": {"type": ["string", "null"]}}}
-BRISK = dict.fromkeys(("seal_every", "publish_every", "flush_every", "compact_every", "clean_every"), 0.1)
+FAST_MAINTENANCE = dict.fromkeys(("seal_every", "publish_every", "flush_every", "compact_every", "clean_every"), 0.1)
 
 
 def publishing() -> Broker:
-    """A broker whose stream `r` has its tables below `tables` in its home."""
+    """Returns a broker whose stream `r` publishes its tables to `<home>/tables`."""
     broker = Broker(stream("r", A))
     broker.config["streams"][0]["published"] = f"file://{broker.home}/tables"
     return broker
@@ -36,8 +36,8 @@ def schema_file(broker: Broker, schema: dict) -> str:
 
 
 @contextmanager
-def document_of(root: Path):
-    """The current document of `r`, to be changed."""
+def edit_stream_metadata(root: Path):
+    """Yields the current stream metadata of `r` and writes any changes back."""
     versions = root / "r/r.metadata"
     current = versions / (versions / "version-hint.text").read_text()
     document = json.loads(current.read_text())
@@ -45,8 +45,8 @@ def document_of(root: Path):
     current.write_text(json.dumps(document))
 
 
-def an_hour_passes(root: Path) -> None:
-    with document_of(root) as document:
+def expire_retention_grace(root: Path) -> None:
+    with edit_stream_metadata(root) as document:
         document["pending"]["at"] -= 3_700_000_000
 
 
@@ -55,7 +55,7 @@ def files(broker: Broker) -> list[Path]:
 
 
 def has_any(broker: Broker, pattern: str) -> bool:
-    """Whether something below the data root may have such a name. A directory that goes meanwhile may have been moved past the search."""
+    """Returns whether a name under the data root matches. Also true if a directory vanishes mid-walk, since it may have moved."""
     gone: list[OSError] = []
     found = any(fnmatch.filter(directories + names, pattern) for _, directories, names in os.walk(broker.root, onerror=gone.append))
     return found or bool(gone)
@@ -65,10 +65,10 @@ async def ids(broker: Broker) -> list[int]:
     return [found["id"] for _, _, found in await broker.log_of("r")]
 
 
-class Unmounted(Case):
-    async def test_rows_wait_in_the_journal(self):
+class UnmountedTableDirectory(Case):
+    async def test_rows_stay_in_the_journal_until_the_directory_is_mounted(self):
         broker = publishing()
-        broker.config["maintenance"] = BRISK
+        broker.config["maintenance"] = FAST_MAINTENANCE
         async with broker:
             await broker.publish("r", rows(1, 3))
             await eventually(lambda: list(broker.home.glob("tables/r/r/metadata/00001-*")), "the first rows in the table")
@@ -84,7 +84,7 @@ class Unmounted(Case):
             await broker.start()
             self.assertEqual(await ids(broker), [1, 2, 3, 4, 5, 6])
 
-    async def test_no_command_takes_the_table_for_missing(self):
+    async def test_commands_fail_instead_of_treating_the_table_as_absent(self):
         async with publishing() as broker:
             await broker.publish("r", rows(1, 3))
             await broker.stop()
@@ -102,7 +102,7 @@ class Unmounted(Case):
                         self.assertIn("is missing; mount it", on(*command).stderr, command)
                 self.assertIn("3 rows are published", broker.tool("flush", "r"))
 
-    async def test_no_stream_is_begun_where_others_miss_their_tables(self):
+    async def test_no_stream_is_created_where_other_streams_tables_are_missing(self):
         async with publishing() as broker:
             await broker.stop()
             broker.config["streams"].append(broker.config["streams"][0] | {"name": "new"})
@@ -110,7 +110,7 @@ class Unmounted(Case):
                 await broker.start()
             await broker.start()
 
-    async def test_a_copy_of_the_data_root_waits_for_its_tables(self):
+    async def test_copied_data_root_does_not_start_without_its_tables(self):
         async with publishing() as broker:
             await broker.publish("r", rows(1, 3))
             await broker.stop()
@@ -119,17 +119,17 @@ class Unmounted(Case):
             (broker.home / "copy").rename(broker.root)
             with unmounted(broker), self.assertRaisesRegex(StartFailed, "may be a copy.*mount its disk"):
                 await broker.start()
-            # Once they have said that it is no old one, it is the original.
+            # Once the tables confirm that the copy is not stale, it is treated as the original.
             await broker.start()
             await broker.stop()
             with unmounted(broker):
                 await broker.start()
 
-    async def test_a_directory_that_was_never_there_is_not_missed(self):
+    async def test_directory_that_never_existed_is_not_reported_as_unmounted(self):
         async with publishing() as broker:
             await broker.publish("r", row(1))
             await broker.stop()
-            with document_of(broker.root) as document:
+            with edit_stream_metadata(broker.root) as document:
                 del document["has_directory"]
             shutil.rmtree(broker.home / "tables/r")
             broker.tool("flush", "r")
@@ -139,11 +139,11 @@ class Unmounted(Case):
                 self.assertIn("is missing; mount it", on(broker.root, "flush", "r").stderr)
 
 
-class InTheRoot(Case):
-    async def test_a_deleted_stream_takes_along_no_tables_that_are_under_its_name(self):
+class TableDirectoryConflicts(Case):
+    async def test_deleting_a_stream_keeps_other_streams_tables_under_its_name(self):
         broker = Broker(stream("r", A))
         broker.config["streams"][0]["published"] = f"file://{broker.root}/tables"
-        broker.config["maintenance"] = BRISK
+        broker.config["maintenance"] = FAST_MAINTENANCE
         async with broker:
             await broker.publish("r", rows(1, 3))
             await broker.restart()
@@ -154,10 +154,10 @@ class InTheRoot(Case):
             self.assertTrue(list(broker.root.glob("tables/r/r/data/*/*.parquet")))
             self.assertEqual(await ids(broker), [1, 2, 3])
 
-    async def test_it_does_take_along_its_own(self):
+    async def test_deleting_a_stream_deletes_its_own_tables(self):
         broker = Broker(stream("r", A))
         broker.config["streams"][0]["published"] = f"file://{broker.root}/r/tables"
-        broker.config["maintenance"] = BRISK
+        broker.config["maintenance"] = FAST_MAINTENANCE
         async with broker:
             await broker.publish("r", rows(1, 3))
             await broker.stop()
@@ -167,7 +167,7 @@ class InTheRoot(Case):
             self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/r")).code, 202)
             await eventually(lambda: not has_any(broker, "*.parquet"), "no rows")
 
-    async def test_no_stream_is_made_over_what_is_called_like_its_parts(self):
+    async def test_stream_is_not_created_over_unrelated_files_named_like_its_logs(self):
         async with Broker(stream("r", A)) as broker:
             (broker.root / "backup/backup-v2024").mkdir(parents=True)
             (broker.root / "backup/backup-v2024/notes").write_text("mine")
@@ -175,7 +175,7 @@ class InTheRoot(Case):
             self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/backup")).code, 404)
             self.assertIn("backup-v2024/notes is where it would keep its rows", broker.log_path.read_text())
 
-    async def test_nor_where_its_table_would_have_the_files_of_others(self):
+    async def test_stream_is_not_created_where_its_table_would_contain_unrelated_files(self):
         broker = publishing()
         self.addAsyncCleanup(broker.__aexit__)
         theirs = broker.home / "tables/r/r/data/day=1/theirs.parquet"
@@ -184,16 +184,16 @@ class InTheRoot(Case):
         with self.assertRaisesRegex(StartFailed, "theirs.parquet is where it would keep its rows"):
             await broker.start()
 
-    async def test_nor_where_the_deletion_of_another_would_take_its_table_along(self):
+    async def test_stream_is_not_created_inside_another_streams_log_directory(self):
         broker = Broker(stream("r", A), stream("s", A))
         self.addAsyncCleanup(broker.__aexit__)
-        # What the documents of `r` have as its place.
+        # This is the table location in the metadata of `r`.
         broker.config["streams"][1]["published"] = f"file://{broker.root}/r/r/published"
         with self.assertRaisesRegex(StartFailed, "lies in the directory of another stream's log"):
             await broker.start()
 
-    async def test_nor_in_the_table_of_another_or_around_one(self):
-        # The table of `data` below `tables/data` is the directory `data` of the one below `tables`.
+    async def test_stream_is_not_created_inside_or_around_another_table(self):
+        # The table of stream `data` under `tables/data` is the `data` directory of the table under `tables`.
         places = {"data": ("tables", "tables/data"), "metadata": ("tables/metadata", "tables")}
         first = Broker(*(stream(name, A) for name in places))
         for declared, (at, _) in zip(first.config["streams"], places.values()):
@@ -205,10 +205,10 @@ class InTheRoot(Case):
                 with self.subTest(name), self.assertRaisesRegex(StartFailed, "has the directory of its tables"):
                     await second.start()
 
-    async def test_rows_wait_in_the_journal_for_the_link_of_a_root_that_was_moved(self):
+    async def test_rows_stay_in_the_journal_while_the_symlink_to_a_moved_root_is_missing(self):
         for is_replaced, warning in (False, "or put the link back"), (True, "is another one now; put the link back"):
             broker = Broker(stream("r", A))
-            broker.config["maintenance"] = BRISK
+            broker.config["maintenance"] = FAST_MAINTENANCE
             with self.subTest(is_replaced=is_replaced):
                 async with broker:
                     await broker.publish("r", rows(1, 3))
@@ -228,9 +228,9 @@ class InTheRoot(Case):
                     await broker.start()
                     self.assertEqual(await ids(broker), [1, 2, 3, 4, 5])
 
-    async def test_no_rows_are_purged_into_what_has_replaced_that_link(self):
+    async def test_purge_writes_nothing_into_a_directory_that_replaced_the_symlink(self):
         broker = Broker(stream("r", A))
-        broker.config["maintenance"] = BRISK
+        broker.config["maintenance"] = FAST_MAINTENANCE
         async with broker:
             await broker.publish("r", rows(1, 3))
             await broker.stop()
@@ -243,7 +243,7 @@ class InTheRoot(Case):
             await broker.stop()
             self.assertEqual(list(old.iterdir()), [])
 
-    async def test_a_stream_whose_directory_is_empty_waits_for_its_disk(self):
+    async def test_empty_stream_directory_fails_startup_until_it_is_mounted(self):
         async with Broker(stream("r", A)) as broker:
             await broker.publish("r", rows(1, 3))
             await broker.stop()
@@ -252,17 +252,17 @@ class InTheRoot(Case):
             await broker.start()
             self.assertEqual(await ids(broker), [1, 2, 3])
 
-    async def test_so_does_one_that_has_no_row_yet(self):
+    async def test_empty_stream_directory_fails_startup_even_without_rows(self):
         async with Broker(stream("r", A)) as broker:
             await broker.stop()
             with unmounted(broker, broker.root / "r"), self.assertRaisesRegex(StartFailed, "is empty; mount its disk"):
                 await broker.start()
             await broker.start()
 
-    async def test_rows_wait_in_the_journal_when_the_directory_of_their_stream_goes(self):
+    async def test_rows_stay_in_the_journal_when_the_stream_directory_disappears(self):
         for is_mount_point in True, False:
             broker = Broker(stream("r", A))
-            broker.config["maintenance"] = BRISK
+            broker.config["maintenance"] = FAST_MAINTENANCE
             with self.subTest(is_mount_point=is_mount_point):
                 async with broker:
                     await broker.publish("r", rows(1, 3))
@@ -281,9 +281,9 @@ class InTheRoot(Case):
                     await broker.start()
                     self.assertEqual(await ids(broker), [1, 2, 3, 4])
 
-    async def test_a_directory_that_may_not_be_reached_is_not_said_to_be_missing(self):
+    async def test_unreadable_directory_is_reported_as_permission_denied(self):
         broker = Broker(stream("r", A), prefix=[] if os.getuid() else ["setpriv", "--bounding-set=-dac_override,-dac_read_search"])
-        broker.config["maintenance"] = BRISK
+        broker.config["maintenance"] = FAST_MAINTENANCE
         async with broker:
             await broker.publish("r", row(1))
             await eventually(lambda: list(broker.root.glob("**/metadata/00001-*")), "the row in its table")
@@ -296,12 +296,12 @@ class InTheRoot(Case):
             self.assertIn("Permission denied", said)
 
 
-class TakenOver(Case):
+class TableTakeover(Case):
     def restore(self, broker: Broker) -> None:
         done = on(broker.home / "new", "restore", "r", "--published", f"file://{broker.root}")
         self.assertEqual(done.returncode, 0, done.stderr)
 
-    async def test_the_former_root_ends_no_table_and_keeps_its_rows(self):
+    async def test_former_root_cannot_retire_migrate_or_flush(self):
         async with publishing() as broker:
             await broker.publish("r", rows(1, 3))
             await broker.stop()
@@ -316,7 +316,7 @@ class TakenOver(Case):
             self.assertIn("which restored it", on(broker.root, "flush", "r").stderr)
             self.assertEqual(files(broker), before)
 
-    async def test_the_former_root_sweeps_away_no_file_that_its_heir_has_yet_to_publish(self):
+    async def test_former_root_does_not_garbage_collect_unpublished_files_of_the_new_owner(self):
         async with publishing() as broker:
             await broker.publish("r", rows(1, 3))
             await broker.stop()
@@ -335,28 +335,28 @@ class TakenOver(Case):
             self.assertEqual(files(broker), before)
             self.assertIn("which restored it", on(former, "maintain", "r", "--dry-run").stderr)
 
-    async def test_the_retention_of_the_former_root_deletes_no_table(self):
+    async def test_retention_in_the_former_root_deletes_no_table(self):
         async with publishing() as broker:
             await broker.publish("r", rows(1, 3))
             await broker.stop()
             broker.tool("migrate", "r", "--schema", schema_file(broker, WIDER))
             self.restore(broker)
             self.assertIn("which restored it", on(broker.root, "retain", "r", "--max-age", "1ms").stderr)
-            # The tables tell as well.
+            # Without the metadata copy and the claim, the tables themselves still record their owner.
             shutil.rmtree(*broker.home.glob("tables/r/.documents-*"))
             (broker.home / "tables/r/.claim").write_text("of no stream")
             before = files(broker)
             broker.tool("retain", "r", "--max-age", "1ms")
-            broker.config |= {"streams": [], "maintenance": BRISK}
+            broker.config |= {"streams": [], "maintenance": FAST_MAINTENANCE}
             await broker.start()
             await eventually(lambda: '"pending"' in (broker.root / "r/r.metadata.json").read_text(), "the cut")
             await broker.stop()
-            an_hour_passes(broker.root)
+            expire_retention_grace(broker.root)
             await broker.start()
             await eventually(lambda: "retention failed" in broker.log_path.read_text(), "the refusal")
             self.assertEqual(files(broker), before)
 
-    async def test_the_retention_of_the_former_root_spares_the_next_stream_of_the_name(self):
+    async def test_retention_in_the_former_root_spares_a_recreated_stream(self):
         async with publishing() as former, Broker() as heir:
             await former.publish("r", rows(1, 3))
             await asyncio.gather(former.stop(), heir.stop())
@@ -365,7 +365,7 @@ class TakenOver(Case):
             former.tool("maintain", "r")
             heir.tool("restore", "r", "--published", f"file://{former.home}/tables")
             declared, former.config["streams"] = former.config["streams"], []
-            former.config["maintenance"] = BRISK | {"snapshot_retention": 1}
+            former.config["maintenance"] = FAST_MAINTENANCE | {"snapshot_retention": 1}
             await asyncio.gather(former.start(), heir.start())
             self.assertEqual((await http(heir.port, "DELETE", "/v1/streams/r")).code, 202)
             await eventually(lambda: not (former.home / "tables/r/.claim").exists() and not has_any(heir, "r.metadata"), "the deletion")
@@ -376,15 +376,15 @@ class TakenOver(Case):
             await heir.stop()
             heir.tool("flush", "r")
             before, told = files(former), former.log_path.read_text().count("retention failed")
-            an_hour_passes(former.root)
+            expire_retention_grace(former.root)
             await eventually(lambda: former.log_path.read_text().count("retention failed") > told + 1, "the refusal")
             self.assertEqual(files(former), before)
 
-    async def test_a_former_broker_that_still_runs_writes_nothing_into_the_next_stream_of_the_name(self):
+    async def test_running_former_broker_writes_nothing_into_a_recreated_stream(self):
         async with publishing() as former, Broker() as heir:
-            former.config["maintenance"] = BRISK
+            former.config["maintenance"] = FAST_MAINTENANCE
             await asyncio.gather(former.restart(), heir.stop())
-            # As if its machine were cut off.
+            # Simulate a network partition of the former broker's machine.
             former.freeze()
             away = former.root.rename(former.home / "away")
             heir.tool("restore", "r", "--published", f"file://{former.home}/tables")
@@ -400,7 +400,7 @@ class TakenOver(Case):
             await former.stop()
             self.assertEqual([path for path in files(former) if path.suffix == ".parquet"], [])
 
-    async def test_a_log_that_is_dropped_is_deleted_by_whoever_restores(self):
+    async def test_dropped_log_is_deleted_by_the_data_root_that_restores_the_stream(self):
         async with publishing() as broker:
             await broker.publish("r", rows(1, 3))
             await broker.stop()
@@ -411,12 +411,12 @@ class TakenOver(Case):
             broker.tool("maintain", "r")
             broker.root = broker.home / "newer"
             broker.tool("restore", "r", "--published", f"file://{broker.home}/new")
-            an_hour_passes(broker.root)
+            expire_retention_grace(broker.root)
             broker.tool("maintain", "r")
             self.assertFalse((broker.home / "tables/r/r").exists())
 
 
-class Claimed(Case):
+class TableLocationClaim(Case):
     async def deleted(self, broker: Broker) -> None:
         declared, broker.config["streams"] = broker.config["streams"], []
         await broker.start()
@@ -425,8 +425,8 @@ class Claimed(Case):
         await broker.stop()
         broker.config["streams"] = declared
 
-    async def test_no_second_root_makes_a_stream_where_one_has_no_rows_yet(self):
-        """Not even at the path that the first one had."""
+    async def test_second_data_root_cannot_create_a_stream_at_a_claimed_empty_location(self):
+        """This holds even if the second data root has the path that the first one had."""
         async with publishing() as broker:
             await broker.stop()
             second, first = broker.root, broker.root.rename(broker.home / "moved")
@@ -439,7 +439,7 @@ class Claimed(Case):
             broker.root = second
             await broker.start()
 
-    async def test_a_start_writes_one_that_is_missing(self):
+    async def test_startup_rewrites_a_missing_claim(self):
         async with publishing() as broker:
             claim = broker.home / "tables/r/.claim"
             before = claim.read_text()
@@ -447,7 +447,7 @@ class Claimed(Case):
             await broker.restart()
             self.assertEqual(claim.read_text(), before)
 
-    async def test_a_name_that_is_declared_before_its_deletion_is_through_says_so(self):
+    async def test_declaring_a_name_whose_deletion_is_pending_fails_with_a_remedy(self):
         async with publishing() as broker:
             declared, broker.config["streams"] = broker.config["streams"], []
             await broker.restart()
@@ -457,7 +457,7 @@ class Claimed(Case):
                 self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/r")).code, 202)
                 await broker.stop()
                 broker.config["streams"] = declared
-                # It would be made in the mount point.
+                # The stream would otherwise be created in the empty mount point.
                 with self.assertRaisesRegex(StartFailed, "that was deleted .* start it once without"):
                     await broker.start()
             with self.assertRaisesRegex(StartFailed, "that was deleted .* start it once without"):
@@ -468,7 +468,7 @@ class Claimed(Case):
             broker.config["streams"] = declared
             await broker.restart()
 
-    async def test_it_ends_with_a_stream_that_was_restored(self):
+    async def test_deleting_a_restored_stream_removes_its_claim(self):
         for source, options in ("data", []), ("tables", ["--table-alone"]):
             with self.subTest(source):
                 async with publishing() as broker:
@@ -483,8 +483,8 @@ class Claimed(Case):
                     self.assertEqual([path.name[:9] for path in files(broker)], [".deleted-"], "its tombstone, and no more")
 
 
-class PassedOver(Case):
-    async def test_a_start_without_the_registry_that_is_there_says_so(self):
+class IgnoredRegistry(Case):
+    async def test_startup_warns_when_an_existing_registry_is_not_enabled(self):
         async with Broker(stream("r", A), registry={}) as broker:
             await broker.stop()
             self.assertNotIn("passed over", broker.log_path.read_text())
@@ -493,8 +493,8 @@ class PassedOver(Case):
             await eventually(lambda: "registry.db is passed over" in broker.log_path.read_text(), "the warning")
 
 
-async def outlived_backup(broker):
-    """A copy of the data root that lacks a row which the table of `r` has. The broker is stopped afterwards."""
+async def stale_backup(broker):
+    """Returns a copy of the data root that lacks a row present in the table of `r`. Leaves the broker stopped."""
     await broker.stop()
     backup = shutil.copytree(broker.root, broker.home / "backup")
     await broker.start()
@@ -504,8 +504,8 @@ async def outlived_backup(broker):
     return backup
 
 
-class Refused(Case):
-    async def test_a_start_that_is_refused_migrates_and_records_nothing(self):
+class RejectedStartup(Case):
+    async def test_rejected_startup_migrates_and_records_nothing(self):
         before = [stream("first", A), stream("second", A)]
         async with Broker(*before) as broker:
             await broker.publish("first", row(1))
@@ -520,13 +520,13 @@ class Refused(Case):
             broker.config["streams"] = [*before, stream("new", WIDER)]
             await broker.start()
 
-    async def test_an_older_copy_that_is_refused_ends_no_log_of_the_later_data_root(self):
+    async def test_rejected_stale_copy_closes_no_log_of_the_current_data_root(self):
         async with publishing() as broker:
             await broker.stop()
             quiet = broker.config["streams"][0] | {"name": "quiet"}
             broker.config["streams"].insert(0, quiet)
             await broker.start()
-            backup = await outlived_backup(broker)
+            backup = await stale_backup(broker)
             later = broker.root.rename(broker.home / "later")
             backup.rename(broker.root)
             broker.config["streams"][0] = quiet | stream("quiet", WIDER, migrate=True)
@@ -537,9 +537,9 @@ class Refused(Case):
             await broker.start()
             self.assertEqual(await broker.publish("quiet", row(1)), [{"ok": [1]}])
 
-    async def test_an_older_copy_that_is_refused_claims_nothing_for_a_new_stream(self):
+    async def test_rejected_stale_copy_claims_no_location_for_a_new_stream(self):
         async with publishing() as broker:
-            backup = await outlived_backup(broker)
+            backup = await stale_backup(broker)
             shutil.rmtree(broker.root)
             shutil.copytree(backup, broker.root)
             broker.config["streams"].insert(0, stream("new", A, published=f"file://{broker.home}/tables"))
@@ -551,7 +551,7 @@ class Refused(Case):
             await broker.publish("r", row(2))
             self.assertEqual(await ids(broker), [1, 2])
 
-    async def test_the_table_of_a_lost_root_leads_to_restore(self):
+    async def test_table_of_a_lost_data_root_fails_startup_and_suggests_restore(self):
         async with publishing() as broker:
             await broker.publish("r", row(1))
             await broker.stop()

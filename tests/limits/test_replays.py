@@ -1,4 +1,4 @@
-"""What replays from files keep in memory between their pages (docs/storage.md, "Limits")."""
+"""Memory and file descriptors that replays from Parquet files keep between pages."""
 
 import asyncio
 import contextlib
@@ -13,7 +13,7 @@ WIDE_ROWS, WIDTH, REPLAYS = 40, 900_000, 40
 
 
 def open_parquet(broker: Broker) -> int:
-    """How many descriptors of Parquet files it has."""
+    """Returns the number of Parquet file descriptors that the broker has open."""
     count = 0
     for descriptor in Path(f"/proc/{broker.process.pid}/fd").iterdir():
         with contextlib.suppress(FileNotFoundError):
@@ -26,14 +26,14 @@ def read_bytes(broker: Broker) -> int:
 
 
 async def flush(broker: Broker) -> None:
-    """Has all rows leave the journal, between a stop and a start."""
+    """Stops the broker, flushes stream `r` from the journal to Parquet, and restarts it."""
     assert await broker.stop() == 0
     broker.tool("flush", "r")
     await broker.start()
 
 
 async def in_files(broker: Broker, count: int) -> None:
-    """So many rows of a kilobyte, none of them in the journal."""
+    """Publishes `count` rows of 1 KB and flushes them to Parquet."""
     await broker.publish("r", *(f"[{','.join(row(i, os.urandom(500).hex()) for i in range(500))}]" for _ in range(count // 500)))
     await flush(broker)
 
@@ -43,9 +43,9 @@ async def page(broker: Broker, first: int, limit: int) -> list[int]:
     return [entry["offset"] for entry in json.loads(answer.text)["entries"]]
 
 
-class FromFiles(Case):
-    async def test_wide_rows_among_many_narrow_ones_are_not_kept_for_every_replay(self):
-        """As many are decoded at a time as if all were of the same width."""
+class ParquetReplayCache(Case):
+    async def test_wide_rows_among_narrow_ones_are_not_cached_per_replay(self):
+        """The decode batch size assumes rows of average width, so one batch can be very large."""
         async with Broker(stream("r", A)) as broker:
             wide = [row(i, "x" * WIDTH) for i in range(WIDE_ROWS)]
             await broker.publish("r", *wide, *[rows(WIDE_ROWS, 1000)] * 90)
@@ -61,13 +61,13 @@ class FromFiles(Case):
                     await peer.first()
                     peer.abort()
                 self.assertLess(broker.resident_bytes() - before, 1 << 30)
-                # There is no room for this one.
+                # This replay no longer fits in the cache.
                 peer, _ = await broker.attach("r", "?offset=2")
                 for wanted in range(2, 1000):
                     offset, _, got = json.loads(await peer.first())
                     self.assertEqual((offset, got["id"], len(got["name"] or "")), (wanted, wanted - 1, WIDTH * (wanted <= WIDE_ROWS)))
 
-    async def test_pages_over_http_go_on_in_one_open_file(self):
+    async def test_consecutive_http_pages_reuse_one_open_file(self):
         async with Broker(stream("r", A)) as broker:
             await broker.publish("r", *(rows(first, 1000, "x" * 100) for first in range(0, 30_000, 1000)))
             await flush(broker)
@@ -79,7 +79,7 @@ class FromFiles(Case):
                 self.assertEqual([entry["offset"] for entry in page["entries"]], list(range(first, first + 100)))
             self.assertEqual(open_parquet(broker), 1)
 
-    async def test_readers_that_do_not_come_back_leave_little_behind(self):
+    async def test_abandoned_reads_keep_few_files_open(self):
         async with Broker(stream("r", A), max_memory_bytes=0) as broker:
             await in_files(broker, 20_000)
             before = broker.resident_bytes()
@@ -88,7 +88,7 @@ class FromFiles(Case):
             self.assertEqual(open_parquet(broker), 8)
             self.assertLess(broker.resident_bytes() - before, 200 << 20)
 
-    async def test_readers_that_take_turns_come_to_keep_their_files(self):
+    async def test_interleaved_readers_each_keep_their_file_open(self):
         async with Broker(stream("r", A), max_memory_bytes=0) as broker:
             await in_files(broker, 4_000)
             for turn in range(3):
@@ -96,7 +96,7 @@ class FromFiles(Case):
                     self.assertEqual(await page(broker, first, 10), list(range(first, first + 10)))
             self.assertEqual(open_parquet(broker), 30)
 
-    async def test_with_little_memory_who_comes_back_takes_the_place_of_those_who_do_not(self):
+    async def test_returning_reader_evicts_abandoned_ones_under_a_low_memory_limit(self):
         async with Broker(stream("r", A), max_memory_bytes=256 << 20) as broker:
             await in_files(broker, 7_000)
             await page(broker, 6_000, 1), await page(broker, 6_500, 1)
@@ -105,7 +105,7 @@ class FromFiles(Case):
                 await page(broker, first, 50)
             self.assertLess(read_bytes(broker) - before, 3 * sum(file.stat().st_size for file in broker.root.rglob("*.parquet")))
 
-    async def test_with_little_memory_they_keep_little(self):
+    async def test_cache_stays_small_under_a_low_memory_limit(self):
         broker = Broker(stream("r", A), max_memory_bytes=256 << 20)
         broker.config["maintenance"] = {"clean_every": 0.05}
         async with broker:
@@ -118,8 +118,8 @@ class FromFiles(Case):
                 self.assertLess((await broker.metrics())["streamcast_replay_file_bytes"], 24 << 20)
             self.assertGreater((await broker.metrics())["streamcast_replay_file_bytes"], 1 << 20)
 
-    async def test_a_read_may_begin_among_a_hundred_thousand_holes_that_touch(self):
-        """Going through all before it for each of them would take ten minutes."""
+    async def test_read_starting_among_100000_adjacent_holes_is_fast(self):
+        """A quadratic scan of the holes would take ten minutes."""
         async with Broker(stream("r", A, max_replay=None)) as broker:
             pairs = f"[{','.join(row(i % 2) for i in range(1000))}]"
             await broker.publish("r", row(2), *[pairs] * 100, row(2))

@@ -1,4 +1,4 @@
-"""What was promised of a stream in one time of service holds in the next."""
+"""Erasure guarantees hold across stopping a stream and serving it again."""
 
 import contextlib
 import json
@@ -9,16 +9,16 @@ from urllib.parse import quote
 
 from broker import A, PATIENCE_S, TWO_CORES, Broker, stream
 from test_backlog import drain
-from test_commands import Commands
-from test_late_shard import CALM_ALLOCATOR, held
+from test_commands import CliTestCase
+from test_late_shard import PRESIZED_ARENAS, paused_thread
 from test_places import schema_file
 
 
-class ServedAgain(Commands):
-    async def test_a_late_shard_sends_no_row_that_is_erased_when_its_stream_is_served_again(self):
-        async with Broker(stream("between", A), args=TWO_CORES, registry={}, prefix=CALM_ALLOCATOR) as broker:
+class ErasureAfterStreamRestart(CliTestCase):
+    async def test_paused_shard_sends_no_row_erased_after_its_stream_was_served_again(self):
+        async with Broker(stream("between", A), args=TWO_CORES, registry={}, prefix=PRESIZED_ARENAS) as broker:
             await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
-            # One connection for all calls: a new one would have to be accepted by the shard.
+            # Reuse one connection: the paused shard accepts no new ones.
             api = self.enterContext(contextlib.closing(HTTPConnection("127.0.0.1", broker.port, timeout=PATIENCE_S)))
 
             def call(method: str, path: str, headers: dict | None = None, **body) -> dict:
@@ -40,9 +40,9 @@ class ServedAgain(Commands):
             call("GET", "/v1/streams/r")
             subscriber, _ = await broker.attach("r")
             await broker.attach("between", "?where=" + quote('{"id":0}'))
-            with held(broker, "shard-0"):
+            with paused_thread(broker, "shard-0"):
                 call("POST", "/v1/streams/r/entries", entries=[{"id": id, "price": 1} for id in (1, 2, 3)])
-                # More than it takes in one turn.
+                # More rows than the shard handles in one loop iteration.
                 for _ in range(64):
                     call("POST", "/v1/streams/between/entries", entries=[{"id": 1, "price": 1}] * 5000)
                 becomes("stopped")

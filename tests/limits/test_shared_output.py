@@ -1,21 +1,21 @@
-"""Runs of `subscribe` that print into a file which others change as well (operations.md)."""
+"""`subscribe` rolling back its output in a file that other processes also modify."""
 
 import asyncio
 import os
 
 from broker import A, Broker, eventually, rows, stream
-from test_commands import Commands
+from test_commands import CliTestCase
 
 
-class SharedOutput(Commands):
-    async def test_rows_that_are_taken_back_are_not_those_of_another_who_has_the_same_open_file(self):
-        """As in `{ subscribe a & subscribe b; } >> rows`, where both have one position in the file."""
+class SharedOutputFile(CliTestCase):
+    async def test_rollback_keeps_rows_written_by_another_process_to_the_same_descriptor(self):
+        """As in `{ subscribe a & subscribe b; } >> rows`, where both share one file offset."""
         async with Broker(stream("r", A)) as broker:
             path, cursor = broker.home / "rows", broker.home / "cursor"
             with open(path, "ab", buffering=0) as shared:
                 process = await self.begin("subscribe", broker.uri("r"), "--offset", 1, "--cursor", cursor, stdout=shared)
                 await eventually(cursor.exists, "no cursor is kept")
-                # The next one is not saved before somebody reads this, and then it cannot be synced.
+                # The FIFO blocks the next cursor save until it is read, and then makes the fsync fail.
                 os.mkfifo(cursor.with_suffix(".new"))
                 await broker.publish("r", rows(0, 1))
                 await eventually(path.read_bytes, "nothing is printed")
@@ -26,8 +26,8 @@ class SharedOutput(Commands):
             self.assertIn("cannot be written", await self.end(process, 4))
             self.assertEqual(path.read_bytes(), printed)
 
-    async def test_rows_are_taken_back_from_a_file_that_was_emptied_before(self):
-        """As by logrotate's `copytruncate`, under `>` and under `>>`."""
+    async def test_rollback_works_after_the_file_was_truncated(self):
+        """Simulates logrotate's `copytruncate`, with both `>` and `>>`."""
         async with Broker(stream("r", A)) as broker:
             for mode in "wb", "ab":
                 path, cursor = broker.home / f"rows-{mode}", broker.home / f"cursor-{mode}"

@@ -1,4 +1,4 @@
-"""What all feeds of a shard may keep together: `max_shard_backlog_bytes` (docs/wire.md section 8)."""
+"""Load shedding at `max_shard_backlog_bytes`, the limit on all feeds of a shard together."""
 
 import asyncio
 import json
@@ -8,14 +8,14 @@ from pathlib import Path
 from urllib.parse import quote
 
 from broker import A, PATIENCE_S, Broker, Case, row, rows, stream
-from test_backlog import Stalled, drain
+from test_backlog import StalledSubscriber, drain
 
 ONE_SHARD = ["--cores", min(os.sched_getaffinity(0))]
 WIDE = "x" * 100_000
 
 
 def own_filter(number: int, price: float = 0.5) -> str:
-    """A query that lets rows with this price through, and that nobody else has."""
+    """Returns a query that matches rows with this price and is unique to `number`, so it gets its own feed."""
     return "where=" + quote(json.dumps({"price": [price, -1.5 - number]}))
 
 
@@ -32,13 +32,13 @@ async def shed(broker: Broker) -> float:
     return (await broker.metrics())['streamcast_shed_subscribers_total{shard="0"}']
 
 
-class Shedding(Case):
+class BacklogShedding(Case):
     def broker(self, **declared) -> Broker:
         return Broker(stream("r", A, **declared), args=ONE_SHARD, max_shard_backlog_bytes=32 << 20, keepalive_ping_s=600)
 
     async def stall(self, broker: Broker) -> list:
-        """40 feeds of 20 MB each that nobody takes, beside a subscriber that has to get everything."""
-        stalled = [(await Stalled.open(broker, f"r?{own_filter(number)}"))[0] for number in range(40)]
+        """Stalls 40 feeds of 20 MB each, while one reading subscriber must receive every row."""
+        stalled = [(await StalledSubscriber.open(broker, f"r?{own_filter(number)}"))[0] for number in range(40)]
         quick, _ = await broker.attach("r")
         publisher, _ = await broker.attach("r", "?publish")
         before = peak_bytes(broker)
@@ -49,33 +49,33 @@ class Shedding(Case):
         self.assertEqual(await shed(broker), len(stalled))
         return stalled
 
-    async def test_stalled_subscribers_with_filters_of_their_own_get_a_prefix_and_4429(self):
+    async def test_stalled_subscribers_with_distinct_filters_get_a_prefix_then_close_4429(self):
         for durable in (True, False):
             with self.subTest(durable=durable):
                 async with self.broker(durable=durable) as broker:
                     for peer in (await self.stall(broker))[::13]:
-                        Stalled.wake(peer)
+                        StalledSubscriber.wake(peer)
                         offsets, end = await drain(peer)
                         self.assertEqual(offsets, [1 + at if durable else None for at in range(len(offsets))])
                         self.assertEqual(end.code, 4429)
 
-    async def test_a_subscriber_is_dropped_before_it_has_all_the_memory_that_the_broker_may_have(self):
+    async def test_subscriber_is_dropped_before_max_memory_bytes_is_reached(self):
         async with Broker(stream("r", A), args=ONE_SHARD, max_memory_bytes=256 << 20, keepalive_ping_s=600) as broker:
-            stalled, _ = await Stalled.open(broker, "r")
+            stalled, _ = await StalledSubscriber.open(broker, "r")
             for _ in range(24):
                 await broker.publish("r", *[named(WIDE)] * 100)
             self.assertLess(peak_bytes(broker), 256 << 20)
-            Stalled.wake(stalled)
+            StalledSubscriber.wake(stalled)
             self.assertEqual((await drain(stalled))[1].code, 4429)
 
-    async def test_with_slow_replay_they_go_on_from_the_log(self):
+    async def test_shed_subscribers_continue_from_the_log_under_the_slow_replay_policy(self):
         async with self.broker(slow="replay") as broker:
             peer = (await self.stall(broker))[0]
-            Stalled.wake(peer)
+            StalledSubscriber.wake(peer)
             self.assertEqual(await drain(peer, 200), (list(range(1, 201)), None))
 
-    async def test_a_batch_that_too_many_filters_let_through_comes_from_the_log(self):
-        """Or with `conflate=`, to which all these rows are different. Who wants little of it stays in the feed."""
+    async def test_batch_matching_too_many_filters_is_replayed_from_the_log(self):
+        """Also with `conflate=` on distinct keys. A subscriber that matches little of the batch stays in its feed."""
         batch = "[" + ",".join([*(named(f"{number}{WIDE}") for number in range(9)), row(1)]) + "]"
         for more in ("", "&conflate=name"):
             with self.subTest(more):
@@ -89,7 +89,7 @@ class Shedding(Case):
                     for got in await asyncio.gather(*(drain(peer, 11) for peer in peers)):
                         self.assertEqual(got, ([*range(1, 10), 11], None))
 
-    async def test_conflated_rows_that_replace_each_other_take_no_room(self):
+    async def test_rows_replaced_by_conflation_do_not_count_toward_the_limit(self):
         batch = "[" + ",".join([named(WIDE)] * 9) + "]"
         async with self.broker() as broker:
             peers = [(await broker.attach("r", f"?{own_filter(number)}&conflate=id"))[0] for number in range(60)]

@@ -1,4 +1,4 @@
-"""A command ends when it is asked to, and says what it has done, whatever has become of its outputs."""
+"""CLI commands exit on a signal and report their progress, even when their output is blocked or closed."""
 
 import asyncio
 import os
@@ -13,11 +13,11 @@ from contextlib import suppress
 from pathlib import Path
 
 from broker import ADAPTER, PATIENCE_S, A, Broker, eventually, rows, stream
-from test_commands import Commands, lines
+from test_commands import CliTestCase, lines
 from websockets.asyncio.client import connect
 
 
-class Outputs(Commands):
+class SignalsAndBlockedOutput(CliTestCase):
     def full_pipe(self) -> int:
         out, into = os.pipe()
         self.addCleanup(os.close, out)
@@ -35,19 +35,19 @@ class Outputs(Commands):
                 return int(status.read().split("SigCgt:")[1].split()[0], 16) >> (number - 1) & 1
 
         await eventually(is_listening, "it takes the signal")
-        # The handler is there a moment before what it has to do, and nothing waits in between.
+        # The handler is installed just before its action is registered. The process first sleeps after both.
         await eventually(lambda: ") S " in Path(f"/proc/{process.pid}/stat").read_text(), "it never waits")
         process.send_signal(number)
         self.assertEqual(await asyncio.wait_for(process.wait(), 30), code)
 
-    async def test_nobody_reads_them(self):
+    async def test_sigterm_ends_commands_whose_output_pipe_is_full(self):
         async with Broker(stream("r", A)) as broker:
             await broker.publish("r", rows(1, 3))
             uri, full = f"ws://127.0.0.1:{broker.port}/r", self.full_pipe()
             await self.ends(await self.begin("publish", uri, stderr=full), signal.SIGTERM, 130)
             await self.ends(await self.begin("demo", "--listen", "127.0.0.1:0", stdout=full), signal.SIGTERM, 0)
 
-    async def test_nobody_reads_the_refused_rows(self):
+    async def test_publish_exits_when_its_dead_letter_pipe_is_full_or_closed(self):
         async with Broker(stream("r", A)) as broker:
             (broker.home / "bad").write_text('{"bad":1}\n' * 5000)
             words = "publish", broker.uri("r"), broker.home / "bad", "--refused", "/dev/stdout"
@@ -62,20 +62,20 @@ class Outputs(Commands):
                     else:
                         await eventually(lambda: not select.select([], [into], [], 0)[1], "the pipe is full")
                         publisher.terminate()
-                        # 130 if it has not come to the next row yet.
+                        # The exit code is 130 if it has not reached the next row yet.
                         self.assertIn(await asyncio.wait_for(publisher.wait(), PATIENCE_S), (4, 130))
 
-    async def test_the_end_of_the_terminal_is_an_interruption(self):
+    async def test_sighup_interrupts_publish(self):
         async with Broker(stream("r", A)) as broker:
             publisher = await self.begin("publish", f"ws://127.0.0.1:{broker.port}/r", prefix=("env", "--default-signal=HUP"))
             await self.ends(publisher, signal.SIGHUP, 130)
 
-    async def test_a_demo_that_is_asked_twice_takes_its_folder_along(self):
+    async def test_demo_removes_its_directory_after_repeated_sigint(self):
         home = self.enterContext(tempfile.TemporaryDirectory())
         demo = await self.begin("demo", "--listen", "127.0.0.1:0", env=os.environ | {"TMPDIR": home})
         await asyncio.wait_for(demo.stdout.readuntil(b"http://127.0.0.1:"), PATIENCE_S)
         port = int(re.match(rb"\d+", await demo.stdout.readline())[0])
-        # It does not answer the close, which the stop waits for.
+        # This peer never answers the Close frame, which keeps the shutdown waiting.
         async with connect(f"ws://127.0.0.1:{port}/trades", close_timeout=0) as silent:
             silent.transport.pause_reading()
             self.assertEqual(len(os.listdir(home)), 1)
@@ -87,9 +87,9 @@ class Outputs(Commands):
         self.assertIn(demo.returncode, (0, 130))
         self.assertEqual(os.listdir(home), [])
 
-    async def test_a_doctor_that_is_interrupted_leaves_no_file(self):
+    async def test_interrupted_doctor_leaves_no_file(self):
         home = self.enterContext(tempfile.TemporaryDirectory())
-        # One that is through before its file is seen shows nothing.
+        # Retry if the command finishes before its temporary file is seen.
         for _ in range(100):
             doctor = subprocess.Popen([ADAPTER.program(), "doctor", "--root", home], stdout=subprocess.DEVNULL)
             while doctor.poll() is None and not os.listdir(home):
@@ -99,7 +99,7 @@ class Outputs(Commands):
                 return self.assertEqual(os.listdir(home), [])
         self.fail("it was never interrupted")
 
-    async def test_a_load_tells_of_its_rows_where_its_output_takes_nothing(self):
+    async def test_ingest_reports_loaded_rows_on_stderr_when_stdout_is_full(self):
         async with Broker(stream("r", A)) as broker:
             await broker.stop()
             (broker.home / "rows.ndjson").write_bytes(lines(2))
@@ -109,8 +109,8 @@ class Outputs(Commands):
 
 
 @unittest.skipIf(subprocess.run("unshare --mount --pid --fork true", shell=True, capture_output=True).returncode, "needs namespaces")
-class Confined(Commands):
-    async def test_no_name_server_is_waited_for(self):
+class SignalsInNamespaces(CliTestCase):
+    async def test_sigterm_does_not_wait_for_a_dns_lookup(self):
         with socket.socket(type=socket.SOCK_DGRAM) as silent, tempfile.NamedTemporaryFile("w") as settings:
             address = "127.53.%d.%d" % divmod(os.getpid() % 65536, 256)
             silent.bind((address, 53))
@@ -122,7 +122,7 @@ class Confined(Commands):
             subscriber.terminate()
             await self.end(subscriber)
 
-    async def test_the_first_process_of_a_container_is_interrupted_like_any(self):
+    async def test_sigint_interrupts_a_command_running_as_pid_1(self):
         with socket.create_server(("127.0.0.1", 0)) as silent:
             silent.settimeout(PATIENCE_S)
             words = "remote", "--broker", f"http://127.0.0.1:{silent.getsockname()[1]}", "streams"

@@ -1,4 +1,4 @@
-"""When something beside the broker is slow or stands still: the journal, a line, the reader of its log, the machine."""
+"""Timeouts and liveness when the journal, a connection, the reader of stderr or the whole machine stalls."""
 
 import asyncio
 import contextlib
@@ -14,7 +14,7 @@ from broker import A, PATIENCE_S, Broker, Case, Conn, http, row, rows, stream
 from peer import PING, PONG, TEXT, frame
 
 
-class Standstills(Case):
+class ExternalStalls(Case):
     async def test_a_publisher_with_a_full_window_gets_its_pong(self):
         async with Broker(stream("r", A, max_in_flight=4)) as broker:
             publisher = await Conn.open(broker.port, "/r?publish")
@@ -24,7 +24,7 @@ class Standstills(Case):
                 publisher.writer.write(frame(TEXT, row(1).encode()) * 4 + frame(PING, b"anybody?"))
                 self.assertEqual((await publisher.recv()).kind, "pong")
 
-    async def test_a_message_that_keeps_coming_excuses_a_pong(self):
+    async def test_message_still_arriving_extends_the_pong_timeout(self):
         async with Broker(stream("r", A), keepalive_ping_s=1, keepalive_timeout_s=4) as broker:
             publisher = await Conn.open(broker.port, "/r?publish")
             await publisher.recv()
@@ -37,7 +37,7 @@ class Standstills(Case):
             publisher.writer.write(whole[:99])
             self.assertEqual((await publisher.recv()).code, 1011, "one that has stopped does not")
 
-    async def test_time_in_which_the_broker_stood_still_counts_against_nobody(self):
+    async def test_time_the_broker_was_suspended_does_not_count_toward_the_pong_timeout(self):
         async with Broker(stream("r", A), keepalive_ping_s=1, keepalive_timeout_s=5) as broker:
             peer = await Conn.open(broker.port, "/r?publish")
             await peer.recv()
@@ -51,7 +51,7 @@ class Standstills(Case):
             peer.send(row(1))
             self.assertEqual((await peer.recv()).text, '{"ok":[1]}')
 
-    async def test_a_log_that_nobody_reads_stops_nothing(self):
+    async def test_unread_stderr_pipe_does_not_block_the_broker(self):
         broker = Broker(stream("r", A))
         os.mkfifo(broker.log_path)
         self.addCleanup(os.close, os.open(broker.log_path, os.O_RDONLY | os.O_NONBLOCK))
@@ -61,14 +61,14 @@ class Standstills(Case):
             self.assertGreater((await broker.metrics())["streamcast_lost_log_lines_total"], 0)
             self.assertEqual(await broker.stop(), 0)
 
-    async def test_nor_does_a_terminal(self):
+    async def test_unread_terminal_does_not_block_the_broker(self):
         broker = Broker(stream("r", A))
         ends = os.openpty()
         for end in ends:
             self.addCleanup(os.close, end)
         broker.log_path.symlink_to(os.ttyname(ends[1]))
         async with broker:
-            # Shards answer before that is said.
+            # Shards accept connections before the startup line is logged.
             said = b""
             while b"listens on" not in said:
                 self.assertTrue(select.select(ends[:1], [], [], PATIENCE_S)[0], said)
@@ -78,7 +78,7 @@ class Standstills(Case):
             self.assertGreater((await broker.metrics())["streamcast_lost_log_lines_total"], 0)
             self.assertEqual(await broker.stop(), 0)
 
-    async def test_a_slow_reader_over_http_is_not_idle(self):
+    async def test_slow_http_reader_is_not_closed_as_idle(self):
         async with Broker(stream("r", A)) as broker:
             await broker.publish("r", *[rows(0, 1000, "x" * 200)] * 30)
             with socket.create_connection(("127.0.0.1", broker.port), PATIENCE_S) as peer:

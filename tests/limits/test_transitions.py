@@ -1,4 +1,4 @@
-"""A declared stream between two states: what it is said to be, and what clients are told who come meanwhile (wire.md 11.5)."""
+"""Declared streams between two states: the observed state, and the close code for clients that connect meanwhile."""
 
 import asyncio
 import contextlib
@@ -13,19 +13,19 @@ import streamcast
 from websockets.asyncio.client import ClientConnection
 
 from broker import A, PATIENCE_S, TWO_CORES, Broker, Closed, eventually, row, soon
-from test_commands import Commands
-from test_late_shard import CALM_ALLOCATOR, held
+from test_commands import CliTestCase
+from test_late_shard import PRESIZED_ARENAS, paused_thread
 from test_places import WIDER, schema_file
 
 STREAM = "/control/v1/streams/r"
 
 
-class Transitions(Commands):
-    """An operation stays in its middle while the writer is held. Calls hold the event loop up, and with it all clients."""
+class StreamStateTransitions(CliTestCase):
+    """Pausing the writer keeps an operation in progress. HTTP calls block the event loop, and so every client."""
 
     async def asyncSetUp(self):
         await super().asyncSetUp()
-        self.broker = await self.enterAsyncContext(Broker(args=TWO_CORES, registry={}, prefix=CALM_ALLOCATOR))
+        self.broker = await self.enterAsyncContext(Broker(args=TWO_CORES, registry={}, prefix=PRESIZED_ARENAS))
         await self.remote(self.broker, "create", "r", "--schema", schema_file(self.broker, A), "--exactly-once")
         self.api = self.enterContext(contextlib.closing(HTTPConnection("127.0.0.1", self.broker.port, timeout=PATIENCE_S)))
 
@@ -40,13 +40,13 @@ class Transitions(Commands):
         with self.api.getresponse() as answer:
             self.assertEqual(answer.status, 202, answer.read())
 
-    def comes_to(self, state: str, is_pending: bool = False) -> None:
+    def wait_for_state(self, state: str, is_pending: bool = False) -> None:
         deadline = time.monotonic() + PATIENCE_S
         while ((view := self.view())["observed"]["state"], bool(view["pending"])) != (state, is_pending):
             self.assertLess(time.monotonic(), deadline, f"it is not {state}: {view}")
             time.sleep(0.01)
 
-    async def test_each_has_its_name_and_who_comes_is_to_come_back(self):
+    async def test_each_transition_is_reported_and_clients_are_closed_with_1001(self):
         migration = {"stream_id": self.view()["stream_id"], "schema": WIDER, "sort_by": []}
         for body, meanwhile, then in [
             ({"state": "stopped"}, "stopping", "stopped"),
@@ -55,20 +55,20 @@ class Transitions(Commands):
             ({"state": "stopped"}, "stopping", "stopped"),
             ({"state": "retired"}, "retiring", "retired"),
         ]:
-            with held(self.broker, "sc-writer"):
+            with paused_thread(self.broker, "sc-writer"):
                 self.ask(body)
-                self.comes_to(meanwhile, is_pending=True)
+                self.wait_for_state(meanwhile, is_pending=True)
                 for query in "?publish", "":
                     with self.assertRaises(Closed) as end:
                         async with asyncio.timeout(PATIENCE_S):
-                            # It is said to stop a moment before it lets nobody in.
+                            # The state changes to stopping just before connections are rejected.
                             while True:
                                 (await self.broker.attach("r", query))[0].close()
                     self.assertEqual(end.exception.code, 1001, (meanwhile, query))
-            self.comes_to(then)
+            self.wait_for_state(then)
 
-    async def test_outbox_and_inbox_go_on_when_it_is_served_again(self):
-        """They must not come while it stays stopped: that is 4404."""
+    async def test_outbox_and_inbox_resume_when_the_stream_is_served_again(self):
+        """They must not reconnect while the stream is fully stopped, which would close them with 4404."""
         stores = [await streamcast.SqliteStore.open(str(self.broker.home / name)) for name in ("out.db", "in.db")]
         for store in stores:
             self.addAsyncCleanup(store.close)
@@ -96,10 +96,10 @@ class Transitions(Commands):
 
             await passes(1)
             self.ask({"state": "stopped"})
-            self.comes_to("stopped")
-            with held(self.broker, "sc-writer"):
+            self.wait_for_state("stopped")
+            with paused_thread(self.broker, "sc-writer"):
                 self.ask({"state": "serving"})
-                self.comes_to("starting", is_pending=True)
+                self.wait_for_state("starting", is_pending=True)
                 second = asyncio.create_task(passes(2))
                 await eventually(lambda: min(connections.values()) >= 3, "they have not come a third time")
             await second

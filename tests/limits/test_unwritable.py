@@ -1,4 +1,4 @@
-"""A disk that has bytes and takes nothing all the same: it has no inode left, or has become read-only."""
+"""Disks that have free bytes but reject writes: no free inodes, a read-only mount, or missing permissions."""
 
 import contextlib
 import itertools
@@ -24,7 +24,7 @@ async def create(broker: Broker, name: str) -> int:
 
 
 def take_inodes(disk: Path) -> None:
-    """Fills the directory `crumbs` of a disk with empty files."""
+    """Uses up the disk's inodes with empty files in its `crumbs` directory."""
     with contextlib.suppress(OSError):
         while True:
             (disk / "crumbs" / str(next(NUMBERS))).touch()
@@ -40,7 +40,7 @@ def use_up_inodes(disk: Path) -> None:
 
 @contextlib.contextmanager
 def without_inodes(disk: Path):
-    """Takes the inodes that are free on a disk, and those that become free meanwhile."""
+    """Keeps the disk out of inodes, including any that are freed meanwhile."""
     over = threading.Event()
 
     def go_on() -> None:
@@ -58,33 +58,33 @@ def without_inodes(disk: Path):
 
 
 def make_read_only(disk: Path) -> None:
-    """As ext4 does after an error, although files are open for writing."""
+    """Aborts the file system, as ext4 does after an error, even with files open for writing."""
     if subprocess.run(["mount", "-o", "remount,abort", disk], capture_output=True).returncode != 0:
         raise unittest.SkipTest("it is no ext4")
 
 
-class Unwritable(Case):
-    async def test_a_stream_that_could_not_be_deleted_is_not_said_to_be_gone(self):
+class UnwritableDisk(Case):
+    async def test_failed_deletion_does_not_report_the_stream_as_gone(self):
         with small_disk(64) as disk:
             async with Broker(root=disk / "root") as broker:
                 self.assertEqual(await create(broker, "h"), 201)
-                # Nothing is left to move into the journal: a sync of that which fails ends the broker.
+                # Restart to empty the WAL: a failed checkpoint fsync would stop the broker.
                 await broker.restart()
                 make_read_only(disk)
                 codes = [(await http(broker.port, method, "/v1/streams/h")).code for method in ("DELETE", "DELETE", "GET")]
                 self.assertEqual(codes[:2], [503, 503])
                 self.assertIn(codes[2], (200, 503))
 
-    async def test_a_start_that_lacks_an_inode_says_so(self):
+    async def test_startup_reports_inode_exhaustion(self):
         with small_disk(64) as disk:
             async with Broker(stream("r", A), root=disk / "root") as broker:
                 await broker.stop()
-                # Empty, it has been kept for the next start; `sqlite3` would have deleted it.
+                # The broker keeps the empty WAL for the next startup; the `sqlite3` shell would delete it.
                 (broker.root / "journal.db-wal").unlink()
                 with without_inodes(disk), self.assertRaisesRegex(StartFailed, "inode"):
                     await broker.start()
 
-    async def test_a_database_that_may_not_be_written_is_not_served(self):
+    async def test_read_only_database_fails_startup(self):
         async with Broker(stream("r", A), registry={}, prefix=[] if os.getuid() else ["setpriv", "--bounding-set=-dac_override"]) as broker:
             await broker.stop()
             for name in "registry.db", "lake.db-shm", "journal.db-shm", "journal.db-wal", "journal.db":
@@ -93,7 +93,7 @@ class Unwritable(Case):
                     await broker.start()
                 (broker.root / name).chmod(0o644)
             for name, attribute in ("journal.db", "i"), ("registry.db", "a"):
-                # Not every user and file system can.
+                # chattr is not available to every user or on every file system.
                 if shutil.which("chattr") and subprocess.run(["chattr", f"+{attribute}", broker.root / name], capture_output=True).returncode == 0:
                     try:
                         with self.assertRaisesRegex(StartFailed, f"cannot write .*/{name}: it is immutable or append-only"):
@@ -103,18 +103,18 @@ class Unwritable(Case):
             await broker.start()
             self.assertEqual(await broker.publish("r", rows(1, 1)), [{"ok": [1]}])
 
-    async def test_what_keeps_a_deleted_stream_from_being_cleared_is_named(self):
+    async def test_cleanup_failure_of_a_deleted_stream_logs_the_path_and_cause(self):
         async with Broker() as broker:
             made = await http(broker.port, "POST", "/v1/streams", body=b'{"name":"h"}')
             trash = broker.root / ".deleted" / str(uuid.UUID(json.loads(made.text)["id"].removeprefix("str_")))
             trash.mkdir(parents=True)
-            # A directory is expected.
+            # Create a file where the cleanup expects a directory.
             (trash / ".doomed").touch()
             await http(broker.port, "DELETE", "/v1/streams/h")
             await eventually(lambda: "cannot be cleared yet" in broker.log_path.read_text(), "no warning")
             self.assertRegex(broker.log_path.read_text(), f"cannot delete [^ ]*/{trash.name}: Not a directory")
 
-    async def test_a_control_call_that_the_disk_refuses_may_be_repeated(self):
+    async def test_control_request_that_fails_on_a_full_disk_is_retryable(self):
         with small_disk(64) as disk:
             async with Broker(root=disk / "root", registry={}) as broker:
                 await fill_all(disk, broker)
@@ -126,12 +126,12 @@ class Unwritable(Case):
                 os.sync()
                 self.assertEqual((await declare(broker, f"s{number}", A)).code, 202)
 
-    async def test_doctor_tells_of_inodes(self):
+    async def test_doctor_reports_inode_exhaustion(self):
         with small_disk(64) as disk, without_inodes(disk):
             done = subprocess.run([ADAPTER.program(), "doctor", "--json", "--root", disk], capture_output=True, text=True, timeout=60)
             self.assertTrue('"name":"free inodes","level":"fail"' in done.stdout, done.stdout[-600:])
 
-    async def test_the_log_tells_of_inodes(self):
+    async def test_seal_failure_logs_inode_exhaustion(self):
         with small_disk(64) as disk:
             broker = Broker(stream("r", A), root=disk / "root")
             broker.config["maintenance"] = {"flush_every": 0.1, "seal_every": 0.02}

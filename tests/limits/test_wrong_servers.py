@@ -1,11 +1,11 @@
-"""The commands against a server that is no broker, or a broken one: each ends, and says why."""
+"""CLI commands against a server that is not a broker, or is a faulty one: each exits with a clear error."""
 
 import asyncio
 import json
 import re
 from contextlib import asynccontextmanager
 
-from test_commands import Commands
+from test_commands import CliTestCase
 from websockets.asyncio.server import serve
 
 GREETING = {"streamcast": 4, "stream": "r", "end_offset": 9, "stream_id": "one"}
@@ -13,7 +13,7 @@ GREETING = {"streamcast": 4, "stream": "r", "end_offset": 9, "stream_id": "one"}
 
 @asynccontextmanager
 async def server(talk=None, page: dict | None = None):
-    """The address of one that has `talk` on a WebSocket, and answers all else with `page`."""
+    """Yields the address of a fake server that handles WebSockets with `talk` and answers other requests with `page`."""
 
     def answer(peer, request):
         return None if "Upgrade" in request.headers else peer.respond(200, json.dumps(page))
@@ -29,15 +29,15 @@ async def too_old(peer):
         await peer.send(json.dumps(GREETING))
 
 
-class WrongServers(Commands):
-    async def test_pages_that_do_not_get_on_end_a_subscriber(self):
+class MisbehavingServer(CliTestCase):
+    async def test_subscribe_fails_on_pages_that_make_no_progress(self):
         first = [{"offset": 1, "ts": 1, "entry": {}}]
         for entries, head, why in (first, "z", "offset 1 came where 2"), ([], "z", "stays the same"), ([], "a", "rows back"):
             with self.subTest(why):
                 async with server(too_old, {"entries": entries, "cursor": "a", "head": head}) as at:
                     self.assertIn(why, await self.command("subscribe", f"ws://{at}/r", "--offset", 1, "--limit", 2, "-q", code=3))
 
-    async def test_not_every_object_is_an_answer_of_the_control_api(self):
+    async def test_remote_rejects_malformed_control_api_responses(self):
         async def agree(reader, writer):
             head = await reader.readuntil(b"\r\n\r\n")
             await reader.readexactly(sum(map(int, re.findall(rb"content-length: (\d+)", head))))
@@ -52,7 +52,7 @@ class WrongServers(Commands):
                 with self.subTest(why):
                     self.assertIn(why, await self.command("remote", "--broker", url, *words, code=3))
 
-    async def test_numbers_that_nothing_can_follow_are_refused(self):
+    async def test_sequence_number_or_offset_at_u64_max_is_rejected(self):
         async def boast(peer):
             if "publish" in peer.request.path:
                 await peer.send(json.dumps(GREETING | {"publisher": {"last_seq": 2**64 - 1}}))

@@ -1,4 +1,4 @@
-"""A broker with a policy, and requests written by hand."""
+"""Test fixtures for authentication: a broker with a policy, and raw HTTP request builders."""
 
 import asyncio
 import base64
@@ -38,7 +38,7 @@ def basic(user: str = "ann", password: str = PASSWORD) -> dict:
 
 
 def conditions(path: str, revision: int = 0) -> dict:
-    """The fields that a change over the control API needs; none for other paths."""
+    """Returns the idempotency and precondition headers that a control API change needs; empty for other paths."""
     if not path.startswith("/control/"):
         return {}
     match = {"If-Match": f'"{revision}"'} if revision else {"If-None-Match": "*"}
@@ -60,8 +60,10 @@ def upgrade(target: str, fields: dict | list = (), body: bytes = b"") -> bytes:
 async def answers(
     port: int, sent: bytes, within: float = PATIENCE_S, quiet: float = 0.3, until: bytes = b"", reached: asyncio.Event | None = None, **how
 ) -> bytes:
-    """Everything that comes back until the peer ends, or nothing has come for a while and `until` is among it. `reached` is
-    set when something has come."""
+    """Sends raw bytes and returns the response, read until EOF or until `until` has arrived and the peer is quiet.
+
+    Sets `reached` on the first bytes.
+    """
     reader, writer = await asyncio.open_connection("127.0.0.1", port, **how)
     found = b""
     try:
@@ -86,13 +88,13 @@ async def answers(
 
 
 def codes(answer: bytes) -> list[int]:
-    """The statuses; 1013 for a 101 that is only there to say "come back"."""
+    """Returns the HTTP status codes in a response. A 101 followed directly by close 1013 is returned as 1013."""
     parts = [part for part in answer.split(b"HTTP/1.1 ")[1:] if part[:3].isdigit()]
     return [1013 if re.match(rb"101 [^\x80-\xff]*\r\n\r\n\x88[\x00-\x7d]\x03\xf5", part) else int(part[:3]) for part in parts]
 
 
-class Guarded(Case):
-    """ann reads r; ops may do everything; etl has a key and publishes."""
+class AuthTestCase(Case):
+    """Starts a broker with a policy: `ann` may read `r`, `ops` may do everything, and `etl` may publish with an API key."""
 
     settings: dict = {}
     policy = ""
@@ -102,8 +104,8 @@ class Guarded(Case):
         self.broker = Broker(stream("r", A), stream("secret", A), log="trace", **self.settings)
         self.rules = self.broker.home / "policy.toml"
         self.keys = self.broker.home / "keys.json"
-        if not hasattr(Guarded, "hash"):
-            Guarded.hash = tool("keys", "password", input=PASSWORD)
+        if not hasattr(AuthTestCase, "hash"):
+            AuthTestCase.hash = tool("keys", "password", input=PASSWORD)
         self.write_policy()
         self.key = tool("keys", "add", "etl", "--grant", "data.publish=r", "--file", self.keys)
         self.broker.adapter.args += ["--policy", str(self.rules), "--keys", str(self.keys), *self.more_args()]
@@ -131,14 +133,14 @@ class Guarded(Case):
         await eventually(lambda: self.log().count(says) > before, f"no {says!r} in the log")
 
     async def hold_a_reload(self):
-        """Begins one that never gets the keys of the issuer."""
+        """Starts a reload that blocks forever on reading the issuer's JWKS file."""
         keys = self.broker.home / "jwks.json"
         keys.unlink(missing_ok=True)
         os.mkfifo(keys)
         self.broker.signal(signal.SIGHUP)
 
         def opened() -> int | None:
-            """Only once somebody reads it."""
+            """Opens the FIFO for writing, which succeeds only once the broker is reading it."""
             with contextlib.suppress(OSError):
                 return os.open(keys, os.O_WRONLY | os.O_NONBLOCK)
 
@@ -155,7 +157,7 @@ class Guarded(Case):
             return end.rcvd.code
 
     async def described(self) -> dict[tuple[str, str], dict]:
-        """The calls that the broker says it has, by method and path."""
+        """Returns the operations in the broker's OpenAPI document, keyed by method and path."""
         paths = json.loads((await http(self.port, "GET", "/openapi.json", headers=basic("ops"))).text)["paths"]
         return {(method.upper(), path): call for path, calls in paths.items() for method, call in calls.items()}
 
@@ -164,7 +166,7 @@ class Guarded(Case):
 
 
 def greeting(answer: bytes) -> dict | None:
-    """The first text frame after a 101, if it is a greeting."""
+    """Returns the greeting in a raw response, or None if there is none."""
     start = answer.find(GREETING)
     if start < 0:
         return None

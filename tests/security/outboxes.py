@@ -1,4 +1,4 @@
-"""The outbox of the official client at a broker that cannot let it in."""
+"""Helper that runs the official client's outbox against a broker that temporarily rejects it."""
 
 import asyncio
 import contextlib
@@ -10,8 +10,8 @@ from broker import PATIENCE_S, Broker, row
 
 
 @contextlib.asynccontextmanager
-async def put_off(broker: Broker, headers: dict):
-    """An outbox that has a row for `r`, and the first notice that it has given."""
+async def retrying_outbox(broker: Broker, headers: dict):
+    """Yields an outbox with one pending row for `r`, and the first notice that it reported."""
     store, said = await streamcast.SqliteStore.open(str(broker.home / "outbox.db")), []
     try:
         async with streamcast.outbox(broker.uri("r"), publisher="p", store=store, notice=said.append, additional_headers=headers) as out:
@@ -19,7 +19,7 @@ async def put_off(broker: Broker, headers: dict):
                 await out.send(json.loads(row(1)), tx=tx)
             async with asyncio.timeout(PATIENCE_S):
                 while not said:
-                    # It raises what has ended the outbox, if something has.
+                    # `flush` raises the outbox's fatal error, if there is one.
                     with contextlib.suppress(TimeoutError):
                         await out.flush(0.1)
             yield out, said[0]

@@ -1,14 +1,14 @@
-"""Ways past the gate: spellings of a path, two requests in one, fields that say two things."""
+"""Authentication bypass attempts: path encodings, request smuggling, ambiguous headers, tickets and secret leaks."""
 
 import json
 
 from broker import http
-from guarded import GREETING, PASSWORD, WRONG, Guarded, answers, basic, codes, greeting, request, upgrade
+from guarded import GREETING, PASSWORD, WRONG, AuthTestCase, answers, basic, codes, greeting, request, upgrade
 
 
-class Bypass(Guarded):
-    async def test_the_gate_opens_for_what_is_granted(self):
-        """Otherwise nothing below means anything."""
+class AuthBypass(AuthTestCase):
+    async def test_granted_requests_are_accepted(self):
+        """Positive control for the rejection tests in this class."""
         answer = await answers(self.port, upgrade("/r", basic()), until=GREETING)
         self.assertEqual(codes(answer), [101])
         self.assertEqual(greeting(answer)["stream"], "r")
@@ -16,7 +16,7 @@ class Bypass(Guarded):
         self.assertEqual(await self.codes(upgrade("/r?publish", {"Authorization": f"Bearer {self.key}"})), [101])
         self.assertEqual(await self.codes(upgrade("/r?publish", basic("key", self.key))), [101])
 
-    async def test_spellings_of_a_path(self):
+    async def test_path_encodings_do_not_bypass_authorization(self):
         spelled = [
             "/secret", "//secret", "///secret", "/%73ecret", "/%2573ecret", "/./secret", "/r/../secret", "/r/%2e%2e/secret",
             "/secret/", "/secret%00", "/secret%2f", "/secret%3fx", "/secret?", "/secret?offset=0", "/secret#r", "/r%23/secret",
@@ -28,12 +28,12 @@ class Bypass(Guarded):
             found = await self.codes(upgrade(target, basic()))
             self.assertNotIn(101, found, target)
             self.assertTrue(all(code in (400, 401, 403, 404, 405) for code in found), (target, found))
-        # Two requests that differ in nothing but whether there is such a stream are answered alike.
+        # The response must not reveal whether a stream exists.
         there, not_there = [await answers(self.port, upgrade(target, basic())) for target in ("/secret", "/nopety")]
         strip = lambda answer: [line for line in answer.split(b"\r\n") if not line.lower().startswith(b"date")]
         self.assertEqual(strip(there), strip(not_there))
 
-    async def test_every_path_asks(self):
+    async def test_every_non_public_path_requires_authentication(self):
         for method, target in [
             ("POST", "/"), ("GET", "/?x=1"), ("GET", "/v1/access?x=1"), ("POST", "/v1/access"), ("GET", "/control/v1/principals"),
             ("GET", "/control/v1/keys"), ("GET", "/stats"), ("GET", "/stats/"), ("GET", "/metrics"), ("GET", "/console/history"), ("GET", "/nope"),
@@ -45,7 +45,7 @@ class Bypass(Guarded):
             found = await self.codes(request(method, target))
             self.assertTrue(found and found[0] in (400, 401), (method, target, found))
         await self.broker.ready()
-        # The page and the question who asks have nothing in them that is not for everybody.
+        # Health checks, the console page and `/v1/access` are public.
         for target in ("/healthz", "/readyz", "/", "/v1/access"):
             self.assertEqual(await self.codes(request("GET", target)), [200], target)
         self.assertEqual(await self.codes(upgrade("/")), [401])
@@ -57,7 +57,7 @@ class Bypass(Guarded):
             self.assertEqual(await self.codes(request("GET", target, basic())), [403], target)
         self.assertEqual(await self.codes(request("GET", "/metrics", basic("ops"))), [200])
 
-    async def test_what_is_no_credential(self):
+    async def test_malformed_or_wrong_credentials_are_rejected(self):
         good = basic()["Authorization"]
         for fields in [
             [("Authorization", "Basic")], [("Authorization", "Basic !!!!")], [("Authorization", "Digest x")], [("Authorization", "Bearer ")],
@@ -70,15 +70,15 @@ class Bypass(Guarded):
             found = await self.codes(upgrade("/r", fields))
             self.assertTrue(found and found[0] in (400, 401, 429), (fields, found))
 
-    async def test_two_requests_in_one(self):
-        """Each request on a connection is judged by itself, and a body is never taken for a request."""
+    async def test_request_smuggling_does_not_bypass_authentication(self):
+        """Each request on a connection is authenticated separately, and a body is never parsed as a request."""
         inner = request("GET", "/metrics", basic("ops"))
         bare = request("GET", "/metrics")
         for sent, allowed in [
             # Pipelined: the second has no credentials.
             (request("GET", "/metrics", basic("ops")) + bare, [[200, 401], [200]]),
             (upgrade("/secret", basic()) + bare, [[403, 401], [403]]),
-            # One hidden in the body of another, with lengths that contradict each other.
+            # A request hidden in another's body, with conflicting lengths.
             (request("POST", "/stats", [("Content-Length", "0"), ("Content-Length", str(len(inner)))], inner), [[400], [401], []]),
             (request("POST", "/stats", [("Content-Length", str(len(inner))), ("Transfer-Encoding", "chunked")], b"0\r\n\r\n" + bare), [[400], [401], [401, 401], []]),
             (request("POST", "/stats", [("Transfer-Encoding", "chunked, identity")], b"0\r\n\r\n" + bare), [[400], [401], [401, 401], []]),
@@ -86,7 +86,8 @@ class Bypass(Guarded):
             (request("POST", "/stats", [("Transfer-Encoding", "\x0bchunked")], b"0\r\n\r\n" + bare), [[400], [401], [401, 401], []]),
             (request("GET", "/stats", [("Content-Length", f"+{len(bare)}")], bare), [[400], [401], []]),
             (b"GET /stats HTTP/1.1\nHost: x\n\n" + bare, [[400], [401], [401, 401], []]),
-            # Where a proxy may take a bare line feed for the end of the trailers, the body of its next request is no request.
+            # A proxy may treat a bare LF as the end of the trailers; the body of its next request must not be parsed as a
+            # request.
             (request("POST", "/stats", [("Transfer-Encoding", "chunked")], b"0\r\n\n" + request("POST", "/stats", [("Content-Length", str(len(inner)))], inner)), [[400], [401], [401, 401]]),
             # An upgrade that has a body.
             (upgrade("/r", [("Content-Length", str(len(bare))), *basic().items()], bare), [[400], [101], [403], [401]]),
@@ -95,7 +96,7 @@ class Bypass(Guarded):
             found = await self.codes(sent)
             self.assertIn(found, allowed, sent[:200])
 
-    async def test_split_fields_are_not_said_again(self):
+    async def test_header_injection_and_malformed_requests_are_ineffective(self):
         for target in ("/r%0d%0aX-Evil:%20yes", "/stats?x=%0d%0aX-Evil:%20yes", "/control/v1/streams/a%0d%0aX-Evil:%20yes"):
             for fields in ((), basic(), basic("ops")):
                 for sent in (request("GET", target, fields), upgrade(target, fields)):
@@ -104,13 +105,13 @@ class Bypass(Guarded):
                     b"GET /stats\r\n\r\n", b"GET  /stats HTTP/1.1\r\nHost: x\r\n\r\n", b"\x16\x03\x01\x02\x00\x01\x00"):
             self.assertFalse({101, 200} & set(await self.codes(raw)), raw)
 
-    async def test_pages_of_other_sites(self):
+    async def test_cross_origin_requests_are_rejected(self):
         strange = {"Origin": "https://evil.example"}
         for sent in (upgrade("/r", basic() | strange), request("GET", "/metrics", basic("ops") | strange), request("POST", "/v1/tickets", basic() | strange)):
             self.assertEqual(await self.codes(sent), [403])
         self.assertEqual(await self.codes(upgrade("/r", basic() | {"Origin": "http://localhost"})), [101])
 
-    async def test_who_asks_for_a_stream_that_is_not_there_hears_only_of_those_it_may_have(self):
+    async def test_unknown_stream_error_lists_only_readable_streams(self):
         self.policy = '[anonymous.grants]\n"data.read" = "r*"'
         self.write_policy()
         await self.broker.restart()
@@ -121,7 +122,7 @@ class Bypass(Guarded):
         await http(self.port, "POST", "/v1/streams", headers=basic("ops"), body=b'{"name":"fresh"}')
         self.assertTrue([line for line in self.log().splitlines() if "audit" in line and "fresh" in line])
 
-    async def test_the_audit_log_says_who_has_asked_for_what_and_how_it_ended(self):
+    async def test_audit_log_records_peer_principal_request_and_status(self):
         asked = [
             (basic("ops"), "ops", "PATCH", "/v1/streams/r", 200), (basic(), "ann", "PUT", "/control/v1/streams/x", 403),
             ({"Authorization": f"Bearer {self.key}"}, "etl", "DELETE", "/v1/streams/r", 403), (basic("ops", WRONG), "-", "POST", "/v1/streams", 401),
@@ -132,7 +133,7 @@ class Bypass(Guarded):
         self.assertEqual([[line[key] for key in ("peer", "principal", "method", "path", "status")] for line in lines],
                          [["127.0.0.1", *told] for _, *told in asked])
 
-    async def test_tickets(self):
+    async def test_ticket_is_single_use_and_valid_only_for_websockets(self):
         answer = await http(self.port, "POST", "/v1/tickets", headers=basic(), body=b"")
         self.assertEqual(answer.code, 201)
         ticket = json.loads(answer.text)["ticket"]
@@ -142,14 +143,14 @@ class Bypass(Guarded):
         found = greeting(await answers(self.port, upgrade(f"/r?offset=0&ticket={ticket}"), until=GREETING))
         self.assertEqual(found["replay"], [1, 1])
         self.assertEqual(await self.codes(request("POST", "/v1/tickets")), [401])
-        # Only a WebSocket comes of one: no other ticket, and no change.
+        # A ticket authorizes only a WebSocket upgrade, not another ticket or an HTTP call.
         ticket = json.loads((await http(self.port, "POST", "/v1/tickets", headers=basic("ops"), body=b"")).text)["ticket"]
         for method, target in [("POST", "/v1/tickets"), ("POST", "/v1/streams"), ("DELETE", "/v1/streams/r"), ("GET", "/v1/streams/r/entries")]:
             self.assertEqual(await self.codes(request(method, f"{target}?ticket={ticket}")), [401], target)
         self.assertEqual(await self.codes(upgrade(f"/r?ticket={ticket}")), [101])
 
-    async def test_no_secret_is_said_anywhere(self):
-        """At the most talkative level of the log."""
+    async def test_secrets_appear_in_no_log_line_or_response(self):
+        """Runs at the trace log level."""
         ticket = json.loads((await http(self.port, "POST", "/v1/tickets", headers=basic(), body=b"")).text)["ticket"]
         said = b""
         for fields in (basic(), basic("ops"), basic("ann", WRONG), {"Authorization": f"Bearer {self.key}"}, {"Authorization": "Bearer " + WRONG}, basic("etl", self.key)):

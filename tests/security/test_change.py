@@ -1,4 +1,4 @@
-"""A policy that changes, and what ends by itself."""
+"""Policy reloads, revocation, failed-login throttling and JWT validation."""
 
 import asyncio
 import base64
@@ -16,14 +16,14 @@ import websockets
 
 from broker import A, PATIENCE_S, eventually, http
 from certificates import certificate
-from guarded import PASSWORD, REGISTRY, WRONG, Guarded, answers, basic, codes, conditions, request, tool, upgrade
-from outboxes import put_off
+from guarded import PASSWORD, REGISTRY, WRONG, AuthTestCase, answers, basic, codes, conditions, request, tool, upgrade
+from outboxes import retrying_outbox
 
 
-class Change(Guarded):
+class PolicyReload(AuthTestCase):
     policy = "[limits]\nfailures = 5\nfailure_s = 600\n"
 
-    async def test_a_revoked_key_ends_its_connections_and_no_others(self):
+    async def test_revoking_a_key_closes_only_its_connections(self):
         headers = {"Authorization": f"Bearer {self.key}"}
         async with websockets.connect(self.broker.uri("r", "?publish"), additional_headers=headers) as etl, \
                 websockets.connect(self.broker.uri("r"), additional_headers=basic()) as ann:
@@ -40,7 +40,7 @@ class Change(Guarded):
             self.assertEqual(await self.closed(ann), 4401)
             self.assertEqual(await self.codes(upgrade("/r", basic())), [403])
 
-    async def test_a_policy_that_cannot_be_read_holds_up_no_revocation(self):
+    async def test_unreadable_policy_does_not_delay_key_revocation(self):
         self.rules.unlink()
         os.mkfifo(self.rules)
         tool("keys", "revoke", self.key.split("_")[1], "--file", self.keys)
@@ -49,8 +49,8 @@ class Change(Guarded):
         self.assertEqual(await self.codes(upgrade("/r?publish", {"Authorization": f"Bearer {self.key}"})), [401])
         self.assertEqual(await self.codes(upgrade("/r", basic())), [101])
 
-    async def test_a_reload_warns_of_a_configuration_that_it_does_not_put_in_force(self):
-        # The warning is the last thing that a reload says, and the second begins when the first has ended.
+    async def test_reload_warns_about_configuration_changes_it_does_not_apply(self):
+        # Reload twice: the warning is logged last, and the second reload starts only after the first has finished.
         for _ in range(2):
             await self.reload("policy was read again")
         self.assertNotIn("configuration file has changed", self.log())
@@ -58,19 +58,19 @@ class Change(Guarded):
         config.write_text("stats = false\n" + config.read_text())
         await self.reload("configuration file has changed")
 
-    async def test_readers_over_http_get_no_more_either(self):
+    async def test_revocation_ends_waiting_http_reads(self):
         target = "/v1/streams/r/entries?after=head"
         asked = [
             request("GET", target, basic() | {"Accept": "text/event-stream"}), request("GET", f"{target}&wait=30", basic()),
             request("GET", f"{target}&wait=30&limit=5", basic() | {"Accept": "application/x-ndjson"}),
         ]
-        # Each connection is let in with another request first, so that there is no check that the policy could overtake.
+        # Authenticate each connection with another request first, so that no password check races with the reload.
         known = request("GET", "/v1/access", basic())
         there = [asyncio.Event() for _ in asked]
         readers = [asyncio.create_task(answers(self.port, known + sent, until=b"authentication_required", reached=reached))
                    for sent, reached in zip(asked, there)]
         await asyncio.wait_for(asyncio.gather(*(reached.wait() for reached in there)), PATIENCE_S)
-        # One thread serves all of HTTP: it has let the reads in when it answers what came after them.
+        # HTTP is single-threaded, so the reads have been admitted once this later request is answered.
         self.assertEqual((await http(self.port, "GET", "/healthz")).code, 200)
         self.rules.write_text(self.rules.read_text().replace('"data.read" = "r"', '"data.read" = "q"'))
         await self.reload("policy was read again")
@@ -85,8 +85,8 @@ class Change(Guarded):
         self.assertIn(b"event: error\n", readers[0].result())
         self.assertIn(b"www-authenticate: Basic", readers[1].result())
 
-    async def test_a_download_ends_with_what_it_was_let_in_with(self):
-        """More than the buffers on the way hold, for a reader that stops after its first bytes."""
+    async def test_revocation_aborts_a_running_download(self):
+        """The download exceeds the socket buffers, and the client pauses after its first bytes."""
         made = await http(self.port, "POST", "/v1/streams", headers=basic("ops"), body=b'{"name":"big"}')
         self.assertEqual(made.code, 201, made.text)
         entries, times = json.dumps({"entries": [{"s": "x" * 7000}] * 1000}).encode(), 5
@@ -113,7 +113,7 @@ class Change(Guarded):
             self.assertNotEqual(last, b"0\r\n\r\n")
             self.assertLess(size, times * 7_000_000)
 
-    async def test_what_is_asked_for_slowly_needs_the_right_at_its_end(self):
+    async def test_slow_request_is_reauthorized_when_its_body_completes(self):
         self.broker.adapter.settings = self.settings | REGISTRY
         await self.broker.restart()
         calls = [
@@ -143,7 +143,7 @@ class Change(Guarded):
         declared = await http(self.port, "GET", "/control/v1/streams", headers=basic("other"))
         self.assertEqual(json.loads(declared.text)["streams"], [])
 
-    async def test_so_does_an_insert_that_has_waited_for_a_slow_validator(self):
+    async def test_insert_is_reauthorized_after_waiting_for_a_slow_validator(self):
         made = {"name": "slow", "validator": "entry.l.all(a, entry.l.all(b, a <= b))"}
         self.assertEqual((await http(self.port, "POST", "/v1/streams", headers=basic("ops"), body=json.dumps(made).encode())).code, 201)
         body = json.dumps({"entries": [{"l": [0] * 500}] * 4}).encode()
@@ -157,7 +157,7 @@ class Change(Guarded):
         await self.reload("policy was read again")
         self.assertIn(b"401", [line.split()[1] for line in await asyncio.gather(*lines)])
 
-    async def test_a_policy_with_a_mistake_changes_nothing(self):
+    async def test_invalid_policy_keeps_the_previous_one(self):
         self.rules.write_text("[[principal]]\nname = 7\n")
         await self.reload("the one from before stays")
         whole = self.hash
@@ -166,18 +166,18 @@ class Change(Guarded):
             await self.reload("the one from before stays")
         self.assertEqual(await self.codes(upgrade("/r", basic())), [101])
 
-    async def test_guessing_is_slowed_down(self):
+    async def test_password_guessing_is_rate_limited(self):
         for number in range(5):
             self.assertEqual(await self.codes(upgrade("/r", basic("ann", f"{WRONG} {number}"))), [401])
         for password in (WRONG, PASSWORD):
             answer = await http(self.port, "GET", "/stats", headers=basic("ops", password))
             self.assertEqual((answer.code, answer.headers.get("retry-after")), (429, "1"))
             self.assertEqual(json.loads(answer.text)["error"]["code"], "too_many_failures")
-        # What cannot be guessed goes on being let in.
+        # API keys cannot be guessed, so they are still accepted.
         self.assertEqual(await self.codes(upgrade("/r?publish", {"Authorization": f"Bearer {self.key}"})), [101])
         self.assertEqual(await self.codes(request("GET", "/healthz")), [200])
 
-    async def guesses_that_were_reset_count_when_they_come_again(self, asking):
+    async def check_reset_guesses_are_counted(self, asking):
         guesses = [asking(basic("ann", f"{WRONG} {number}")) for number in range(8)]
         self.broker.freeze()
         for guess in guesses:
@@ -187,20 +187,20 @@ class Change(Guarded):
         self.broker.signal(signal.SIGCONT)
         self.assertEqual([await self.codes(guess) for guess in guesses], [[401]] * 5 + [[429]] * 3)
 
-    async def test_a_reset_hides_no_guess_in_an_upgrade(self):
-        await self.guesses_that_were_reset_count_when_they_come_again(lambda fields: upgrade("/r", fields))
+    async def test_guesses_in_reset_upgrades_count_when_repeated(self):
+        await self.check_reset_guesses_are_counted(lambda fields: upgrade("/r", fields))
 
-    async def test_a_reset_hides_no_guess_in_a_request(self):
-        await self.guesses_that_were_reset_count_when_they_come_again(lambda fields: request("GET", "/stats", fields))
+    async def test_guesses_in_reset_requests_count_when_repeated(self):
+        await self.check_reset_guesses_are_counted(lambda fields: request("GET", "/stats", fields))
 
-    async def test_many_at_once_wait_for_one_check(self):
+    async def test_concurrent_logins_share_one_password_check(self):
         began = time.monotonic()
         found = await asyncio.gather(*(self.codes(upgrade("/r", basic())) for _ in range(200)))
         self.assertEqual(found, [[101]] * 200)
         self.assertLess(time.monotonic() - began, PATIENCE_S)
 
 
-class Tokens(Guarded):
+class JwtAuthentication(AuthTestCase):
     async def asyncSetUp(self):
         await super().asyncSetUp()
         self.private = self.broker.home / "ed.pem"
@@ -223,11 +223,11 @@ class Tokens(Guarded):
         command = ["openssl", "pkeyutl", "-sign", "-rawin", "-inkey", self.private, "-in", self.broker.home / "signed"]
         return {"Authorization": "Bearer " + ".".join([*parts, self.text(subprocess.run(command, check=True, capture_output=True).stdout)])}
 
-    async def test_keys_are_fetched_from_an_issuer_that_is_trusted_and_from_no_other(self):
+    async def test_jwks_is_fetched_only_over_trusted_tls(self):
         cert, key = certificate(self.broker.home, "issuer")
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
         context.load_cert_chain(cert, key)
-        # One that is cut short is passed over.
+        # A truncated key is skipped.
         short = b'[{"kty": "OKP", "crv": "Ed25519", "kid": "k", "x": "AAAA"}, '
         keys = (self.broker.home / "jwks.json").read_bytes().replace(b"[", short)
 
@@ -248,25 +248,25 @@ class Tokens(Guarded):
             self.assertEqual(await self.codes(upgrade("/r", self.token())), [101])
             self.assertEqual(await self.metric("streamcast_failing_issuers"), 0)
 
-    async def test_an_outbox_outlasts_a_start_at_which_the_issuer_is_away(self):
+    async def test_outbox_retries_while_the_issuer_is_unavailable_at_startup(self):
         keys, away = self.broker.home / "jwks.json", self.broker.home / "away.json"
         keys.rename(away)
         self.broker.config["streams"][0]["exactly_once"] = True
         await self.broker.restart()
         token = self.token(exp=time.time() + 3600)
-        async with put_off(self.broker, token) as (out, _):
+        async with retrying_outbox(self.broker, token) as (out, _):
             self.assertEqual(await self.codes(request("GET", "/v1/streams", token)), [503])
             self.assertEqual(await self.codes(upgrade("/r", self.token(iss="x"))), [401])
             away.rename(keys)
             await out.flush(PATIENCE_S)
             self.assertEqual(await out.landed(1), 1)
 
-    async def test_a_stop_does_not_wait_for_a_reload_that_never_ends(self):
-        """As from a directory that hangs."""
+    async def test_shutdown_does_not_wait_for_a_hung_reload(self):
+        """Simulates a reload blocked on a hung file system."""
         await self.hold_a_reload()
         self.assertEqual(await self.broker.stop(), 0)
 
-    async def test_no_token_is_said_anywhere(self):
+    async def test_tokens_appear_in_no_log_line_or_response(self):
         tokens, said = [self.token(), self.token(aud="x"), self.token(iss="x"), self.token(exp=1), self.token({"kid": "x"})], b""
         for token in tokens:
             for sent in upgrade("/r", token), request("GET", "/v1/access", token), request("DELETE", "/v1/streams/r", token):
@@ -277,12 +277,12 @@ class Tokens(Guarded):
             for part in token["Authorization"].split(".")[1:]:
                 self.assertNotIn(part, said)
 
-    async def test_a_token_lets_in_until_it_expires(self):
+    async def test_token_is_accepted_until_it_expires(self):
         self.assertEqual(await self.codes(upgrade("/r", self.token())), [101])
         self.assertEqual(await self.codes(upgrade("/secret", self.token())), [403])
         groups = [f"{number:036}" for number in range(200)]
         self.assertEqual(await self.codes(upgrade("/r", self.token(groups=groups))), [101])
-        # What some issuers add to the head.
+        # Extra header fields that some issuers add.
         added = {"typ": "at+jwt", "gty": ["client_credentials"], "oiat": 1}
         self.assertEqual(await self.codes(upgrade("/r", self.token(added, aud=["account", "streamcast"]))), [101])
         for wrong in ({"aud": "x"}, {"iss": "x"}, {"exp": time.time() - 1}, {"nbf": time.time() + 60}):
@@ -297,11 +297,11 @@ class Tokens(Guarded):
                         await asyncio.wait_for(socket.recv(), life_s + PATIENCE_S)
                 break
             except websockets.exceptions.InvalidStatus as refused:
-                # It was over before it was shown, if the machine stood still meanwhile.
+                # If the machine stalled, the token expired before it was presented. Retry with a longer lifetime.
                 self.assertEqual((refused.response.status_code, time.time() >= until), (401, True))
         self.assertEqual((end.exception.rcvd.code, end.exception.rcvd.reason), (4401, '{"error":"credentials_expired"}'))
         self.assertGreaterEqual(time.time(), until - 0.1)
-        # That it was good once is still remembered.
+        # The earlier successful validation is still cached.
         await eventually(lambda: time.time() > until, "its end")
         self.assertEqual((await http(self.port, "GET", "/v1/streams/r/entries", headers=token)).code, 401)
         self.assertEqual(await self.codes(upgrade("/r", token)), [401])

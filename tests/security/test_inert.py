@@ -1,4 +1,4 @@
-"""What is accepted and does not do what it seems to is told of, by a check as by a start."""
+"""Warnings about settings that are valid but have no effect."""
 
 import os
 import subprocess
@@ -9,12 +9,12 @@ from pathlib import Path
 from broker import ADAPTER
 
 
-class Inert(unittest.TestCase):
+class IneffectiveSettingWarnings(unittest.TestCase):
     def setUp(self):
         self.home = Path(self.enterContext(tempfile.TemporaryDirectory()))
 
-    def told(self, *args, files: dict | None = None, env: dict | None = None) -> str:
-        """What a command that succeeds writes to standard error."""
+    def stderr_of(self, *args, files: dict | None = None, env: dict | None = None) -> str:
+        """Runs a command that must succeed and returns its stderr."""
         for name, text in (files or {}).items():
             (self.home / name).write_text(text)
         how = {"cwd": self.home, "env": os.environ | (env or {}), "capture_output": True, "text": True, "timeout": 60}
@@ -22,31 +22,31 @@ class Inert(unittest.TestCase):
         self.assertEqual(done.returncode, 0, done.stderr)
         return done.stderr
 
-    def of_policy(self, text: str, *more, **how) -> str:
+    def check_policy(self, text: str, *more, **how) -> str:
         (self.home / "policy.toml").write_text(text)
-        return self.told("--check", "--policy", "policy.toml", *more, **how)
+        return self.stderr_of("--check", "--policy", "policy.toml", *more, **how)
 
-    def test_the_log_is_only_silenced_by_a_level(self):
+    def test_only_an_explicit_log_level_suppresses_warnings(self):
         issuer = '[[issuer]]\nissuer = "i"\naudience = "a"\njwks_file = "none"\ngrants = "*"\n'
         heard = ["warn", "warning", "info ", "streamcast_uring::journal=debug", "off, streamcast_uring::auth=warn"]
         for value in [*heard, "off", "error", "streamcast_uring=error"]:
             with self.subTest(value):
-                self.assertEqual("cannot be read" in self.of_policy(issuer, env={"STREAMCAST_LOG": value}), value in heard)
+                self.assertEqual("cannot be read" in self.check_policy(issuer, env={"STREAMCAST_LOG": value}), value in heard)
 
-    def test_keys_that_have_slipped_into_a_schema(self):
+    def test_config_keys_misplaced_in_a_schema_table_cause_a_warning(self):
         schema = '[[stream]]\nname = "r"\n[stream.schema]\n"$schema" = "x"\nrequired = ["a"]\n'
         column = '[stream.schema.properties.a]\ntype = "integer"\n'
         for text, word in [(schema + 'published = "s3://b/p"\n' + column, "published"), (schema + column + 'auth.policy = "p"\n', "auth")]:
             with self.subTest(word):
-                self.assertRegex(self.told("--check", files={"streamcast.toml": text}), f"keyword .*{word}.*no effect")
-        self.assertEqual(self.told("--check", files={"streamcast.toml": schema + column}), "")
+                self.assertRegex(self.stderr_of("--check", files={"streamcast.toml": text}), f"keyword .*{word}.*no effect")
+        self.assertEqual(self.stderr_of("--check", files={"streamcast.toml": schema + column}), "")
 
-    def test_what_a_policy_or_a_key_can_never_match(self):
+    def test_grants_and_origins_that_can_never_match_cause_a_warning(self):
         def policy(origin="https://app.example:8443", streams="eu.*", name="etl") -> str:
             return f'origins = ["{origin}"]\n[[principal]]\nname = "{name}"\n[principal.grants]\n"data.read" = "{streams}"\n'
 
-        self.assertNotIn("warning", self.told("keys", "add", "etl"))
-        self.assertEqual(self.of_policy(policy(), "--keys", "keys.json"), "")
+        self.assertNotIn("warning", self.stderr_of("keys", "add", "etl"))
+        self.assertEqual(self.check_policy(policy(), "--keys", "keys.json"), "")
         for text, says in [
             (policy(origin="https://app.example:443"), "without :443"),
             (policy(streams="*.eu"), "*.eu"),
@@ -54,12 +54,12 @@ class Inert(unittest.TestCase):
             (policy(name="ETL"), "may do nothing"),
         ]:
             with self.subTest(says):
-                self.assertIn(says, self.of_policy(text, "--keys", "keys.json"))
-        self.assertIn('warning: " b"', self.told("keys", "add", "other", "--grant", "data.read=a, b"))
+                self.assertIn(says, self.check_policy(text, "--keys", "keys.json"))
+        self.assertIn('warning: " b"', self.stderr_of("keys", "add", "other", "--grant", "data.read=a, b"))
 
-    def test_an_issuer_without_a_key_that_could_sign(self):
+    def test_issuer_without_a_usable_signing_key_causes_a_warning(self):
         issuer = '[[issuer]]\nissuer = "i"\naudience = "a"\njwks_file = "jwks.json"\ngrants = "*"\n'
         rsa = '{"kty": "RSA", "alg": "%s", "n": "AQAB", "e": "AQAB"}'
         for keys, is_told in [(rsa % "RS256", False), (rsa % "PS256", True), ('{"kty": "oct", "k": "AQAB"}', True), ("", True)]:
             with self.subTest(keys):
-                self.assertEqual("has no key" in self.of_policy(issuer, files={"jwks.json": '{"keys": [%s]}' % keys}), is_told)
+                self.assertEqual("has no key" in self.check_policy(issuer, files={"jwks.json": '{"keys": [%s]}' % keys}), is_told)

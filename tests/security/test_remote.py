@@ -1,4 +1,4 @@
-"""`remote` for a caller who may see its own stream, and no operations."""
+"""`remote` for a principal that may see its own stream but may not read operations."""
 
 import asyncio
 import json
@@ -7,12 +7,12 @@ import subprocess
 from urllib.parse import urlsplit
 
 from broker import A, ADAPTER, PATIENCE_S, http, proxy
-from guarded import PASSWORD, REGISTRY, Guarded, basic, conditions, tool
+from guarded import PASSWORD, REGISTRY, AuthTestCase, basic, conditions, tool
 
 STREAM = "/control/v1/streams/absent"
 
 
-class OwnStream(Guarded):
+class RemoteWithStreamScopedKey(AuthTestCase):
     settings = REGISTRY
 
     async def get(self, path: str) -> dict:
@@ -26,7 +26,7 @@ class OwnStream(Guarded):
                     return view["revision"]
                 await asyncio.sleep(0.05)
 
-    async def test_an_operation_that_has_failed_is_no_success_because_somebody_repeats_it(self):
+    async def test_failed_operation_retried_by_another_client_is_not_reported_as_success(self):
         key = tool("keys", "add", "own", "--grant", "control.*=absent", "--file", self.keys)
         await self.reload("the policy was read again")
         schema = self.broker.home / "schema.json"
@@ -34,7 +34,7 @@ class OwnStream(Guarded):
         has_asked = is_repeated = False
 
         def meddle(data, is_answer):
-            """Once it has asked to serve, the command learns nothing until that has failed and is repeated."""
+            """After the serve request, drops the command's GET requests until the operation has failed and been retried."""
             nonlocal has_asked
             has_asked |= b"/desired" in data
             return None if has_asked and not is_repeated and data.startswith(b"GET") else data
@@ -51,19 +51,19 @@ class OwnStream(Guarded):
         self.assertNotEqual((await self.get(STREAM))["observed"]["state"], "serving")
         self.assertEqual(command.returncode, 3, told)
 
-    async def test_an_operation_that_is_repeated_has_not_failed_while_it_waits_for_its_turn(self):
+    async def test_retried_operation_is_not_reported_as_failed_while_queued(self):
         key = tool("keys", "add", "own", "--grant", "control.*=absent", "--file", self.keys)
         await self.reload("the policy was read again")
         schema = self.broker.home / "schema.json"
         schema.write_text(json.dumps(A))
         ops = "remote", "--broker", f"http://ops:{PASSWORD}@127.0.0.1:{self.port}"
         tool(*ops, "create", "absent", "--schema", schema, "--open-existing", "--stopped")
-        # Not by the command, whose exit status says whether it has failed already.
+        # Use HTTP directly: the command's exit code would depend on whether the operation has failed yet.
         asked = await http(self.port, "PUT", f"{STREAM}/desired", headers=basic("ops") | conditions(STREAM, 1), body=b'{"state":"serving"}')
         self.assertEqual(asked.code, 202)
         await self.failed_revision()
         tool(*ops, "create", "ahead", "--schema", schema, "--stopped")
-        # Nobody writes to it, so the operation that reads it never ends.
+        # The FIFO has no writer, so the operation that reads it blocks forever.
         hint = self.broker.root / "ahead/ahead.metadata/version-hint.text"
         hint.parent.mkdir(parents=True)
         os.mkfifo(hint)
@@ -73,7 +73,7 @@ class OwnStream(Guarded):
         self.assertEqual((await self.get(f"/control/v1/operations/{(await self.get(STREAM))['pending']}"))["status"], "accepted")
         self.assertIn(b"still under way", done.stderr)
 
-    async def test_a_schema_that_few_parsers_take_hides_neither_streams_nor_a_failure(self):
+    async def test_schema_with_a_huge_number_hides_neither_streams_nor_failures(self):
         key = tool("keys", "add", "own", "--grant", "control.*=absent", "--file", self.keys)
         await self.reload("the policy was read again")
         body = json.dumps({"schema": A | {"title": 10**400}, "storage_profile": "local"}).encode()
@@ -88,6 +88,6 @@ class OwnStream(Guarded):
         done = subprocess.run(command, env=os.environ | {"STREAMCAST_TOKEN": key}, capture_output=True, timeout=2 * PATIENCE_S)
         await self.failed_revision()
         self.assertEqual(done.returncode, 3, done.stdout)
-        # As deep as a body can be: the list would have it three levels deeper.
+        # Nested as deeply as a request body allows; the stream list would nest it three levels deeper.
         path, body = "/control/v1/streams/deep", body.replace(b"%d" % 10**400, b"[" * 982 + b"]" * 982)
         self.assertEqual((await http(self.port, "PUT", path, headers=basic("ops") | conditions(path), body=body)).code, 422)

@@ -1,5 +1,7 @@
-"""Every call there is, by callers who each may do one thing. What a call needs is copied from docs/security.md, from "Who may"
-of docs/batches.md and from sections 1.2, 10 and 11 of docs/wire.md."""
+"""Authorization matrix: every API call against principals that each hold one grant.
+
+The required grants are taken from the documentation.
+"""
 
 import asyncio
 import itertools
@@ -8,19 +10,19 @@ import uuid
 from typing import NamedTuple
 
 from broker import A, PATIENCE_S, Conn, http, row
-from guarded import REGISTRY, Guarded, basic, conditions, tool
+from guarded import REGISTRY, AuthTestCase, basic, conditions, tool
 from harness.ws import TEXT, frame
 
 ACTIONS = ["data.read", "data.publish", "stats.read", "control.read", "control.mutate", "control.migrate"]
 METHODS = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE"]
-#: The streams that calls are about; the one named `secret` is not among them.
+#: Pattern of the streams under test. It does not match `secret`.
 OURS = "ours.*"
 DECLARATION = {"schema": A, "storage_profile": "local", "initialization": "create_if_absent"}
 WIDER = A | {"properties": A["properties"] | {"note": {"type": ["string", "null"]}}}
 
 
-class Who(NamedTuple):
-    """Has each of these actions on each of these resources."""
+class Principal(NamedTuple):
+    """A principal that is granted each of `actions` on each of `resources`."""
 
     actions: tuple[str, ...]
     resources: tuple[str, ...]
@@ -34,22 +36,22 @@ class Who(NamedTuple):
 
 
 CALLERS = [
-    *(Who((action,), resources) for action in ACTIONS for resources in [(OURS,), ("/",), ("*",)]),
-    *(Who((action,), ("/", OURS)) for action in ("stats.read", "control.read")),
-    Who(tuple(ACTIONS), ("secret",)),
-    Who(tuple(ACTIONS), ("secret",), shows_a_key=False),
+    *(Principal((action,), resources) for action in ACTIONS for resources in [(OURS,), ("/",), ("*",)]),
+    *(Principal((action,), ("/", OURS)) for action in ("stats.read", "control.read")),
+    Principal(tuple(ACTIONS), ("secret",)),
+    Principal(tuple(ACTIONS), ("secret",), shows_a_key=False),
 ]
 
 
-class Call(NamedTuple):
+class ApiCall(NamedTuple):
     method: str
     path: str
-    #: An action and every resource that it is needed on.
+    #: The required action, followed by every resource on which it is required.
     needs: tuple[str, ...]
-    #: The answer to whoever has that.
+    #: The status for an authorized principal.
     status: int
     body: dict | None = None
-    #: What the stream is before: `created` over the batch API; `declared`, or served and `stopped`, over the control API; `absent`.
+    #: Initial stream state: `created` (batch API), `declared` or `stopped` (control API), or `absent`.
     stream: str = "created"
     head: bool = True
 
@@ -57,42 +59,42 @@ class Call(NamedTuple):
     def changes(self) -> bool:
         return self.method not in ("GET", "SUBSCRIBE") and self != TICKET
 
-    def is_for(self, who: Who) -> bool:
+    def is_for(self, who: Principal) -> bool:
         if self == TICKET:
             return who.shows_a_key
         return all(who.has(self.needs[0], resource) for resource in self.needs[1:])
 
 
-TICKET = Call("POST", "/v1/tickets", (), 201)
+TICKET = ApiCall("POST", "/v1/tickets", (), 201)
 CALLS = [
-    Call("SUBSCRIBE", "/{name}", ("data.read", OURS), 101),
-    Call("SUBSCRIBE", "/{name}?offset=0", ("data.read", OURS), 101),
-    Call("PUBLISH", "/{name}?publish", ("data.publish", OURS), 101),
-    Call("GET", "/v1/streams", (), 200),
-    Call("POST", "/v1/streams", ("control.mutate", OURS), 201, {"name": "{name}"}, "absent"),
-    Call("GET", "/v1/streams/{stream}", ("data.read", OURS), 200),
-    Call("PATCH", "/v1/streams/{stream}", ("control.mutate", OURS), 200, {"validator": "true"}),
-    Call("GET", "/v1/streams/{stream}/entries", ("data.read", OURS), 200),
-    Call("POST", "/v1/streams/{stream}/entries", ("data.publish", OURS), 200, {"entries": [{"id": 2, "price": 2}]}),
-    Call("GET", "/v1/streams/{stream}/erasures", ("data.read", OURS), 200),
-    Call("POST", "/v1/streams/{stream}/erasures", ("control.mutate", OURS), 200, {"where": {"id": 1}}),
-    Call("GET", "/v1/streams/{stream}/retention", ("data.read", OURS), 200),
-    Call("PUT", "/v1/streams/{stream}/retention", ("control.mutate", OURS), 200, {"maxAgeS": 86_400}),
-    # The last call to a created stream.
-    Call("DELETE", "/v1/streams/{stream}", ("control.mutate", OURS), 202),
-    Call("GET", "/control/v1", ("control.read", "/"), 200, head=False),
-    Call("GET", "/control/v1/streams", ("control.read", "/"), 200, head=False),
-    Call("GET", "/control/v1/streams/{name}", ("control.read", OURS), 200, stream="declared", head=False),
-    Call("GET", "/control/v1/operations/{id}", ("control.read", "/", OURS), 200, stream="declared", head=False),
-    Call("PUT", "/control/v1/streams/{name}", ("control.mutate", OURS), 202, DECLARATION, "absent"),
-    Call("PUT", "/control/v1/streams/{name}/desired", ("control.mutate", OURS), 202, {"state": "serving"}, "declared"),
-    Call("POST", "/control/v1/streams/{name}/migrations", ("control.migrate", OURS), 202, {"stream_id": "{uuid}", "schema": WIDER, "sort_by": []}, "stopped"),
-    Call("GET", "/control/v1/principals", ("control.read", "*"), 200),
-    Call("GET", "/control/v1/keys", ("control.read", "*"), 200),
-    Call("GET", "/stats", ("stats.read", "/"), 200, head=False),
-    Call("GET", "/metrics", ("stats.read", "*"), 200),
-    Call("GET", "/console/history", ("stats.read", "*"), 200),
-    *(Call("GET", path, (), 200) for path in ("/v1/access", "/openapi.json", "/", "/healthz", "/readyz")),
+    ApiCall("SUBSCRIBE", "/{name}", ("data.read", OURS), 101),
+    ApiCall("SUBSCRIBE", "/{name}?offset=0", ("data.read", OURS), 101),
+    ApiCall("PUBLISH", "/{name}?publish", ("data.publish", OURS), 101),
+    ApiCall("GET", "/v1/streams", (), 200),
+    ApiCall("POST", "/v1/streams", ("control.mutate", OURS), 201, {"name": "{name}"}, "absent"),
+    ApiCall("GET", "/v1/streams/{stream}", ("data.read", OURS), 200),
+    ApiCall("PATCH", "/v1/streams/{stream}", ("control.mutate", OURS), 200, {"validator": "true"}),
+    ApiCall("GET", "/v1/streams/{stream}/entries", ("data.read", OURS), 200),
+    ApiCall("POST", "/v1/streams/{stream}/entries", ("data.publish", OURS), 200, {"entries": [{"id": 2, "price": 2}]}),
+    ApiCall("GET", "/v1/streams/{stream}/erasures", ("data.read", OURS), 200),
+    ApiCall("POST", "/v1/streams/{stream}/erasures", ("control.mutate", OURS), 200, {"where": {"id": 1}}),
+    ApiCall("GET", "/v1/streams/{stream}/retention", ("data.read", OURS), 200),
+    ApiCall("PUT", "/v1/streams/{stream}/retention", ("control.mutate", OURS), 200, {"maxAgeS": 86_400}),
+    # Must be the last call on a created stream.
+    ApiCall("DELETE", "/v1/streams/{stream}", ("control.mutate", OURS), 202),
+    ApiCall("GET", "/control/v1", ("control.read", "/"), 200, head=False),
+    ApiCall("GET", "/control/v1/streams", ("control.read", "/"), 200, head=False),
+    ApiCall("GET", "/control/v1/streams/{name}", ("control.read", OURS), 200, stream="declared", head=False),
+    ApiCall("GET", "/control/v1/operations/{id}", ("control.read", "/", OURS), 200, stream="declared", head=False),
+    ApiCall("PUT", "/control/v1/streams/{name}", ("control.mutate", OURS), 202, DECLARATION, "absent"),
+    ApiCall("PUT", "/control/v1/streams/{name}/desired", ("control.mutate", OURS), 202, {"state": "serving"}, "declared"),
+    ApiCall("POST", "/control/v1/streams/{name}/migrations", ("control.migrate", OURS), 202, {"stream_id": "{uuid}", "schema": WIDER, "sort_by": []}, "stopped"),
+    ApiCall("GET", "/control/v1/principals", ("control.read", "*"), 200),
+    ApiCall("GET", "/control/v1/keys", ("control.read", "*"), 200),
+    ApiCall("GET", "/stats", ("stats.read", "/"), 200, head=False),
+    ApiCall("GET", "/metrics", ("stats.read", "*"), 200),
+    ApiCall("GET", "/console/history", ("stats.read", "*"), 200),
+    *(ApiCall("GET", path, (), 200) for path in ("/v1/access", "/openapi.json", "/", "/healthz", "/readyz")),
     TICKET,
 ]
 BY_ID = [call for call in CALLS if "{stream}" in call.path]
@@ -105,24 +107,24 @@ def filled(text: str, stream: dict) -> str:
     return text
 
 
-class Rights(Guarded):
+class AuthorizationMatrix(AuthTestCase):
     settings = REGISTRY
     policy = '[anonymous.grants]\n"data.*" = "secret"\n"stats.read" = "secret"\n"control.*" = "secret"\n'
 
     def more_args(self) -> list[str]:
         self.numbers = itertools.count()
         self.broker.adapter.settings["log"] = "info"
-        if not hasattr(Rights, "shown"):
+        if not hasattr(AuthorizationMatrix, "shown"):
             shown = {who: {} for who in CALLERS}
             for number, who in enumerate(who for who in CALLERS if who.shows_a_key):
                 grants = [f"--grant={action}={resource}" for action in who.actions for resource in who.resources]
                 shown[who] = {"Authorization": "Bearer " + tool("keys", "add", f"key{number}", *grants, "--file", self.keys)}
-            Rights.shown, Rights.hashes = shown, self.keys.read_text()
+            AuthorizationMatrix.shown, AuthorizationMatrix.hashes = shown, self.keys.read_text()
         self.keys.write_text(self.hashes)
         return []
 
     async def done(self, method: str, path: str, body: dict | None = None, revision: int = 0) -> dict:
-        """The answer to a call of ops, when what it has begun is through."""
+        """Makes a request as `ops`, waits for any operation that it starts, and returns the response body."""
         fields = basic("ops") | conditions(path, revision)
         answer = await http(self.port, method, path, headers=fields, body=body and json.dumps(body).encode())
         self.assertLess(answer.code, 300, (method, path, answer.text))
@@ -137,7 +139,7 @@ class Rights(Guarded):
                     await asyncio.sleep(0.005)
 
     async def stream(self, state: str, by: str = "name") -> dict:
-        """Another one of ours: what stands for it in paths and bodies."""
+        """Sets up a new stream in `state` and returns the placeholder values for paths and bodies."""
         name, unknown = f"ours.{next(self.numbers)}", uuid.uuid4()
         stream = {"name": name, "stream_id": f"str_{unknown.hex}", "uuid": unknown, "id": unknown, "revision": 0}
         if state == "created":
@@ -152,19 +154,19 @@ class Rights(Guarded):
         return stream | {"stream": stream[by]}
 
     async def state(self, stream: dict) -> list:
-        """Whatever a call could change of it."""
+        """Returns all state of the stream that a call could change."""
         paths = ["/control/v1/streams/{name}", "/v1/streams/{name}", "/v1/streams/{name}/retention", "/v1/streams/{name}/erasures"]
         found = await asyncio.gather(*(http(self.port, "GET", filled(path, stream), headers=basic("ops")) for path in paths))
-        # Its revision says what was asked of a declared stream; the rest of it says when it was last looked at, too.
+        # Compare only a declared stream's revision: its body also has the time it was last observed.
         return [found[0].headers.get("etag"), *(answer.text for answer in found[1:])]
 
-    async def ask(self, call: Call, who: Who, stream: dict) -> tuple[int, str]:
+    async def ask(self, call: ApiCall, who: Principal, stream: dict) -> tuple[int, str]:
         path = filled(call.path, stream)
         if call.method in METHODS:
             body = call.body and filled(json.dumps(call.body), stream).encode()
             answer = await http(self.port, call.method, path, headers=self.shown[who] | conditions(path, stream["revision"]), body=body)
             return answer.code, answer.text
-        # A publisher's row comes with its request, so that a refusal has something to drop.
+        # Send a row along with the upgrade, so that a rejection has something to discard.
         peer = await Conn.open(self.port, path, self.shown[who], early=frame(TEXT, row(2).encode()) if call.changes else b"")
         if peer.refused:
             return peer.refused.code, peer.refused.text
@@ -172,14 +174,14 @@ class Rights(Guarded):
         peer.abort()
         return 101, ""
 
-    async def refuses(self, call: Call, callers: list[Who], stream: dict, absent: dict):
-        async def refused(who: Who):
+    async def assert_denied(self, call: ApiCall, callers: list[Principal], stream: dict, absent: dict):
+        async def refused(who: Principal):
             status, text = await self.ask(call, who, stream)
             is_unknown = stream["stream"] == stream["stream_id"] and who.has(call.needs[0], "/")
             self.assertEqual(status, 404 if is_unknown else 403 if who.shows_a_key else 401, text)
             if call.method == "GET" and call.head:
                 self.assertEqual((await self.ask(call._replace(method="HEAD"), who, stream))[0], status, "HEAD")
-            # Whose an operation is can only be known when it has been looked up.
+            # An operation's stream is known only after the operation has been looked up.
             if "{" in call.path and not ("{id}" in call.path and who.has("control.read", "/")):
                 same = text.replace(stream["stream"], absent["stream"]) if is_unknown else text
                 self.assertEqual(await self.ask(call, who, absent), (status, same), "it learns whether it is there")
@@ -189,7 +191,7 @@ class Rights(Guarded):
         self.assertFalse(any(failures), "\n".join(f"{who}: {failure!r}" for who, failure in zip(callers, failures) if failure))
         self.assertEqual(await self.state(stream), before)
 
-    async def obeys(self, call: Call, who: Who, stream: dict):
+    async def assert_allowed(self, call: ApiCall, who: Principal, stream: dict):
         before = call.changes and await self.state(stream)
         status, text = await self.ask(call, who, stream)
         self.assertEqual(status, call.status, (who, text))
@@ -197,23 +199,23 @@ class Rights(Guarded):
             await self.ended(json.loads(text or "{}"))
             self.assertNotEqual(await self.state(stream), before, "then it would not be seen after a refusal either")
 
-    async def test_every_call_is_for_those_who_have_what_it_needs_and_changes_nothing_for_others(self):
+    async def test_every_call_requires_its_grant_and_has_no_effect_when_denied(self):
         await self.broker.ready()
         self.assertEqual(set(await self.described()) - OVER_HTTP, set(), "say in CALLS what these need")
         for by, calls in ("name", CALLS), ("stream_id", BY_ID):
             streams = {state: await self.stream(state, by) for state in {"absent", *(call.stream for call in calls)}}
-            # Making a stream takes longer than all else, so whoever may change a created one has one for all its calls.
+            # Creating streams is slow, so each principal that may modify one reuses it for all calls.
             own = {who: await self.stream("created", by) for who in CALLERS if any(call.changes and call.is_for(who) for call in BY_ID)}
             for call in calls:
                 with self.subTest(f"{call.method} {call.path} by {by}"):
-                    await self.refuses(call, [who for who in CALLERS if not call.is_for(who)], streams[call.stream], streams["absent"])
+                    await self.assert_denied(call, [who for who in CALLERS if not call.is_for(who)], streams[call.stream], streams["absent"])
                     for who in filter(call.is_for, CALLERS):
                         if call.changes:
-                            await self.obeys(call, who, own[who] if call.stream == "created" else await self.stream(call.stream, by))
+                            await self.assert_allowed(call, who, own[who] if call.stream == "created" else await self.stream(call.stream, by))
                         else:
-                            await self.obeys(call, who, streams[call.stream])
+                            await self.assert_allowed(call, who, streams[call.stream])
 
-    async def test_there_is_no_other_method_and_listings_show_what_the_caller_may_see(self):
+    async def test_other_methods_get_405_and_listings_show_only_permitted_streams(self):
         stream = await self.stream("declared")
         await self.done("PUT", f"/control/v1/streams/{stream['name']}/desired", {"state": "serving"}, stream["revision"])
         await self.done("PUT", "/control/v1/streams/theirs", DECLARATION)

@@ -1,4 +1,4 @@
-"""Where the threads of a broker may run that has a policy, an issuer, TLS and a registry."""
+"""CPU affinity of all threads in a broker with a policy, a token issuer, TLS and a registry."""
 
 import contextlib
 import os
@@ -8,45 +8,45 @@ from pathlib import Path
 
 from broker import TWO_CORES, eventually
 from certificates import certificate
-from guarded import REGISTRY, Guarded, answers, basic, codes, upgrade
+from guarded import REGISTRY, AuthTestCase, answers, basic, codes, upgrade
 
 ALLOWED = sorted(os.sched_getaffinity(0))
 
 
 @unittest.skipIf(len(ALLOWED) < 2, "needs two cores")
-class Cores(Guarded):
+class AuthThreadAffinity(AuthTestCase):
     settings = REGISTRY
     policy = '[limits]\nthreads = 1\n[[issuer]]\nissuer = "i"\naudience = "a"\njwks_file = "jwks.json"\ngrants = "*"\n'
 
     def more_args(self) -> list[str]:
         self.cert, key = certificate(self.broker.home, "server")
-        # As on a machine that has no core to spare, whatever this one has.
+        # Behave like a machine without spare cores, whatever this one has.
         return [*TWO_CORES, "--background-cores", str(ALLOWED[1]), "--tls-cert", str(self.cert), "--tls-key", str(key)]
 
     def threads(self) -> list[tuple[str, set[int], int]]:
-        """Name, cores and policy of all but the first, which only waits."""
+        """Returns the name, affinity and scheduling policy of every thread except the idle main thread."""
         found, process = [], self.broker.process.pid
         for task in Path(f"/proc/{process}/task").iterdir():
-            # It may have ended meanwhile.
+            # The thread may have exited.
             with contextlib.suppress(FileNotFoundError, ProcessLookupError):
                 if (thread := int(task.name)) != process:
                     found.append(((task / "comm").read_text().strip(), os.sched_getaffinity(thread), os.sched_getscheduler(thread)))
         return found
 
-    async def test_nothing_works_on_the_core_of_a_shard_but_the_shard(self):
+    async def test_only_the_shard_runs_on_the_shard_core(self):
         await self.broker.ready()
         how = {"ssl": ssl.create_default_context(cafile=self.cert), "server_hostname": "localhost"}
         self.assertEqual(codes(await answers(self.port, upgrade("/r", basic()), **how)), [101])
-        # Or the first look of the thread for credentials might open the pipe, before there is one that reloads.
+        # Wait for the initial JWKS read, which could otherwise open the FIFO before the reload thread does.
         await eventually(lambda: "keys of a token issuer cannot be read" in self.log(), "the keys are not looked for")
         await self.hold_a_reload()
 
         def beside_the_shard() -> set[str]:
             return {name for name, cores, _ in self.threads() if ALLOWED[0] in cores}
 
-        # These only wait: one for signals, and a second one with the shard's name that its executor keeps and gives nothing to do.
+        # Both extra threads are idle: the signal thread, and an executor helper that shares the shard's name.
         expected = {"shard-0", "signals"}
-        # A thread that has begun names itself, and then it goes where it belongs. What is wrong is told below.
+        # A new thread sets its name before its affinity, so wait. The assertion below reports any failure.
         with contextlib.suppress(AssertionError):
             await eventually(lambda: beside_the_shard() <= expected, "others")
         self.assertEqual(beside_the_shard() - expected, set())

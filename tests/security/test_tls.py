@@ -1,4 +1,4 @@
-"""TLS: the same service, encrypted; certificates that change; clients that need one."""
+"""TLS: HTTP and WebSocket service, handshake limits, certificate reloads and client certificates."""
 
 import asyncio
 import contextlib
@@ -15,7 +15,7 @@ import websockets
 
 from broker import A, ADAPTER, PATIENCE_S, Broker, eventually, metrics, row, rows, soon, stream
 from certificates import certificate, revocation
-from guarded import GREETING, PASSWORD, REGISTRY, Guarded, allow_many_sockets, answers, basic, codes, greeting, request, tool, upgrade
+from guarded import GREETING, PASSWORD, REGISTRY, AuthTestCase, allow_many_sockets, answers, basic, codes, greeting, request, tool, upgrade
 from harness.ws import CLOSE, TEXT, frame
 
 ROWS = 30_000
@@ -31,26 +31,26 @@ def trusting(*certs, own: tuple | None = None) -> ssl.SSLContext:
     return context
 
 
-class Secured(Guarded):
-    """A broker with a certificate of its own making."""
+class TlsTestCase(AuthTestCase):
+    """Starts a broker with a self-signed certificate."""
 
-    # Whether the kernel may make records, which tests/ktls asks for.
+    # Kernel TLS mode, set by the kTLS suite.
     kernel = os.environ.get("TLS_KERNEL", "")
 
     def more_args(self) -> list[str]:
         self.cert, self.key_file = certificate(self.broker.home, "server")
         self.context = trusting(self.cert)
         if self.kernel:
-            # An emulated machine takes longer than a ping may to read what is in its sockets.
+            # An emulated machine can take longer than the pong timeout to drain its sockets.
             self.broker.adapter.settings["keepalive_timeout_s"] = 300
-            self.broker.adapter.settings["tls"] = Table(cert=str(self.cert), key=str(self.key_file), kernel=self.kernel)
+            self.broker.adapter.settings["tls"] = InlineTomlTable(cert=str(self.cert), key=str(self.key_file), kernel=self.kernel)
         return ["--tls-cert", str(self.cert), "--tls-key", str(self.key_file)]
 
     def uri(self, name: str) -> str:
         return f"wss://localhost:{self.port}/{name}"
 
     def connect(self, name: str, user: str = "ops", **how):
-        # A machine that stands still is not judged by the client's patience.
+        # Relax the client's timeouts so that a stalled machine does not fail the test.
         patient = {"open_timeout": PATIENCE_S, "ping_interval": None}
         how = {"ssl": self.context, "additional_headers": basic(user), "max_size": None, "compression": None} | patient | how
         return websockets.connect(self.uri(name), **how)
@@ -59,7 +59,7 @@ class Secured(Guarded):
         return await answers(self.port, sent, ssl=self.context, server_hostname="localhost", **how)
 
     async def makers(self) -> tuple[int, int]:
-        """For how many sockets the kernel makes records, and for how many shards do."""
+        """Returns the number of connections encrypted by the kernel and by shards."""
         found = metrics((await self.secret(request("GET", "/metrics", basic("ops")), until=b"streamcast_turns_total")).decode())
         by = [sum(v for k, v in found.items() if k.startswith(f"streamcast_tls_{maker}_connections{{")) for maker in ("kernel", "shard")]
         return int(by[0]), int(by[1])
@@ -72,12 +72,12 @@ class Secured(Guarded):
 
 
 @unittest.skipUnless(shutil.which("openssl"), "makes its certificates with openssl")
-class Tls(Secured):
-    async def test_http_and_sockets_are_served(self):
+class TlsService(TlsTestCase):
+    async def test_http_and_websockets_are_served(self):
         self.assertEqual(codes(await self.secret(request("GET", "/healthz"))), [200])
         self.assertEqual(codes(await self.secret(request("GET", "/stats"))), [401])
         self.assertEqual(codes(await self.secret(upgrade("/secret", basic()))), [403])
-        # Two requests on one connection, the second of which becomes a socket.
+        # Two requests on one connection; the second is a WebSocket upgrade.
         found = await self.secret(request("GET", "/healthz") + upgrade("/r", basic()), until=GREETING)
         self.assertEqual(codes(found), [200, 101])
         self.assertEqual(greeting(found)["stream"], "r")
@@ -85,15 +85,15 @@ class Tls(Secured):
         self.assertEqual(writer.get_extra_info("ssl_object").selected_alpn_protocol(), "http/1.1")
         writer.close()
 
-    async def test_clear_text_gets_nothing(self):
+    async def test_plaintext_requests_are_not_served(self):
         for sent in (request("GET", "/healthz"), upgrade("/r", basic()), b"\x16\x03\x01rubbish" * 100, b"\x00" * 5000):
             found = await answers(self.port, sent)
             self.assertNotIn(b"HTTP/1.1 101", found)
             self.assertNotIn(b"HTTP/1.1 200", found)
         self.assertEqual(codes(await self.secret(request("GET", "/healthz"))), [200])
 
-    async def test_rows_go_both_ways_whole_and_in_order(self):
-        # They are read when all are published, and how many of them sockets hold is the kernel's choice.
+    async def test_rows_are_published_and_delivered_intact_and_in_order(self):
+        # Rows are read only after all are published, and socket buffer sizes vary, so allow a full backlog.
         self.broker.config["streams"][0]["limits"] = {"max_backlog": ROWS}
         await self.broker.restart()
         async with self.connect("r?publish") as pub, self.connect("r") as live, self.connect("r?where=%7B%22id%22:7%7D") as filtered:
@@ -108,7 +108,7 @@ class Tls(Secured):
             self.assertEqual(json.loads(await filtered.recv())[2]["id"], 7)
             await pub.send(b"x" * 5)
             self.assertEqual(json.loads(await pub.recv())["error"], "bad_frame")
-        # A replay for somebody who reads slowly: the socket is full most of the time.
+        # Replay to a slow reader, whose socket is full most of the time.
         async with self.connect("r?offset=0", max_queue=1) as slow:
             await slow.recv()
             for expected in range(1, ROWS + 1):
@@ -119,8 +119,8 @@ class Tls(Secured):
             await (await slow.ping())
         self.assertEqual((slow.close_code, slow.close_reason), (1000, ""))
 
-    async def test_a_message_in_many_records(self):
-        """What a peer sends is put together from however small pieces."""
+    async def test_message_split_across_tls_records_is_reassembled(self):
+        """The client writes the frame one byte at a time."""
         reader, writer = await asyncio.open_connection("127.0.0.1", self.port, ssl=self.context, server_hostname="localhost")
         writer.write(upgrade("/r?publish", basic("ops")))
         await reader.readuntil(b'"stream_id"')
@@ -132,7 +132,7 @@ class Tls(Secured):
         writer.close()
 
     async def publish_and_end(self, frames: bytes, last: bytes) -> bytes:
-        """Sends frames together with the end of the records; what is answered until `last`."""
+        """Sends frames together with TLS close_notify. Returns the response up to `last`."""
         reader, writer = await asyncio.open_connection("127.0.0.1", self.port)
         self.addCleanup(writer.close)
         incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -162,12 +162,12 @@ class Tls(Secured):
         writer.write(outgoing.read())
         return await until(last)
 
-    async def test_what_comes_together_with_the_end_of_the_records_is_answered(self):
-        """Although the broker turns to others after a refused frame."""
+    async def test_frames_sent_with_close_notify_are_answered(self):
+        """This holds even though the shard yields to other connections after a rejected frame."""
         frames = frame(TEXT, b"{}") + frame(TEXT, row(1).encode()) + frame(CLOSE, b"\x03\xe8")
         self.assertIn(b'{"ok":[1]}', await self.publish_and_end(frames, b"\x88\x02\x03\xe8"))
 
-    async def test_a_frame_that_waits_for_the_window_at_the_end_of_the_records_is_stored(self):
+    async def test_frame_beyond_the_window_is_stored_after_close_notify(self):
         count = 64 + 1
         await self.publish_and_end(b"".join(frame(TEXT, row(i).encode()) for i in range(count)), b"")
         async with self.connect("r?offset=0") as socket, asyncio.timeout(PATIENCE_S):
@@ -178,7 +178,7 @@ class Tls(Secured):
         for _ in range(20):
             async with self.connect("r") as socket:
                 await socket.recv()
-        # One has looked whether the broker listens.
+        # The startup probe made one more connection.
         made, counted = 21, 0
         while counted < 21:
             self.assertLess(made, 21 + 2 * PATIENCE_S, "they are not counted")
@@ -187,7 +187,7 @@ class Tls(Secured):
             made, counted = made + 1, sum(v for k, v in found.items() if k.startswith("streamcast_connections_accepted_total{"))
         self.assertLessEqual(counted, made)
 
-    async def test_a_close_under_encryption_says_that_it_is_one(self):
+    async def test_websocket_close_frames_are_delivered_over_tls(self):
         async with self.connect("nope") as socket:
             with self.assertRaises(websockets.exceptions.ConnectionClosed) as end:
                 await socket.recv()
@@ -195,7 +195,7 @@ class Tls(Secured):
         found = await self.secret(upgrade("/r", basic("ops")) + b"\x88\x82\0\0\0\0\x03\xe8", until=b"\x88\x02\x03\xe8")
         self.assertTrue(found.endswith(b"\x88\x02\x03\xe8"), found[-20:])
 
-    async def test_the_official_client(self):
+    async def test_official_client_publishes_and_subscribes_over_tls(self):
         import streamcast as sc
 
         base = f"ops:correct-horse-battery@localhost:{self.port}/r"
@@ -203,7 +203,7 @@ class Tls(Secured):
             await pub.send({"id": 1, "price": 1.5})
             self.assertEqual((await sub.recv())[2]["id"], 1)
 
-    async def test_certificates_change_without_a_restart(self):
+    async def test_certificates_are_reloaded_without_a_restart(self):
         async def is_unfinished() -> float:
             answer = await self.secret(request("GET", "/metrics", basic("ops") | {"Connection": "close"}), until=b"never")
             return metrics(answer.decode())["streamcast_reload_unfinished"]
@@ -227,7 +227,7 @@ class Tls(Secured):
         self.assertEqual(await is_unfinished(), 1)
         self.assertEqual(codes(await self.secret(request("GET", "/healthz"))), [200])
 
-    async def test_sockets_end_with_what_they_were_let_in_with_and_no_others(self):
+    async def test_revocation_closes_only_the_affected_connections(self):
         key = {"Authorization": f"Bearer {self.key}"}
         async with self.connect("r?publish", additional_headers=key) as etl, self.connect("r", "ann") as ann, self.connect("r?publish") as ops:
             await etl.recv(), await ann.recv(), await ops.recv()
@@ -238,12 +238,12 @@ class Tls(Secured):
             await ops.send(row(1))
             self.assertEqual(json.loads(await asyncio.wait_for(ops.recv(), PATIENCE_S)), {"ok": [1]})
 
-    async def test_a_hello_that_is_refused_is_told_why(self):
+    async def test_rejected_client_hello_gets_a_tls_alert(self):
         self.context.set_alpn_protocols(["h2"])
         with self.assertRaisesRegex(ssl.SSLError, "alert|ALERT"):
             await self.secret(request("GET", "/healthz"))
 
-    async def test_a_handshake_that_never_ends_is_given_up(self):
+    async def test_incomplete_handshake_times_out(self):
         peers = [await asyncio.open_connection("127.0.0.1", self.port) for _ in range(100)]
         for _, writer in peers:
             writer.write(b"\x16\x03\x01\x02\x00\x01\x00")
@@ -253,31 +253,31 @@ class Tls(Secured):
 
 
 @unittest.skipUnless(shutil.which("openssl"), "makes its certificates with openssl")
-class Handshakes(Secured):
-    """Connections that are encrypted and have not said what they want."""
+class IdleTlsConnections(TlsTestCase):
+    """Connections that have completed the TLS handshake but have not sent a request."""
 
-    async def shaken(self, count: int) -> list[tuple]:
+    async def open_tls_connections(self, count: int) -> list[tuple]:
         allow_many_sockets()
         peers = [await asyncio.open_connection("127.0.0.1", self.port, ssl=self.context) for _ in range(count)]
         self.addCleanup(lambda: [writer.transport.abort() for _, writer in peers])
         return peers
 
-    @unittest.skipIf(Secured.kernel, "an emulated machine takes longer for them all than the first may be idle")
-    async def test_they_take_no_place_of_http_unless_they_ask_for_it(self):
+    @unittest.skipIf(TlsTestCase.kernel, "an emulated machine takes longer for them all than the first may be idle")
+    async def test_websocket_upgrades_do_not_need_an_http_slot(self):
         found = []
         for number in range(920):
-            [(reader, writer)] = await self.shaken(1)
+            [(reader, writer)] = await self.open_tls_connections(1)
             writer.write(request("GET", "/healthz") if number < 900 else upgrade("/r", basic()))
             found += codes(await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), PATIENCE_S))
         self.assertEqual(found, [200] * 896 + [503] * 4 + [101] * 20)
 
-    async def test_silence_after_the_handshake_has_the_time_of_a_head(self):
-        [(reader, _)] = await self.shaken(1)
+    async def test_silence_after_the_handshake_hits_the_request_head_timeout(self):
+        [(reader, _)] = await self.open_tls_connections(1)
         with contextlib.suppress(ConnectionError):
-            await asyncio.wait_for(reader.read(), 45)  # an idle connection has 60 s
+            await asyncio.wait_for(reader.read(), 45)  # the idle timeout would be 60 s
 
-    async def test_time_in_which_the_broker_stood_still_does_not_end_them(self):
-        [(reader, writer)] = await self.shaken(1)
+    async def test_time_the_broker_was_suspended_does_not_count_toward_the_timeout(self):
+        [(reader, writer)] = await self.open_tls_connections(1)
         await asyncio.sleep(0.5)
         self.broker.signal(signal.SIGSTOP)
         await asyncio.sleep(12)
@@ -286,28 +286,28 @@ class Handshakes(Secured):
         writer.write(upgrade("/r", basic()))
         self.assertEqual(codes(await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), PATIENCE_S)), [101])
 
-    async def test_they_count_as_connections(self):
+    async def test_idle_tls_connections_count_toward_max_connections(self):
         self.broker.adapter.settings["max_connections"] = 20
         await self.broker.restart()
-        held = await self.shaken(20)
-        late = asyncio.create_task(self.shaken(1))
+        held = await self.open_tls_connections(20)
+        late = asyncio.create_task(self.open_tls_connections(1))
         self.assertFalse((await asyncio.wait([late], timeout=1))[0], "one more than max_connections was let in")
         for _, writer in held:
             writer.transport.abort()
         await asyncio.wait_for(late, PATIENCE_S)
 
-    async def test_a_stop_begins_none_for_those_who_wait(self):
-        """Clients come back after this reset, and not after one that follows the handshake."""
+    async def test_shutdown_resets_queued_connections_before_the_handshake(self):
+        """Clients retry after a reset before the handshake, but not after one that follows it."""
         self.broker.adapter.settings["max_connections"] = 20
         await self.broker.restart()
-        await self.shaken(20)
+        await self.open_tls_connections(20)
         with socket.create_connection(("127.0.0.1", self.port), PATIENCE_S) as late:
             self.broker.signal(signal.SIGTERM)
             self.assertRaises(ConnectionResetError, late.recv, 1)
 
-    async def test_one_that_asks_while_the_broker_stops_is_told_so(self):
-        for _ in range(5):  # it has a second for that, which a busy machine may miss
-            [(reader, writer)] = await self.shaken(1)
+    async def test_upgrade_during_shutdown_is_closed_with_1001(self):
+        for _ in range(5):  # the grace period is one second, which a busy machine may miss
+            [(reader, writer)] = await self.open_tls_connections(1)
             self.broker.signal(signal.SIGTERM)
             await eventually(lambda: self.log().count("no longer accepting") == self.log().count("listens on"), "the stop")
             await asyncio.sleep(0.1)
@@ -320,12 +320,12 @@ class Handshakes(Secured):
 
 
 @unittest.skipUnless(shutil.which("openssl"), "makes its certificates with openssl")
-class Kernel(Secured):
-    """The kernel may make records: where it cannot, nobody notices."""
+class KernelTls(TlsTestCase):
+    """Kernel TLS in `auto` mode, which falls back to user space transparently."""
 
     kernel = "auto"
 
-    async def test_who_makes_records_is_counted_and_makes_no_difference(self):
+    async def test_kernel_and_shard_encryption_are_counted_and_deliver_the_same_rows(self):
         has = "; used with" in tool("doctor", "--root", self.broker.home)
         async with self.connect("r?publish") as pub, self.connect("r") as one, self.connect("r") as two:
             for socket in (pub, one, two):
@@ -340,8 +340,8 @@ class Kernel(Secured):
 
 
 @unittest.skipUnless(shutil.which("openssl"), "makes its certificates with openssl")
-class Commands(Secured):
-    """The commands of this program that reach a broker, on their way through TLS."""
+class CliOverTls(TlsTestCase):
+    """CLI commands that connect to a broker over TLS."""
 
     settings = REGISTRY
 
@@ -355,15 +355,15 @@ class Commands(Secured):
         self.assertEqual(done.returncode, 0, (args, done.stderr))
         return done.stdout
 
-    async def test_rows_go_through_both_ways(self):
+    async def test_publish_and_subscribe_work_over_tls(self):
         user = f"ops:{PASSWORD}@"
         await self.done("publish", f"wss://{user}localhost:{self.port}/r", "--ca", self.cert, input=row(1))
-        # The name in the certificate may be an address, and a key goes along as well as a password.
+        # Certificates may name an IP address, and an API key works like a password.
         await self.done("publish", f"wss://127.0.0.1:{self.port}/r", "--ca", self.cert, token=self.key, input=row(2))
         told = await self.done("subscribe", f"wss://{user}localhost:{self.port}/r?offset=0", "--ca", self.cert, "--rows", "--limit", 2)
         self.assertEqual([json.loads(line)["id"] for line in told.splitlines()], [1, 2])
 
-    async def test_streams_are_managed(self):
+    async def test_remote_manages_streams_over_tls(self):
         schema = self.broker.home / "schema.json"
         schema.write_text(json.dumps(A))
         reach = ["--broker", f"https://ops:{PASSWORD}@localhost:{self.port}", "--ca", self.cert]
@@ -371,7 +371,7 @@ class Commands(Secured):
         self.assertIn("serving", await self.done("remote", "streams", *reach))
         await self.done("publish", f"wss://ops:{PASSWORD}@localhost:{self.port}/made", "--ca", self.cert, input=row(1))
 
-    async def test_who_cannot_be_trusted_is_told_nothing(self):
+    async def test_tls_and_credential_errors_are_explained_without_leaking_the_password(self):
         uri = f"wss://ops:{PASSWORD}@localhost:{self.port}/r"
         other, _ = certificate(self.broker.home, "other")
         for args, status, says in [
@@ -387,15 +387,15 @@ class Commands(Secured):
             self.assertEqual(done.returncode, status, (args, done.stderr))
             self.assertIn(says, done.stderr)
             self.assertNotIn(PASSWORD, done.stderr)
-        # A broker that speaks no TLS.
+        # A broker without TLS.
         async with Broker(stream("r", A)) as clear:
             done = await self.command("subscribe", f"wss://localhost:{clear.port}/r")
             self.assertEqual((done.returncode, "does not speak TLS" in done.stderr), (3, True), done.stderr)
 
 
 @unittest.skipUnless(shutil.which("openssl"), "makes its certificates with openssl")
-class Bounds(Secured):
-    """The bounds of a shard, where bytes are counted after they were opened and before they are sealed."""
+class ShardLimitsOverTls(TlsTestCase):
+    """Shard memory limits under TLS, which count plaintext bytes."""
 
     settings = dict(max_shard_backlog_bytes=8 << 20, max_shard_buffer_bytes=2 << 20, compression=True, keepalive_ping_s=600)
 
@@ -405,7 +405,7 @@ class Bounds(Secured):
         await socket.recv()
         return socket
 
-    async def test_large_messages_take_turns(self):
+    async def test_large_messages_are_throttled_not_rejected(self):
         publishers = [await self.greeted("r?publish") for _ in range(20)]
         text = row(0, "x" * 900_000)
 
@@ -422,7 +422,7 @@ class Bounds(Secured):
         offsets = await asyncio.wait_for(asyncio.gather(*map(publish, publishers)), 2 * PATIENCE_S)
         self.assertEqual(sorted(sum(offsets, [])), list(range(1, 41)))
 
-    async def test_who_is_shed_gets_whole_frames_compressed_or_not(self):
+    async def test_shed_subscriber_gets_whole_frames_with_or_without_compression(self):
         stalled = [await self.greeted("r", compression=how) for how in (None, "deflate")]
         for socket in stalled:
             socket.transport.pause_reading()
@@ -441,33 +441,33 @@ class Bounds(Secured):
             self.assertTrue(got and got == names[: len(got)], len(got))
 
 
-class Table(dict):
-    """A TOML table on one line."""
+class InlineTomlTable(dict):
+    """A dict that formats as a TOML inline table."""
 
     def __str__(self):
         return "{ " + ", ".join(f'{key} = "{value}"' for key, value in self.items()) + " }"
 
 
 @unittest.skipUnless(shutil.which("openssl"), "makes its certificates with openssl")
-class ClientCertificates(Secured):
-    """Who has no certificate is not let in, whatever else it has."""
+class ClientCertificates(TlsTestCase):
+    """Mutual TLS: a client without a valid certificate is rejected regardless of its other credentials."""
 
     def more_args(self) -> list[str]:
         args = super().more_args()
         own = certificate(self.broker.home, "client")
         self.context = trusting(self.cert, own=own)
-        self.broker.adapter.settings["tls"] = Table(cert=str(self.cert), key=str(self.key_file), client_ca=str(own[0]), kernel=self.kernel or "off")
+        self.broker.adapter.settings["tls"] = InlineTomlTable(cert=str(self.cert), key=str(self.key_file), client_ca=str(own[0]), kernel=self.kernel or "off")
         return args
 
-    async def shown(self, own: tuple | None) -> bytes:
-        """The answer to a client with this certificate and key; empty if it is not let in."""
+    async def response_with_certificate(self, own: tuple | None) -> bytes:
+        """Returns the response to a client with this certificate and key, or `b""` if TLS rejects it."""
         self.context = trusting(self.cert, own=own)
         try:
             return await self.secret(upgrade("/r", basic()))
         except (ssl.SSLError, ConnectionError):
             return b""
 
-    async def test_no_session_is_resumed_without_it(self):
+    async def test_tls_sessions_are_not_resumed(self):
         for self.context.maximum_version in (ssl.TLSVersion.TLSv1_3, ssl.TLSVersion.TLSv1_2):
             session = None
             for _ in range(2):
@@ -477,21 +477,21 @@ class ClientCertificates(Secured):
                     self.assertEqual((codes(peer.recv(4096)), peer.session_reused), ([200], False))
                     session = peer.session
 
-    async def test_more_signers_than_a_handshake_can_name(self):
+    async def test_ca_list_too_large_for_the_handshake_still_works(self):
         signers = self.broker.home / "client.pem"
         signers.write_text(signers.read_text() + certificate(self.broker.home, "n" * 64)[0].read_text() * 1_000)
         await self.broker.restart()
         for self.context.maximum_version in (ssl.TLSVersion.TLSv1_3, ssl.TLSVersion.TLSv1_2):
             self.assertEqual(codes(await self.secret(upgrade("/r", basic()))), [101])
 
-    async def test_it_is_asked_for(self):
+    async def test_client_certificate_is_required_in_addition_to_credentials(self):
         self.assertEqual(codes(await self.secret(upgrade("/r", basic()))), [101])
         self.assertEqual(codes(await self.secret(upgrade("/r"))), [401])
         stranger = certificate(self.broker.home, "stranger")
         for own in (None, stranger):
-            self.assertEqual(await self.shown(own), b"")
+            self.assertEqual(await self.response_with_certificate(own), b"")
 
-    async def test_one_that_is_revoked_is_none(self):
+    async def test_revoked_certificate_is_rejected(self):
         home, signers = self.broker.home, self.broker.home / "client.pem"
         authority = certificate(home, "authority", is_authority=True)
         kept, revoked = (certificate(home, name, signer=authority) for name in ("kept", "revoked"))
@@ -499,12 +499,12 @@ class ClientCertificates(Secured):
         before = authority[0].read_text() + without_list[0].read_text()
         signers.write_text(before)
         await self.broker.restart()
-        self.assertEqual(codes(await self.shown(revoked)), [101])
+        self.assertEqual(codes(await self.response_with_certificate(revoked)), [101])
         signers.write_text(before + revocation(authority, revoked[0]))
         await self.reload("certificates were read again")
-        self.assertEqual(await self.shown(revoked), b"")
+        self.assertEqual(await self.response_with_certificate(revoked), b"")
         for own in (kept, without_list):
-            self.assertEqual(codes(await self.shown(own)), [101])
+            self.assertEqual(codes(await self.response_with_certificate(own)), [101])
         earlier = revocation(authority, kept[0])
         for lists, says in [
             ("-----BEGIN X509 CRL-----\nMAA=\n-----END X509 CRL-----\n", "a list of revoked certificates has to be"),
@@ -513,11 +513,11 @@ class ClientCertificates(Secured):
         ]:
             signers.write_text(before + lists)
             await self.reload(says)
-            self.assertEqual(await self.shown(revoked), b"")
+            self.assertEqual(await self.response_with_certificate(revoked), b"")
 
 
-class Strangers(Secured):
-    async def test_what_they_send_does_not_fill_the_log(self):
+class UntrustedClientHello(TlsTestCase):
+    async def test_oversized_server_name_does_not_flood_the_log(self):
         def sized(data: bytes, width: int = 2) -> bytes:
             return len(data).to_bytes(width, "big") + data
 
