@@ -77,7 +77,7 @@ class RetentionForm {
   async refresh() {
     const name = this.name;
     if (name === null) return;
-    if (!this.durable || name === "") { this.showDetails([["Retention", "none (the stream is not durable)"]]); this.validate(); return; }
+    if (!this.durable || name === "") { this.showDetails([["Retention", this.durable ? "unavailable for the unnamed stream" : "none (the stream is not durable)"]]); this.validate(); return; }
     const denial = session.denialReason("data.read", name);
     if (denial) { this.showDetails([["Retention", `viewing ${denial}`]]); this.validate(); return; }
     const response = await session.request("GET", `${streamApiPath(name)}/retention`);

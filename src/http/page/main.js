@@ -111,7 +111,7 @@ function addSample(sample) {
   state.samples = [...state.samples.filter((stored) => stored.at < sample.at), sample];
   // Drop samples outside the chart window, and the first sample after a broker start, which has no rates.
   const inWindow = (stored) => stored.at > sample.at - MAX_WINDOW_S - 5 && (stored.elapsed_s !== null || state.samples.length === 1);
-  state.samples = state.samples.filter(inWindow).slice(-KEPT_SAMPLES);
+  state.samples = state.samples.filter(inWindow).slice(-MAX_SAMPLES);
 }
 
 /** Fetches the end offset of a stream that the samples omit, and selects that stream. */
