@@ -1,4 +1,4 @@
-"""Signing in, and what is offered to whom, with a broker that has a policy."""
+"""Browser tests of sign-in and permission checks against a broker with a policy file."""
 
 import base64
 import re
@@ -39,7 +39,7 @@ password = "{hash}"
 [principal.grants]
 "data.read" = ["trades"]
 """
-REFUSED = "Failed to load resource: the server responded with a status of 401"
+UNAUTHORIZED_MESSAGE = "Failed to load resource: the server responded with a status of 401"
 
 
 class BlankPages(BaseHTTPRequestHandler):
@@ -54,8 +54,8 @@ class Access(checks.Page):
     def setUpClass(cls):
         cls.broker = Broker(checks.BINARY, CONFIG)
         cls.addClassCleanup(cls.broker.folder.cleanup)
-        hashed = cls.broker.command("keys", "password", given=PASSWORD)
-        origins = f'origins = ["http://localhost:{cls.elsewhere()}"]'
+        hashed = cls.broker.command("keys", "password", stdin=PASSWORD)
+        origins = f'origins = ["http://localhost:{cls.start_other_origin()}"]'
         cls.broker.path("policy.toml").write_text(origins + POLICY.format(hash=hashed))
         cls.keys = str(cls.broker.path("keys.json"))
         cls.key = cls.new_key("reader", "--grant", "data.read=trades", "--grant", "data.read=_console", "--grant", "stats.read=*")
@@ -65,8 +65,8 @@ class Access(checks.Page):
         cls.open_browser()
 
     @classmethod
-    def elsewhere(cls):
-        """Serves pages that are not the broker's; the port."""
+    def start_other_origin(cls):
+        """Starts an HTTP server that acts as another origin and returns its port."""
         cls.site = ThreadingHTTPServer(("127.0.0.1", 0), BlankPages)
         threading.Thread(target=cls.site.serve_forever, daemon=True).start()
         cls.addClassCleanup(cls.site.server_close)
@@ -74,32 +74,32 @@ class Access(checks.Page):
         return cls.site.server_port
 
     @classmethod
-    def new_key(cls, *words):
-        said = cls.broker.command("keys", "add", *words, "--file", cls.keys)
-        return re.search(r"sck_\S+", said)[0]
+    def new_key(cls, *args):
+        output = cls.broker.command("keys", "add", *args, "--file", cls.keys)
+        return re.search(r"sck_\S+", output)[0]
 
-    def heard_of(self, key, within_s=60):
-        """The keys are read again, and this one is let in."""
+    def wait_for_key(self, key, timeout_s=60):
+        """Reloads the key file and waits until the broker accepts `key`."""
         self.broker.reload()
-        deadline = time.monotonic() + within_s
+        deadline = time.monotonic() + timeout_s
         while True:
             try:
                 return self.broker.call("GET", "/v1/access", headers={"Authorization": f"Bearer {key}"})
             except urllib.error.HTTPError:
-                self.assertLess(time.monotonic(), deadline, "the keys are not read")
+                self.assertLess(time.monotonic(), deadline, "the key file was not reloaded")
                 time.sleep(0.5)
 
-    def opened(self, **context):
-        """A page that is not signed in; everything it says and asks is kept."""
+    def open_sign_in(self, **context):
+        """Opens the sign-in form, recording console messages and requested URLs."""
         context = self.browser.new_context(viewport={"width": 1440, "height": 900}, **context)
         self.addCleanup(context.close)
         page = context.new_page()
         page.set_default_timeout(checks.WAIT_MS)
-        page.said, page.asked = [], []
-        page.on("console", lambda message: page.said.append(message.text))
-        page.on("pageerror", lambda error: page.said.append(f"error: {error}"))
-        page.on("request", lambda request: page.asked.append(request.url))
-        page.on("websocket", lambda socket: page.asked.append(socket.url))
+        page.messages, page.requests = [], []
+        page.on("console", lambda message: page.messages.append(message.text))
+        page.on("pageerror", lambda error: page.messages.append(f"error: {error}"))
+        page.on("request", lambda request: page.requests.append(request.url))
+        page.on("websocket", lambda socket: page.requests.append(socket.url))
         page.goto(f"http://{self.address}/")
         expect(page.locator("#signin")).to_be_visible()
         expect(page.locator("#signin-name")).to_be_focused()
@@ -110,21 +110,21 @@ class Access(checks.Page):
         page.locator("#signin-secret").fill(secret)
         page.locator("#signin-secret").press("Enter")
 
-    def calm(self, page, but=()):
-        self.assertEqual([text for text in page.said if not any(text.startswith(known) for known in but)], [])
+    def assert_no_console_messages(self, page, allowed=()):
+        self.assertEqual([text for text in page.messages if not any(text.startswith(known) for known in allowed)], [])
 
-    def test_nothing_is_shown_and_nothing_refused_before_somebody_signs_in(self):
-        page = self.opened()
+    def test_no_data_is_shown_or_requested_before_sign_in(self):
+        page = self.open_sign_in()
         page.wait_for_timeout(1_500)
         expect(page.locator("#content")).to_be_hidden()
-        self.assertEqual({re.sub(r"^\w+://[^/]+", "", url) for url in page.asked} - {""}, {"/", "/v1/access"} | {url for url in page.asked if url.startswith("data:")})
-        self.calm(page)
-        self.picture(page, "signin-light")
+        self.assertEqual({re.sub(r"^\w+://[^/]+", "", url) for url in page.requests} - {""}, {"/", "/v1/access"} | {url for url in page.requests if url.startswith("data:")})
+        self.assert_no_console_messages(page)
+        self.screenshot(page, "signin-light")
 
-    def test_a_page_of_a_listed_origin_gets_a_ticket_and_rows_and_no_other_does(self):
+    def test_only_allowed_origins_can_get_a_ticket_and_subscribe(self):
         subscribe = """async ([address, key]) => {
-            const asked = { method: "POST", headers: { Authorization: `Bearer ${key}` } };
-            const answer = await fetch(`http://${address}/v1/tickets`, asked).catch(() => null);
+            const options = { method: "POST", headers: { Authorization: `Bearer ${key}` } };
+            const answer = await fetch(`http://${address}/v1/tickets`, options).catch(() => null);
             if (!answer) return "blocked";
             const socket = new WebSocket(`ws://${address}/trades?ticket=${(await answer.json()).ticket}`);
             return new Promise((done) => { socket.onmessage = ({ data }) => done(JSON.parse(data).stream); socket.onclose = () => done("closed"); });
@@ -135,11 +135,11 @@ class Access(checks.Page):
                 page.goto(f"http://{host}:{self.site.server_port}/", timeout=checks.WAIT_MS)
                 self.assertEqual(page.evaluate(subscribe, [self.address, self.key]), expected)
 
-    def test_a_password_opens_everything_and_stays_in_memory(self):
-        page = self.opened()
+    def test_password_sign_in_keeps_credentials_in_memory_only(self):
+        page = self.open_sign_in()
         self.sign_in(page, "ops", PASSWORD)
-        expect(page.locator("#link")).to_have_text("live")
-        expect(page.locator("#who-name")).to_have_text("ops")
+        expect(page.locator("#connection")).to_have_text("live")
+        expect(page.locator("#account-name")).to_have_text("ops")
         expect(page.locator("#control-body")).to_be_visible()
         page.locator("#streams-table").get_by_role("button", name="trades", exact=True).click()
         self.write_row(page, '{"id": 7}')
@@ -151,77 +151,77 @@ class Access(checks.Page):
         text = page.locator("body").inner_text()
         for secret in (PASSWORD, self.key, "$argon2"):
             self.assertNotIn(secret, text)
-        self.assertNotIn(PASSWORD, " ".join(page.asked))
+        self.assertNotIn(PASSWORD, " ".join(page.requests))
         self.assertEqual(page.evaluate("[localStorage.length, sessionStorage.length, document.cookie, document.querySelector('#signin-secret').value]"), [0, 0, "", ""])
-        self.assertTrue(all("ticket=" in url for url in page.asked if url.startswith("ws:")), page.asked)
-        self.picture(page, "access-light")
-        self.calm(page)
-        page.locator("#who-button").click()
+        self.assertTrue(all("ticket=" in url for url in page.requests if url.startswith("ws:")), page.requests)
+        self.screenshot(page, "access-light")
+        self.assert_no_console_messages(page)
+        page.locator("#account-button").click()
         expect(page.locator("#signin")).to_be_visible()
         expect(page.locator("#content")).to_be_hidden()
 
-    def test_a_key_opens_what_it_may_and_the_rest_says_why_not(self):
-        # What fades is not measured in the middle of it.
-        page = self.opened(color_scheme="dark", reduced_motion="reduce")
+    def test_restricted_key_shows_missing_permissions(self):
+        # Disable animations, so that contrast is not measured mid-transition.
+        page = self.open_sign_in(color_scheme="dark", reduced_motion="reduce")
         self.sign_in(page, "", self.key)
-        expect(page.locator("#link")).to_have_text("live")
+        expect(page.locator("#connection")).to_have_text("live")
         page.locator("#streams-table").get_by_role("button", name="trades", exact=True).click()
         expect(page.locator("#tail-status")).to_contain_text("Subscribed")
-        expect(page.locator("#publish-status")).to_have_text("Publishing needs data.publish on trades, which you do not have.")
+        expect(page.locator("#publish-status")).to_have_text("Publishing requires data.publish on trades.")
         expect(page.locator("#publish-button")).to_be_disabled()
-        expect(page.locator("#retain-status")).to_have_text("Setting it needs control.mutate on trades, which you do not have.")
+        expect(page.locator("#retain-status")).to_have_text("Changing retention requires control.mutate on trades.")
         expect(page.locator("#retain-button")).to_be_disabled()
-        expect(page.locator("#control-aside")).to_contain_text("needs control.read")
-        expect(page.locator("#access-aside")).to_contain_text("needs control.read on *")
+        expect(page.locator("#control-aside")).to_contain_text("requires control.read")
+        expect(page.locator("#access-aside")).to_contain_text("requires control.read on *")
         page.locator("#streams-table").get_by_role("button", name="secret", exact=True).click()
-        expect(page.locator("#tail-status")).to_contain_text("needs data.read on secret")
-        expect(page.locator("#browse-table")).to_contain_text("needs data.read on secret")
+        expect(page.locator("#tail-status")).to_contain_text("requires data.read on secret")
+        expect(page.locator("#browse-table")).to_contain_text("requires data.read on secret")
         page.wait_for_timeout(1_000)
         self.assertEqual([entry for entry in page.evaluate(checks.CONTRASTS) if entry[0] < 4.5], [])
-        self.picture(page, "access-dark")
-        self.calm(page)
+        self.screenshot(page, "access-dark")
+        self.assert_no_console_messages(page)
 
-    def test_who_may_not_see_figures_sees_the_streams_that_may_be_read(self):
-        page = self.opened()
+    def test_user_without_metrics_access_sees_readable_streams(self):
+        page = self.open_sign_in()
         self.sign_in(page, "desk", PASSWORD)
-        expect(page.locator("#no-figures")).to_be_visible()
+        expect(page.locator("#no-metrics")).to_be_visible()
         expect(page.locator("#charts")).to_be_hidden()
         expect(page.locator("#tail-stream option")).to_have_text(["trades"])
         expect(page.locator("#tail-status")).to_contain_text("Subscribed")
         expect(page.locator("#browse-stream")).to_have_text("trades")
-        self.calm(page)
-        page = self.opened()
-        # A full page before the broker's own; so many real streams take long to make.
+        self.assert_no_console_messages(page)
+        page = self.open_sign_in()
+        # Mock a full first page of the listing, because creating 1,000 streams is slow.
         first = {"streams": [{"name": f"s{number:03}", "endOffset": 1} for number in range(1_000)], "next": "s999"}
         page.route(re.compile(r"/v1/streams\?limit=1000$"), lambda route: route.fulfill(json=first))
         self.sign_in(page, "desk", PASSWORD)
         expect(page.locator("#tail-stream option").last).to_have_text("trades")
-        self.calm(page)
+        self.assert_no_console_messages(page)
 
-    def test_who_may_not_see_figures_sees_the_newest_rows_after_an_erasure(self):
+    def test_user_without_metrics_access_sees_latest_rows_after_an_erasure(self):
         ops = {"Authorization": "Basic " + base64.b64encode(f"ops:{PASSWORD}".encode()).decode()}
         made = self.broker.call("POST", "/v1/streams/trades/entries", {"entries": [{"id": 0}] * 200 + [{"id": 1}] * 200}, ops)
         self.broker.call("POST", "/v1/streams/trades/erasures", {"where": {"id": 0}}, ops)
-        page = self.opened()
+        page = self.open_sign_in()
         self.sign_in(page, "desk", PASSWORD)
-        expect(page.locator("#browse-status")).to_contain_text(f"to {made['entries'][-1]['offset']}, the newest")
-        self.calm(page)
+        expect(page.locator("#browse-status")).to_contain_text(f"to {made['entries'][-1]['offset']} (latest)")
+        self.assert_no_console_messages(page)
 
-    def test_what_is_wrong_is_told(self):
-        page = self.opened()
+    def test_invalid_credentials_show_an_error(self):
+        page = self.open_sign_in()
         page.locator("#signin-button").click()
-        expect(page.locator("#signin-status")).to_contain_text("Give a password")
+        expect(page.locator("#signin-status")).to_contain_text("Enter a password")
         for name, secret in (("ops", "wrong"), ("", "sck_000000000000_" + "a" * 43), ("nobody", PASSWORD)):
             with page.expect_response(lambda answer: answer.status == 401):
                 self.sign_in(page, name, secret)
-            expect(page.locator("#signin-status")).to_have_text("That is wrong, unknown, expired or revoked.")
+            expect(page.locator("#signin-status")).to_have_text("Invalid, expired or revoked credentials.")
             expect(page.locator("#content")).to_be_hidden()
-        self.calm(page, but=[REFUSED])
+        self.assert_no_console_messages(page, allowed=[UNAUTHORIZED_MESSAGE])
         self.sign_in(page, "ops", PASSWORD)
-        expect(page.locator("#link")).to_have_text("live")
+        expect(page.locator("#connection")).to_have_text("live")
 
-    def test_a_proxy_that_changes_the_host_is_told(self):
-        page = self.opened()
+    def test_proxy_that_rewrites_host_shows_an_error(self):
+        page = self.open_sign_in()
 
         def with_another_host(route):
             route.fulfill(response=route.fetch(headers={**route.request.all_headers(), "host": "127.0.0.1"}))
@@ -229,48 +229,48 @@ class Access(checks.Page):
         page.route("**/v1/tickets", with_another_host)
         self.addCleanup(page.unroute_all, behavior="ignoreErrors")
         self.sign_in(page, "", self.key)
-        expect(page.locator("#link")).to_contain_text("a proxy has to pass Host on")
+        expect(page.locator("#connection")).to_contain_text("the proxy must forward the Host header")
 
-    def test_an_expired_key_asks_again_and_goes_on_where_it_was(self):
-        page = self.opened()
+    def test_expired_key_prompts_for_sign_in_and_resumes(self):
+        page = self.open_sign_in()
         late = []
-        for life_s in (10, 30, 90):
-            short = self.new_key(f"for-{life_s}-s", "--grant", "data.*=*", "--grant", "stats.read=*", "--expires", f"{life_s}s")
+        for lifetime_s in (10, 30, 90):
+            short = self.new_key(f"for-{lifetime_s}-s", "--grant", "data.*=*", "--grant", "stats.read=*", "--expires", f"{lifetime_s}s")
             try:
-                self.heard_of(short, life_s)
+                self.wait_for_key(short, lifetime_s)
                 self.sign_in(page, "", short)
-                expect(page.locator("#tail-status")).to_contain_text("Subscribed", timeout=1_000 * life_s)
+                expect(page.locator("#tail-status")).to_contain_text("Subscribed", timeout=1_000 * lifetime_s)
                 break
             except AssertionError:
-                # It was over before it was of any use: the machine is busy.
-                late.append(life_s)
+                # The key expired before sign-in finished on a loaded machine; retry with a longer lifetime.
+                late.append(lifetime_s)
                 expect(page.locator("#signin")).to_be_visible()
         else:
-            self.fail(f"no key that lives {late} s was let in")
-        expect(page.locator("#signin")).to_be_visible(timeout=2_000 * life_s + 60_000)
+            self.fail(f"keys with lifetimes of {late} s all expired before sign-in")
+        expect(page.locator("#signin")).to_be_visible(timeout=2_000 * lifetime_s + 60_000)
         expect(page.locator("#signin-status")).to_contain_text(re.compile("expired|no longer"))
         expect(page.locator("#content")).to_be_hidden()
         self.sign_in(page, "ops", PASSWORD)
-        expect(page.locator("#link")).to_have_text("live")
+        expect(page.locator("#connection")).to_have_text("live")
         expect(page.locator("#tail-status")).to_contain_text("Subscribed")
-        # What the page asks for now and then may be on its way when the key expires.
-        self.calm(page, but=[REFUSED])
+        # A periodic request may be in flight when the key expires.
+        self.assert_no_console_messages(page, allowed=[UNAUTHORIZED_MESSAGE])
 
-    def test_a_revoked_key_is_noticed(self):
+    def test_revoked_key_prompts_for_sign_in(self):
         key = self.new_key("leaver", "--grant", "data.*=*", "--grant", "stats.read=*")
-        self.heard_of(key)
-        page = self.opened()
+        self.wait_for_key(key)
+        page = self.open_sign_in()
         self.sign_in(page, "", key)
-        expect(page.locator("#link")).to_have_text("live")
+        expect(page.locator("#connection")).to_have_text("live")
         self.broker.command("keys", "revoke", key.split("_")[1], "--file", self.keys)
         self.broker.reload()
         expect(page.locator("#signin")).to_be_visible(timeout=60_000)
         expect(page.locator("#signin-status")).to_contain_text("no longer")
 
-    def test_it_works_by_keyboard_and_on_a_telephone(self):
-        page = self.opened(color_scheme="dark", reduced_motion="reduce")
+    def test_sign_in_by_keyboard_on_a_phone_viewport(self):
+        page = self.open_sign_in(color_scheme="dark", reduced_motion="reduce")
         page.set_viewport_size({"width": 375, "height": 720})
-        # A browser may drop keys until it has drawn a page for the first time.
+        # The browser may drop key presses until its first paint.
         deadline = time.monotonic() + checks.WAIT_MS / 1_000
         while page.locator("#signin-name").input_value() != "ops" and time.monotonic() < deadline:
             page.keyboard.press("Control+A")
@@ -279,8 +279,8 @@ class Access(checks.Page):
         page.keyboard.type(PASSWORD)
         self.assertEqual([entry for entry in page.evaluate(checks.CONTRASTS) if entry[0] < 4.5], [])
         self.assertLessEqual(page.evaluate("document.documentElement.scrollWidth"), 375)
-        self.picture(page, "signin-dark")
+        self.screenshot(page, "signin-dark")
         page.keyboard.press("Tab")
         page.keyboard.press("Enter")
-        expect(page.locator("#link")).to_have_text("live")
+        expect(page.locator("#connection")).to_have_text("live")
         self.assertLessEqual(page.evaluate("document.documentElement.scrollWidth"), 375)

@@ -1,4 +1,4 @@
-"""Brokers on loopback for the page: one with a registry, where no policy is needed to control it, or one with a policy."""
+"""A broker subprocess on loopback for the console tests."""
 
 import json
 import re
@@ -9,7 +9,7 @@ import threading
 import urllib.request
 from pathlib import Path
 
-# Browsers offer to take compressed frames.
+# Compression is enabled because browsers negotiate permessage-deflate.
 CONFIG = """
 compression = true
 
@@ -35,24 +35,24 @@ class Broker:
         command = [self.binary, "--config", str(self.path("streamcast.toml")), "--root", str(self.path("root"))]
         command += ["--listen", self.address or "127.0.0.1:0"]
         self.process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
-        said = []
+        output = []
         for line in self.process.stdout:
-            said.append(line)
+            output.append(line)
             if found := re.search(r"listens on http://(\S+)", line):
                 self.address = found[1]
                 threading.Thread(target=self.process.stdout.read, daemon=True).start()
                 return
-        raise RuntimeError(f"the broker did not start: {''.join(said)}")
+        raise RuntimeError(f"the broker did not start: {''.join(output)}")
 
-    def command(self, *words: str, given: str = "") -> str:
-        """What a command of the binary says; keys and roots are this broker's."""
-        done = subprocess.run([self.binary, *words], input=given, capture_output=True, text=True, timeout=60)
-        if done.returncode != 0:
-            raise RuntimeError(f"{words}: {done.stdout}{done.stderr}")
-        return done.stdout.strip()
+    def command(self, *args: str, stdin: str = "") -> str:
+        """Runs a CLI command of the binary and returns its stdout. Raises if it fails."""
+        result = subprocess.run([self.binary, *args], input=stdin, capture_output=True, text=True, timeout=60)
+        if result.returncode != 0:
+            raise RuntimeError(f"{args}: {result.stdout}{result.stderr}")
+        return result.stdout.strip()
 
     def call(self, method: str, path: str, body=None, headers=None):
-        """One request from this host, and the JSON of its answer."""
+        """Sends an HTTP request and returns the decoded JSON response."""
         data = None if body is None else json.dumps(body).encode()
         request = urllib.request.Request(f"http://{self.address}{path}", data=data, method=method, headers=headers or {})
         with urllib.request.urlopen(request, timeout=60) as answer:

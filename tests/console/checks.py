@@ -1,4 +1,4 @@
-"""What must be true of the page. One browser and one broker for all; a page of its own for each check."""
+"""Browser tests of the console's dashboard, live tail and accessibility, and the fixtures shared by all console tests."""
 
 import json
 import re
@@ -16,7 +16,7 @@ FLAGS = [
 ]
 WAIT_MS = 60_000
 
-# Text and what is behind it, for every element with text of its own: [ratio, text, foreground, background].
+# Returns [WCAG contrast ratio, text, foreground, background] for every visible element that has its own text.
 CONTRASTS = """() => {
   const parse = (text) => {
     const n = text.match(/[\\d.]+/g).map(Number);
@@ -26,7 +26,7 @@ CONTRASTS = """() => {
   const over = (top, under) => top.slice(0, 3).map((v, i) => v * top[3] + under[i] * (1 - top[3]));
   const luminance = (rgb) => rgb.map((v) => v / 255).map((v) => v <= 0.04045 ? v / 12.92 : ((v + 0.055) / 1.055) ** 2.4)
     .reduce((sum, v, i) => sum + v * [0.2126, 0.7152, 0.0722][i], 0);
-  const ground = (node) => {
+  const background = (node) => {
     const layers = [];
     for (let at = node; at; at = at.parentElement) layers.push(parse(getComputedStyle(at).backgroundColor));
     return layers.reverse().reduce((under, layer) => over(layer, under), [255, 255, 255]);
@@ -34,8 +34,8 @@ CONTRASTS = """() => {
   const found = [];
   for (const node of document.querySelectorAll("body *")) {
     const own = [...node.childNodes].some((child) => child.nodeType === 3 && child.textContent.trim());
-    if (!own || !node.getClientRects().length || node.closest(".fresh, .skip, .unseen, option, noscript")) continue;
-    const behind = ground(node), front = over(parse(getComputedStyle(node).color), behind);
+    if (!own || !node.getClientRects().length || node.closest(".fresh, .skip, .visually-hidden, option, noscript")) continue;
+    const behind = background(node), front = over(parse(getComputedStyle(node).color), behind);
     const [high, low] = [luminance(front), luminance(behind)].sort((a, b) => b - a);
     found.push([(high + 0.05) / (low + 0.05), node.textContent.trim().slice(0, 30), front.join(), behind.join()]);
   }
@@ -50,44 +50,44 @@ FOCUSED = """() => {
 }"""
 
 
-class Samples:
-    """What the broker tells a page of itself every second, held back while `held`."""
+class SampleProxy:
+    """Intercepts the page's `_console` WebSocket to modify metric samples, or to drop them while `paused`."""
 
-    held = False
-    #: A stream that they leave out, as if there were too many and it were not among the busiest.
-    without = None
-    #: By how many seconds the broker's clock seems to be ahead.
+    paused = False
+    #: Stream to omit from samples, simulating one that is not among the busiest.
+    omit = None
+    #: Seconds added to each sample's timestamp.
     ahead_s = 0
-    #: How many messages the page has been given.
-    given = 0
+    #: Number of messages forwarded to the page.
+    forwarded = 0
 
     def watch(self, page):
-        page.route_web_socket(re.compile("/_console"), self.connected)
+        page.route_web_socket(re.compile("/_console"), self.on_connect)
 
-    def connected(self, socket):
-        socket.connect_to_server().on_message(lambda message: self.held or socket.send(self.changed(message)))
+    def on_connect(self, socket):
+        socket.connect_to_server().on_message(lambda message: self.paused or socket.send(self.rewrite(message)))
 
-    def one_more(self, page):
-        """Returns when the page has been given another."""
-        before = self.given
+    def wait_for_next(self, page):
+        """Blocks until the next sample has been forwarded."""
+        before = self.forwarded
         for _ in range(WAIT_MS // 100):
             page.wait_for_timeout(100)
-            if self.given > before:
+            if self.forwarded > before:
                 return
-        raise AssertionError("no sample came")
+        raise AssertionError("timed out waiting for a sample")
 
-    def changed(self, message: str) -> str:
-        self.given += 1
+    def rewrite(self, message: str) -> str:
+        self.forwarded += 1
         frame = json.loads(message)
         if not isinstance(frame, list):
             return message
         frame[2]["at"] += self.ahead_s
-        frame[2]["streams"] = [stream for stream in frame[2]["streams"] if stream["name"] != self.without]
+        frame[2]["streams"] = [stream for stream in frame[2]["streams"] if stream["name"] != self.omit]
         return json.dumps(frame)
 
 
 class Page(unittest.TestCase):
-    """A browser, and the page of the broker at `address`."""
+    """Base class: one browser per test class, one page per test, for the broker at `address`."""
 
     @classmethod
     def open_browser(cls):
@@ -97,47 +97,48 @@ class Page(unittest.TestCase):
         cls.addClassCleanup(cls.browser.close)
 
     @contextmanager
-    def page(self, *, width=1440, height=900, scheme="light", calm=True, prepare=None, going=None, **context):
-        """The page, live. With `calm`, anything it says to the console or asks elsewhere for fails the test; but the stream
-        `going` may be asked for in vain, because the page hears only with the next sample that it has gone.
-        `prepare` is given the page before it asks for anything."""
-        said, asked = [], []
+    def page(self, *, width=1440, height=900, scheme="light", strict=True, prepare=None, stopping=None, **context):
+        """Opens the console and waits until it is live.
+
+        With `strict`, any browser console message or cross-origin request fails the test. 404 and 503 responses for the stream
+        `stopping` are allowed, because the page only learns from the next sample that it is gone. `prepare` runs before navigation.
+        """
+        messages, requests = [], []
         context = self.browser.new_context(viewport={"width": width, "height": height}, color_scheme=scheme, **context)
         try:
             page = context.new_page()
             page.set_default_timeout(WAIT_MS)
-            page.on("console", lambda message: said.append(f"{message.type}: {message.text} at {message.location['url']}"))
-            page.on("pageerror", lambda error: said.append(f"error: {error}"))
-            page.on("request", lambda request: asked.append(request.url))
+            page.on("console", lambda message: messages.append(f"{message.type}: {message.text} at {message.location['url']}"))
+            page.on("pageerror", lambda error: messages.append(f"error: {error}"))
+            page.on("request", lambda request: requests.append(request.url))
             if prepare:
                 prepare(page)
             page.goto(f"http://{self.address}/")
-            expect(page.locator("#link")).to_have_text("live", timeout=WAIT_MS)
+            expect(page.locator("#connection")).to_have_text("live", timeout=WAIT_MS)
             yield page
         finally:
             context.close()
-        if calm:
-            self.assertEqual([line for line in said if not (going and re.search(rf" (404|503) .* at \S+/v1/streams/{going}\b", line))], [])
-            self.assertEqual([url for url in asked if not url.startswith((f"http://{self.address}/", "data:"))], [])
+        if strict:
+            self.assertEqual([line for line in messages if not (stopping and re.search(rf" (404|503) .* at \S+/v1/streams/{stopping}\b", line))], [])
+            self.assertEqual([url for url in requests if not url.startswith((f"http://{self.address}/", "data:"))], [])
 
-    def rows(self, page, least=1):
-        """The tail's rows as {column: text}, newest first, once there are enough."""
-        page.wait_for_function("least => document.querySelectorAll('#tail-table tbody tr td:nth-child(2)').length >= least", arg=least)
+    def rows(self, page, minimum=1):
+        """Waits for at least `minimum` rows in the tail and returns them as {column: text}, newest first."""
+        page.wait_for_function("minimum => document.querySelectorAll('#tail-table tbody tr td:nth-child(2)').length >= minimum", arg=minimum)
         return page.evaluate("""() => {
           const names = [...document.querySelectorAll("#tail-table th")].map((cell) => cell.textContent);
           return [...document.querySelectorAll("#tail-table tbody tr")].map((row) =>
             Object.fromEntries([...row.cells].map((cell, index) => [names[index], cell.textContent])));
         }""")
 
-    def picture(self, page, name):
+    def screenshot(self, page, name):
         if SCREENSHOTS:
             SCREENSHOTS.mkdir(parents=True, exist_ok=True)
             page.evaluate("scrollTo(0, 0)")
             page.screenshot(path=SCREENSHOTS / f"{name}.png", full_page=True)
 
     def write_row(self, page, text):
-        """In place of the one that is offered for an empty stream. The greeting changes that, and must not come between
-        selecting it and typing: the text would go behind it."""
+        """Fills the publish editor. Waits for the greeting first, which rewrites the prefilled row and would race with the input."""
         expect(page.locator("#tail-status")).to_contain_text("Subscribed")
         page.locator("#publish-row").fill(text)
 
@@ -159,7 +160,7 @@ class Console(Page):
             cls.address = cls.demo.address
         cls.open_browser()
 
-    # -- what it shows ----------------------------------------------------------------------------------------------
+    # Dashboard
 
     def test_streams_are_listed_with_their_rates(self):
         with self.page() as page:
@@ -175,7 +176,7 @@ class Console(Page):
             expect(page.locator("#shards-table tbody tr").first).to_be_visible()
             expect(page.locator("#drops-table")).to_contain_text("too slow (4429)")
 
-    def test_figures_move(self):
+    def test_summary_tiles_update(self):
         with self.page() as page:
             value = page.locator("[data-tile=rows] .value")
             expect(value).to_have_text(re.compile("^[1-9]"))
@@ -183,16 +184,16 @@ class Console(Page):
             expect(page.locator("[data-tile=commit] .value")).to_have_text(re.compile(r"^[\d.]+ ?(µs|ms)$"))
             expect(page).to_have_title(re.compile("rows/s"))
 
-    def test_figures_go_on_when_the_clock_steps_back(self):
-        samples = Samples()
+    def test_metrics_keep_updating_after_the_clock_steps_back(self):
+        samples = SampleProxy()
         samples.ahead_s = 1_000 * 86_400
         with self.page(prepare=samples.watch) as page:
-            up, years = page.locator("#vitals dd").first, re.compile(r"^\d{4} d")
+            up, years = page.locator("#process-stats dd").first, re.compile(r"^\d{4} d")
             expect(up).to_have_text(years)
             samples.ahead_s = 0
             expect(up).not_to_have_text(years)
 
-    def test_charts_move_and_can_be_read_by_keyboard(self):
+    def test_charts_update_and_support_keyboard_navigation(self):
         with self.page() as page:
             charts = page.locator(".chart canvas")
             expect(charts).to_have_count(6)
@@ -202,55 +203,55 @@ class Console(Page):
                 "before => [...document.querySelectorAll('.chart canvas')].every((node, at) => node.toDataURL() !== before[at])",
                 arg=before, polling=500,
             )
-            inked = charts.first.evaluate("""node => {
+            color_count = charts.first.evaluate("""node => {
               const data = node.getContext("2d").getImageData(0, 0, node.width, node.height).data;
               const colors = new Set();
               for (let at = 0; at < data.length; at += 4) if (data[at + 3]) colors.add(data.slice(at, at + 3).join());
               return colors.size;
             }""")
-            self.assertGreater(inked, 10, "colours in the first chart")
+            self.assertGreater(color_count, 10, "colours in the first chart")
             charts.first.focus()
             page.keyboard.press("ArrowLeft")
             page.keyboard.press("ArrowLeft")
             expect(page.locator(".chart .legend .time").first).to_have_text(re.compile(r"^\d\d:\d\d:\d\d$"))
-            expect(page.locator("#said")).to_have_text(re.compile(r"^Rows.*trades \d"))
+            expect(page.locator("#announcer")).to_have_text(re.compile(r"^Rows.*trades \d"))
             page.keyboard.press("Escape")
             expect(page.locator(".chart .legend .time")).to_have_count(0)
             expect(charts.nth(2)).to_have_attribute("aria-label", re.compile(r"Commit latency.*p99 [\d.]+ (µs|ms)"))
-            # The page's own tail is one.
+            # The page's own tail counts as a subscriber.
             expect(charts.nth(4)).to_have_attribute("aria-label", re.compile(r"^Subscribers.*connected [1-9]"))
             expect(charts.nth(5)).to_have_attribute("aria-label", re.compile(r"^Lag.*shard 0 \d"))
 
-    def test_a_page_that_opens_knows_the_minutes_before(self):
+    def test_charts_load_sample_history_on_open(self):
         def prepare(page):
             deadline = time.monotonic() + WAIT_MS / 1_000
             while len(samples := page.request.get(f"http://{self.address}/console/history").json()) < 2:
                 self.assertLess(time.monotonic(), deadline, "there is no history")
                 time.sleep(0.2)
             self.assertEqual([s["at"] for s in samples], sorted(s["at"] for s in samples))
-            # A stream that the page can know of in no other way.
-            samples[-2]["streams"] = [{**samples[-1]["streams"][0], "name": "bygone"}]
+            # A stream that appears only in the history response.
+            samples[-2]["streams"] = [{**samples[-1]["streams"][0], "name": "historical"}]
             page.route("**/console/history", lambda route: route.fulfill(json=samples))
 
         with self.page(prepare=prepare) as page:
-            expect(page.locator(".chart .legend").first).to_contain_text("bygone")
+            expect(page.locator(".chart .legend").first).to_contain_text("historical")
 
-    # -- the tail ---------------------------------------------------------------------------------------------------
+    # Live tail
 
     def test_the_tail_shows_rows_newest_first(self):
         with self.page() as page:
             found = self.rows(page, 60)
             self.assertEqual(list(found[0]), ["offset", "committed", "event_ts", "symbol", "venue", "price", "amount", "side"])
             offsets = [int(row["offset"]) for row in found]
-            self.assertEqual(offsets, list(range(offsets[0], offsets[0] - len(offsets), -1)), "a gap, or another order")
-            # New rows are put on top of those that stay, and push the oldest out.
+            self.assertEqual(offsets, list(range(offsets[0], offsets[0] - len(offsets), -1)), "offsets are not consecutive and descending")
+            # New rows are prepended and the oldest are evicted.
             page.locator("#tail-rows").scroll_into_view_if_needed()
             page.wait_for_function("last => Number(document.querySelector('#tail-table tbody td').textContent) > last", arg=offsets[0] + 400)
             offsets = [int(row["offset"]) for row in self.rows(page)]
             self.assertEqual(offsets, list(range(offsets[0], offsets[0] - 200, -1)))
             expect(page.locator("#tail-status")).to_have_text("Subscribed")
 
-    def test_the_tail_begins_although_the_look_for_the_last_rows_is_not_answered(self):
+    def test_tail_starts_when_the_offset_search_times_out(self):
         held = []
 
         def prepare(page):
@@ -259,9 +260,9 @@ class Console(Page):
 
         with self.page(prepare=prepare) as page:
             self.rows(page, 60)
-            self.assertTrue(held, "it has not looked")
+            self.assertTrue(held, "the page sent no entries request")
 
-    def test_another_stream_can_be_chosen(self):
+    def test_selecting_a_stream_updates_the_panels(self):
         with self.page() as page:
             page.locator("#streams-table").get_by_role("button", name="host").click()
             found = self.rows(page)
@@ -272,7 +273,7 @@ class Console(Page):
             page.locator("#tail-stream").select_option("trades")
             page.wait_for_function("() => [...document.querySelectorAll('#tail-table th')].some((cell) => cell.textContent === 'symbol')")
 
-    def test_filters_filter(self):
+    def test_tail_shows_only_rows_matching_the_filter(self):
         with self.page() as page:
             self.rows(page, 20)
             for text, expected in [
@@ -288,19 +289,19 @@ class Console(Page):
                 if "side" in text:
                     self.assertEqual({row["side"] for row in found}, {"-1"} if "-1" in text else {"1"})
 
-    def test_filters_that_make_no_sense_are_explained(self):
+    def test_invalid_tail_filters_show_an_error(self):
         with self.page() as page:
             self.rows(page, 5)
             status, field = page.locator("#tail-status"), page.locator("#tail-where")
-            for text, says in [
-                ('{"symbol":', "not JSON"),
+            for text, expected in [
+                ('{"symbol":', "invalid JSON"),
                 ("symbol", "expected column=value"),
-                ("side=1 side=-1", "named twice"),
+                ("side=1 side=-1", "appears twice"),
                 ("nowhere=1", "4400"),
                 ('{"symbol":{"a":1}}', "4400"),
             ]:
                 self.filter(page, text)
-                expect(status).to_contain_text(says)
+                expect(status).to_contain_text(expected)
                 expect(status).to_have_attribute("data-tone", "bad")
                 expect(field).to_have_attribute("aria-invalid", "true")
             self.filter(page, "")
@@ -308,18 +309,18 @@ class Console(Page):
             expect(field).not_to_have_attribute("aria-invalid", "true")
             self.rows(page, 5)
 
-    def test_pause_holds_the_rows_and_resume_brings_those_since(self):
+    def test_pause_freezes_the_tail_and_resume_catches_up(self):
         with self.page() as page:
             self.rows(page, 20)
             page.locator("#tail-pause").click()
             held = self.rows(page)
             page.wait_for_timeout(1_500)
             self.assertEqual(self.rows(page), held)
-            expect(page.locator("#tail-rate")).to_contain_text("since the pause")
+            expect(page.locator("#tail-rate")).to_contain_text("received while paused")
             page.locator("#tail-pause").click()
             page.wait_for_function("last => Number(document.querySelector('#tail-table tbody td').textContent) > last", arg=int(held[0]["offset"]))
 
-    def test_from_the_beginning(self):
+    def test_tail_replays_from_the_earliest_offset(self):
         with self.page() as page:
             page.locator("#streams-table").get_by_role("button", name="host").click()
             self.rows(page)
@@ -330,9 +331,9 @@ class Console(Page):
               return cells.length && (cells.length >= 200 || cells[cells.length - 1].textContent === "1");
             }""")
 
-    # -- people -----------------------------------------------------------------------------------------------------
+    # Usability and accessibility
 
-    def test_lines_are_copied(self):
+    def test_snippets_are_copied_to_the_clipboard(self):
         with self.page(permissions=["clipboard-read", "clipboard-write"]) as page:
             self.rows(page)
             for label, expected in [
@@ -343,16 +344,16 @@ class Console(Page):
                 ("Publish a row", "streamcast-uring publish"),
             ]:
                 button = page.get_by_role("button", name=f"Copy: {label}")
-                # It is said for a moment only.
+                # The "Copied" label is transient, so record it with an observer.
                 button.evaluate("""node => {
-                  window.told = [];
-                  new MutationObserver(() => window.told.push(node.textContent)).observe(node, { childList: true, characterData: true, subtree: true });
+                  window.labels = [];
+                  new MutationObserver(() => window.labels.push(node.textContent)).observe(node, { childList: true, characterData: true, subtree: true });
                 }""")
                 button.click()
-                page.wait_for_function("() => window.told.includes('Copied')")
+                page.wait_for_function("() => window.labels.includes('Copied')")
                 self.assertIn(expected, page.evaluate("navigator.clipboard.readText()"))
 
-    def test_the_keyboard_reaches_everything_in_order(self):
+    def test_tab_order_and_skip_link(self):
         with self.page() as page:
             self.rows(page, 5)
             order = []
@@ -361,7 +362,7 @@ class Console(Page):
                 order.append(page.evaluate(FOCUSED))
                 if len(order) > 3 and order[-1] in ("end", order[0]):
                     break
-            wanted = ["Skip to the streams", "Rows, the last", "Deliveries, the last", "Commit latency, the last", "Network, the last",
+            wanted = ["Skip to streams", "Rows, the last", "Deliveries, the last", "Commit latency, the last", "Network, the last",
                       "Subscribers, the last", "Lag, the last",
                       "streams-title", "trades", "host", "shards-title", "tail-stream", "tail-from", "tail-where", "Apply", "tail-pause",
                       "tail-rows", "Copy: Command line", "Copy: wscat", "Copy: Python", "Copy: Publish", "Copy: Statistics"]
@@ -371,53 +372,53 @@ class Console(Page):
                 self.assertTrue(ahead, f"{step} is not reached after {order[:at]} in {order}")
                 at = ahead[0] + 1
             page.reload()
-            # Until then the streams are hidden, and the link leads nowhere.
-            expect(page.locator("#link")).to_have_text("live", timeout=WAIT_MS)
-            # A browser may drop keys until it has drawn a page for the first time.
+            # The skip link's target is hidden until the page is live.
+            expect(page.locator("#connection")).to_have_text("live", timeout=WAIT_MS)
+            # The browser may drop key presses until its first paint.
             deadline = time.monotonic() + WAIT_MS / 1_000
             while page.evaluate(FOCUSED) == "end" and time.monotonic() < deadline:
                 page.keyboard.press("Tab")
                 page.wait_for_timeout(100)
             self.assertEqual(page.evaluate(FOCUSED), wanted[0])
             page.keyboard.press("Enter")
-            # The browser follows the link a moment after the key.
+            # Focus moves asynchronously after the key press.
             page.wait_for_function("() => document.activeElement.id === 'streams'")
 
-    def test_text_can_be_read_on_light_and_dark(self):
-        grounds = set()
+    def test_text_contrast_in_light_and_dark_themes(self):
+        backgrounds = set()
         for scheme in ("light", "dark"):
-            # What fades is not measured in the middle of it.
+            # Disable animations, so that contrast is not measured mid-transition.
             with self.page(scheme=scheme, reduced_motion="reduce") as page:
                 self.rows(page, 20)
                 page.wait_for_timeout(1_500)
-                poor = [entry for entry in page.evaluate(CONTRASTS) if entry[0] < 4.5]
-                self.assertEqual(poor, [], scheme)
-                grounds.add(page.evaluate("getComputedStyle(document.body).backgroundColor"))
-                self.picture(page, scheme)
-        self.assertEqual(len(grounds), 2)
+                low_contrast = [entry for entry in page.evaluate(CONTRASTS) if entry[0] < 4.5]
+                self.assertEqual(low_contrast, [], scheme)
+                backgrounds.add(page.evaluate("getComputedStyle(document.body).backgroundColor"))
+                self.screenshot(page, scheme)
+        self.assertEqual(len(backgrounds), 2)
 
-    def test_a_narrow_window_scrolls_only_down(self):
+    def test_no_horizontal_overflow(self):
         for width in (360, 600, 1_000, 2_000):
             with self.page(width=width, height=800) as page:
                 self.rows(page, 5)
                 self.assertLessEqual(page.evaluate("document.documentElement.scrollWidth"), width)
-                self.picture(page, f"width-{width}")
+                self.screenshot(page, f"width-{width}")
 
-    # -- trouble ----------------------------------------------------------------------------------------------------
+    # Load and failures
 
-    def test_many_rows_do_not_stop_the_page(self):
+    def test_large_replay_does_not_block_rendering(self):
         with self.page() as page:
-            longest = self.longest_pause(page)
+            longest = self.max_frame_interval(page)
             if longest >= 5_000:
-                longest = self.longest_pause(page)
-            self.assertLess(longest, 5_000, "ms between two pictures")
+                longest = self.max_frame_interval(page)
+            self.assertLess(longest, 5_000, "ms between animation frames")
             self.rows(page, 100)
 
-    def longest_pause(self, page):
-        """Between two pictures while all rows come, in ms. Asked twice before it counts: the machine may have stood still."""
+    def max_frame_interval(self, page):
+        """Returns the longest interval between animation frames during a full replay, in ms. The caller retries once to rule out a host stall."""
         page.reload()
-        expect(page.locator("#link")).to_have_text("live")
-        # Out of sight it is drawn less often.
+        expect(page.locator("#connection")).to_have_text("live")
+        # The tail renders less often while off screen.
         page.locator("#tail-rows").scroll_into_view_if_needed()
         page.locator("#tail-from").select_option("earliest")
         return page.evaluate("""() => new Promise((done) => {
@@ -427,35 +428,35 @@ class Console(Page):
               requestAnimationFrame(step);
             })""")
 
-    def test_a_broker_that_comes_back_is_followed_without_a_gap(self):
+    def test_tail_resumes_without_gaps_after_a_broker_crash(self):
         if not self.demo:
-            self.skipTest("the broker is not ours to stop")
-        # The table has the last 200 rows only, and a gap would be pushed out of it at once.
+            self.skipTest("cannot stop an external broker")
+        # Record offsets from the socket: the table holds only 200 rows, so a gap would scroll out of it.
         sent = []
 
-        def note(socket):
+        def record(socket):
             if "/trades" in socket.url:
                 socket.on("framereceived", lambda frame: frame.startswith("[") and sent.append(json.loads(frame)[0]))
 
-        with self.page(calm=False, prepare=lambda page: page.on("websocket", note)) as page:
+        with self.page(strict=False, prepare=lambda page: page.on("websocket", record)) as page:
             self.rows(page, 50)
             self.demo.kill()
-            expect(page.locator("#link")).to_have_attribute("data-state", "lost")
-            expect(page.locator("#tail-status")).to_contain_text("connecting again")
+            expect(page.locator("#connection")).to_have_attribute("data-state", "lost")
+            expect(page.locator("#tail-status")).to_contain_text("reconnecting")
             time.sleep(0.5)
             before = sent[-1]
             self.demo.start()
-            expect(page.locator("#link")).to_have_text("live", timeout=60_000)
+            expect(page.locator("#connection")).to_have_text("live", timeout=60_000)
             page.wait_for_function("last => Number(document.querySelector('#tail-table tbody td').textContent) > last + 50", arg=before, timeout=60_000)
             offsets = [int(row["offset"]) for row in self.rows(page, 50)]
             self.assertEqual(offsets, list(range(offsets[0], offsets[0] - len(offsets), -1)))
             self.assertEqual([(one, other) for one, other in zip(sent, sent[1:]) if other != one + 1], [])
 
 
-class Demonstration(unittest.TestCase):
-    def test_it_ends_in_order_when_asked(self):
+class DemoShutdown(unittest.TestCase):
+    def test_demo_exits_cleanly_on_sigterm(self):
         if ADDRESS:
-            self.skipTest("the broker is not ours to stop")
+            self.skipTest("cannot stop an external broker")
         demo = Demo(BINARY, rate=50)
         demo.start()
         self.assertEqual(demo.stop(), 0)

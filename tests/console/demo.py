@@ -1,4 +1,4 @@
-"""A demo of the broker, in a folder that outlives it so that it can be started again."""
+"""A `streamcast-uring demo` subprocess whose data root and address survive a restart."""
 
 import re
 import subprocess
@@ -16,15 +16,15 @@ class Demo:
         command = [self.binary, "demo", "--root", f"{self.folder.name}/root", "--listen", self.address or "127.0.0.1:0"]
         command += ["--rate", str(self.rate), "--seed", "7"]
         self.process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
-        said = []
+        output = []
         for line in self.process.stdout:
-            said.append(line)
+            output.append(line)
             if found := re.search(r"Console\s+http://(\S+?)/?$", line.strip()):
                 self.address = found[1]
-                # What it says later is read and dropped, so that it never waits for us.
+                # Drain further output so that the process never blocks on a full pipe.
                 threading.Thread(target=self.process.stdout.read, daemon=True).start()
                 return
-        raise RuntimeError(f"the demo did not start: {''.join(said)}")
+        raise RuntimeError(f"the demo did not start: {''.join(output)}")
 
     def kill(self) -> None:
         self.process.kill()
