@@ -1,4 +1,4 @@
-"""A client of the batch API that does nothing by itself, and what several tests need."""
+"""Minimal client for the HTTP batch API, and polling helpers."""
 
 import asyncio
 import http.client
@@ -20,13 +20,13 @@ class Answer:
 
     @property
     def code(self):
-        """Status and the word of the error."""
+        """The HTTP status and the error code (None if the body has no error)."""
         error = self.json.get("error") if self.body[:1] == b"{" else None
         return (self.status, error and error["code"])
 
 
 class Api:
-    """One keep-alive connection."""
+    """Batch API client on one keep-alive connection."""
 
     def __init__(self, port: int, timeout: float = 60):
         self.port, self.timeout = port, timeout
@@ -49,7 +49,7 @@ class Api:
                 return Answer(response.status, response.headers, response.read())
             except Exception:
                 self.close()
-                # An idle connection may have been closed; a fresh one that fails is an answer.
+                # Retry a GET once if a reused connection was closed; report a failure on a new connection.
                 if fresh or attempt or method != "GET":
                     raise
         raise AssertionError
@@ -75,7 +75,7 @@ class Api:
         return self.call("POST", f"/v1/streams/{quote(name)}/erasures", members)
 
     def everything(self, name: str, after=None, limit=1000) -> list:
-        """All entries after a cursor, page by page."""
+        """Returns all entries after the cursor `after`, following pagination."""
         found, moved = [], time.monotonic()
         while True:
             query = {"limit": limit} | ({"after": after} if after else {})
@@ -91,7 +91,7 @@ class Api:
 
 
 def until(condition, timeout: float = 60):
-    """Waits for a condition; its value."""
+    """Polls `condition` until it is truthy and returns its value."""
     deadline = time.monotonic() + timeout
     while True:
         value = condition()
@@ -101,5 +101,5 @@ def until(condition, timeout: float = 60):
         time.sleep(0.02)
 
 
-async def apart(work, *args, **kwargs):
+async def in_thread(work, *args, **kwargs):
     return await asyncio.to_thread(work, *args, **kwargs)

@@ -1,4 +1,4 @@
-"""What tests of the batch API begin and end with."""
+"""Base class for tests of the HTTP batch API."""
 
 import time
 
@@ -7,11 +7,11 @@ from broker import Broker, Case
 
 
 class ApiCase(Case):
-    """Tests of a broker with the streams of the class, and a client of it."""
+    """Starts a broker with the class's `streams` for each test and connects `self.api` to it."""
 
     streams: tuple = ()
     config: dict = {}
-    #: More of streamcast.toml, by dotted keys.
+    #: Additional streamcast.toml settings, as dotted keys.
     settings: dict = {}
 
     async def asyncSetUp(self):
@@ -22,7 +22,7 @@ class ApiCase(Case):
         self.api = Api(self.broker.port)
 
     def control(self, name: str, body: dict, *more: str, **fields: str) -> None:
-        """A change of the control API, carried out."""
+        """Submits a control API operation and waits until it succeeds."""
         target = "/".join((f"/control/v1/streams/{name}", *more))
         headers = {"Content-Type": "application/json", "Idempotency-Key": str(time.monotonic_ns())}
         answer = self.api.call("PUT", target, body, headers | {name.replace("_", "-"): value for name, value in fields.items()})
@@ -30,7 +30,7 @@ class ApiCase(Case):
         until(lambda: self.api.get(answer.headers["location"]).json["status"] == "succeeded")
 
     async def offline(self, *args) -> None:
-        """A command on the root while no broker serves it."""
+        """Stops the broker, runs an offline command on its data root and starts it again."""
         self.api.close()
         self.assertEqual(await self.broker.stop(), 0)
         self.broker.tool(*args)

@@ -1,4 +1,4 @@
-"""What happens at the limits of the batch API, beside another process in the journal, and at a batch that is damaged."""
+"""The batch API at its limits, with another process reading the journal, and with corrupt journal batches."""
 
 import asyncio
 import json
@@ -14,7 +14,7 @@ from pathlib import Path
 from unittest import mock
 from urllib.request import urlopen
 
-from api import ENTRIES, Api, apart, until
+from api import ENTRIES, Api, in_thread, until
 from api_case import ApiCase
 from broker import Closed, metrics
 from stored import query
@@ -23,7 +23,7 @@ MAX_ERASED, MAX_RECEIPTS = 100_000, 4_000_000
 TOO_LARGE, TOO_MANY, UNAVAILABLE = (413, "request_too_large"), (429, "too_many_requests"), (503, "unavailable")
 
 
-class Bounds(ApiCase):
+class BatchLimitTests(ApiCase):
     async def asyncSetUp(self):
         await super().asyncSetUp()
         self.api.create("s")
@@ -37,14 +37,16 @@ class Bounds(ApiCase):
         await self.broker.start()
 
     def has(self, text: str) -> bool:
-        """Another process looks: closing the journal here would give up the locks of a transaction."""
+        """Searches the data root in a subprocess: closing the journal file in this process would release its SQLite locks."""
         return subprocess.run(["grep", "-rqF", text, self.broker.root]).returncode == 0
 
     def purged_at(self):
         return self.api.get("/v1/streams/s/erasures").json["erasures"][0]["purgedAt"]
 
     def read_by(self, name: str) -> int:
-        """The bytes that the threads with such a name have read. They take it when they first run, for which no start waits."""
+        """Returns the bytes read by threads whose name starts with `name`. Waits for them, since a thread sets its name when it first
+        runs.
+        """
 
         def counts():
             for thread in Path(f"/proc/{self.broker.process.pid}/task").iterdir():
@@ -57,7 +59,7 @@ class Bounds(ApiCase):
     def unpurged_s(self) -> float:
         return metrics(self.api.get("/metrics").body.decode())["streamcast_unpurged_seconds"]
 
-    async def test_an_erasure_of_too_many_erases_none_and_leaves_its_key_free(self):
+    async def test_oversized_erasure_erases_nothing_and_does_not_consume_key(self):
         api = self.api
         api.insert("s", [{"a": 1, "b": 1}] * MAX_ERASED, returnEntryIds=False)
         last = api.insert("s", [{"a": 1}]).json["entries"][0]["id"]
@@ -68,7 +70,7 @@ class Bounds(ApiCase):
         self.assertEqual(api.erase("s", where={"b": 1}, idempotencyKey="k").json["erased"], MAX_ERASED)
         self.assertEqual([one["id"] for one in api.everything("s")], [last])
 
-    async def test_an_erasure_that_is_asked_for_again_while_it_looks_for_entries_looks_once(self):
+    async def test_concurrent_retries_of_erasure_scan_once(self):
         self.api.insert("s", [{"a": 1}] * 50_000 + [{"a": 2}, {"a": 3}], returnEntryIds=False)
 
         def erase(value: int) -> bool:
@@ -78,21 +80,21 @@ class Bounds(ApiCase):
         async def pages() -> float:
             return (await self.broker.metrics())["streamcast_replay_pages_total"]
 
-        await apart(erase, 2)
+        await in_thread(erase, 2)
         once = await pages()
-        self.assertEqual(sorted(await asyncio.gather(*(apart(erase, 3) for _ in range(4)))), [False, True, True, True])
+        self.assertEqual(sorted(await asyncio.gather(*(in_thread(erase, 3) for _ in range(4)))), [False, True, True, True])
         self.assertLess(await pages(), 3 * once)
 
-    async def test_a_key_in_the_head_is_refused(self):
+    async def test_idempotency_key_header_is_rejected(self):
         for path, body in ("entries", {"entries": [{"a": 1}]}), ("erasures", {"where": {"a": 1}}):
             self.assertEqual(self.api.call("POST", f"/v1/streams/s/{path}", body, {"Idempotency-Key": "k"}).code, (400, "invalid_request"))
         self.assertIsNone(self.api.get("/v1/streams/s").json["cursor"])
 
-    async def test_no_new_key_is_taken_while_all_receipts_are_young(self):
+    async def test_new_idempotency_key_is_rejected_at_receipt_limit(self):
         api = self.api
         api.insert("s", [{"a": 1}], idempotencyKey="first")
         until(lambda: metrics(api.get("/metrics").body.decode())["streamcast_receipts"] == 1)
-        # So many real ones take long to write. These are counted, and neither found nor old.
+        # Millions of real receipts are slow to write. These synthetic ones are counted but never match or expire.
         await self.change_journal(f"""
             CREATE TABLE thousand AS WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 1000) SELECT i FROM n;
             ALTER TABLE receipts RENAME TO kept;
@@ -109,8 +111,8 @@ class Bounds(ApiCase):
         self.assertEqual(api.erase("s", where={"a": 3}).json["erased"], 1)
         self.assertEqual(api.erase("s", where={"a": 1}, idempotencyKey="new").code, TOO_MANY)
 
-    async def test_neither_a_new_key_nor_a_deletion_reads_all_receipts(self):
-        # Of another stream, and more than the writer's cache holds. The first is out of date.
+    async def test_new_key_and_stream_deletion_do_not_scan_all_receipts(self):
+        # Receipts of another stream, exceeding the writer's page cache. The first one has expired.
         await self.change_journal(f"""
             WITH RECURSIVE n(i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM n LIMIT 50000)
             INSERT INTO receipts SELECT 0, 1, printf('%0400d', i), x'', 0, 0, 0, min(i, 1) * {int(time.time() + 86400) * 10**6} FROM n""")
@@ -120,12 +122,12 @@ class Bounds(ApiCase):
             self.assertLess(self.read_by("sc-writer") - before, 4 << 20)
         before = self.read_by("sc-writer")
         self.api.call("DELETE", "/v1/streams/s")
-        await apart(until, lambda: query(self.journal, "SELECT 1 FROM sqlite_schema WHERE name GLOB 'batches_*'") == [])
+        await in_thread(until, lambda: query(self.journal, "SELECT 1 FROM sqlite_schema WHERE name GLOB 'batches_*'") == [])
         self.assertLess(self.read_by("sc-writer") - before, 4 << 20)
         self.assertEqual(query(self.journal, "SELECT count(*) FROM receipts"), [(49_999,)])
 
-    async def test_a_purge_does_not_read_the_erasures_that_were_purged_before(self):
-        # Made wide, so that few are more than the writer's cache holds.
+    async def test_purge_does_not_scan_already_purged_erasures(self):
+        # Pad the rows so that they exceed the writer's page cache.
         await self.change_journal("""
             ALTER TABLE erasures ADD COLUMN filling BLOB;
             WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 50000)
@@ -135,10 +137,10 @@ class Bounds(ApiCase):
         self.api.insert("s", [{"a": 1}, {"a": 2}])
         before = self.read_by("sc-writer")
         self.assertEqual(self.api.erase("s", where={"a": 1}).json["erased"], 1)
-        await apart(until, self.purged_at)
+        await in_thread(until, self.purged_at)
         self.assertLess(self.read_by("sc-writer") - before, 4 << 20)
 
-    async def test_statistics_of_a_journal_that_was_short_do_not_make_a_page_read_all_batches(self):
+    async def test_stale_sqlite_statistics_do_not_cause_full_scan(self):
         self.api.insert("s", [{"a": 1}])
         await self.change_journal("""
             ANALYZE;
@@ -148,7 +150,7 @@ class Bounds(ApiCase):
         self.assertEqual(self.api.read("s", offset=10_000).json["entries"][-1]["offset"], 10_000)
         self.assertLess(self.read_by("sc-reader") - before, 1 << 20)
 
-    async def test_json_in_strings_in_json_is_not_read_as_deeper_json(self):
+    async def test_serde_raw_value_key_cannot_bypass_nesting_limit(self):
         opening, body = '{"$serde_json::private::RawValue":"', "1"
         for _ in range(300):
             body = "[" * 120 + opening + body.replace("\\", "\\u005c").replace('"', "\\u0022") + '"'
@@ -160,7 +162,7 @@ class Bounds(ApiCase):
         self.assertEqual(self.api.insert("s", [row]).status, 200)
         self.assertIn(json.dumps(row, separators=(",", ":")).encode(), self.api.read("s").body)
 
-    async def test_no_refusal_and_no_list_is_as_long_as_all_that_it_could_name(self):
+    async def test_error_and_list_responses_are_bounded_in_size(self):
         columns = {f"{number:03}" + "x" * 997: {"type": "string"} for number in range(200)}
         for name in "abcd":
             self.assertEqual(self.api.create(name, schema={"properties": columns, "required": list(columns)}).status, 201)
@@ -172,7 +174,7 @@ class Bounds(ApiCase):
         pages = first, self.api.get("/v1/streams", after=first["next"]).json
         self.assertEqual([[stream["name"] for stream in page["streams"]] for page in pages], [["a", "b", "c"], ["d", "s"]])
 
-    async def test_the_longest_chains_in_a_validator_fit_the_stack(self):
+    async def test_longest_validator_expressions_do_not_overflow_stack(self):
         with mock.patch.dict(os.environ, RUST_MIN_STACK="1000000"):
             await self.change_journal("")
         for source in "1" + "<1" * 2047, "[" * 94 + "entry" + ".a" * 1950 + "]" * 94:
@@ -183,7 +185,7 @@ class Bounds(ApiCase):
         self.assertEqual(self.api.insert("v", [{}]).code, (422, "validation_failed"))
         self.assertEqual((await self.broker.metrics())[refused], 1)
 
-    async def test_nothing_is_called_purged_while_another_process_reads_the_journal(self):
+    async def test_purge_waits_for_external_journal_reader(self):
         self.api.insert("s", [{"a": 1, "text": "SECRET"}, {"a": 2}])
         with closing(sqlite3.connect(self.journal, isolation_level=None)) as reader:
             reader.execute("BEGIN")
@@ -200,25 +202,25 @@ class Bounds(ApiCase):
         self.assertFalse(self.has("SECRET"))
         until(lambda: self.unpurged_s() == 0)
 
-    async def test_who_waits_with_a_filter_waits_on_behind_what_it_leaves_out(self):
+    async def test_filtered_long_poll_keeps_waiting_past_non_matching_rows(self):
         with closing(Api(self.broker.port)) as other:
-            waiting = asyncio.create_task(apart(other.read, "s", where='{"a":1}', wait=30))
+            waiting = asyncio.create_task(in_thread(other.read, "s", where='{"a":1}', wait=30))
             for a in 0, 0, 1:
                 await asyncio.sleep(0.1)
                 self.api.insert("s", [{"a": a}])
             self.assertEqual([one["offset"] for one in (await waiting).json["entries"]], [3])
 
     def failing(self, validator: str, values: list) -> dict:
-        """The reasons by index."""
+        """Sets `validator`, inserts `values` and returns the failure reasons by entry index."""
         self.assertEqual(self.api.call("PATCH", "/v1/streams/s", {"validator": validator}).status, 200)
         failures = self.api.insert("s", [{"v": value} for value in values]).json["error"]["details"]["failures"]
         return {one["index"]: one["reason"] for one in failures}
 
-    async def test_validators_know_booleans_and_numbers_of_any_size(self):
+    async def test_validator_handles_booleans_and_big_numbers(self):
         self.assertEqual(list(self.failing("entry.v", [True, False, 1])), [1, 2])
         self.assertEqual(list(self.failing("entry.v < 100", [2**63, 2**64, 10**400, -(2**64), -(10**400)])), [0, 1, 2])
 
-    async def test_an_expression_whose_automaton_gives_up_is_matched_or_refused(self):
+    async def test_regex_too_complex_for_dfa_is_matched_or_rejected(self):
         text = "".join(random.Random(1).choices("ab", k=200_000))
         found = self.failing("entry.v.matches('a[ab]{20}c')", [text + "a" * 21 + "c", text + "b" * 21 + "c", "a" * 21 + "c"])
         self.assertEqual(found, {1: "the validator is false"})
@@ -226,14 +228,14 @@ class Bounds(ApiCase):
         self.assertEqual(list(found), [0])
         self.assertIn("too long", found[0])
 
-    async def damage(self, body: str) -> list[str]:
-        """Three batches of three rows, the second with another body; the ids."""
+    async def corrupt_second_batch(self, body: str) -> list[str]:
+        """Inserts three batches of three rows, sets the second batch's body to the SQL expression `body` and returns the entry ids."""
         batches = [self.api.insert("s", [{"v": f"row-{first + n}"} for n in range(3)]) for first in (1, 4, 7)]
         await self.change_journal(f"UPDATE batches_1 SET body = {body} WHERE first_offset = 4")
         return [one["id"] for batch in batches for one in batch.json["entries"]]
 
-    async def test_nobody_passes_over_a_damaged_batch(self):
-        api, ids = self.api, await self.damage("replace(body, 'row-6', 'row-0')")
+    async def test_corrupt_batch_is_never_skipped(self):
+        api, ids = self.api, await self.corrupt_second_batch("replace(body, 'row-6', 'row-0')")
         page = api.read("s").json
         self.assertEqual([one["id"] for one in page["entries"]], ids[:3])
         self.assertEqual(api.read("s", after=page["cursor"]).code, UNAVAILABLE)
@@ -242,9 +244,9 @@ class Bounds(ApiCase):
         with self.assertRaisesRegex(Closed, "1011"):
             await self.broker.log_of("s")
         failed = re.compile(r'cause="failed"\} [1-9]')
-        await apart(until, lambda: failed.search(urlopen(f"http://127.0.0.1:{self.broker.port}/metrics").read().decode()))
+        await in_thread(until, lambda: failed.search(urlopen(f"http://127.0.0.1:{self.broker.port}/metrics").read().decode()))
         self.assertEqual(api.erase("s", where={"v": "row-1"}).code, UNAVAILABLE)
-        # A purge writes the batch anew, and does not make it look whole.
+        # A purge rewrites the batch but must not hide the corruption.
         api.erase("s", entryIds=[ids[4]])
         await asyncio.sleep(0.5)
         self.assertEqual(api.read("s", offset=4).code, UNAVAILABLE)
@@ -253,8 +255,8 @@ class Bounds(ApiCase):
         with self.assertRaisesRegex(AssertionError, "batch at offset 4 of the journal is damaged"):
             self.broker.tool("flush", "s")
 
-    async def test_a_purge_does_not_take_another_row_where_the_end_of_a_line_is_damaged(self):
-        ids = await self.damage("""replace(body, 'row-4"}' || char(10), 'row-4"}*')""")
+    async def test_purge_removes_no_wrong_row_when_line_separator_is_corrupt(self):
+        ids = await self.corrupt_second_batch("""replace(body, 'row-4"}' || char(10), 'row-4"}*')""")
         self.assertEqual(self.api.erase("s", entryIds=[ids[4]]).json["erased"], 1)
         until(lambda: self.purged_at() or "does not have 3 lines" in self.broker.log_path.read_text())
         self.assertIsNone(self.purged_at())

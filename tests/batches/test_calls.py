@@ -1,4 +1,4 @@
-"""Every call, and every status that one can have."""
+"""Every endpoint of the HTTP batch API, with its success and error responses."""
 
 import asyncio
 import json
@@ -10,7 +10,7 @@ import time
 
 import pyarrow.ipc
 
-from api import Api, apart, until
+from api import Api, in_thread, until
 from api_case import ApiCase
 from broker import A, stream
 
@@ -22,10 +22,10 @@ except ImportError:
 ARROW = "application/vnd.apache.arrow.stream"
 
 
-class Calls(ApiCase):
+class BatchEndpointTests(ApiCase):
     streams = (stream("t", A), stream("live", None), stream("once", A, exactly_once=True))
 
-    async def test_a_stream_from_its_creation_to_its_end(self):
+    async def test_stream_lifecycle_from_creation_to_deletion(self):
         api = self.api
         made = api.create("events", validator='entry.user_id != ""')
         self.assertEqual(made.status, 201, made.body)
@@ -51,7 +51,7 @@ class Calls(ApiCase):
         self.assertEqual(page["cursor"], page["head"])
         now = api.get("/v1/streams/events").json
         self.assertEqual((now["cursor"], now["entryCount"]), (page["head"], 3))
-        # Rows of any objects go out as they were published, through every door.
+        # Schemaless rows are returned unchanged over both HTTP and WebSocket.
         self.assertEqual([row for _, _, row in await self.broker.log_of("events")], [one["entry"] for one in page["entries"]])
         self.assertEqual((await self.broker.publish("events", '{"any":[1,{"b":null}]}'))[0], {"ok": [4]})
         self.assertEqual(api.read("events", after=page["head"]).json["entries"][0]["entry"], {"any": [1, {"b": None}]})
@@ -77,7 +77,7 @@ class Calls(ApiCase):
         left.close()
         self.assertEqual(len(tables), 3, tables)
 
-    async def test_both_doors_lead_to_the_same_rows(self):
+    async def test_http_and_websocket_share_same_rows(self):
         live, _ = await self.broker.attach("t")
         answer = self.api.insert("t", [{"id": 1, "price": 2}, {"id": 2, "price": 3, "name": "x"}]).json
         seen = []
@@ -86,8 +86,8 @@ class Calls(ApiCase):
         self.assertEqual([row for _, _, row in seen],
                          [{"id": 1, "price": 2.0, "name": None}, {"id": 2, "price": 3.0, "name": "x"}])
         self.assertEqual([offset for offset, _, _ in seen], [one["offset"] for one in answer["entries"]])
-        waiting = apart(Api(self.broker.port).read, "t", after=answer["committedCursor"], wait=30)
-        follower = Follow(self.broker.port, "t", answer["committedCursor"])
+        waiting = in_thread(Api(self.broker.port).read, "t", after=answer["committedCursor"], wait=30)
+        follower = SseClient(self.broker.port, "t", answer["committedCursor"])
         waiting = asyncio.create_task(waiting)
         await asyncio.sleep(0.3)
         began = time.monotonic()
@@ -95,14 +95,14 @@ class Calls(ApiCase):
         page = (await waiting).json
         self.assertLess(time.monotonic() - began, 20)
         self.assertEqual([(one["offset"], one["entry"]["id"]) for one in page["entries"]], [(3, 3)])
-        event = await apart(follower.event)
+        event = await in_thread(follower.event)
         self.assertEqual(event["data"]["offset"], 3)
         self.assertEqual(event["id"], page["cursor"])
         follower.close()
         self.assertEqual([(offset, ts, row) for offset, ts, row in await self.broker.log_of("t")],
                          [(one["offset"], one["ts"], one["entry"]) for one in self.api.everything("t")])
 
-    async def test_the_official_client_sees_what_is_inserted(self):
+    async def test_official_client_receives_inserted_rows(self):
         if not sc:
             self.skipTest("the Python package is not here")
         self.api.create("any")
@@ -116,7 +116,7 @@ class Calls(ApiCase):
                 self.assertEqual(await publisher.send(entry), 2)
             self.assertEqual([one["entry"] for one in self.api.everything(name)], [entry, entry])
 
-    async def test_reads_in_every_form(self):
+    async def test_read_as_pages_ndjson_long_poll_and_sse(self):
         api = self.api
         api.insert("t", [{"id": i, "price": i % 3} for i in range(2500)], returnEntryIds=False)
         want = list(range(2500))
@@ -137,15 +137,15 @@ class Calls(ApiCase):
         empty = api.read("t", after="head", wait=0.3).json
         self.assertGreater(time.monotonic() - began, 0.25)
         self.assertEqual((empty["entries"], empty["cursor"]), ([], empty["head"]))
-        follower = Follow(self.broker.port, "t", None)
+        follower = SseClient(self.broker.port, "t", None)
         events = [follower.event() for _ in range(10)]
         follower.close()
         self.assertEqual([one["data"]["entry"]["id"] for one in events], want[:10])
-        follower = Follow(self.broker.port, "t", None, last_event_id=events[-1]["id"])
+        follower = SseClient(self.broker.port, "t", None, last_event_id=events[-1]["id"])
         self.assertEqual(follower.event()["data"]["entry"]["id"], 10)
         follower.close()
 
-    async def test_record_batches_have_what_pages_have(self):
+    async def test_arrow_response_matches_json_page(self):
         api = self.api
         api.create("any")
         for name in "t", "any":
@@ -165,7 +165,7 @@ class Calls(ApiCase):
                     ]
                     self.assertEqual(found, [(one["offset"], one["ts"], one["entry"]) for one in page["entries"]])
 
-    async def test_the_list_goes_on_behind_a_name(self):
+    async def test_stream_list_paginates_by_name(self):
         for name in "b", "a", "B":
             self.api.create(name)
         for query, names, following in [
@@ -175,7 +175,7 @@ class Calls(ApiCase):
             page = self.api.get("/v1/streams", **query).json
             self.assertEqual(([one["name"] for one in page["streams"]], page["next"]), (names, following), query)
 
-    async def test_what_is_just_within_a_limit_is_taken(self):
+    async def test_requests_exactly_at_limits_are_accepted(self):
         name = "n" * 128
         self.assertEqual(self.api.create(name).status, 201)
         self.assertEqual(self.api.insert(name, [{}], idempotencyKey="é" * 256).status, 200)
@@ -183,20 +183,20 @@ class Calls(ApiCase):
         self.assertEqual(self.api.call("POST", f"/v1/streams/{name}/entries", f'{{"entries":[{entry}]}}'.ljust(8 << 20)).status, 200)
         self.assertEqual([one["entry"] for one in self.api.everything(name)], [{}, json.loads(entry)])
 
-    async def test_who_follows_from_the_head_can_go_on_there_before_the_first_event(self):
+    async def test_sse_from_head_is_resumable_before_first_entry(self):
         self.api.create("h")
-        # First there is no head yet.
+        # In the first iteration the stream is empty and has no head.
         for number in range(2):
-            follower = Follow(self.broker.port, "h", "head")
+            follower = SseClient(self.broker.port, "h", "head")
             told = follower.event()
             follower.close()
             self.assertEqual(list(told), ["id"])
             self.api.insert("h", [{"n": number}])
-            follower = Follow(self.broker.port, "h", "head", last_event_id=told["id"])
+            follower = SseClient(self.broker.port, "h", "head", last_event_id=told["id"])
             self.assertEqual(follower.event()["data"]["entry"], {"n": number})
             follower.close()
 
-    async def test_a_page_has_no_more_than_eight_mebibytes(self):
+    async def test_page_size_is_limited_to_8_mib(self):
         api = self.api
         api.create("wide")
         for size, count in ((1_000_000, 12), (850, 10_000)):
@@ -213,21 +213,21 @@ class Calls(ApiCase):
                     break
                 found, pages, after = found + page, pages + 1, answer.headers["streamcast-cursor"] if headers else answer.json["cursor"]
             self.assertEqual([one["offset"] for one in found], list(range(1, 10_013)))
-            # Nor much less: 12 MB and then 9 MB.
+            # Pages are also nearly full: 12 MB plus 9 MB of rows take three.
             self.assertEqual(pages, 3)
 
-    async def test_readers_wait_where_nothing_was_ever_written(self):
+    async def test_readers_can_wait_on_empty_stream(self):
         api = self.api
         api.create("new")
         for query in ({}, {"offset": 0}, {"offset": 1}, {"after": "head"}):
-            # No boundary but the origin, so whoever goes on until the head has come to it.
+            # Cursor and head are both null, so a client that pages until they are equal stops here.
             self.assertEqual(api.read("new", **query).json, {"entries": [], "cursor": None, "head": None}, query)
         self.assertEqual(api.read("new", offset=2).code, (400, "invalid_request"))
-        follow = Follow(self.broker.port, "new", None, offset=1)
+        follow = SseClient(self.broker.port, "new", None, offset=1)
         other = Api(self.broker.port)
-        waiting = asyncio.create_task(apart(other.read, "new", offset=1, wait=30))
+        waiting = asyncio.create_task(in_thread(other.read, "new", offset=1, wait=30))
         await asyncio.sleep(0.3)
-        # Others are answered meanwhile.
+        # Other requests are served while the readers wait.
         api.close()
         api.timeout = 15
         self.assertEqual(api.get("/healthz").status, 200)
@@ -237,7 +237,7 @@ class Calls(ApiCase):
         follow.close()
         other.close()
 
-    async def test_what_is_wrong_is_told(self):
+    async def test_invalid_requests_get_expected_status_and_error_code(self):
         api = self.api
         api.create("any")
         one = api.insert("t", [{"id": 1, "price": 1}], idempotencyKey="k").json
@@ -284,7 +284,7 @@ class Calls(ApiCase):
             ((409, "idempotency_key_reused"), api.insert("t", [{"id": 2, "price": 1}], idempotencyKey="k")),
             ((413, "request_too_large"), api.insert("any", [{"a": "x" * (1 << 20)}])),
             ((413, "request_too_large"), api.call("POST", "/v1/streams/any/entries", '{"entries":[' + "{}," * 100000 + "{}]}")),
-            # This client sends all of it before it looks for an answer.
+            # This client sends the whole body before it reads the response.
             ((413, "request_too_large"), api.call("POST", path, b" " * ((8 << 20) + 1))),
             ((413, "request_too_large"), api.call("POST", path, b" " * (20 << 20))),
             ((413, "request_too_large"), api.call("PUT", "/v1/streams/t/retention", b" " * (8 << 20))),
@@ -296,7 +296,7 @@ class Calls(ApiCase):
         ]:
             with self.subTest(want=want, body=answer.body[:200]):
                 self.assertEqual(answer.code, want)
-        # More than the limit is refused before it is sent, and while it is sent without a length.
+        # An oversized body is rejected up front by its Content-Length, or during a chunked upload.
         for head in (f"Content-Length: {(8 << 20) + 1}", "Transfer-Encoding: chunked"):
             with socket.create_connection(("127.0.0.1", self.broker.port), timeout=60) as raw:
                 raw.sendall(f"POST {path} HTTP/1.1\r\nHost: x\r\n{head}\r\n\r\n".encode())
@@ -306,10 +306,10 @@ class Calls(ApiCase):
                 except OSError:
                     pass
                 self.assertTrue(raw.recv(4096).startswith(b"HTTP/1.1 413"), head)
-        # Nothing of all this is in the log.
+        # None of the rejected requests stored a row.
         self.assertEqual([entry["cursor"] for entry in api.everything("t")], [one["committedCursor"]])
 
-    async def test_a_full_batch_is_taken_at_once(self):
+    async def test_maximum_size_batch_is_accepted(self):
         self.api.create("any")
         entries = [{"n": i, "text": "x" * 50} for i in range(100_000)]
         began = time.monotonic()
@@ -323,11 +323,11 @@ class Calls(ApiCase):
         lines = self.api.get("/v1/streams/any/entries", {"Accept": "application/x-ndjson"})
         self.assertEqual(lines.body.count(b"\n"), 100_000)
 
-    async def test_a_validator_is_there_before_its_stream(self):
+    async def test_validator_applies_from_moment_of_stream_creation(self):
         names = [f"v{number}" for number in range(20)]
 
         def insert() -> int:
-            """Tries all the time; how often a refused entry was taken."""
+            """Inserts an invalid entry into each stream as soon as it exists; returns how many were not rejected."""
             api, taken = Api(self.broker.port), 0
             for name in names:
                 while (answer := api.insert(name, [{"n": 0}])).status == 404:
@@ -336,66 +336,66 @@ class Calls(ApiCase):
             api.close()
             return taken
 
-        trying = [asyncio.create_task(apart(insert)) for _ in range(3)]
+        trying = [asyncio.create_task(in_thread(insert)) for _ in range(3)]
         for name in names:
-            self.assertEqual((await apart(self.api.create, name, validator="entry.n > 0")).status, 201)
+            self.assertEqual((await in_thread(self.api.create, name, validator="entry.n > 0")).status, 201)
         self.assertEqual(await asyncio.gather(*trying), [0, 0, 0])
 
-    def under_way(self, count: int, call: bytes, body: bytes) -> list[socket.socket]:
-        """Makes a call on so many connections, and reads no answer."""
+    def send_without_reading(self, count: int, call: bytes, body: bytes) -> list[socket.socket]:
+        """Sends the same request on `count` connections without reading the responses."""
         peers = [self.enterContext(socket.create_connection(("127.0.0.1", self.broker.port))) for _ in range(count)]
         for peer in peers:
             peer.sendall(b"%s HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%s" % (call, len(body), body))
         return peers
 
     def large_batches_beside(self, count: int, call: bytes, body: bytes) -> list[socket.socket]:
-        """The same for the stream `slow`, while another takes batches that need a thread."""
+        """Sends `count` requests for the stream `slow`, then asserts that another stream accepts batches that need a worker thread."""
         self.api.create("slow")
         self.api.create("other")
-        slow = self.under_way(count, call, body)
+        slow = self.send_without_reading(count, call, body)
         for _ in range(3):
             self.assertEqual(self.api.insert("other", [{"t": "x" * 100_000}]).status, 200)
         return slow
 
-    async def test_a_slow_validator_keeps_no_other_stream_waiting(self):
+    async def test_slow_validator_does_not_block_other_streams(self):
         for name in ("slow", "other"):
             self.api.create(name, validator="entry.l.all(a, entry.l.all(b, a <= b))")
-        # Each of them is checked for all of its ten seconds.
+        # Each of these batches uses its full validation time limit of 10 s.
         body = json.dumps({"entries": [{"l": [0] * 500}] * 1_000}).encode()
-        slow = self.under_way(6, b"POST /v1/streams/slow/entries", body)
+        slow = self.send_without_reading(6, b"POST /v1/streams/slow/entries", body)
         for _ in range(10):
             self.assertEqual(self.api.insert("other", [{"l": [0]}]).status, 200)
             time.sleep(0.05)
         self.assertEqual(select.select(slow, [], [], 0)[0], [], "none of them had to end first")
 
-    async def test_validators_that_are_slow_to_compile_keep_no_large_batch_waiting(self):
-        # The other case of every letter is looked up as often as is allowed, and then the next expression is refused.
+    async def test_slow_validator_compilation_does_not_block_large_batches(self):
+        # The first regex needs the maximum allowed amount of case folding; the second is invalid.
         source = "entry.t.matches(r'(?i)" + r"[\Wa]" * 31 + "') || entry.t.matches('(')"
         slow = self.large_batches_beside(40, b"PATCH /v1/streams/slow", json.dumps({"validator": source}).encode())
         ended = select.select(slow, [], [], 0)[0]
         self.assertLess(len(ended), 36, "all that were before it had to begin first")
         self.assertIn(b"does not compile", slow[0].recv(4096))
 
-    async def test_erasures_with_long_filters_keep_no_large_batch_waiting(self):
-        # Each is answered as soon as its filter is read: what follows that is refused.
+    async def test_erasures_with_long_filters_do_not_block_large_batches(self):
+        # The unknown field makes each request fail right after its filter is parsed.
         body = b'{"where":{"n":[%s1]},"unknown":1}' % (b"1," * 500_000)
         slow = self.large_batches_beside(20, b"POST /v1/streams/slow/erasures", body)
         self.assertLess(len(select.select(slow, [], [], 0)[0]), 16, "all that were before it had to begin first")
 
-    async def test_who_waits_too_long_for_a_validator_is_told_in_time(self):
+    async def test_insert_queued_too_long_for_validation_gets_429(self):
         self.api.create("slow", validator="entry.l.all(a, entry.l.all(b, a <= b))")
         body = json.dumps({"entries": [{"l": [0] * 500}] * 1_000}).encode()
         waiting = [self.enterContext(socket.create_connection(("127.0.0.1", self.broker.port), 60)) for _ in range(12)]
         for peer in waiting:
             peer.sendall(b"POST /v1/streams/slow/entries HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%s" % (len(body), body))
         time.sleep(2)
-        # The time passes, and no processor is busy for it.
+        # Suspend the broker so that the timeout elapses without using CPU.
         self.broker.process.send_signal(signal.SIGSTOP)
         time.sleep(20)
         self.broker.process.send_signal(signal.SIGCONT)
         self.assertIn(b"429", (peer.recv(12)[9:] for peer in reversed(waiting)))
 
-    async def test_who_has_waited_for_a_validator_is_not_refused_by_it_when_it_is_gone(self):
+    async def test_queued_insert_is_not_rejected_by_removed_validator(self):
         self.api.create("slow", validator="entry.l.all(a, entry.l.all(b, a <= b))")
         body = json.dumps({"entries": [{"l": [0] * 500}] * 4 + [{"l": [1, 0]}]}).encode()
         waiting = [self.enterContext(socket.create_connection(("127.0.0.1", self.broker.port), 60)) for _ in range(30)]
@@ -405,7 +405,7 @@ class Calls(ApiCase):
         self.assertEqual(self.api.call("PATCH", "/v1/streams/slow", {"validator": None}).status, 200)
         self.assertEqual({peer.recv(12)[9:] for peer in waiting}, {b"422", b"200"})
 
-    async def test_a_change_is_answered_with_what_it_changed(self):
+    async def test_concurrent_validator_updates_each_return_own_version(self):
         self.api.create("v")
 
         def change(part: int) -> list:
@@ -417,11 +417,11 @@ class Calls(ApiCase):
             api.close()
             return answers
 
-        answers = sum(await asyncio.gather(*(apart(change, part) for part in range(8))), [])
+        answers = sum(await asyncio.gather(*(in_thread(change, part) for part in range(8))), [])
         self.assertEqual([given for given, _, _ in answers], [shown for _, shown, _ in answers])
         self.assertEqual(sorted(version for _, _, version in answers), list(range(1, 401)))
 
-    async def test_a_validator_changes_between_two_batches(self):
+    async def test_validator_change_is_atomic_with_respect_to_inserts(self):
         api = self.api
         api.create("v", validator="entry.n > 0")
         stop = False
@@ -436,24 +436,24 @@ class Calls(ApiCase):
                     assert answer.status == 422, answer.body
             return accepted
 
-        tasks = [asyncio.create_task(apart(inserting)) for _ in range(4)]
-        # While the strict one holds, nothing gets in; the change decides for every batch that is committed after it.
+        tasks = [asyncio.create_task(in_thread(inserting)) for _ in range(4)]
+        # A change applies to every batch committed after it, so the strict validator admits nothing.
         for round in range(6):
             await asyncio.sleep(0.1)
             validator = "entry.n > 0" if round % 2 else None
-            changed = await apart(api.call, "PATCH", "/v1/streams/v", {"validator": validator})
+            changed = await in_thread(api.call, "PATCH", "/v1/streams/v", {"validator": validator})
             self.assertEqual(changed.json["validatorVersion"], round + 2)
             if validator:
-                before = (await apart(api.get, "/v1/streams/v")).json["cursor"]
+                before = (await in_thread(api.get, "/v1/streams/v")).json["cursor"]
                 await asyncio.sleep(0.15)
-                self.assertEqual((await apart(api.get, "/v1/streams/v")).json["cursor"], before)
+                self.assertEqual((await in_thread(api.get, "/v1/streams/v")).json["cursor"], before)
         stop = True
         accepted = [offset for task in tasks for offset in await task]
         self.assertEqual(sorted(accepted), [one["offset"] for one in api.everything("v")])
 
 
-class Follow:
-    """A reader of server-sent events."""
+class SseClient:
+    """Minimal client for server-sent events."""
 
     def __init__(self, port: int, name: str, after: str | None, last_event_id: str | None = None, offset: int | None = None):
         self.socket = socket.create_connection(("127.0.0.1", port), timeout=60)

@@ -1,4 +1,4 @@
-"""The official client catches up where the batch API has made what it does not know: holes, and streams without a schema."""
+"""Catch-up by the official Python client on streams with batch API features: holes and schemaless rows."""
 
 import asyncio
 
@@ -7,23 +7,23 @@ from api_case import ApiCase
 from broker import A, PATIENCE_S, stream
 
 
-class CatchingUp(ApiCase):
+class ClientCatchUpTests(ApiCase):
     streams = (stream("t", A, max_replay=3),)
 
     def insert(self, ids):
         self.assertEqual(self.api.insert("t", [{"id": each, "price": 1} for each in ids]).status, 200)
 
-    async def test_who_had_every_row_at_an_erasure_goes_on_however_far_behind(self):
+    async def test_catch_up_resumes_at_erasure_marker(self):
         self.insert(range(3))
         self.assertEqual(self.api.erase("t", where={"id": 0}).json["erased"], 1)
         self.insert(range(10, 20))
         await self.offline("flush", "t")
-        # From the marker by a replay; from the row behind it by the table.
+        # Offset 4, the erasure marker, is served by replay; offset 5 is read from the table.
         for offset in (4, 5):
             async with asyncio.timeout(PATIENCE_S), streamcast.connect(self.broker.uri("t"), offset=offset, catch_up=True) as rows:
                 self.assertEqual([(await rows.recv())[0] for _ in range(10)], list(range(5, 15)))
 
-    async def test_a_table_of_texts_is_not_taken_for_the_rows_of_a_stream_without_a_schema(self):
+    async def test_schemaless_stream_does_not_advertise_its_table(self):
         self.api.create("any")
         self.assertEqual(self.api.insert("any", [{"a": 1}]).status, 200)
         _, hello = await self.broker.attach("any")

@@ -1,4 +1,4 @@
-"""Erasures by a filter find rows wherever they are: in the journal, in the table alone, in logs that are over."""
+"""Erasure by filter finds rows in the journal, in the Iceberg table and in finished logs."""
 
 import base64
 import json
@@ -11,7 +11,7 @@ from broker import A, PATIENCE_S, stream
 WIDER = A | {"properties": A["properties"] | {"more": {"type": ["string", "null"]}}}
 
 
-class Everywhere(ApiCase):
+class FilterErasureTests(ApiCase):
     streams = (stream("t", A),)
 
     def insert(self, *names):
@@ -24,7 +24,7 @@ class Everywhere(ApiCase):
         self.assertEqual((answer.status, answer.json.get("erased")), (200, expected), answer.body)
 
     async def in_tables(self, wanted) -> None:
-        """Waits until the tables have the rows with these ids and no others."""
+        """Waits until the tables contain exactly the ids in `wanted`."""
         hint = f"file://{self.broker.root}/t/t.metadata/version-hint.text"
         deadline = time.monotonic() + PATIENCE_S
         while True:
@@ -32,17 +32,17 @@ class Everywhere(ApiCase):
                 async with await streamcast.Stream.snapshot(hint, memory_cache=False) as snapshot:
                     found = sorted((await snapshot.scan(columns=["id"]).read_all())["id"].to_pylist())
             except streamcast.SnapshotUnavailable as changed:
-                # The document was read before the rows went and the table after it: the client asks to read again.
+                # The purge committed between reading the stream metadata and the table; the client asks for a retry.
                 found = str(changed)
             if found == wanted or time.monotonic() > deadline:
                 return self.assertEqual(found, wanted)
 
-    async def test_a_filter_reaches_every_row(self):
+    async def test_filter_erases_rows_in_journal_table_and_finished_logs(self):
         self.next = 0
         self.insert("a", "b", "a", None)
         await self.offline("flush", "t", "--evict")
         self.insert("a", "b")
-        # Rows 0 to 3 are in the table alone, and no replay gives them.
+        # Rows 0 to 3 are only in the table and cannot be replayed.
         self.erase(3, name="a")
         self.erase(0, name="a")
         await self.offline("flush", "t")
@@ -53,14 +53,14 @@ class Everywhere(ApiCase):
         await self.offline("migrate", "t", "--schema", str(wider))
         self.insert("b", "c")
         self.assertEqual([entry["entry"]["id"] for entry in self.api.everything("t")], [6, 7])
-        # The log that is over lacks the column, so it is null there.
+        # The finished log lacks this column, so it counts as null there.
         self.erase(1, more=None, id=[3, 99])
         self.erase(3, name="b")
         self.erase(0, name="b", more="x")
         await self.offline("flush", "t")
         await self.in_tables([7])
         self.assertEqual(self.api.get("/v1/streams/t").json["entryCount"], 1)
-        # Nothing is left to replay, and reading from the origin is no error.
+        # With nothing left to replay, reading from the start returns an empty page.
         await self.offline("flush", "t", "--evict")
         self.assertEqual((self.api.read("t").status, self.api.read("t").json["entries"]), (200, []))
         self.erase(1, name="c")
@@ -72,7 +72,7 @@ def hashes(encoding: str) -> dict:
     return {"type": "object", "properties": {"h": {"type": "string", "contentEncoding": encoding}}, "required": ["h"]}
 
 
-class Lifelong(ApiCase):
+class StreamLifecycleErasureTests(ApiCase):
     async def migrate(self, schema: dict) -> None:
         (self.broker.home / "next.json").write_text(json.dumps(schema))
         await self.offline("migrate", "t", "--schema", str(self.broker.home / "next.json"))
@@ -80,7 +80,7 @@ class Lifelong(ApiCase):
     def insert(self, *texts: str) -> None:
         self.assertEqual(self.api.insert("t", [{"h": text} for text in texts]).status, 200)
 
-    async def test_a_filter_means_the_same_bytes_however_a_log_has_written_them(self):
+    async def test_filter_matches_bytes_across_encoding_migrations(self):
         self.api.create("t")
         self.insert("DEADBEEF", "deadbeef", "00")
         await self.migrate(hashes("base16"))
@@ -88,11 +88,11 @@ class Lifelong(ApiCase):
         self.assertEqual(self.api.erase("t", where={"h": "deadbeef"}).json["erased"], 3)
         await self.migrate(hashes("base64"))
         self.insert("AQI=")
-        # Also base64, of other bytes.
+        # This text is also valid base64, but decodes to different bytes.
         self.assertEqual(self.api.erase("t", where={"h": "11112222"}).json["erased"], 0)
         self.assertEqual(self.api.erase("t", where={"h": "AQI="}).json["erased"], 2)
 
-    async def test_a_filter_finds_each_of_many_values_whose_texts_had_another_order_in_a_log(self):
+    async def test_multi_value_filter_matches_when_encodings_sort_differently(self):
         values = [bytes([first, 1, 2]) for first in range(0, 256, 8)]
         self.api.create("t", schema=hashes("base16"))
         self.insert(*(value.hex() for value in values))
@@ -100,7 +100,7 @@ class Lifelong(ApiCase):
         texts = [base64.b64encode(value).decode() for value in values]
         self.assertEqual(self.api.erase("t", where={"h": texts[1:]}).json["erased"], len(values) - 1)
 
-    async def test_holes_in_what_retention_has_dropped_are_not_taken_off_the_count_after_a_restore(self):
+    async def test_entry_count_after_restore_ignores_holes_below_retention_floor(self):
         self.api.create("t", schema=hashes("base16"))
         self.insert(*["00"] * 8, "01")
         self.assertEqual(self.api.erase("t", where={"h": "00"}).json["erased"], 8)
@@ -117,7 +117,7 @@ class Lifelong(ApiCase):
         self.insert("AQI=", "AQI=")
         self.assertEqual(self.api.get("/v1/streams/t").json["entryCount"], 2)
 
-    async def test_no_stream_is_made_whose_table_the_official_client_would_find_empty(self):
+    async def test_create_is_refused_when_table_path_contains_uri_delimiter(self):
         self.api.close()
         await self.broker.stop()
         self.broker.root = self.broker.home / "job#1"

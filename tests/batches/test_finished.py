@@ -1,4 +1,4 @@
-"""Cursors and erasures where a migration has finished a log."""
+"""Cursors and erasures on a log that was finished by a migration."""
 
 import json
 import time
@@ -10,7 +10,7 @@ from broker import A
 WIDER = A | {"properties": A["properties"] | {"more": {"type": ["string", "null"]}}}
 
 
-class Finished(ApiCase):
+class FinishedLogTests(ApiCase):
     config = {"maintenance": {"clean_every": 0.2, "flush_every": 0.5, "publish_every": 0.2}}
 
     async def asyncSetUp(self):
@@ -26,14 +26,14 @@ class Finished(ApiCase):
     def purged(self) -> bool:
         return all(erasure["purgedAt"] for erasure in self.api.get("/v1/streams/t/erasures").json["erasures"])
 
-    async def test_who_has_had_the_last_row_goes_on_although_an_erasure_came_after_it(self):
+    async def test_cursor_at_last_row_survives_erasure_and_migration(self):
         self.api.erase("t", where={"id": 1})
         await self.migrate()
         self.api.insert("t", [{"id": 3, "price": 1}])
         self.assertEqual([entry["offset"] for entry in self.api.everything("t", after=self.made["committedCursor"])], [4])
         self.assertEqual(self.api.read("t", after=self.made["startCursor"]).code, (410, "cursor_expired"))
 
-    async def test_an_expired_cursor_is_told_one_that_works_although_the_next_log_has_lost_rows_too(self):
+    async def test_cursor_expired_error_gives_usable_earliest_cursor(self):
         await self.migrate()
         self.api.insert("t", [{"id": 3, "price": 1}])
         await self.offline("flush", "t", "--evict")
@@ -41,7 +41,7 @@ class Finished(ApiCase):
         earliest = self.api.read("t", after=self.made["startCursor"]).json["error"]["details"]["earliest"]
         self.assertEqual([entry["offset"] for entry in self.api.everything("t", after=earliest)], [4])
 
-    async def test_a_file_that_a_crash_left_half_written_goes_with_the_purge(self):
+    async def test_purge_deletes_temporary_file_left_by_crash(self):
         await self.migrate()
         [sealed] = (self.broker.root / "t/t").rglob("data/sealed/*.parquet")
         left = sealed.parent.with_name("compacted") / ".left.parquet.tmp"
@@ -50,17 +50,17 @@ class Finished(ApiCase):
         self.assertEqual(self.api.erase("t", where={"id": 1}).json["erased"], 1)
         until(lambda: not left.exists())
 
-    async def test_an_older_table_that_somebody_has_deleted_holds_up_no_purge(self):
-        # A flush between the insert and the erasure would put the row into a file, which would be kept for an hour.
+    async def test_externally_deleted_old_table_does_not_block_purge(self):
+        # Disable flushing: a file sealed between the insert and the erasure would be retained for an hour.
         self.broker.config["maintenance"] = self.config["maintenance"] | {"flush_every": 0}
         await self.migrate()
-        # At one stroke: the broker would write the hint again of a table that has lost only that so far.
+        # Rename atomically: the broker would rewrite the version hint of a partly deleted table.
         (self.broker.root / "t/t/published").rename(self.broker.home / "deleted")
         made = self.api.insert("t", [{"id": 3, "price": 1}]).json
         self.assertEqual(self.api.erase("t", entryIds=[made["entries"][0]["id"]]).json["erased"], 1)
         until(self.purged)
 
-    async def test_nothing_counts_as_purged_while_a_dropped_log_is_there(self):
+    async def test_erasure_is_not_purged_while_dropped_log_still_exists(self):
         await self.migrate()
         time.sleep(1)
         self.api.call("PUT", "/v1/streams/t/retention", {"maxAgeS": 1})

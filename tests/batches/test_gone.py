@@ -1,4 +1,4 @@
-"""Clients that go away before they are answered: what was begun ends as if they had stayed."""
+"""Operations run to completion when the client disconnects before the response; cleanup of deleted streams."""
 
 import json
 import socket
@@ -10,11 +10,11 @@ from api import until
 from api_case import ApiCase
 from broker import PATIENCE_S, metrics
 
-# Moments after the request at which the client leaves, from before it is read to after it is answered.
-LEAVES_S = [step * 0.0004 for step in range(25)]
+# Disconnect delays, ranging from before the request is read to after it is answered.
+DISCONNECT_DELAYS_S = [step * 0.0004 for step in range(25)]
 
 
-def ask_and_leave(port: int, method: str, path: str, body=None, after_s: float = 0) -> None:
+def send_and_disconnect(port: int, method: str, path: str, body=None, after_s: float = 0) -> None:
     """Sends a request and closes the connection without reading an answer."""
     body = b"" if body is None else json.dumps(body).encode()
     head = f"{method} {path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n\r\n".encode()
@@ -23,25 +23,25 @@ def ask_and_leave(port: int, method: str, path: str, body=None, after_s: float =
         time.sleep(after_s)
 
 
-class Gone(ApiCase):
+class DisconnectAndDeletionTests(ApiCase):
     @asynccontextmanager
     async def stopped(self):
-        """The journal, while no broker serves it."""
+        """Stops the broker, yields a connection to its journal, then restarts it."""
         self.api.close()
         await self.broker.stop()
         with closing(sqlite3.connect(self.broker.root / "journal.db")) as journal, journal:
             yield journal
         await self.broker.start()
 
-    async def test_a_validator_that_was_recorded_is_the_one_that_is_used(self):
+    async def test_active_validator_matches_journal_after_disconnect(self):
         self.api.create("v")
-        for number, after_s in enumerate(LEAVES_S):
-            ask_and_leave(self.broker.port, "PATCH", "/v1/streams/v", {"validator": f"entry.n > {number}"}, after_s)
-            # Either validator is right; none of them is lost between the journal and the requests.
+        for number, after_s in enumerate(DISCONNECT_DELAYS_S):
+            send_and_disconnect(self.broker.port, "PATCH", "/v1/streams/v", {"validator": f"entry.n > {number}"}, after_s)
+            # Both the old and the new validator accept this row; the insert must not fail on a version mismatch.
             self.assertEqual(self.api.insert("v", [{"n": 1000}]).status, 200, (number, after_s))
-        # A new connection is taken after those that were left, whose changes may still be on their way.
+        # A new connection is accepted after the abandoned ones, whose changes may still be in progress.
         self.api.close()
-        until(self.is_alone)
+        until(self.is_only_connection)
         self.assertEqual(self.api.call("PATCH", "/v1/streams/v", {"validator": "entry.n > 5"}).status, 200)
         known = self.api.get("/v1/streams/v").json["validatorVersion"]
         self.assertEqual(self.api.insert("v", [{"n": 5}]).code, (422, "validation_failed"))
@@ -49,12 +49,12 @@ class Gone(ApiCase):
         self.api.close()
         self.assertEqual(self.api.get("/v1/streams/v").json["validatorVersion"], known)
 
-    def is_alone(self) -> bool:
-        """Whether the broker has no connection but the one that asks."""
+    def is_only_connection(self) -> bool:
+        """Returns whether this client has the broker's only open connection."""
         found = metrics(self.api.get("/metrics").body.decode())
         return sum(count for name, count in found.items() if name.startswith(("streamcast_connections{", "streamcast_http_connections"))) == 1
 
-    async def test_a_validator_of_another_version_can_be_replaced(self):
+    async def test_stored_validator_that_no_longer_compiles_can_be_replaced(self):
         self.api.create("v", validator="entry.n > 1")
         self.assertEqual(self.api.insert("v", [{"n": 2}]).status, 200)
         async with self.stopped() as journal:
@@ -62,7 +62,7 @@ class Gone(ApiCase):
         self.assertEqual(self.api.get("/v1/streams/v").json["validator"], "entry.n.isOld()")
         self.assertEqual(len(self.api.everything("v")), 1)
         self.assertEqual(self.api.get("/v1/streams").json["streams"][0]["validatorVersion"], 1)
-        # It may take long to compile, and only inserts need it.
+        # Validators are compiled lazily, on the first insert, because compilation can be slow.
         self.assertNotIn("does not compile", self.broker.log_path.read_text())
         refused = self.api.insert("v", [{"n": 2}])
         self.assertEqual(refused.status, 503)
@@ -70,13 +70,13 @@ class Gone(ApiCase):
         self.assertEqual(self.api.call("PATCH", "/v1/streams/v", {"validator": "entry.n > 2"}).status, 200)
         self.assertEqual((self.api.insert("v", [{"n": 2}]).status, self.api.insert("v", [{"n": 3}]).status), (422, 200))
 
-    async def test_what_was_erased_is_counted(self):
+    async def test_entry_count_matches_erasures_after_disconnect(self):
         self.api.create("e")
-        ids = [one["id"] for one in self.api.insert("e", [{"n": n} for n in range(len(LEAVES_S))]).json["entries"]]
-        for entry, after_s in zip(ids, LEAVES_S):
-            ask_and_leave(self.broker.port, "POST", "/v1/streams/e/erasures", {"entryIds": [entry]}, after_s)
+        ids = [one["id"] for one in self.api.insert("e", [{"n": n} for n in range(len(DISCONNECT_DELAYS_S))]).json["entries"]]
+        for entry, after_s in zip(ids, DISCONNECT_DELAYS_S):
+            send_and_disconnect(self.broker.port, "POST", "/v1/streams/e/erasures", {"entryIds": [entry]}, after_s)
 
-        # What came after the client had gone may not have been read at all, or be read only now.
+        # An abandoned request may be processed late or not at all.
         time.sleep(0.5)
         until(lambda: self.recorded() > 0)
         until(lambda: len({len(ids) - self.recorded(), self.api.get("/v1/streams/e").json["entryCount"], len(self.api.everything("e"))}) == 1)
@@ -84,25 +84,25 @@ class Gone(ApiCase):
     def recorded(self) -> int:
         return sum(one["erased"] for one in self.api.get("/v1/streams/e/erasures").json["erasures"])
 
-    async def test_a_stream_that_was_deleted_is_cleared_away(self):
+    async def test_deletion_completes_after_disconnect(self):
         streams = []
-        for number, after_s in enumerate(LEAVES_S[::3]):
+        for number, after_s in enumerate(DISCONNECT_DELAYS_S[::3]):
             streams.append(self.api.create(f"d{number}").json)
-            ask_and_leave(self.broker.port, "DELETE", f"/v1/streams/d{number}", None, after_s)
+            send_and_disconnect(self.broker.port, "DELETE", f"/v1/streams/d{number}", None, after_s)
             time.sleep(0.03)
-        # The journal is scrubbed once for all of them, and then not for a while.
+        # Journal scrubbing is rate limited, so start all deletions before waiting for any.
         deleted = [until(lambda: self.settled(made)) for made in streams].count("deleted")
-        # On a machine that is slow it takes longer until what was asked is read.
-        after_s = LEAVES_S[-1]
+        # On a slow machine, increase the delay until a request is read before the disconnect.
+        after_s = DISCONNECT_DELAYS_S[-1]
         while not deleted:
             after_s *= 2
             self.assertLess(after_s, PATIENCE_S, "nothing was ever deleted")
             made = self.api.create("later").json
-            ask_and_leave(self.broker.port, "DELETE", f"/v1/streams/{made['id']}", None, after_s)
+            send_and_disconnect(self.broker.port, "DELETE", f"/v1/streams/{made['id']}", None, after_s)
             deleted += until(lambda: self.settled(made)) == "deleted"
             self.api.call("DELETE", f"/v1/streams/{made['id']}")
 
-    async def test_a_stream_that_is_deleted_has_left_no_byte(self):
+    async def test_deleted_stream_leaves_no_row_data_on_disk(self):
         made = self.api.create("d").json
         for _ in range(5):
             self.assertEqual(self.api.insert("d", [{"n": "GONE" * 100}] * 200).status, 200)
@@ -111,11 +111,11 @@ class Gone(ApiCase):
         until(lambda: self.settled(made) == "deleted")
         self.assertEqual(self.files_with(b"GONE"), [])
 
-    async def test_the_marks_of_a_deleted_stream_go_in_steps(self):
+    async def test_marks_of_deleted_stream_are_removed_in_multiple_transactions(self):
         made = self.api.create("m").json
         async with self.stopped() as journal:
             journal.executemany("INSERT INTO marks SELECT id, ?, 1, 0, 0 FROM streams WHERE name = 'm'", [(f"p{n:05}",) for n in range(20_000)])
-            # It undoes the transaction that comes to the last one.
+            # Abort the transaction that deletes the last mark.
             journal.execute("CREATE TRIGGER last BEFORE DELETE ON marks WHEN old.publisher = 'p19999' BEGIN SELECT raise(ABORT, 'kept'); END")
         self.assertEqual(self.api.call("DELETE", "/v1/streams/m").status, 202)
         until(lambda: "cannot be cleared yet" in self.broker.log_path.read_text())
@@ -126,7 +126,7 @@ class Gone(ApiCase):
         async with self.stopped() as journal:
             self.assertEqual(journal.execute("SELECT count(*) FROM marks").fetchone(), (0,))
 
-    async def test_the_holes_and_erasures_of_a_deleted_stream_go_in_steps(self):
+    async def test_holes_and_erasures_of_deleted_stream_are_removed_in_multiple_transactions(self):
         made = self.api.create("h").json
         async with self.stopped() as journal:
             markers = [(marker,) for marker in range(1, 20_001)]
@@ -134,7 +134,7 @@ class Gone(ApiCase):
             journal.executemany("INSERT INTO erasures SELECT id, ?, 0, 1, 2 FROM streams WHERE name = 'h'", markers)
             journal.execute("UPDATE streams SET end_offset = 20001 WHERE name = 'h'")
             for table in ("erasures", "skipped"):
-                # It undoes the transaction that comes to the last one.
+                # Abort the transaction that deletes the last row.
                 journal.execute(f"CREATE TRIGGER last_{table} BEFORE DELETE ON {table} WHEN old.marker = 20000 BEGIN SELECT raise(ABORT, 'kept {table}'); END")
         self.assertEqual(self.api.call("DELETE", "/v1/streams/h").status, 202)
         for table in ("erasures", "skipped"):
@@ -150,7 +150,7 @@ class Gone(ApiCase):
         return [path.name for path in self.broker.root.rglob("*") if path.is_file() and text in path.read_bytes()]
 
     def settled(self, made: dict):
-        """What a stream is in the end: "active" if nothing was begun, "deleted" if all of it was done."""
+        """Returns "active" if no deletion has begun, "deleted" if it is complete, and None otherwise."""
         answer = self.api.get(f"/v1/streams/{made['id']}")
         match answer.status:
             case 200:
@@ -158,7 +158,7 @@ class Gone(ApiCase):
             case 410 if answer.json["error"]["details"]["state"] == "deleted":
                 return "deleted"
 
-    async def test_what_is_asked_of_a_deleted_stream_does_not_reach_the_next_of_its_name(self):
+    async def test_request_for_deleted_stream_does_not_affect_recreated_stream(self):
         for method, path, body in [("PUT", "/retention", b'{"maxAgeS":1}'), ("PATCH", "", b'{"validator":"false"}'),
                                    ("POST", "/erasures", b'{"where":{"a":1}}'), ("POST", "/entries", b'{"entries":[{"a":9}]}')]:
             old = self.api.create("again").json["id"]

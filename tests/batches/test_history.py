@@ -1,4 +1,4 @@
-"""Cursors and erasures under random histories, judged by a model; retries and erasures through kill -9."""
+"""Randomized model test of cursors and erasures, and tests of idempotent retries and erasures across SIGKILL."""
 
 import asyncio
 import json
@@ -15,23 +15,23 @@ from api_case import ApiCase
 from broker import A, PATIENCE_S, Peer, stream
 
 
-class History(ApiCase):
+class CursorAndErasureHistoryTests(ApiCase):
     streams = (stream("t", A),)
 
-    async def test_a_cursor_names_the_same_boundary_for_ever(self):
-        """Inserts, publishes, erasures, stops and kills in any order: every cursor ever given reads what the model says."""
+    async def test_cursors_match_model_under_random_operations(self):
+        """After any sequence of inserts, publishes, erasures and restarts, every cursor reads the rows that the model predicts."""
         seed = random.randrange(1 << 30)
-        dice = random.Random(seed)
+        rng = random.Random(seed)
         api, next_id = self.api, 0
-        log: list[dict] = []  # what is there: offset, id, entry id
-        cursors: list[tuple[str, int]] = []  # every cursor ever given, and the offset after it
+        log: list[dict] = []  # live rows: offset, id, entry id
+        cursors: list[tuple[str, int]] = []  # every cursor returned so far, with the next offset
         batches: list[str] = []
         last = 0  # the highest offset that a row ever had
         for step in range(160):
             with self.subTest(seed=seed, step=step):
-                roll = dice.random()
+                roll = rng.random()
                 if roll < 0.45:
-                    count = dice.choice([1, 1, 2, 5, 60])
+                    count = rng.choice([1, 1, 2, 5, 60])
                     answer = api.insert("t", [{"id": next_id + i, "price": 1} for i in range(count)]).json
                     batches.append(answer["batchId"])
                     self.assertEqual(answer["entries"][0]["offset"], answer["offset"])
@@ -42,38 +42,38 @@ class History(ApiCase):
                     self.assertEqual(answer["committedCursor"], answer["entries"][-1]["cursor"])
                     next_id += count
                 elif roll < 0.65:
-                    count = dice.choice([1, 3])
+                    count = rng.choice([1, 3])
                     frame = json.dumps([{"id": next_id + i, "price": 1} for i in range(count)])
                     (reply,) = await self.broker.publish("t", frame)
                     log += [{"offset": offset, "id": next_id + i} for i, offset in enumerate(reply["ok"])]
                     next_id += count
                 elif roll < 0.85 and log:
-                    if dice.random() < 0.5:
-                        victims = [one for one in dice.sample(log, min(len(log), dice.choice([1, 2, 40]))) if "entry" in one]
+                    if rng.random() < 0.5:
+                        victims = [one for one in rng.sample(log, min(len(log), rng.choice([1, 2, 40]))) if "entry" in one]
                         if not victims:
                             continue
                         answer = api.erase("t", entryIds=[one["entry"] for one in victims]).json
                     else:
-                        victims = [dice.choice(log)]
+                        victims = [rng.choice(log)]
                         answer = api.erase("t", where={"id": victims[0]["id"]}).json
                     self.assertEqual(answer["erased"], len(victims))
                     batches.append(answer["batchId"])
                     gone = {one["offset"] for one in victims}
                     log = [one for one in log if one["offset"] not in gone]
                 elif roll < 0.9:
-                    await self.broker.restart(kill=dice.random() < 0.5)
+                    await self.broker.restart(kill=rng.random() < 0.5)
                     api.close()
                 head = api.get("/v1/streams/t").json
                 self.assertEqual(head["entryCount"], len(log))
                 if head["cursor"]:
                     last = max([last] + [one["offset"] for one in log])
                     cursors.append((head["cursor"], last + 1))
-                probe = dice.choice(cursors) if cursors else (None, 0)
-                found = api.everything("t", after=probe[0], limit=dice.choice([17, 1000]))
+                probe = rng.choice(cursors) if cursors else (None, 0)
+                found = api.everything("t", after=probe[0], limit=rng.choice([17, 1000]))
                 self.assertEqual([(one["offset"], one["entry"]["id"]) for one in found],
                                  [(one["offset"], one["id"]) for one in log if one["offset"] >= probe[1]])
                 by_offset = {one["offset"]: one for one in log}
-                for one in dice.sample(found, min(len(found), 20)):
+                for one in rng.sample(found, min(len(found), 20)):
                     cursors.append((one["cursor"], one["offset"] + 1))
                     known = by_offset[one["offset"]]
                     self.assertEqual(known.setdefault("entry", one["id"]), one["id"])
@@ -83,7 +83,7 @@ class History(ApiCase):
         self.assertEqual([(offset, row["id"]) for offset, _, row in await self.broker.log_of("t")],
                          [(one["offset"], one["id"]) for one in log])
 
-    async def test_what_is_erased_is_gone_from_the_disk(self):
+    async def test_purged_rows_are_removed_from_disk(self):
         api = self.api
         answer = api.insert("t", [{"id": i, "price": i, "name": f"secret-{i}"} for i in range(2000)]).json
         ids = [one["id"] for one in answer["entries"]]
@@ -97,7 +97,7 @@ class History(ApiCase):
         self.assertEqual(api.erase("t", entryIds=ids[:2]).json["erased"], 0)
         self.assertEqual(api.call("POST", "/v1/streams/t/erasures", body | {"entryIds": ids[:1]}).code, (409, "idempotency_key_reused"))
         until(lambda: api.erase("t", **body).json["purgedAt"])
-        # At that moment, and in the write-ahead log as well, which a stop takes away.
+        # Check while the broker runs, so that the WAL is included; shutdown would remove it.
         on_disk = b"".join(path.read_bytes() for path in self.broker.root.glob("*.db*"))
         self.assertEqual(gone & {int(i) for i in re.findall(rb'"secret-(\d+)(?=")', on_disk)}, set())
         self.assertTrue(b'"secret-2"' in on_disk, "the test would find nothing")
@@ -106,11 +106,11 @@ class History(ApiCase):
                          (True, marker.json["batchId"], marker.json["cursor"]))
         listed = api.get("/v1/streams/t/erasures").json["erasures"]
         self.assertEqual([one["erased"] for one in listed], [0, len(gone)])
-        # Whoever was to go on at a row that is gone goes on behind it.
+        # A subscriber that resumes at an erased offset continues with the next live row.
         peer, hello = await self.broker.attach("t", "?offset=2")
         self.assertEqual(json.loads((await peer.take())[0])[2]["id"], 2)
         peer.close()
-        # The next row is delivered to whoever follows, with an offset that was never given.
+        # Live subscribers get the next row, and its offset is not a reused one.
         answer = api.insert("t", [{"id": 5000, "price": 1}]).json
         offset, _, row = json.loads((await live.take())[0])
         self.assertEqual((offset, row["id"]), (answer["offset"], 5000))
@@ -130,7 +130,7 @@ class History(ApiCase):
         self.assertIn('"secret-2"', bodies)
         await self.broker.start()
 
-    async def test_who_is_behind_is_not_sent_what_was_erased(self):
+    async def test_lagging_subscriber_does_not_receive_erased_rows(self):
         self.api.create("large")
         peer = await Peer.open(self.broker.port, "/large", receive_buffer=65_536)
         await peer.first()
@@ -148,11 +148,11 @@ class History(ApiCase):
         peer.abort()
 
     def threads(self, *works) -> list[asyncio.Future]:
-        """Each begins at once on a thread of its own; who waits for one gets what it has raised."""
+        """Runs each callable in its own thread and returns awaitable futures."""
         pool = self.enterContext(ThreadPoolExecutor(len(works)))
         return [asyncio.wrap_future(pool.submit(work)) for work in works]
 
-    async def test_rows_come_while_others_are_erased(self):
+    async def test_replay_progresses_during_continuous_erasures(self):
         rows = [{"id": number, "price": 1, "name": "x" * 20} for number in range(500)]
         ids = [entry["id"] for _ in range(8) for entry in self.api.insert("t", rows).json["entries"]]
         over = threading.Event()
@@ -174,7 +174,7 @@ class History(ApiCase):
         over.set()
         await erasing
 
-    async def test_concurrent_retries_end_in_one_commit(self):
+    async def test_concurrent_retries_commit_once(self):
         body = {"entries": [{"id": 1, "price": 1}], "idempotencyKey": "same"}
         answers = []
 
@@ -188,7 +188,7 @@ class History(ApiCase):
         self.assertEqual({json.dumps(one | {"duplicate": None}) for one in answers}.__len__(), 1)
         self.assertEqual(len(self.api.everything("t")), 1)
 
-    async def test_retries_through_kills_end_in_one_commit_each(self):
+    async def test_retries_across_kills_commit_each_batch_once(self):
         results, lock, over = {}, threading.Lock(), threading.Event()
 
         def producer(number: int):
@@ -211,7 +211,7 @@ class History(ApiCase):
         threads = self.threads(*(partial(producer, number) for number in range(6)))
         self.addCleanup(over.set)
         kills, began = 0, time.monotonic()
-        # On a machine that is slow it takes longer until there is enough to judge.
+        # On a slow machine, keep running until enough batches are acknowledged.
         while (spent := time.monotonic() - began) < 11 or (len(results) <= 50 and spent < 3 * PATIENCE_S):
             await asyncio.sleep(random.uniform(0.2, 0.6) * max(1, spent / 11))
             await self.broker.restart(kill=True)
@@ -225,7 +225,7 @@ class History(ApiCase):
         for key, answer in results.items():
             number, index = map(int, key.split("-"))
             self.assertEqual(found[number, index], [answer["offset"], answer["offset"] + 1], key)
-        # One that was never answered may be there as well, once.
+        # Each producer's last batch may have been committed, once, without a response.
         self.assertLessEqual(len(found) - len(results), len(threads))
         self.assertTrue(all(len(offsets) == 2 for offsets in found.values()))
         print(f"({kills} kills, {len(results)} batches)", end=" ")

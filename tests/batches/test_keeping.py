@@ -1,4 +1,4 @@
-"""How long rows are kept, set over HTTP, and reading from an offset."""
+"""Batch API: retention, reading from an offset, and streams declared through the control API."""
 
 import asyncio
 import json
@@ -14,14 +14,14 @@ from broker import A, Closed, row, stream
 RETENTION = "/v1/streams/{}/retention"
 
 
-class Keeping(ApiCase):
+class RetentionAndOffsetTests(ApiCase):
     streams = (stream("t", A), stream("live", None))
     config = {"maintenance": {"clean_every": 0.5, "flush_every": 1, "publish_every": 0.5}}
 
     def set(self, name, body, **headers):
         return self.api.call("PUT", RETENTION.format(name), body, headers)
 
-    async def test_it_is_seen_set_and_survives(self):
+    async def test_retention_is_validated_and_survives_restart(self):
         api, kept = self.api, RETENTION.format("t")
         nothing = {"maxAgeS": None, "firstOffset": 1, "pendingFloor": None, "pendingSince": None}
         self.assertEqual(api.get(kept).json, nothing)
@@ -33,7 +33,7 @@ class Keeping(ApiCase):
         self.assertEqual(self.set("live", {"maxAgeS": 9}).code, (409, "stream_not_durable"))
         self.assertEqual(self.set("nope", {"maxAgeS": 9}).code, (404, "stream_not_found"))
         self.assertEqual(api.get(RETENTION.format("nope")).code, (404, "stream_not_found"))
-        # A page of another site may not.
+        # Cross-origin requests are forbidden.
         self.assertEqual(self.set("t", {"maxAgeS": 9}, Origin="http://elsewhere.example").code, (403, "forbidden"))
         self.assertEqual((api.call("DELETE", kept).status, api.call("DELETE", kept).headers["allow"]), (405, "GET, HEAD, PUT"))
         await self.broker.restart(kill=True)
@@ -41,7 +41,7 @@ class Keeping(ApiCase):
         self.assertEqual(api.get(kept).json["maxAgeS"], 86_400)
         self.assertIsNone(self.set("t", {"maxAgeS": None}).json["maxAgeS"])
 
-    async def test_nothing_is_changed_by_a_call_of_which_a_part_would_be_passed_over(self):
+    async def test_write_with_unsupported_query_or_precondition_is_rejected(self):
         api, path = self.api, "/v1/streams/e"
         api.create("e")
         api.insert("e", [{"user": "a"}, {"user": "b"}])
@@ -54,10 +54,10 @@ class Keeping(ApiCase):
                 self.assertEqual(api.call(method, target + query, body, headers).code, (400, "invalid_request"), (method, target, query, headers))
         self.assertEqual(api.call("DELETE", path, some).code, (400, "invalid_request"))
         self.assertEqual((api.get(path).json, api.get(RETENTION.format("e")).json["maxAgeS"], api.get("/v1/streams/f").status), (before, None, 404))
-        # These say nothing.
+        # An empty query, an empty JSON object and `If-Match: *` have no effect and are accepted.
         self.assertEqual(api.call("DELETE", path + "?", b"2\r\n{}\r\n0\r\n\r\n", {"Transfer-Encoding": "chunked", "If-Match": "*"}).status, 202)
 
-    async def test_what_is_too_old_is_cut_off_soon(self):
+    async def test_retention_advances_first_offset_past_old_rows(self):
         api = self.api
         row = {"id": 1, "price": 1.5, "name": None}
         self.assertEqual(api.insert("t", [row] * 5).status, 200)
@@ -70,7 +70,7 @@ class Keeping(ApiCase):
         self.assertLess(abs(time.time() - time.mktime(time.strptime(kept["pendingSince"][:19], "%Y-%m-%dT%H:%M:%S")) + time.timezone), 120)
         self.assertEqual(api.insert("t", [row]).json["offset"], 6)
 
-    async def test_a_cursor_has_expired_also_where_a_stream_is_restored_without_a_row(self):
+    async def test_cursor_expires_on_stream_restored_without_rows(self):
         api, lost = self.api, self.broker.root
         made = api.insert("t", [{"id": 1, "price": 1.5}] * 5).json
         api.close()
@@ -85,7 +85,7 @@ class Keeping(ApiCase):
         self.assertEqual(expired.code, (410, "cursor_expired"))
         self.assertEqual(expired.json["error"]["details"]["earliest"], made["committedCursor"])
 
-    async def test_reading_begins_at_an_offset(self):
+    async def test_read_starts_at_given_offset(self):
         api = self.api
         api.create("events")
         made = api.insert("events", [{"n": number} for number in range(1, 11)]).json
@@ -103,24 +103,24 @@ class Keeping(ApiCase):
         self.assertEqual([json.loads(line)["offset"] for line in answer.body.splitlines()], [9, 10])
 
 
-class Named(ApiCase):
-    """A stream whose name in the configuration looks like an id."""
+class IdLikeStreamNameTests(ApiCase):
+    """A configured stream whose name has the form of a stream id."""
 
     streams = (stream("str_" + "0" * 32, A),)
 
-    async def test_a_stream_is_found_by_a_name_that_looks_like_an_id(self):
+    async def test_stream_is_found_by_name_that_looks_like_id(self):
         (listed,) = self.api.get("/v1/streams").json["streams"]
         self.assertEqual(self.api.insert(listed["name"], [{"id": 1, "price": 1.5}]).status, 200)
         self.assertEqual([len(self.api.everything(listed[by])) for by in ("name", "id")], [1, 1])
 
 
-class Declared(ApiCase):
-    """Streams of the registry, which the batch API serves as well."""
+class DeclaredStreamTests(ApiCase):
+    """The batch API on streams declared through the control API."""
 
     settings = {"registry.profiles.local.revision": "1"}
     declaration = {"schema": A, "storage_profile": "local", "initialization": "create_if_absent"}
 
-    async def test_what_a_declaration_sets_holds(self):
+    async def test_declared_replay_and_size_limits_apply(self):
         for name, more in ("near", {"max_replay": 2, "limits": {"max_message_bytes": 200}}), ("far", {"replay_published": True}):
             self.control(name, self.declaration | more, If_None_Match="*")
             self.control(name, {"state": "serving"}, "desired", If_Match='"1"')
@@ -133,7 +133,7 @@ class Declared(ApiCase):
         await self.offline("flush", "far", "--evict")
         self.assertEqual(len(await self.broker.log_of("far")), 5)
 
-    async def test_a_guarded_history_is_served_after_every_end_and_kept_whole(self):
+    async def test_guarded_history_survives_restarts_and_rejects_erasure_and_retention(self):
         whole = {"exactly_once": True, "replay_published": True, "max_replay": None}
         self.control("g", self.declaration | whole, If_None_Match="*")
         self.control("g", {"state": "serving"}, "desired", If_Match='"1"')
@@ -142,7 +142,7 @@ class Declared(ApiCase):
         guard = {"stream_id": self.api.get("/control/v1/streams/g").json["stream_id"], "known_offset": 3, "known_row.id": 2,
                  "known_row.price": 1.5}
         self.broker.adapter.settings |= {f"registry.history_guards.g.{key}": value for key, value in guard.items()}
-        # After an orderly end the rows are in files and no longer in the journal.
+        # After a graceful shutdown the rows are in Parquet files instead of the journal.
         for kill in False, True, False:
             self.api.close()
             await self.broker.restart(kill=kill)
@@ -156,30 +156,30 @@ class Declared(ApiCase):
         with self.assertRaisesRegex(AssertionError, "is guarded"):
             self.broker.tool("retain", "g", "--max-age", "1s", "--config", str(self.broker.home / "streamcast.toml"))
 
-    async def test_an_insert_is_for_the_service_that_it_began_in(self):
+    async def test_insert_spanning_stream_restart_is_rejected(self):
         self.control("s", self.declaration, If_None_Match="*")
         self.control("s", {"state": "serving"}, "desired", If_Match='"1"')
         entries = [{"id": 1, "price": 1.5}]
         self.assertEqual(self.api.insert("s", entries).status, 200)
-        with self.slowly("/v1/streams/s/entries", {"entries": entries}) as answer:
+        with self.partial_request("/v1/streams/s/entries", {"entries": entries}) as answer:
             self.control("s", {"state": "stopped"}, "desired", If_Match='"2"')
             self.control("s", {"state": "serving"}, "desired", If_Match='"3"')
             self.assertEqual(self.api.insert("s", entries).status, 200)
         self.assertIn(b" 503 ", answer[0])
         self.assertEqual(len(self.api.everything("s")), 2)
 
-    async def test_an_erasure_that_outlasts_a_stop_is_counted(self):
+    async def test_erasure_spanning_stream_restart_updates_entry_count(self):
         self.control("s", self.declaration, If_None_Match="*")
         self.control("s", {"state": "serving"}, "desired", If_Match='"1"')
         ids = [one["id"] for one in self.api.insert("s", [{"id": number, "price": 1.5} for number in range(3)]).json["entries"]]
-        with self.slowly("/v1/streams/s/erasures", {"entryIds": ids[:2]}) as answer:
+        with self.partial_request("/v1/streams/s/erasures", {"entryIds": ids[:2]}) as answer:
             self.control("s", {"state": "stopped"}, "desired", If_Match='"2"')
             self.control("s", {"state": "serving"}, "desired", If_Match='"3"')
             self.assertEqual(self.api.get("/v1/streams/s").json["entryCount"], 3)
         self.assertIn(b" 200 ", answer[0])
         self.assertEqual((self.api.get("/v1/streams/s").json["entryCount"], len(self.api.everything("s"))), (1, 1))
 
-    async def test_a_stream_that_is_stopped_has_no_erased_row_in_its_table(self):
+    async def test_stopping_stream_removes_erased_rows_from_table(self):
         self.api.close()
         self.broker.config |= {"maintenance": {"clean_every": 3600}}
         await self.broker.restart()
@@ -188,7 +188,7 @@ class Declared(ApiCase):
         self.api.insert("s", [{"id": number, "price": 1.5} for number in range(3)])
         self.control("s", {"state": "stopped"}, "desired", If_Match='"2"')
         self.control("s", {"state": "serving"}, "desired", If_Match='"3"')
-        # The first is purged at once, and the second within an hour.
+        # The first erasure is purged immediately; the second would wait for up to an hour.
         self.assertEqual(self.api.erase("s", where={"id": 0}).json["erased"], 1)
         until(lambda: list(self.broker.root.glob("s/s/**/compacted/*.parquet")))
         self.assertEqual(self.api.erase("s", where={"id": 1}).json["erased"], 1)
@@ -197,8 +197,8 @@ class Declared(ApiCase):
             self.assertEqual((await snapshot.scan(columns=["id"]).read_all())["id"].to_pylist(), [2])
 
     @contextmanager
-    def slowly(self, path: str, body: dict):
-        """A request that is under way meanwhile, and whose body ends afterwards. The answer's first line follows."""
+    def partial_request(self, path: str, body: dict):
+        """Sends a request up to the start of its body, and the rest when the block exits. The yielded list then gets the status line."""
         text, answer = json.dumps(body).encode(), []
         head = f"POST {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nExpect: 100-continue\r\nContent-Length: {len(text)}\r\n\r\n"
         with socket.create_connection(("127.0.0.1", self.broker.port), timeout=60) as slow:
@@ -209,7 +209,7 @@ class Declared(ApiCase):
             slow.sendall(text[5:])
             answer.append(slow.recv(4096).split(b"\r\n")[0])
 
-    async def test_a_declaration_with_other_columns_leaves_a_stream_alone(self):
+    async def test_declaration_with_different_schema_is_rejected_without_effect(self):
         self.assertEqual(self.api.create("q", schema=A).status, 201)
         other = {"type": "object", "properties": {"b": {"type": "string"}}, "required": ["b"]}
         fields = {"Content-Type": "application/json", "Idempotency-Key": "1", "If-None-Match": "*"}

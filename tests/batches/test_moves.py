@@ -1,4 +1,4 @@
-"""Cursors while rows move: into files, into the published table, out of the journal, behind a migration, past a retention."""
+"""Cursors stay valid while rows are sealed, published and evicted from the journal, and across a migration."""
 
 import json
 import random
@@ -9,19 +9,19 @@ from broker import A, stream
 WIDER = A | {"properties": A["properties"] | {"more": {"type": ["string", "null"]}}}
 
 
-def some(dice: random.Random, cursors, count: int) -> list[str]:
-    """At most `count` of them."""
-    return dice.sample(sorted(cursors), min(len(cursors), count))
+def some(rng: random.Random, cursors, count: int) -> list[str]:
+    """Returns a random sample of at most `count` cursors."""
+    return rng.sample(sorted(cursors), min(len(cursors), count))
 
 
-class Moves(ApiCase):
+class CursorStabilityTests(ApiCase):
     streams = (stream("t", A, replay_published=True),)
 
     async def asyncSetUp(self):
         await super().asyncSetUp()
-        self.log: list[tuple[int, int]] = []  # offset and id of what is there
+        self.log: list[tuple[int, int]] = []  # offset and id of each live row
         self.entries: dict[int, str] = {}  # entry ids by offset
-        self.cursors: dict[str, int] = {}  # every cursor ever given, and the offset after it
+        self.cursors: dict[str, int] = {}  # every cursor returned so far, with the next offset
         self.ids = 0
 
     def insert(self, count: int) -> None:
@@ -38,9 +38,10 @@ class Moves(ApiCase):
         self.assertEqual((answer.status, answer.json["erased"]), (200, len(victims)), answer.body)
         self.log = [one for one in self.log if one not in victims]
 
-    def judge(self, cursor: str, floor: int) -> bool:
-        """Reads from a cursor: all that is behind it, with the same names as ever. Or it is told that rows before
-        `floor` are not kept, and where to go on. Whether it was."""
+    def check_cursor(self, cursor: str, floor: int) -> bool:
+        """Asserts that `cursor` reads all later rows with unchanged ids and cursors, or that it has expired and the suggested cursor
+        reads all rows from `floor` on. Returns whether it has expired.
+        """
         first = self.api.read("t", after=cursor)
         boundary = self.cursors[cursor]
         expired = first.code == (410, "cursor_expired")
@@ -55,36 +56,36 @@ class Moves(ApiCase):
             self.assertEqual(self.cursors[one["cursor"]], one["offset"] + 1)
         return expired
 
-    async def test_whatever_moves_the_rows_a_cursor_stays(self):
+    async def test_cursors_survive_flush_eviction_kill_and_migration(self):
         seed = random.randrange(1 << 30)
-        dice = random.Random(seed)
+        rng = random.Random(seed)
         for step in range(16):
             with self.subTest(seed=seed, step=step):
-                for _ in range(dice.randrange(1, 4)):
-                    self.insert(dice.choice([1, 2, 40]))
-                if dice.random() < 0.6:
-                    self.erase(dice.sample(self.log, min(len(self.log), dice.choice([1, 3, 20]))))
-                move = dice.choice(["flush", "evict", "kill", "nothing"])
+                for _ in range(rng.randrange(1, 4)):
+                    self.insert(rng.choice([1, 2, 40]))
+                if rng.random() < 0.6:
+                    self.erase(rng.sample(self.log, min(len(self.log), rng.choice([1, 3, 20]))))
+                move = rng.choice(["flush", "evict", "kill", "nothing"])
                 if move == "kill":
                     self.api.close()
                     await self.broker.restart(kill=True)
                 elif move != "nothing":
                     await self.offline("flush", "t", *(["--evict"] if move == "evict" else []))
-                for cursor in some(dice, self.cursors, 8):
-                    self.assertFalse(self.judge(cursor, 0), "nothing was given up")
-        # A migration begins a new log. What the one before has is read from the tables, if anywhere.
+                for cursor in some(rng, self.cursors, 8):
+                    self.assertFalse(self.check_cursor(cursor, 0), "nothing was given up")
+        # A migration starts a new log. Rows of the previous log can only be read from its table.
         before = dict(self.cursors)
         await self.migrate()
         self.insert(5)
         floor = self.log[-5][0]
-        told = [self.judge(cursor, floor) for cursor in some(dice, before, 12)]
+        told = [self.check_cursor(cursor, floor) for cursor in some(rng, before, 12)]
         print(f"(seed {seed}, {len(before)} cursors, {sum(told)} of {len(told)} are behind the migration)", end=" ")
         for cursor in set(self.cursors) - set(before):
-            self.judge(cursor, floor)
+            self.check_cursor(cursor, floor)
         self.insert(3)
         self.erase(self.log[-2:-1])
-        for cursor in some(dice, self.cursors, 12):
-            self.judge(cursor, floor)
+        for cursor in some(rng, self.cursors, 12):
+            self.check_cursor(cursor, floor)
 
     async def migrate(self) -> None:
         wider = self.broker.home / "wider.json"

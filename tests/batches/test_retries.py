@@ -1,4 +1,4 @@
-"""Retries of what was done before the stream became another one: they are told what was done."""
+"""An idempotent retry returns the original result, even after the stream's validator, schema or state has changed."""
 
 import json
 
@@ -8,33 +8,33 @@ from broker import A, stream
 NARROWER = {"type": "object", "properties": {key: A["properties"][key] for key in ("id", "price")}, "required": ["id", "price"]}
 
 
-class Retries(ApiCase):
+class IdempotentRetryTests(ApiCase):
     streams = (stream("t", A),)
 
-    def told_again(self, first, again) -> None:
+    def assert_duplicate_response(self, first, again) -> None:
         self.assertEqual((first.status, again.status), (200, 200), (first.body, again.body))
         self.assertEqual(again.json | {"purgedAt": None}, first.json | {"duplicate": True, "purgedAt": None})
 
-    async def test_a_validator_that_is_newer_does_not_judge_them(self):
+    async def test_retry_is_not_checked_against_newer_validator(self):
         api = self.api
         api.create("v")
         made = [api.insert("v", [{"n": 1}], idempotencyKey="all"), api.insert("v", [{"n": 1}], idempotencyKey="few", returnEntryIds=False)]
         self.assertNotIn("entries", made[1].json)
         api.call("PATCH", "/v1/streams/v", {"validator": "entry.n > 5"})
-        self.told_again(made[0], api.insert("v", [{"n": 1}], idempotencyKey="all"))
-        self.told_again(made[1], api.insert("v", [{"n": 1}], idempotencyKey="few", returnEntryIds=False))
-        # Another body under the key is that first of all, whether it fits or not.
+        self.assert_duplicate_response(made[0], api.insert("v", [{"n": 1}], idempotencyKey="all"))
+        self.assert_duplicate_response(made[1], api.insert("v", [{"n": 1}], idempotencyKey="few", returnEntryIds=False))
+        # Key reuse with a different body is reported before validation, whether or not the body is valid.
         for n in (2, 7):
             self.assertEqual(api.insert("v", [{"n": n}], idempotencyKey="all").code, (409, "idempotency_key_reused"))
         self.assertEqual(api.insert("v", [{"n": 1}], idempotencyKey="new").code, (422, "validation_failed"))
-        # A large one is signed elsewhere.
+        # Large bodies are hashed on a different code path.
         large = [{"n": 6, "text": "x" * 1000} for _ in range(100)]
         first = api.insert("v", large, idempotencyKey="large")
         api.call("PATCH", "/v1/streams/v", {"validator": "entry.n > 6"})
-        self.told_again(first, api.insert("v", large, idempotencyKey="large"))
+        self.assert_duplicate_response(first, api.insert("v", large, idempotencyKey="large"))
         self.assertEqual(len(api.everything("v")), 102)
 
-    async def test_nor_do_so_many_columns_that_they_would_be_too_large_now(self):
+    async def test_retry_succeeds_when_wider_schema_would_exceed_size_limit(self):
         entries = [{"id": 1, "price": 1}] * 1000
         made = self.api.insert("t", entries, idempotencyKey="k")
         wider = A | {"properties": A["properties"] | {"x" * 70_000: {"type": ["string", "null"]}}}
@@ -42,9 +42,9 @@ class Retries(ApiCase):
         self.broker.config["streams"] = [stream("t", wider)]
         await self.offline("migrate", "t", "--schema", str(self.broker.home / "wider.json"))
         self.assertEqual(self.api.insert("t", entries, idempotencyKey="new").code, (413, "request_too_large"))
-        self.told_again(made, self.api.insert("t", entries, idempotencyKey="k"))
+        self.assert_duplicate_response(made, self.api.insert("t", entries, idempotencyKey="k"))
 
-    async def test_nor_do_other_columns_and_the_end_of_the_stream(self):
+    async def test_retry_succeeds_after_migration_and_retirement(self):
         api, row = self.api, {"id": 1, "price": 1, "name": "a"}
         made = api.insert("t", [row], idempotencyKey="k")
         erased = api.erase("t", where={"name": "a"}, idempotencyKey="k")
@@ -54,8 +54,8 @@ class Retries(ApiCase):
         await self.offline("migrate", "t", "--schema", str(narrower))
         for life in ("migrated", "retired"):
             with self.subTest(life):
-                self.told_again(made, api.insert("t", [row], idempotencyKey="k"))
-                self.told_again(erased, api.erase("t", where={"name": "a"}, idempotencyKey="k"))
+                self.assert_duplicate_response(made, api.insert("t", [row], idempotencyKey="k"))
+                self.assert_duplicate_response(erased, api.erase("t", where={"name": "a"}, idempotencyKey="k"))
                 self.assertEqual(api.erase("t", where={"name": "b"}, idempotencyKey="k").code, (409, "idempotency_key_reused"))
                 self.assertEqual(api.erase("t", where={"name": "b"}, idempotencyKey="new").code, (400, "invalid_where"))
                 fits = {"id": 2, "price": 1}

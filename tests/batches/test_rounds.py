@@ -1,10 +1,10 @@
-"""Readers of a stream with many commits a second, who are served in rounds: everybody gets every entry, once, in order."""
+"""Shared reads: concurrent HTTP readers of a busy stream are served together, and each gets every entry once, in order."""
 
 import asyncio
 import json
 import re
 
-from api import apart
+from api import in_thread
 from api_case import ApiCase
 from broker import PATIENCE_S
 
@@ -14,7 +14,7 @@ PATH = "/v1/streams/busy/entries"
 
 
 async def by_events(port: int) -> list[int]:
-    """The offsets that come as events, up to the last entry; the connection is dropped and resumed on the way."""
+    """Returns the offsets received as server-sent events, reconnecting twice with Last-Event-ID."""
     found, last = [], None
     while len(found) < ENTRIES:
         reader, writer = await asyncio.open_connection("127.0.0.1", port, limit=1 << 24)
@@ -32,7 +32,7 @@ async def by_events(port: int) -> list[int]:
 
 
 async def by_pages(port: int) -> list[int]:
-    """The offsets that come in pages, each of which waits for its first entry."""
+    """Returns the offsets received by long polling."""
     reader, writer = await asyncio.open_connection("127.0.0.1", port, limit=1 << 24)
     found, after = [], ""
     while len(found) < ENTRIES:
@@ -46,7 +46,7 @@ async def by_pages(port: int) -> list[int]:
     return found
 
 
-class Rounds(ApiCase):
+class BusyStreamReadTests(ApiCase):
     async def asyncSetUp(self):
         await super().asyncSetUp()
         self.api.create("busy")
@@ -55,15 +55,15 @@ class Rounds(ApiCase):
         for number in range(ENTRIES):
             self.assertEqual(self.api.insert("busy", [{"n": number}], returnEntryIds=False).status, 200)
 
-    async def test_everybody_gets_every_entry(self):
+    async def test_every_reader_receives_every_entry_in_order(self):
         kinds = [by_events, by_pages] * (READERS // 2)
         readers = [asyncio.create_task(kind(self.broker.port)) for kind in kinds]
-        await apart(self.insert_all)
+        await in_thread(self.insert_all)
         for found in await asyncio.wait_for(asyncio.gather(*readers), PATIENCE_S):
             self.assertEqual(found, list(range(1, ENTRIES + 1)))
 
-    async def test_who_asks_after_a_change_sees_it(self):
-        """A round is as of its own moment, and never of one before somebody asked."""
+    async def test_read_after_insert_sees_that_insert(self):
+        """A shared read never serves a request from a state older than the request."""
         readers = [asyncio.create_task(by_pages(self.broker.port)) for _ in range(4)]
 
         def change_and_look() -> None:
@@ -76,10 +76,10 @@ class Rounds(ApiCase):
                         page = self.api.read("busy", after=before, wait=wait).json
                         self.assertEqual([one["offset"] for one in page["entries"]], [inserted["offset"]])
 
-        await apart(change_and_look)
+        await in_thread(change_and_look)
         await asyncio.wait_for(asyncio.gather(*readers), PATIENCE_S)
 
-    async def test_nobody_is_given_what_was_erased(self):
+    async def test_shared_read_never_returns_erased_entry(self):
         erased = set()
         seen_after = []
 
@@ -95,13 +95,13 @@ class Rounds(ApiCase):
                 seen_after.extend(one["offset"] for one in page["entries"])
                 cursor = page["cursor"] or ""
 
-        await apart(erase_and_look)
+        await in_thread(erase_and_look)
         self.assertEqual(erased & set(seen_after), set())
         self.assertEqual(len(seen_after), 120)
 
 
-class Crowd(ApiCase):
-    """Followers who come back together, far behind."""
+class LaggingReaderTests(ApiCase):
+    """Many readers that reconnect at the same time, far behind the head."""
 
     ROWS, FOLLOWERS = 5_500, 40
 
@@ -119,7 +119,7 @@ class Crowd(ApiCase):
     async def rows_read(self) -> float:
         return (await self.broker.metrics())["streamcast_replay_rows_total"]
 
-    async def test_events_are_read_once_for_all_wherever_they_begin(self):
+    async def test_sse_readers_at_different_offsets_share_reads(self):
         async def follow(first: int) -> None:
             reader = await self.ask(f"offset={first}", "Accept: text/event-stream\r\n")
             text = await reader.readuntil(b'{"n":%d}}' % (self.ROWS - 1))
@@ -128,7 +128,7 @@ class Crowd(ApiCase):
         await asyncio.wait_for(asyncio.gather(*(follow(950 + each) for each in range(self.FOLLOWERS))), PATIENCE_S)
         self.assertLess(await self.rows_read(), self.FOLLOWERS * (self.ROWS - 1_000) / 2)
 
-    async def test_so_are_pages(self):
+    async def test_long_poll_readers_share_reads(self):
         async def poll() -> None:
             text = await (await self.ask("offset=1&wait=5")).read()
             page = json.loads(text.partition(b"\r\n\r\n")[2])
@@ -137,7 +137,7 @@ class Crowd(ApiCase):
         await asyncio.wait_for(asyncio.gather(*(poll() for _ in range(self.FOLLOWERS))), PATIENCE_S)
         self.assertLess(await self.rows_read(), self.FOLLOWERS * 1_000 / 2)
 
-    async def test_a_page_that_others_had_has_the_head_of_now_and_nothing_erased(self):
+    async def test_cached_page_has_current_head_and_no_erased_entries(self):
         def look(**query) -> tuple[list[int], str]:
             page = self.api.read("busy", wait=5, **query).json
             return [one["offset"] for one in page["entries"]], page["head"]
@@ -149,7 +149,7 @@ class Crowd(ApiCase):
             self.assertEqual(self.api.erase("busy", where={"n": offset - 1}).json["erased"], 1)
             self.assertNotIn(offset, look(offset=1, limit=6)[0])
 
-    async def test_nor_does_one_that_holes_let_come_to_an_earlier_head_end_there(self):
+    async def test_cached_page_spanning_holes_does_not_end_at_stale_head(self):
         self.api.erase("busy", where={"n": list(range(4_000, 5_000))})
         for _ in range(5):
             last = self.api.insert("busy", [{}]).json["offset"]

@@ -1,4 +1,4 @@
-"""Readers of a stream that is deleted or stopped, and of a broker that stops."""
+"""Long-poll and SSE readers when they disconnect or stall, their stream is deleted or stopped, or the broker shuts down."""
 
 import asyncio
 import contextlib
@@ -11,7 +11,7 @@ import sqlite3
 import threading
 import time
 
-from api import Answer, Api, apart, until
+from api import Answer, Api, in_thread, until
 from api_case import ApiCase
 from broker import A, PATIENCE_S, eventually, metrics
 from peer import upgrade
@@ -19,11 +19,11 @@ from peer import upgrade
 ENTRIES = "/v1/streams/s/entries?after=head"
 
 
-class Readers(ApiCase):
+class WaitingReaderCase(ApiCase):
     def poll(self, reached: threading.Event):
-        """A read that waits for half a minute."""
+        """Long-polls for up to 30 s and returns the status and error code."""
         api = Api(self.broker.port)
-        # The broker has the connection then: what follows on it is read at once.
+        # After this request the connection is accepted, so the next one is read immediately.
         self.assertEqual(api.get("/healthz").status, 200)
         api.connection.request("GET", f"{ENTRIES}&wait=30")
         reached.set()
@@ -33,7 +33,7 @@ class Readers(ApiCase):
         return answer.code
 
     def follow(self, reached: threading.Event) -> str:
-        """Server-sent events to their end, which is clean or not."""
+        """Reads server-sent events until the response ends, cleanly or not."""
         connection = http.client.HTTPConnection("127.0.0.1", self.broker.port, timeout=PATIENCE_S)
         connection.request("GET", ENTRIES, headers={"Accept": "text/event-stream"})
         answer = connection.getresponse()
@@ -48,17 +48,17 @@ class Readers(ApiCase):
         finally:
             connection.close()
 
-    async def told(self, status: int, code: str, ending):
-        """What readers hear who wait while `ending` ends the stream."""
+    async def assert_readers_get(self, status: int, code: str, ending):
+        """Asserts that waiting long-poll and SSE readers promptly get `status` and `code` when `ending` is called."""
         there = [threading.Event(), threading.Event()]
-        readers = [asyncio.create_task(apart(work, reached)) for work, reached in zip((self.poll, self.follow), there)]
+        readers = [asyncio.create_task(in_thread(work, reached)) for work, reached in zip((self.poll, self.follow), there)]
         for reached in there:
-            self.assertTrue(await apart(reached.wait, PATIENCE_S), "not answered")
+            self.assertTrue(await in_thread(reached.wait, PATIENCE_S), "not answered")
         await asyncio.sleep(0.5)
         began = time.monotonic()
-        await apart(ending)
+        await in_thread(ending)
         polled, followed = await asyncio.gather(*readers)
-        # Not with the comment that comes every 15 s, and before the half minute is over.
+        # The error must arrive before the 15 s keep-alive comment and before the 30 s wait ends.
         self.assertNotIn("\n:", followed)
         self.assertLess(time.monotonic() - began, 25)
         self.assertEqual(polled, (status, code))
@@ -66,8 +66,8 @@ class Readers(ApiCase):
         self.assertIn(f'event: error\ndata: {{"error":{{"code":"{code}"', followed)
 
 
-class Gone(ApiCase):
-    async def test_who_shuts_its_side_is_answered_and_who_follows_may_leave(self):
+class ReaderDisconnectTests(ApiCase):
+    async def test_half_closed_reader_gets_response_and_disconnect_is_detected(self):
         self.api.create("s")
 
         def open_connections() -> float:
@@ -83,7 +83,7 @@ class Gone(ApiCase):
             self.assertIn(b'"entries":[]', b"".join(iter(lambda: peer.recv(65_536), b"")))
         self.assertEqual(self.api.insert("s", [{"a": 1}]).status, 200)
         for wait in 0, 20:
-            # There is something to say, so nobody waits.
+            # Entries are available, so the request does not wait.
             with socket.create_connection(("127.0.0.1", self.broker.port), timeout=PATIENCE_S) as peer:
                 peer.sendall(f"GET /v1/streams/s/entries?wait={wait} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
                 peer.shutdown(socket.SHUT_WR)
@@ -96,42 +96,42 @@ class Gone(ApiCase):
                 until(lambda: open_connections() == before + 1)
             left = time.monotonic()
             until(lambda: open_connections() == before)
-            # Not only when the second comment finds nobody, of which there is one every 15 s, or when the wait is over.
+            # The disconnect must be noticed before a keep-alive write (every 15 s) fails or the wait ends.
             self.assertLess(time.monotonic() - left, 14)
 
 
-class Lines(ApiCase):
-    async def test_they_are_waited_for_without_a_limit_too(self):
+class NdjsonLongPollTests(ApiCase):
+    async def test_ndjson_read_without_limit_waits_for_entries(self):
         self.api.create("s")
         cursor = self.api.insert("s", [{"a": 1}]).json["entries"][0]["cursor"]
         reader = Api(self.broker.port)
         self.addCleanup(reader.close)
-        asked = asyncio.create_task(apart(reader.get, "/v1/streams/s/entries", {"Accept": "application/x-ndjson"}, after=cursor, wait=30))
+        asked = asyncio.create_task(in_thread(reader.get, "/v1/streams/s/entries", {"Accept": "application/x-ndjson"}, after=cursor, wait=30))
         await asyncio.sleep(0.3)
         self.api.insert("s", [{"a": 2}, {"a": 3}])
         self.assertEqual([json.loads(line)["entry"]["a"] for line in (await asked).body.splitlines()], [2, 3])
 
 
-class Deleted(Readers):
-    async def test_they_are_told_at_once(self):
+class StreamDeletionReaderTests(WaitingReaderCase):
+    async def test_waiting_readers_get_410_immediately(self):
         self.api.create("s")
-        await self.told(410, "stream_deleted", lambda: self.assertEqual(self.api.call("DELETE", "/v1/streams/s").status, 202))
+        await self.assert_readers_get(410, "stream_deleted", lambda: self.assertEqual(self.api.call("DELETE", "/v1/streams/s").status, 202))
 
 
-    async def test_its_id_is_never_that_of_nobody(self):
+    async def test_stream_id_never_returns_404_during_deletion(self):
         made = f"/v1/streams/{self.api.create('s').json['id']}"
         with contextlib.closing(sqlite3.connect(self.broker.root / "journal.db", isolation_level=None, timeout=30)) as other:
-            # It cannot be recorded that the stream is deleted as long as somebody else writes.
+            # Holding the journal's write lock keeps the deletion from being recorded.
             other.execute("BEGIN IMMEDIATE")
-            deletion = asyncio.create_task(apart(Api(self.broker.port).call, "DELETE", "/v1/streams/s"))
-            await apart(until, lambda: self.api.get("/v1/streams/s").status == 503)
-            # On a slow machine it is given up by now, and the stream is back.
+            deletion = asyncio.create_task(in_thread(Api(self.broker.port).call, "DELETE", "/v1/streams/s"))
+            await in_thread(until, lambda: self.api.get("/v1/streams/s").status == 503)
+            # On a slow machine the deletion may have timed out, which puts the stream back in service.
             self.assertIn(self.api.get(made).code, [(503, "unavailable"), (200, None)])
             other.execute("ROLLBACK")
         deleted = (await deletion).status == 202
         self.assertEqual(self.api.get(made).code, (410, "stream_deleted") if deleted else (200, None))
 
-    async def test_who_reads_meanwhile_learns_it(self):
+    async def test_concurrent_readers_end_with_410(self):
         for number in range(10):
             made = self.api.create("s").json["id"]
             for _ in range(5):
@@ -146,38 +146,38 @@ class Deleted(Readers):
                 api.close()
                 return answer.code
 
-            readers = [asyncio.create_task(apart(read)) for _ in range(3)]
+            readers = [asyncio.create_task(in_thread(read)) for _ in range(3)]
             await asyncio.sleep(0.01 * number)
-            self.assertEqual((await apart(self.api.call, "DELETE", "/v1/streams/s")).status, 202)
+            self.assertEqual((await in_thread(self.api.call, "DELETE", "/v1/streams/s")).status, 202)
             self.assertEqual(await asyncio.gather(*readers), [(410, "stream_deleted")] * 3)
         self.assertNotIn("cannot be read", self.broker.log_path.read_text())
 
 
-class Ended(Readers):
-    async def test_they_are_told_in_order(self):
+class BrokerShutdownReaderTests(WaitingReaderCase):
+    async def test_waiting_readers_get_503_on_graceful_shutdown(self):
         self.api.create("s")
-        await self.told(503, "unavailable", lambda: self.broker.signal(signal.SIGTERM))
-        # A second signal would end it at once.
+        await self.assert_readers_get(503, "unavailable", lambda: self.broker.signal(signal.SIGTERM))
+        # Only wait here: a second signal would force an immediate exit.
         await eventually(lambda: not self.broker.alive, "it still runs")
         self.assertEqual(self.broker.process.returncode, 0)
         self.assertNotIn("ERROR", self.broker.log_path.read_text())
 
 
-class Stopped(Readers):
+class StreamStopAndSlowReaderTests(WaitingReaderCase):
     settings = {"registry.profiles.local.revision": "1"}
 
-    async def test_they_are_told_at_once(self):
+    async def test_waiting_readers_get_503_immediately(self):
         declaration = {"schema": A, "storage_profile": "local", "initialization": "create_if_absent"}
         self.control("s", declaration, If_None_Match="*")
         self.control("s", {"state": "serving"}, "desired", If_Match='"1"')
         self.assertEqual(self.api.insert("s", [{"id": 1, "price": 1}]).status, 200)
-        await self.told(503, "unavailable", lambda: self.control("s", {"state": "stopped"}, "desired", If_Match='"2"'))
-        # Whoever comes back finds it again, once it is served.
+        await self.assert_readers_get(503, "unavailable", lambda: self.control("s", {"state": "stopped"}, "desired", If_Match='"2"'))
+        # The stream is not found while stopped, and readable again once it is served.
         self.assertEqual(self.api.get("/v1/streams/s/entries").code, (404, "stream_not_found"))
         self.control("s", {"state": "serving"}, "desired", If_Match='"3"')
         self.assertEqual(len(self.api.everything("s")), 1)
 
-    async def test_an_insert_whose_body_comes_after_the_subscribers_have_gone_is_refused(self):
+    async def test_insert_completed_after_subscribers_are_closed_is_rejected(self):
         declaration = {"schema": A, "storage_profile": "local", "initialization": "create_if_absent"}
         self.control("s", declaration, If_None_Match="*")
         self.control("s", {"state": "serving"}, "desired", If_Match='"1"')
@@ -185,19 +185,19 @@ class Stopped(Readers):
         with socket.create_connection(("127.0.0.1", self.broker.port), PATIENCE_S) as inserter:
             inserter.sendall(b"POST /v1/streams/s/entries HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\nContent-Length: %d\r\n\r\n" % len(body))
             self.assertIn(b" 100 ", inserter.recv(4096))
-            # One that does not answer the close keeps the stop waiting.
+            # A subscriber that ignores the close frame keeps the stop in progress.
             with socket.create_connection(("127.0.0.1", self.broker.port), PATIENCE_S) as subscriber:
                 subscriber.sendall(upgrade("/s", self.broker.port))
                 heard = subscriber.recv(4096)
-                stop = asyncio.create_task(apart(self.control, "s", {"state": "stopped"}, "desired", If_Match='"2"'))
+                stop = asyncio.create_task(in_thread(self.control, "s", {"state": "stopped"}, "desired", If_Match='"2"'))
                 while b"\x03\xe9" not in heard:
-                    heard += await apart(subscriber.recv, 4096) or self.fail(heard)
+                    heard += await in_thread(subscriber.recv, 4096) or self.fail(heard)
                 inserter.sendall(body)
                 self.assertIn(b" 503 ", inserter.recv(4096))
             await stop
         self.assertNotIn("ERROR", self.broker.log_path.read_text())
 
-    async def test_who_reads_meanwhile_is_never_sent_behind_the_files(self):
+    async def test_reads_during_stop_and_serve_never_skip_sealed_rows(self):
         declaration = {"schema": A, "storage_profile": "local", "initialization": "create_if_absent"}
         self.control("s", declaration, If_None_Match="*")
         self.control("s", {"state": "serving"}, "desired", If_Match='"1"')
@@ -213,21 +213,21 @@ class Stopped(Readers):
             api.close()
             return seen - {404, 503}
 
-        readers = [asyncio.create_task(apart(read, **start)) for start in [{}, {"offset": 5}] * 2]
+        readers = [asyncio.create_task(in_thread(read, **start)) for start in [{}, {"offset": 5}] * 2]
         try:
             for revision in range(2, 82):
-                await apart(self.control, "s", {"state": ("stopped", "serving")[revision % 2]}, "desired", If_Match=f'"{revision}"')
+                await in_thread(self.control, "s", {"state": ("stopped", "serving")[revision % 2]}, "desired", If_Match=f'"{revision}"')
         finally:
             over.set()
         self.assertEqual(await asyncio.gather(*readers), [{1}] * 4)
 
-    async def test_answers_that_nobody_reads_have_a_bound(self):
+    async def test_unread_read_responses_use_bounded_memory(self):
         api = self.api
         api.create("large")
         for _ in range(10):
             self.assertEqual(api.insert("large", [{"text": "x" * 800}] * 1_000, returnEntryIds=False).status, 200)
-        with self.nobody_reads("GET /v1/streams/large/entries?limit=10000"):
-            # The others have shorter pages meanwhile, and all that is there.
+        with self.unread_responses("GET /v1/streams/large/entries?limit=10000"):
+            # Meanwhile other clients get shorter pages but can still read everything.
             page = api.get("/v1/streams/large/entries?limit=10000").json
             self.assertLess(len(page["entries"]), 1_000)
             self.assertEqual(len(api.everything("large")), 10_000)
@@ -236,22 +236,22 @@ class Stopped(Readers):
             self.assertLess(len(lines.body.splitlines()), 1_000)
         until(lambda: len(api.get("/v1/streams/large/entries?limit=10000").json["entries"]) > 5_000)
 
-    async def test_answers_to_inserts_that_nobody_reads_take_nothing(self):
+    async def test_unread_insert_responses_use_little_memory(self):
         self.api.create("many")
         body = {"idempotencyKey": "k", "entries": [{}] * 100_000}
         answer = self.api.call("POST", "/v1/streams/many/entries", body)
         self.assertEqual([entry["offset"] for entry in answer.json["entries"]], list(range(1, 100_001)))
         before = self.broker.resident_bytes()
-        with self.nobody_reads("POST /v1/streams/many/entries", json.dumps(body).encode()):
+        with self.unread_responses("POST /v1/streams/many/entries", json.dumps(body).encode()):
             self.assertLess(self.broker.resident_bytes() - before, 300 << 20)
 
     @contextlib.contextmanager
-    def nobody_reads(self, call: str, body: bytes = b""):
-        """80 answers to a call, which lie there."""
+    def unread_responses(self, call: str, body: bytes = b""):
+        """Sends the request on 80 connections and leaves the responses unread."""
         with contextlib.ExitStack() as stack:
             peers = [stack.enter_context(socket.socket()) for _ in range(80)]
             for peer in peers:
-                # Or the kernel would take most of an answer.
+                # With the default buffer size the kernel would absorb most of a response.
                 peer.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4_096)
                 peer.connect(("127.0.0.1", self.broker.port))
                 peer.sendall(f"{call} HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: {len(body)}\r\n\r\n".encode() + body)

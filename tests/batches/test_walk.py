@@ -1,4 +1,4 @@
-"""The walk through every call in docs/batches.md, as it is written there, with the broker of the README's quick start."""
+"""Runs the batch API walkthrough from the documentation against the quick start configuration and compares the output."""
 
 import asyncio
 import os
@@ -13,10 +13,10 @@ from pathlib import Path
 from broker import ADAPTER, Case
 
 REPOSITORY = Path(__file__).resolve().parents[2]
-#: A network of its own: the walk is about the port that the broker takes when nobody says otherwise.
-ALONE = ["unshare", "--map-root-user", "--net"]
+#: Runs in a private network namespace, because the walkthrough uses the default port.
+UNSHARE_NET = ["unshare", "--map-root-user", "--net"]
 
-#: Runs beside the broker: the loopback is brought up, then one block after the other.
+#: Runs inside the namespace: brings up loopback, starts the broker and runs the code blocks in order.
 DRIVER = """
 import fcntl, os, socket, struct, subprocess, sys, time
 with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any:
@@ -43,13 +43,13 @@ def blocks(text: str, language: str) -> list[str]:
 
 
 def walk() -> list[tuple[str, str, str]]:
-    """The blocks of the walk with what they print: language, text, output."""
+    """Returns (language, code, expected output) for each code block of the walkthrough."""
     section = (REPOSITORY / "docs" / "batches.md").read_text().split("## A walk through every call\n")[1].split("\n## ")[0]
     return re.findall(r"^```(bash|python)\n(.*?)^```\n+```\n(.*?)^```$", section, re.MULTILINE | re.DOTALL)
 
 
 def shape(text: str) -> str:
-    """What is the same in every run: ids, cursors and times are told by their kind alone."""
+    """Normalizes output: replaces ids, cursors and timestamps with placeholders and removes whitespace."""
     text = re.sub(r"\b(str|cur|ent)_[\w…-]+", r"\1", text)
     text = re.sub(r"\b[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}\b", "uuid", text)
     text = re.sub(r"\d{4}-\d\d-\d\dT[\d:.]+Z", "time", text)
@@ -59,7 +59,7 @@ def shape(text: str) -> str:
 
 
 def run(directory: Path, parts: list[tuple[str, str, str]]) -> list[str]:
-    """Runs the blocks in `directory`; what each of them prints."""
+    """Runs the code blocks in `directory` and returns the output of each."""
     (directory / "streamcast.toml").write_text(blocks((REPOSITORY / "README.md").read_text().split("## Quick start\n")[1], "toml")[0])
     tools = directory / "tools"
     tools.mkdir()
@@ -70,24 +70,24 @@ def run(directory: Path, parts: list[tuple[str, str, str]]) -> list[str]:
     for number, (language, text, _) in enumerate(parts):
         (directory / f"block{number}.py").write_text(text)
         script += [text if language == "bash" else f"python block{number}.py", f"echo; echo '{SEPARATOR}'"]
-    # Following for a second is too short on a busy machine. After 15 s a comment would come.
+    # One second of SSE is too short on a busy machine; at 15 s a keep-alive comment would appear.
     (directory / "walk.sh").write_text("\n".join(script).replace(" -m 1 ", " -m 10 "))
     env = os.environ | {"PATH": f"{tools}:{os.environ['PATH']}"}
-    done = subprocess.run([*ALONE, sys.executable, "-c", DRIVER], cwd=directory, env=env, capture_output=True, text=True, timeout=240)
+    done = subprocess.run([*UNSHARE_NET, sys.executable, "-c", DRIVER], cwd=directory, env=env, capture_output=True, text=True, timeout=240)
     assert done.returncode == 0, done.stdout + done.stderr + (directory / "broker.log").read_text()
     return done.stdout.split(SEPARATOR)[: len(parts)]
 
 
 def alone() -> bool:
     try:
-        return subprocess.run([*ALONE, "true"], capture_output=True).returncode == 0
+        return subprocess.run([*UNSHARE_NET, "true"], capture_output=True).returncode == 0
     except OSError:
         return False
 
 
 @unittest.skipUnless(shutil.which("curl") and alone(), "needs curl, and a network of its own")
-class Walk(Case):
-    async def test_it_goes_as_it_is_told(self):
+class DocumentedWalkthroughTests(Case):
+    async def test_walkthrough_output_matches_documentation(self):
         parts = walk()
         directory = Path(tempfile.mkdtemp(prefix="walk-"))
         try:
@@ -98,7 +98,7 @@ class Walk(Case):
             with self.subTest(block=text):
                 self.assertEqual(shape(found), shape(told))
 
-    async def test_every_call_is_in_it(self):
+    async def test_walkthrough_covers_every_endpoint(self):
         text = "".join(text for _, text, _ in walk())
         for call in [
             r"curl -s \$S -d", r"curl -s \$S/events/entries -d", r'curl -s "\$S\?', r"curl -s \$S/events *#", r"entries\?limit=", r"wait=",

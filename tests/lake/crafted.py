@@ -1,4 +1,4 @@
-"""Files that are made to mislead the libraries which read them."""
+"""Malformed Avro and Parquet files that would crash a parser or exhaust its memory."""
 
 import json
 import zlib
@@ -24,20 +24,20 @@ def container(keys: dict[bytes, bytes], blocks: list[tuple[int, bytes]]) -> byte
 
 
 def avro(kind, block: bytes = b"", count: int = 1, codec: bytes = b"null") -> bytes:
-    """Records with one field of a `kind`, and what a manifest has to say of its table."""
+    """Returns an Avro file with Iceberg manifest metadata, whose records have one field of type `kind`."""
     schema = {"type": "record", "name": "r", "fields": [{"name": "f", "type": kind}]}
     table = {b"schema": b'{"type":"struct","schema-id":0,"fields":[]}', b"partition-spec": b"[]", b"format-version": b"2"}
     return container({b"avro.schema": json.dumps(schema).encode(), b"avro.codec": codec} | table, [(count, block)])
 
 
 def hidden_count(field: dict, value: bytes) -> bytes:
-    """Of a `field` the library takes one byte more than its `value`, and so finds a count behind the end of an array."""
+    """The Avro library reads one byte past `value` for this `field`, and so decodes a huge array length that follows it."""
     fields = [{"name": "g"} | field, {"name": "h", "type": {"type": "array", "items": "long"}}]
     return avro({"type": "record", "name": "s", "fields": fields}, value + long(0) + long(1 << 29))
 
 
 def avro_files() -> list[tuple[str, bytes]]:
-    """Each with why it is refused."""
+    """Returns (expected error text, file content) pairs."""
     with_default = {"name": "g", "type": {"type": "array", "items": "long"}, "default": [1]}
     uuid = {"type": {"type": "fixed", "name": "x", "size": 16}, "logicalType": "uuid"}
     duration = {"type": {"type": "fixed", "name": "x", "size": 11}, "logicalType": "duration"}
@@ -54,7 +54,7 @@ def avro_files() -> list[tuple[str, bytes]]:
 
 
 def deflated(file: bytes) -> bytes:
-    """An Avro file of the broker's with its blocks packed."""
+    """Rewrites an Avro file written by the broker with deflate-compressed blocks."""
     at = 4
 
     def number() -> int:
@@ -77,7 +77,7 @@ def deflated(file: bytes) -> bytes:
 
 
 def parquet(count: int, elements: bytes) -> bytes:
-    """No rows, and a schema of which the footer says that it has `count` elements."""
+    """Returns a Parquet file without rows whose footer declares `count` schema elements."""
     footer = b"\x15\x02\x19\xfc" + varint(count) + elements + b"\x16\x00\x19\x0c\x00"
     return b"PAR1" + footer + len(footer).to_bytes(4, "little") + b"PAR1"
 
@@ -88,7 +88,7 @@ def nested_parquet(depth: int) -> bytes:
 
 
 def long_paths_parquet(name_bytes: int, leaves: int) -> bytes:
-    """Many columns in a group with a long name, which is in the path of each."""
+    """Returns a Parquet file with many columns in one group, whose long name is repeated in every column path."""
     root, leaf = b"\x48\x01r\x15\x02\x00", b"\x15\x04\x25\x00\x18\x02id\x00"
     group = b"\x35\x00\x18" + varint(name_bytes) + b"g" * name_bytes + b"\x15" + long(leaves) + b"\x00"
     return parquet(leaves + 2, root + group + leaf * leaves)

@@ -1,5 +1,5 @@
-// A disk on which a sealed file gets its name only when the first data file is about to be deleted. The file that HELD names is
-// made when that wait begins.
+// LD_PRELOAD shim that delays giving a sealed file its final name until the first data file is about to be deleted. It creates
+// the file named by $HELD when the delay begins.
 
 #define _GNU_SOURCE
 #include <dlfcn.h>

@@ -1,4 +1,4 @@
-"""A broker with eager movers, and what readers and subscribers find of its stream `t`."""
+"""Test broker with short maintenance intervals, and helpers that read its stream `t` by subscription or from the table."""
 
 import asyncio
 import json
@@ -39,15 +39,15 @@ def until(condition, what: str, patience: float = PATIENCE) -> None:
 
 
 def failing(path, call: str = "statx", error: str = "EIO") -> list:
-    """Goes before a command, in which that call then fails for `path`. Empty where nothing can be traced."""
+    """Returns a command prefix that makes system call `call` fail for `path`; empty if tracing is unavailable."""
     try:
         return injecting(call, f"error={error}", path)
     except unittest.SkipTest:
         return []
 
 
-class Served:
-    """`with Served() as broker:`; `lake` is an inline table, `stream` more keys of the stream."""
+class LakeBroker:
+    """A broker process, used as `with LakeBroker() as broker:`. `lake`, `head` and `stream` add lake, top-level and stream settings."""
 
     def __init__(self, lake: str = EAGER, head: str = "", stream: str = "", env: dict | None = None, root: Path | None = None):
         self.home = Path(tempfile.mkdtemp(prefix="lake-"))
@@ -95,9 +95,10 @@ max_replay = "unbounded"
         assert status == 0, f"ended with {status}: {self.log()[-2000:]}"
 
     @contextmanager
-    def cut_off(self, *idle: Path):
-        """Meanwhile it stands still and its data root is not to be seen, as on another machine. It has the lock of none of the
-        directories of versions in `idle`: it would keep that, and go on afterwards by what it has read before."""
+    def unreachable(self, *idle: Path):
+        """Simulates an unreachable machine: suspends the broker and hides its data root. The directories in `idle` are locked first, so
+        that the broker is not suspended while it holds one of these locks and later resumes with stale state.
+        """
         with ExitStack() as locks:
             for versions in idle:
                 locks.enter_context(locked(versions))
@@ -129,23 +130,23 @@ max_replay = "unbounded"
         found = re.findall(rf'^(streamcast_\w+)(?:\{{stream="{stream}"\}})? ([-+.\deE]+)$', text, re.M)
         return {name: float(value) for name, value in found}
 
-    async def comes_to(self, tier: str, end: int) -> None:
-        """Waits until the rows that are "sealed", or "published", end at an offset."""
+    async def wait_for_end_offset(self, tier: str, end: int) -> None:
+        """Waits until the end offset of `tier` ("sealed", "published" or "evicted") equals `end`."""
         await asyncio.to_thread(until, lambda: self.metrics()[f"streamcast_stream_{tier}_end_offset"] == end, tier)
 
     def remote(self, *words) -> int:
-        """A call of the control API; its exit status."""
+        """Runs a `remote` command against the control API and returns its exit status."""
         command = [BINARY, "remote", "--broker", f"http://127.0.0.1:{self.port}", *words]
         return subprocess.run(command, capture_output=True, timeout=2 * PATIENCE).returncode
 
     def id_schema(self) -> Path:
-        """A file with the schema of rows that have an `id` and nothing else."""
+        """Writes a schema with the single column `id` and returns its path."""
         path = self.home / "id-schema"
         path.write_text('{"properties":{"id":{"type":"integer"}},"required":["id"]}')
         return path
 
     def publish_to(self, name: str, count: int, *words) -> None:
-        """Such rows to any stream, by the command, each in a frame of its own."""
+        """Publishes `count` rows to stream `name` with the `publish` command, one per frame."""
         command = [BINARY, "publish", f"ws://127.0.0.1:{self.port}/{name}", "--batch", "1", *words]
         subprocess.run(command, input=b'{"id":1}\n' * count, capture_output=True, timeout=PATIENCE, check=True)
 
@@ -155,7 +156,7 @@ max_replay = "unbounded"
             await socket.recv()
             for start in range(first, first + count, per_frame):
                 ids = range(start, min(start + per_frame, first + count))
-                # By hand, in a third of the time that json takes.
+                # Manual formatting is three times as fast as json.dumps.
                 await socket.send("[" + ", ".join([f'{{"id": {each}, "note": "n{each}"}}' for each in ids]) + "]")
                 answer = json.loads(await socket.recv())
                 assert "ok" in answer, answer
@@ -163,12 +164,12 @@ max_replay = "unbounded"
 
     @asynccontextmanager
     async def subscriber(self, query: str = ""):
-        """One that has been greeted, and the end offset that it was told."""
+        """Yields a connected subscriber and the end offset from its greeting."""
         with closing(await asyncio.wait_for(Peer.open(self.port, f"/t{query}"), PATIENCE)) as peer:
             yield peer, json.loads(await asyncio.wait_for(peer.first(), PATIENCE))["end_offset"]
 
     async def replay(self, offset: int = 1) -> list[tuple[int, int]]:
-        """Offset and id of every row from `offset` to the end."""
+        """Returns (offset, id) of every row from `offset` to the end of the stream."""
         async with self.subscriber(f"?offset={offset}") as (peer, end):
             return await received(peer, end - offset)
 
@@ -176,12 +177,12 @@ max_replay = "unbounded"
         return self.root / "t/t/published/t"
 
     def published(self) -> list[int]:
-        """Offsets of the published table, as PyIceberg reads it; none before there is one."""
+        """Returns the offsets in the Iceberg table as read by PyIceberg; empty if there is no table yet."""
         return offsets_of(self.table())
 
 
 async def received(peer: Peer, count: int) -> list[tuple[int, int]]:
-    """Offset and id of the rows that a subscriber gets until it has so many."""
+    """Receives at least `count` rows and returns their (offset, id) pairs."""
     rows = []
     while len(rows) < count:
         for found in parsed(await asyncio.wait_for(peer.take(), PATIENCE)):
@@ -191,7 +192,7 @@ async def received(peer: Peer, count: int) -> list[tuple[int, int]]:
 
 
 def offsets_of(table, properties: dict | None = None) -> list[int]:
-    """As PyIceberg finds them. A reader that is slower than the retention of snapshots has to begin again with the next one."""
+    """Returns the table's offsets as read by PyIceberg. Retries with the next version if the snapshot expires during the read."""
     from pyiceberg.table import StaticTable
 
     stem = version_of(table, properties or {})

@@ -1,4 +1,4 @@
-"""Inserts that are answered when their rows are in the published table."""
+"""`acknowledge = "table"`: an insert is acknowledged only after its rows are committed to the Iceberg table."""
 
 import asyncio
 import json
@@ -8,23 +8,23 @@ import urllib.error
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor, as_completed
 
-from served import BINARY, PATIENCE, Served, offsets_of
-from test_mover import Case, s3_env, s3_head
+from served import BINARY, PATIENCE, LakeBroker, offsets_of
+from test_mover import AsyncCase, s3_env, s3_head
 
 WRITERS, TURNS, ROWS = 8, 5, 3
-#: Inserts of one stream that may wait for its table.
+#: Maximum number of inserts per stream that can wait for a table commit.
 MAX_WAITING = 96
 SCHEMA = {"type": "object", "properties": {"id": {"type": "integer"}}, "required": ["id"]}
 
 
-class Acknowledged(Case):
-    async def test_what_was_answered_outlasts_the_machine(self):
+class TableAcknowledgementTests(AsyncCase):
+    async def test_acknowledged_rows_survive_loss_of_data_root(self):
         import s3
 
         with s3.FaultProxy(s3.shared().endpoint) as proxy:
-            # Nothing is published by itself in this time.
+            # The interval is long enough that no periodic publish runs.
             lake, stream = 'acknowledge = "table", publish_every_s = 3600', 'published = "s3://tables/pre"'
-            with Served(lake, s3_head(proxy.endpoint), stream, s3_env()) as broker:
+            with LakeBroker(lake, s3_head(proxy.endpoint), stream, s3_env()) as broker:
                 proxy.fail("lose", method="PUT", times=3)
                 await asyncio.gather(*(asyncio.to_thread(self.write, broker, writer) for writer in range(WRITERS)))
                 last = [{"id": 1_000_000, "note": None}]
@@ -39,13 +39,13 @@ class Acknowledged(Case):
                 want = {writer * 1_000 + turn * 10 + row for writer in range(WRITERS) for turn in range(TURNS) for row in range(ROWS)}
                 self.assertEqual(sorted(found), sorted(want | {1_000_000}))
 
-    async def test_rows_in_the_table_are_not_answered_while_the_bucket_lacks_the_documents(self):
-        """A start writes these again, and does not wait for it."""
+    async def test_acknowledgement_waits_for_stream_metadata_in_bucket(self):
+        """Startup uploads missing stream metadata in the background, so the insert itself must wait for it."""
         import s3
 
         store = s3.shared()
         with s3.FaultProxy(store.endpoint) as proxy:
-            with Served('acknowledge = "table"', s3_head(proxy.endpoint), 'published = "s3://tables/other"', s3_env()) as broker:
+            with LakeBroker('acknowledge = "table"', s3_head(proxy.endpoint), 'published = "s3://tables/other"', s3_env()) as broker:
                 self.assertEqual(self.insert(broker, [{"id": 7}], "key")[0], 200)
                 broker.kill()
                 for key in store.keys("tables", "other/t/t.metadata"):
@@ -56,11 +56,11 @@ class Acknowledged(Case):
                 self.assertEqual((status, answer["duplicate"], len(proxy.struck)), (200, True, 3), answer)
                 self.assertEqual(self.restored(broker, "s3://tables/other"), [7])
 
-    async def test_one_more_insert_than_may_wait_is_refused_and_not_stored(self):
+    async def test_insert_over_pending_limit_is_rejected_and_not_stored(self):
         import s3
 
         with s3.FaultProxy(s3.shared().endpoint) as proxy, ThreadPoolExecutor(MAX_WAITING + 1) as threads:
-            with Served('acknowledge = "table"', s3_head(proxy.endpoint), 'published = "s3://tables/crowded"', s3_env()) as broker:
+            with LakeBroker('acknowledge = "table"', s3_head(proxy.endpoint), 'published = "s3://tables/crowded"', s3_env()) as broker:
                 proxy.fail("hold", method="PUT")
                 inserts = {threads.submit(self.insert, broker, [{"id": number}]): number for number in range(MAX_WAITING + 1)}
                 refused = next(as_completed(inserts))
@@ -70,12 +70,12 @@ class Acknowledged(Case):
                 self.assertIn("wait for the published table", answer["error"]["message"])
                 del inserts[refused]
                 self.assertEqual([insert.result()[0] for insert in inserts], [200] * MAX_WAITING)
-                # Their places are free again.
+                # The completed inserts have released their slots.
                 self.assertEqual(self.insert(broker, [{"id": 1_000}])[0], 200)
                 self.assertEqual(sorted(self.ids(broker)), [*inserts.values(), 1_000])
 
-    def restored(self, broker: Served, published: str) -> list[int]:
-        """The ids that there are after the loss of the machine."""
+    def restored(self, broker: LakeBroker, published: str) -> list[int]:
+        """Deletes the data root, restores the stream from `published` and returns the row ids."""
         broker.kill()
         shutil.rmtree(broker.root)
         command = [BINARY, "restore", "t", "--published", published, "--config", broker.config]
@@ -84,22 +84,22 @@ class Acknowledged(Case):
         broker.start()
         return self.ids(broker)
 
-    async def test_rows_that_were_answered_do_not_age_as_unpublished(self):
-        with Served('acknowledge = "table", publish_every_s = 3600') as broker:
+    async def test_unpublished_age_is_zero_after_acknowledgement(self):
+        with LakeBroker('acknowledge = "table", publish_every_s = 3600') as broker:
             self.assertEqual(self.insert(broker, [{"id": 1}])[0], 200)
             self.assertEqual(broker.metrics()["streamcast_stream_unpublished_seconds"], 0)
 
-    def write(self, broker: Served, writer: int):
+    def write(self, broker: LakeBroker, writer: int):
         for turn in range(TURNS):
             rows = [{"id": writer * 1_000 + turn * 10 + row, "note": "x"} for row in range(ROWS)]
             status, answer = self.insert(broker, rows)
             self.assertEqual((status, answer.get("inserted")), (200, ROWS), answer)
 
-    def ids(self, broker: Served) -> list[int]:
+    def ids(self, broker: LakeBroker) -> list[int]:
         with urllib.request.urlopen(f"http://127.0.0.1:{broker.port}/v1/streams/t/entries", timeout=PATIENCE) as answer:
             return [entry["entry"]["id"] for entry in json.load(answer)["entries"]]
 
-    def insert(self, broker: Served, rows: list, key: str | None = None) -> tuple[int, dict]:
+    def insert(self, broker: LakeBroker, rows: list, key: str | None = None) -> tuple[int, dict]:
         body = {"entries": rows} | ({"idempotencyKey": key} if key else {})
         request = urllib.request.Request(f"http://127.0.0.1:{broker.port}/v1/streams/t/entries", json.dumps(body).encode())
         try:
@@ -109,14 +109,14 @@ class Acknowledged(Case):
             with refusal:
                 return refusal.code, json.load(refusal)
 
-    async def test_a_stream_that_is_stopped_meanwhile_acknowledges_nothing_that_is_not_published(self):
-        with Served('acknowledge = "table"', stream="\n[registry.profiles.local]\nrevision = \"1\"") as broker:
+    async def test_stopping_stream_acknowledges_only_published_rows(self):
+        with LakeBroker('acknowledge = "table"', stream="\n[registry.profiles.local]\nrevision = \"1\"") as broker:
             declaration = {"schema": SCHEMA, "storage_profile": "local", "initialization": "create_if_absent"}
             await self.control(broker, "", declaration, None)
             published = broker.root / "m/m/published/m"
             for revision in range(1, 7, 2):
                 await self.control(broker, "/desired", {"state": "serving"}, revision)
-                writers = [await self.half(broker, number) for number in range(revision * 1_000, revision * 1_000 + 100)]
+                writers = [await self.partial_insert(broker, number) for number in range(revision * 1_000, revision * 1_000 + 100)]
                 stopped = asyncio.create_task(self.control(broker, "/desired", {"state": "stopped"}, revision + 1))
                 answers = []
                 for reader, writer in writers:
@@ -128,8 +128,8 @@ class Acknowledged(Case):
                 there = await asyncio.to_thread(offsets_of, published)
                 self.assertLessEqual({answer["offset"] for answer in given}, set(there))
 
-    async def half(self, broker: Served, number: int):
-        """An insert whose last byte is still to come."""
+    async def partial_insert(self, broker: LakeBroker, number: int):
+        """Sends an insert request except for its last byte."""
         body = json.dumps({"entries": [{"id": number}], "returnEntryIds": False}).encode()
         reader, writer = await asyncio.open_connection("127.0.0.1", broker.port)
         self.addCleanup(writer.close)
@@ -137,8 +137,8 @@ class Acknowledged(Case):
         writer.write(head.encode() + body[:-1])
         return reader, writer
 
-    async def control(self, broker: Served, path: str, body: dict, revision: int | None):
-        """A change over the control API, and its end."""
+    async def control(self, broker: LakeBroker, path: str, body: dict, revision: int | None):
+        """Submits a control API operation and waits until it succeeds."""
         fields = {"Content-Type": "application/json", "Idempotency-Key": f"{path}{revision}"}
         fields |= {"If-None-Match": "*"} if revision is None else {"If-Match": f'"{revision}"'}
         at = f"http://127.0.0.1:{broker.port}/control/v1"

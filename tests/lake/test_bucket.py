@@ -1,4 +1,4 @@
-"""What a bucket that fails may cost: no other stream's time, and no work twice."""
+"""Maintenance against an object store that stalls, rejects requests, corrupts uploads or loses objects."""
 
 import asyncio
 import json
@@ -10,20 +10,20 @@ from contextlib import closing
 
 import websockets
 from api import Api
-from served import EAGER, PATIENCE, Served, offsets_of, until
-from test_mover import Case, WithBucket, s3_env, s3_head
+from served import EAGER, PATIENCE, LakeBroker, offsets_of, until
+from test_mover import AsyncCase, SharedBucketMixin, s3_env, s3_head
 from test_older import call, command, delete, undeclare
 
 
-class Failing(WithBucket, Case):
+class BucketFaultTests(SharedBucketMixin, AsyncCase):
     def setUp(self):
         import s3
 
         self.proxy = self.enterContext(s3.FaultProxy(self.store.endpoint))
 
-    def test_a_stream_stops_in_a_silent_bucket_before_its_requests_time_out(self):
+    def test_stream_stop_fails_early_when_bucket_stalls(self):
         profile = '[registry.profiles.far]\nrevision = "1"\npublished = "s3://tables/silent"'
-        with Served("publish_every_s = 600", s3_head(self.proxy.endpoint), profile, s3_env()) as broker:
+        with LakeBroker("publish_every_s = 600", s3_head(self.proxy.endpoint), profile, s3_env()) as broker:
             self.assertEqual(broker.remote("create", "s", "--schema", broker.id_schema(), "--profile", "far"), 0)
             broker.publish_to("s", 1)
             self.proxy.fail("stall", seconds=10 * PATIENCE)
@@ -34,8 +34,8 @@ class Failing(WithBucket, Case):
                 self.assertEqual(broker.remote(word, "s"), 0)
                 self.assertEqual(offsets_of("s3://tables/silent/s/s", self.store.pyiceberg()), [1])
 
-    async def test_a_stop_speaks_of_no_erased_rows_for_the_offsets_that_a_restore_has_left_out(self):
-        with Served(head=s3_head(self.proxy.endpoint), stream='published = "s3://tables/gap"', env=s3_env()) as broker:
+    async def test_shutdown_does_not_report_restore_gap_as_erased_rows(self):
+        with LakeBroker(head=s3_head(self.proxy.endpoint), stream='published = "s3://tables/gap"', env=s3_env()) as broker:
             await broker.publish(0, 3)
             broker.stop()
             shutil.rmtree(broker.root)
@@ -46,10 +46,10 @@ class Failing(WithBucket, Case):
             self.assertNotIn("erased rows", broker.log())
             self.assertIn("the document of holes", broker.log())
 
-    async def test_a_deleted_stream_has_no_figures_while_its_last_upload_is_waited_for(self):
-        with Served(EAGER, s3_head(self.proxy.endpoint), 'published = "s3://tables/deleted"', s3_env()) as broker:
+    async def test_deleted_stream_has_no_metrics_while_upload_is_pending(self):
+        with LakeBroker(EAGER, s3_head(self.proxy.endpoint), 'published = "s3://tables/deleted"', s3_env()) as broker:
             broker.stop()
-            # What the configuration declares cannot be deleted.
+            # A stream declared in the configuration cannot be deleted.
             undeclare(broker)
             self.proxy.fail("hold", method="PUT", path="/data/")
             self.addCleanup(self.proxy.heal)
@@ -61,12 +61,12 @@ class Failing(WithBucket, Case):
                 self.assertEqual(api.get("/stats").json["streams"], [])
                 self.assertNotIn("streamcast_stream_rows_total", broker.metrics())
 
-    async def test_retention_cuts_nothing_off_that_the_bucket_still_promises(self):
+    async def test_retention_floor_advances_only_after_bucket_metadata_is_written(self):
         def floors() -> list[int]:
             there = self.store.client().get_object(Bucket="tables", Key="floor/t/t.metadata.json")["Body"].read()
             return [json.loads(text)["live_log"]["start_offset"] for text in (there, (broker.root / "t/t.metadata.json").read_text())]
 
-        with Served(head=s3_head(self.proxy.endpoint), stream='published = "s3://tables/floor"', env=s3_env()) as broker:
+        with LakeBroker(head=s3_head(self.proxy.endpoint), stream='published = "s3://tables/floor"', env=s3_env()) as broker:
             await broker.publish(0, 3)
             broker.stop()
             self.assertEqual(command(broker, "retain", "t", "--max-age", "1ms").returncode, 0)
@@ -78,18 +78,18 @@ class Failing(WithBucket, Case):
             self.assertEqual(command(broker, "maintain").returncode, 0)
             self.assertEqual(floors(), [4, 4])
 
-    async def test_a_store_without_conditions_is_sent_none(self):
+    async def test_conditional_put_disabled_sends_no_conditional_headers(self):
         head = s3_head(self.proxy.endpoint) + "conditional_put = false"
         for header in "if-none-match", "if-match":
             self.proxy.fail("unknown", method="PUT", header=header)
-        with Served(head=head, stream='published = "s3://tables/plain"', env=s3_env()) as broker:
+        with LakeBroker(head=head, stream='published = "s3://tables/plain"', env=s3_env()) as broker:
             await broker.publish(0, 3)
-            await broker.comes_to("published", 4)
+            await broker.wait_for_end_offset("published", 4)
             self.assertEqual(self.proxy.struck, [])
 
-    def test_doctor_tells_of_a_store_that_ignores_conditions_and_leaves_nothing(self):
+    def test_doctor_reports_ignored_conditional_puts_and_cleans_up(self):
         profiles = "".join(f'[registry.profiles.{name}]\nrevision = "1"\npublished = "s3://tables/doctor/{name}"\n' for name in "bcd")
-        broker = Served(head=s3_head(self.proxy.endpoint), stream=f'published = "s3://tables/doctor/a"\n{profiles}', env=s3_env())
+        broker = LakeBroker(head=s3_head(self.proxy.endpoint), stream=f'published = "s3://tables/doctor/a"\n{profiles}', env=s3_env())
         self.addCleanup(broker.__exit__, None)
 
         def levels() -> list[str]:
@@ -108,15 +108,15 @@ class Failing(WithBucket, Case):
         self.assertEqual(levels(), ["fail"] * 4)
         self.assertNotIn("PUT", dict(self.proxy.seen))
 
-    async def test_credentials_are_in_no_file_no_object_no_answer_and_no_line_of_the_log(self):
+    async def test_credentials_do_not_leak_to_files_objects_responses_or_logs(self):
         head = 'log = "debug"\n' + s3_head(self.proxy.endpoint)
-        with Served(EAGER, head, 'published = "s3://tables/hidden"', s3_env()) as broker, closing(Api(broker.port)) as api:
+        with LakeBroker(EAGER, head, 'published = "s3://tables/hidden"', s3_env()) as broker, closing(Api(broker.port)) as api:
             self.proxy.fail("deny", method="PUT", path="/data/")
             await broker.publish(0, 3)
             await asyncio.to_thread(until, lambda: broker.metrics()["streamcast_stream_table_failing"], "nothing fails")
             async with websockets.connect(f"ws://127.0.0.1:{broker.port}/_console") as console:
                 await console.recv()
-                # One of the next samples has the error, and how long the rows have waited.
+                # Wait for a console sample that includes the error and the age of the unpublished rows.
                 async with asyncio.timeout(PATIENCE):
                     while not any(told["table_error"] and told["unpublished_s"] for told in json.loads(await console.recv())[2]["streams"]):
                         pass
@@ -124,18 +124,18 @@ class Failing(WithBucket, Case):
             async with websockets.connect(f"ws://127.0.0.1:{broker.port}/t") as socket:
                 said["greeting"] = await socket.recv(decode=False)
             self.proxy.heal()
-            await broker.comes_to("published", 4)
+            await broker.wait_for_end_offset("published", 4)
             broker.stop()
             said["show"] = command(broker, "show", "t").stdout.encode()
             said |= {path: path.read_bytes() for path in broker.home.rglob("*") if path.is_file()}
             said |= {key: self.store.client().get_object(Bucket="tables", Key=key)["Body"].read() for key in self.store.keys("tables", "hidden/")}
             self.assertEqual([where for where, text in said.items() for secret in s3_env().values() if secret.encode() in text], [])
 
-    async def test_a_key_that_was_not_there_counts_as_deleted(self):
+    async def test_deletion_treats_no_such_key_as_success(self):
         self.proxy.fail("gone", method="POST", path=r"\?delete")
-        with Served(EAGER, s3_head(self.proxy.endpoint), 'published = "s3://tables/gone"', s3_env()) as broker:
+        with LakeBroker(EAGER, s3_head(self.proxy.endpoint), 'published = "s3://tables/gone"', s3_env()) as broker:
             await broker.publish(0, 3)
-            await broker.comes_to("published", 4)
+            await broker.wait_for_end_offset("published", 4)
             broker.stop()
             undeclare(broker)
             broker.start()
@@ -143,52 +143,52 @@ class Failing(WithBucket, Case):
             self.assertTrue(self.proxy.struck)
             self.assertNotIn("NoSuchKey", broker.log())
 
-    async def test_the_files_before_one_that_is_refused_are_sent_once(self):
-        # Nothing is merged.
+    async def test_failed_upload_does_not_repeat_earlier_uploads(self):
+        # A tiny compaction target prevents compaction.
         lake = "seal_every_s = 0.05, publish_every_s = 0.1, target_compact_bytes = 1024, target_seal_rows = 500"
-        with Served(lake, s3_head(self.proxy.endpoint), 'published = "s3://tables/once"', s3_env()) as broker:
+        with LakeBroker(lake, s3_head(self.proxy.endpoint), 'published = "s3://tables/once"', s3_env()) as broker:
             # Both files wait for the same commit.
             self.proxy.fail("deny", method="PUT", path="/data/sealed/501-", times=2)
             self.proxy.fail("deny", method="GET")
             await broker.publish(0, 1_000, per_frame=1_000)
-            await broker.comes_to("sealed", 1_001)
+            await broker.wait_for_end_offset("sealed", 1_001)
             self.proxy.faults.pop()
-            await broker.comes_to("published", 1_001)
+            await broker.wait_for_end_offset("published", 1_001)
             sent = [path.split("/")[-1].split("-")[0] for method, path in self.proxy.seen if method == "PUT" and "/data/" in path]
             self.assertEqual(sent, ["1", "501", "501", "501"])
 
-    async def test_what_is_changed_on_the_way_is_sent_again(self):
-        with Served(EAGER, s3_head(self.proxy.endpoint), 'published = "s3://tables/flipped"', s3_env()) as broker:
+    async def test_upload_corrupted_in_transit_is_retried(self):
+        with LakeBroker(EAGER, s3_head(self.proxy.endpoint), 'published = "s3://tables/flipped"', s3_env()) as broker:
             self.proxy.fail("flip", method="PUT", path="/data/", times=1)
             await broker.publish(0, 3)
-            await broker.comes_to("published", 4)
+            await broker.wait_for_end_offset("published", 4)
             self.assertEqual(len(self.proxy.struck), 1)
             (key,) = self.store.keys("tables", "flipped/t/t/data/")
             (local,) = broker.root.glob("t/t/data/sealed/*.parquet")
             self.assertTrue(self.store.client().get_object(Bucket="tables", Key=key)["Body"].read() == local.read_bytes(), "it is damaged")
 
-    async def test_a_directory_bucket_is_sent_no_md5(self):
+    async def test_directory_bucket_upload_omits_content_md5(self):
         bucket = "fast--use1-az4--x-s3"
-        # For such a name boto3 would ask for a session, which this server does not know.
+        # For a bucket with this name boto3 would call CreateSession, which the test server lacks.
         client = self.store.new_client()
         client.meta.events.register("before-sign", lambda request, **_: setattr(request, "url", f"{self.store.endpoint}/{bucket}"))
         client.create_bucket(Bucket="renamed")
-        # As S3 Express One Zone answers.
+        # S3 Express One Zone rejects this header.
         self.proxy.fail("unknown", method="PUT", header="content-md5")
-        with Served(EAGER, s3_head(self.proxy.endpoint), f'published = "s3://{bucket}"', s3_env()) as broker:
+        with LakeBroker(EAGER, s3_head(self.proxy.endpoint), f'published = "s3://{bucket}"', s3_env()) as broker:
             await broker.publish(0, 3)
-            await broker.comes_to("published", 4)
+            await broker.wait_for_end_offset("published", 4)
             self.assertEqual(self.proxy.struck, [])
 
-    async def test_no_copy_is_let_go_of_while_a_manifest_is_empty(self):
+    async def test_local_files_are_not_evicted_while_manifest_is_corrupt(self):
         lake = "seal_every_s = 0.05, publish_every_s = 0.1, clean_every_s = 0.1, target_seal_rows = 1, local_max_bytes = 20000"
-        with Served(lake, s3_head(self.proxy.endpoint), 'published = "s3://tables/cut"', s3_env()) as broker:
-            # The sweep of the start would find the damage as well.
+        with LakeBroker(lake, s3_head(self.proxy.endpoint), 'published = "s3://tables/cut"', s3_env()) as broker:
+            # Let the startup orphan sweep finish; it would also detect the corruption.
             await asyncio.sleep(0.5)
             # A manifest of two files, which the next commit does not read.
             for row in 0, 1:
                 await broker.publish(row, 1)
-                await broker.comes_to("published", row + 2)
+                await broker.wait_for_end_offset("published", row + 2)
             for key in self.store.keys("tables", "cut/t/t/metadata/"):
                 if key.endswith("-m0.avro"):
                     self.store.client().put_object(Bucket="tables", Key=key, Body=b"")
@@ -199,8 +199,8 @@ class Failing(WithBucket, Case):
                 until(lambda: evicted() or "-m0.avro is damaged" in broker.log(), "nothing is told")
                 self.assertEqual(evicted(), [])
 
-    async def test_a_log_does_not_end_without_a_word_of_a_file_that_is_lost(self):
-        with Served(head=s3_head(self.store.endpoint), stream='published = "s3://tables/lost"', env=s3_env()) as broker:
+    async def test_retire_reports_data_file_missing_from_bucket(self):
+        with LakeBroker(head=s3_head(self.store.endpoint), stream='published = "s3://tables/lost"', env=s3_env()) as broker:
             await broker.publish(0, 3)
             broker.stop()
             self.assertEqual(command(broker, "flush", "t", "--evict").returncode, 0)
@@ -209,25 +209,25 @@ class Failing(WithBucket, Case):
             told = command(broker, "retire", "t")
             self.assertEqual(told.returncode, 0, told.stderr)
             self.assertRegex(told.stderr, f"missing or cut.*{key}.* files=1 rows=3")
-            # The table is no new stream's, also without its documents.
+            # A new stream must not adopt the table, even if the stream metadata is missing.
             for key in self.store.keys("tables", "lost/t/t."):
                 self.store.client().delete_object(Bucket="tables", Key=key)
             shutil.rmtree(broker.root)
             self.assertRaisesRegex(AssertionError, "there is a table of another one", broker.start)
             self.assertEqual(self.store.keys("tables", "lost/t/t."), [])
 
-    async def test_a_catalog_from_before_a_merge_does_not_cost_the_merged_file(self):
+    async def test_stale_catalog_does_not_cause_deletion_of_compacted_file(self):
         lake = "seal_every_s = 0.05, publish_every_s = 0.1, compact_every_s = 3600, compact_min_files = 3, target_seal_rows = 1"
-        with Served(lake, s3_head(self.proxy.endpoint), 'published = "s3://tables/earlier"', s3_env()) as broker:
+        with LakeBroker(lake, s3_head(self.proxy.endpoint), 'published = "s3://tables/earlier"', s3_env()) as broker:
             for row in range(3):
                 await broker.publish(row, 1)
-                await broker.comes_to("published", row + 2)
+                await broker.wait_for_end_offset("published", row + 2)
             broker.stop()
             earlier = shutil.copy(broker.root / "lake.db", broker.home / "earlier")
             self.assertEqual(command(broker, "maintain").returncode, 0)
             (merged,) = broker.root.glob("t/t/data/compacted/*.parquet")
             right = shutil.copy(broker.root / "lake.db", broker.home / "right")
-            # As it is done a minute later.
+            # Delete the compaction inputs, as garbage collection would a minute later.
             for part in list(broker.root.glob("t/t/data/sealed/*.parquet")):
                 part.unlink()
             leftover = merged.with_name("1-00000000.parquet")
@@ -244,27 +244,27 @@ class Failing(WithBucket, Case):
             self.assertEqual(await broker.replay(), [(1, 0), (2, 1), (3, 2)])
             self.assertFalse(leftover.exists())
 
-    async def test_a_slow_expiry_that_cannot_delete_is_followed_by_a_rest(self):
+    async def test_snapshot_expiry_backs_off_after_slow_failure(self):
         lake = "seal_every_s = 0.05, publish_every_s = 0.1, clean_every_s = 0.2, snapshot_retention_s = 1, target_seal_rows = 1"
-        with Served(lake, s3_head(self.proxy.endpoint), 'published = "s3://tables/kept"', s3_env()) as broker:
+        with LakeBroker(lake, s3_head(self.proxy.endpoint), 'published = "s3://tables/kept"', s3_env()) as broker:
             self.proxy.fail("stall", method="GET", path="/00000-", seconds=1)
             self.proxy.fail("deny", method="DELETE", path="/t/t/metadata/")
             self.proxy.fail("deny", method="POST", path=r"\?delete")
             began = time.monotonic()
-            # Two commits: a single earlier version stays.
+            # Make two commits, because one previous metadata version is always kept.
             await broker.publish(0, 1)
-            await broker.comes_to("published", 2)
+            await broker.wait_for_end_offset("published", 2)
             await broker.publish(1, 1)
             refused = lambda: sum(kind == "deny" for kind, *_ in self.proxy.struck)  # noqa: E731
             await asyncio.to_thread(until, refused, "nothing expires")
             before = len(self.proxy.seen)
             await asyncio.sleep(5)
             self.assertEqual([path for _, path in self.proxy.seen[before:] if "%2Fdata%2F" in path], [], "it is swept")
-            # An expiry of a second, and nine of rest.
+            # Each attempt takes one second and is followed by nine seconds of backoff.
             self.assertLessEqual(refused(), 1 + (time.monotonic() - began) // 10)
             self.assertEqual(broker.metrics()["streamcast_stream_table_failing"], 1)
             self.proxy.heal()
-            # The rest has a standstill of the machine in it nine times.
+            # The backoff is nine times the attempt's duration, so it amplifies any stall of the machine.
             is_gone = lambda: not self.store.keys("tables", "kept/t/t/metadata/00000-")  # noqa: E731
             await asyncio.to_thread(until, is_gone, "old states stay", 5 * PATIENCE)
             is_swept = lambda: any("%2Fdata%2F" in path for _, path in self.proxy.seen[before:])  # noqa: E731

@@ -1,4 +1,4 @@
-"""The commands that look at a data root, put it in order, and load files into it."""
+"""Offline commands on a data root: `show`, `maintain`, `retain`, `restore`, `ingest` and `keys`."""
 
 import asyncio
 import json
@@ -15,7 +15,7 @@ import pyarrow as pa
 import streamcast
 from api import Api
 from pyiceberg.table import StaticTable
-from served import BINARY, PATIENCE, Served
+from served import BINARY, PATIENCE, LakeBroker
 from test_older import command
 
 
@@ -25,7 +25,7 @@ def call(*arguments: str | Path, fine: int = 0) -> str:
     return done.stdout
 
 
-def restore_three_rows(broker: Served) -> None:
+def restore_three_rows(broker: LakeBroker) -> None:
     asyncio.run(broker.publish(0, 3))
     broker.stop()
     for database in broker.root.glob("*.db*"):
@@ -40,7 +40,7 @@ async def ends(uri: str, offset: int = 4) -> tuple:
 
 
 def on_a_terminal(*arguments: str | Path) -> str:
-    """What a command writes to standard error when that is a terminal."""
+    """Runs a command with stderr on a pseudo-terminal and returns what it wrote there."""
     ours, theirs = pty.openpty()
     process = subprocess.Popen([BINARY, *map(str, arguments)], stdout=subprocess.DEVNULL, stderr=theirs)
     os.close(theirs)
@@ -56,14 +56,14 @@ def on_a_terminal(*arguments: str | Path) -> str:
 
 
 def below(root: Path) -> dict[str, int]:
-    """Sizes of the files of streams; the databases of the root itself are written by whoever opens it."""
+    """Returns the sizes of all stream files. Skips the top-level databases, which change whenever they are opened."""
     return {str(path): path.stat().st_size for path in root.glob("*/**/*") if path.is_file() and path.name != ".lock"}
 
 
-class Commands(unittest.TestCase):
-    def test_a_root_is_maintained_from_outside(self):
-        """A broker with `maintain = false` moves nothing; `maintain` does, and a dry run tells and changes nothing."""
-        with Served("maintain = false, target_seal_rows = 500, compact_min_files = 2") as broker:
+class OfflineCommandTests(unittest.TestCase):
+    def test_maintain_show_and_retain_work_on_stopped_data_root(self):
+        """With `maintain = false` the broker publishes nothing; the `maintain` command does, unless it is a dry run."""
+        with LakeBroker("maintain = false, target_seal_rows = 500, compact_min_files = 2") as broker:
             asyncio.run(broker.publish(0, 2_000))
             broker.stop()
             root = broker.root
@@ -84,7 +84,7 @@ class Commands(unittest.TestCase):
             for part in ("next offset 2001", "log t", f"2000 rows, {sum(sizes)} bytes", "published to 2001", "columns id, note"):
                 self.assertIn(part, text)
             self.assertIn("offsets 1 to 2000", call("streams", "--root", root))
-            # Retention: looked at, then set; by now every row is older than a millisecond.
+            # Retention: first a dry run, then real changes. Every row is older than a millisecond by now.
             before = below(root)
             self.assertIn("2001", call("retain", "t", "--max-age", "1ms", "--dry-run", "--root", root))
             self.assertEqual((below(root), show()["retention_us"]), (before, None))
@@ -96,8 +96,8 @@ class Commands(unittest.TestCase):
             call("maintain", "--root", root)
             self.assertIn("rows below offset 2001 are cut off already", on_a_terminal("retain", "t", "--max-age", "none", "--root", root))
 
-    def test_one_run_leaves_nothing_that_is_due(self):
-        with Served("maintain = false") as broker:
+    def test_single_maintain_run_completes_all_due_work(self):
+        with LakeBroker("maintain = false") as broker:
             asyncio.run(broker.publish(0, 10))
             broker.stop()
             maintain = lambda *more: call("maintain", "--root", broker.root, *more)  # noqa: E731
@@ -123,13 +123,13 @@ class Commands(unittest.TestCase):
             for part in ("files below offset 11 are deleted", "rows below offset 16 are cut off", "2500 files belonged to nothing"):
                 self.assertIn(part, told)
 
-    def test_a_stream_that_is_retired_right_after_its_restore_is_read_to_its_end(self):
+    def test_stream_retired_right_after_restore_ends_at_last_row(self):
         async def latest(uri: str, metadata: Path) -> int:
             opening = streamcast.Stream.snapshot(metadata.as_uri(), as_of_offset=streamcast.LATEST, broker=uri)
             async with await asyncio.wait_for(opening, PATIENCE) as snapshot:
                 return snapshot.end_offset
 
-        with Served() as broker:
+        with LakeBroker() as broker:
             uri = f"ws://127.0.0.1:{broker.port}/t"
             restore_three_rows(broker)
             self.assertEqual(asyncio.run(ends(uri)), (4 + 2**40, (4, 4 + 2**40)))
@@ -139,22 +139,22 @@ class Commands(unittest.TestCase):
             self.assertEqual(asyncio.run(ends(uri)), (4, (4, 4)))
             self.assertEqual(asyncio.run(latest(uri, broker.root / "t/t.metadata.json")), 4)
 
-    def test_a_replay_ends_before_a_gap_behind_which_all_rows_are_erased(self):
-        with Served() as broker:
+    def test_replay_ends_before_restore_gap_if_later_rows_are_erased(self):
+        with LakeBroker() as broker:
             restore_three_rows(broker)
             asyncio.run(broker.publish(3, 1))
             with closing(Api(broker.port)) as api:
                 self.assertEqual(api.erase("t", where={"id": 3}).status, 200)
             self.assertEqual(asyncio.run(ends(f"ws://127.0.0.1:{broker.port}/t", 3)), (4, (3, 4)))
 
-    def test_who_catches_up_from_below_what_is_kept_is_told_of_the_retention(self):
+    def test_catch_up_below_retention_floor_fails_with_retention_error(self):
         async def caught_up(offset: int) -> list[int]:
             uri = f"ws://127.0.0.1:{broker.port}/t"
             async with asyncio.timeout(PATIENCE), streamcast.connect(uri, offset=offset, catch_up=True) as rows:
                 await broker.publish(6, 1)
                 return [(await rows.recv())[0] for _ in range(4)]
 
-        with Served() as broker:
+        with LakeBroker() as broker:
             asyncio.run(broker.publish(0, 3))
             broker.stop()
             for words in ("retain", "t", "--max-age", "1ms"), ("maintain",), ("retain", "t", "--max-age", "30d"):
@@ -162,14 +162,14 @@ class Commands(unittest.TestCase):
             broker.config.write_text(broker.config.read_text().replace('"unbounded"', "1"))
             broker.start()
             asyncio.run(broker.publish(3, 3))
-            asyncio.run(broker.comes_to("published", 7))
+            asyncio.run(broker.wait_for_end_offset("published", 7))
             with self.assertRaisesRegex(streamcast.CatchUpUnavailable, "starts at 4: it keeps rows for its retention"):
                 asyncio.run(caught_up(2))
             self.assertEqual(asyncio.run(caught_up(streamcast.EARLIEST)), [4, 5, 6, 7])
             self.assertEqual(broker.published()[0], 1, "the table has what is cut off for another hour")
 
-    def test_a_dry_run_names_the_files_whose_time_is_up(self):
-        with Served("maintain = false") as broker:
+    def test_maintain_dry_run_lists_files_due_for_deletion(self):
+        with LakeBroker("maintain = false") as broker:
             broker.stop()
             maintain = lambda *more: call("maintain", "--root", broker.root, *more)  # noqa: E731
             self.assertEqual(maintain("--dry-run"), "nothing would be deleted\n")
@@ -183,9 +183,9 @@ class Commands(unittest.TestCase):
             maintain()
             self.assertEqual((due.exists(), read.exists()), (False, True))
 
-    def test_a_load_tells_how_far_it_is(self):
-        """A line on a terminal that is written over; nothing of it elsewhere."""
-        with Served() as broker:
+    def test_ingest_shows_progress_only_on_terminal(self):
+        """On a terminal the progress line is redrawn in place; otherwise stderr stays empty."""
+        with LakeBroker() as broker:
             broker.stop()
             rows = broker.home / "rows.ndjson"
             rows.write_text("".join(f'{{"id":{each},"note":"n{each}"}}\n' for each in range(300_000)))
@@ -197,15 +197,15 @@ class Commands(unittest.TestCase):
             self.assertIn("300000 rows loaded", plain.stdout)
             self.assertEqual(len(broker.published()), 600_000)
 
-    def test_no_hash_is_made_of_a_password_that_cannot_be_shown(self):
+    def test_keys_password_rejects_unusable_passwords(self):
         refused = {"p" * 1_025: "1024 bytes at most", "secret\t": "no control characters", "sck_a_b": "taken for a key", "\ufeff\n": "no password"}
         for password, why in refused.items():
             done = subprocess.run([BINARY, "keys", "password"], input=password, capture_output=True, text=True, timeout=60)
             self.assertEqual((done.returncode, done.stdout), (2, ""))
             self.assertIn(why, done.stderr)
 
-    def test_a_load_that_fails_says_what_is_loaded(self):
-        with Served() as broker:
+    def test_ingest_failure_names_invalid_row_and_loads_nothing(self):
+        with LakeBroker() as broker:
             broker.stop()
             good, bad = broker.home / "good.ndjson", broker.home / "bad.ndjson"
             good.write_text('{"id":0}\n{"id":1}\n')
@@ -218,15 +218,15 @@ class Commands(unittest.TestCase):
             bad.write_text(bad.read_text().replace('"x"', "3"))
             call("ingest", "t", good, bad, "--skip-rows", "1", "--root", broker.root)
             self.assertEqual(broker.published(), list(range(1, 5)))
-            # From level 20 on, zstd's window is as large as such a buffer.
+            # From level 20 on, the zstd window is as large as this buffer.
             rows, packed = pa.table({"id": range(900), "note": ["n" * 10_000] * 900}), broker.home / "packed.arrow"
             with pa.ipc.new_file(packed, rows.schema, options=pa.ipc.IpcWriteOptions(compression=pa.Codec("zstd", 20))) as file:
                 file.write_table(rows)
             self.assertIn("900 rows loaded", call("ingest", "t", packed, "--root", broker.root))
 
-    def test_a_load_that_fails_behind_a_full_file_goes_on_as_it_advises(self):
-        # The row groups of a sorted stream are small, and a file ends after one at the earliest.
-        with Served("target_compact_bytes = 1024", stream='sort_by = ["id"]') as broker:
+    def test_partial_ingest_resumes_with_suggested_skip_rows(self):
+        # A file holds at least one row group, and those of a sorted stream are small.
+        with LakeBroker("target_compact_bytes = 1024", stream='sort_by = ["id"]') as broker:
             broker.stop()
             files = [broker.home / f"{name}.arrow" for name in "abc"]
 
@@ -248,8 +248,8 @@ class Commands(unittest.TestCase):
             rows = StaticTable.from_metadata(str(broker.table())).scan(selected_fields=("litelink_offset", "id")).to_arrow()
             self.assertEqual(sorted(zip(*rows.to_pydict().values())), [(each + 1, each) for each in range(1_001)])
 
-    def test_more_files_than_descriptors_are_loaded_and_rows_are_passed_over_across_them(self):
-        with Served() as broker:
+    def test_ingest_skips_rows_across_more_files_than_descriptor_limit(self):
+        with LakeBroker() as broker:
             broker.stop()
             files = [broker.home / f"{number}.csv" for number in range(300)]
             for number, file in enumerate(files):

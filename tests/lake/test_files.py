@@ -1,4 +1,4 @@
-"""The files that rows come to, as another program finds them."""
+"""Properties of the Parquet files and Iceberg snapshots, as seen by PyArrow and PyIceberg."""
 
 import json
 import unittest
@@ -7,7 +7,7 @@ import pyarrow as pa
 import pyarrow.parquet
 from pyiceberg.table import StaticTable
 from pyiceberg.table.name_mapping import create_mapping_from_schema
-from served import Served
+from served import LakeBroker
 from test_commands import call
 from test_older import call as ask
 
@@ -20,18 +20,18 @@ NESTED = {
 
 
 def ids(field: pa.Field) -> list[int]:
-    """Of a field and all below it. The entries of a map are no node of a table."""
+    """Returns the field ids of `field` and its descendants. A map's entries struct has no id in Iceberg."""
     kind = field.type
     below = [kind.key_field, kind.item_field] if pa.types.is_map(kind) else map(kind.field, range(kind.num_fields))
     return [int(field.metadata[b"PARQUET:field_id"]), *(each for inner in below for each in ids(inner))]
 
 
-class Files(unittest.TestCase):
-    def test_sealed_merged_and_loaded_ones_are_sorted_packed_numbered_and_there_once(self):
+class TableFileFormatTests(unittest.TestCase):
+    def test_parquet_files_are_sorted_compressed_and_have_field_ids(self):
         schema = json.dumps({"type": "object", "properties": NESTED, "required": list(NESTED)})
         other = f"[[stream]]\nname = 's'\nschema = '{schema}'\nsort_by = ['key']"
         rows = [{"key": key, "list": [{"a": key}], "map": {"k": key}} for key in (2, 3, 1)]
-        with Served("maintain = false, target_seal_rows = 3, compact_min_files = 3", stream=other) as broker:
+        with LakeBroker("maintain = false, target_seal_rows = 3, compact_min_files = 3", stream=other) as broker:
             for _ in range(3):
                 self.assertEqual(ask(broker, "POST", "/v1/streams/s/entries", {"entries": rows}), 200)
             broker.stop()
@@ -51,8 +51,8 @@ class Files(unittest.TestCase):
                     for chunk in map(file.metadata.row_group(0).column, range(file.metadata.num_columns)):
                         self.assertEqual((chunk.compression, chunk.statistics.has_min_max), ("ZSTD", True), chunk.path_in_schema)
 
-    def test_a_table_tells_of_each_commit_which_offsets_it_has_and_who_made_it(self):
-        with Served("flush_every_s = 3600") as broker:
+    def test_snapshot_summary_records_offsets_and_writer_epoch(self):
+        with LakeBroker("flush_every_s = 3600") as broker:
             epochs = [0]
             for first in 1, 2:
                 broker.publish_to("t", 1)

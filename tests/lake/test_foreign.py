@@ -1,4 +1,4 @@
-"""Another program commits to the table, and has the hint name its version."""
+"""Maintenance after another Iceberg writer (PyIceberg) commits to the table and updates the version hint."""
 
 import asyncio
 import gzip
@@ -11,15 +11,15 @@ from contextlib import closing, contextmanager
 from api import Api
 from pyiceberg.catalog.sql import SqlCatalog
 from pyiceberg.table.statistics import StatisticsFile
-from served import EAGER, Served, until, version_of
-from test_mover import Case
-from test_older import call, command, is_purged, ways_to_end
+from served import EAGER, LakeBroker, until, version_of
+from test_mover import AsyncCase
+from test_older import call, command, is_purged, log_ending_commands
 
-UNMERGED = EAGER.replace("compact_min_files = 3", "compact_min_files = 50")
+NO_COMPACTION = EAGER.replace("compact_min_files = 3", "compact_min_files = 50")
 
 
 @contextmanager
-def changed(broker: Served):
+def changed(broker: LakeBroker):
     catalog = SqlCatalog("other", uri="sqlite:///:memory:")
     catalog.create_namespace("n")
     table = catalog.register_table("n.t", f"file://{broker.table()}/metadata/{version_of(broker.table(), {})}.metadata.json")
@@ -29,15 +29,15 @@ def changed(broker: Served):
     hint.rename(broker.table() / "metadata/version-hint.text")
 
 
-async def commits(broker: Served, *firsts: int) -> None:
-    """One of two rows for each."""
+async def commits(broker: LakeBroker, *firsts: int) -> None:
+    """Makes one table commit of two rows for each id in `firsts`."""
     for first in firsts:
-        await broker.comes_to("published", await broker.publish(first, 2))
+        await broker.wait_for_end_offset("published", await broker.publish(first, 2))
 
 
-class Foreign(Case):
-    async def test_changes_that_are_given_up_expire_and_take_no_manifest_of_the_table_with_them(self):
-        with Served(lake=UNMERGED + ", snapshot_retention_s = 3600") as broker:
+class ExternalWriterTests(AsyncCase):
+    async def test_expiring_abandoned_branch_keeps_live_manifests(self):
+        with LakeBroker(lake=NO_COMPACTION + ", snapshot_retention_s = 3600") as broker:
             await commits(broker, 1, 3)
             broker.stop()
             with changed(broker) as table:
@@ -53,8 +53,8 @@ class Foreign(Case):
             broker.stop()
             self.assertEqual(broker.published(), [1, 2, 3, 4, 5, 6])
 
-    async def test_nothing_is_added_behind_rows_that_a_rollback_has_taken(self):
-        with Served(lake=UNMERGED) as broker:
+    async def test_rows_removed_by_external_rollback_or_delete_are_republished(self):
+        with LakeBroker(lake=NO_COMPACTION) as broker:
             await commits(broker, 1, 3)
             with changed(broker) as table:
                 table.manage_snapshots().rollback_to_snapshot(table.current_snapshot().parent_snapshot_id).commit()
@@ -66,8 +66,8 @@ class Foreign(Case):
             self.assertEqual(broker.published(), [1, 2, 3, 4, 5, 6, 7, 8])
             self.assertNotIn("there is no table", broker.log())
 
-    async def test_a_broker_that_only_purges_goes_on_after_a_commit_of_another_program(self):
-        with Served(lake=UNMERGED) as broker:
+    async def test_purge_without_maintenance_continues_after_external_commit(self):
+        with LakeBroker(lake=NO_COMPACTION) as broker:
             await commits(broker, 1)
             broker.stop()
             broker.config.write_text(broker.config.read_text().replace("lake = {", "lake = { maintain = false,"))
@@ -75,7 +75,9 @@ class Foreign(Case):
             await broker.publish(3, 2)
 
             def erase(number: int) -> None:
-                """A row that no file has. The catalog tells sooner than `purgedAt` that the table was looked through."""
+                """Erases a row that is only in the journal and waits for the table scan, which the catalog records before `purgedAt` is
+                set.
+                """
                 with closing(sqlite3.connect(broker.root / "lake.db")) as catalog:
                     before = catalog.execute("SELECT * FROM purges").fetchall()
                     self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": number}}), 200)
@@ -86,8 +88,8 @@ class Foreign(Case):
                 table.append(table.schema().as_arrow().empty_table())
             erase(4)
 
-    async def test_statistics_are_not_swept_away_and_compressed_metadata_is_no_damage(self):
-        with Served(lake=UNMERGED) as broker:
+    async def test_sweep_keeps_statistics_files_and_gzipped_metadata_is_reported(self):
+        with LakeBroker(lake=NO_COMPACTION) as broker:
             await commits(broker, 1)
             broker.stop()
             named, left = broker.table() / "metadata/named.stats", broker.table() / "metadata/left.stats"
@@ -104,8 +106,8 @@ class Foreign(Case):
             version.write_bytes(gzip.compress(version.read_bytes()))
             self.assertRegex(command(broker, "maintain").stderr, "has compressed metadata.*version-hint.text")
 
-    async def test_the_log_names_once_what_an_erasure_waits_for(self):
-        with Served(lake=UNMERGED + ", snapshot_retention_s = 1") as broker, closing(Api(broker.port)) as api:
+    async def test_purge_logs_each_blocker_once(self):
+        with LakeBroker(lake=NO_COMPACTION + ", snapshot_retention_s = 1") as broker, closing(Api(broker.port)) as api:
             await commits(broker, 1, 3)
             broker.stop()
             with changed(broker) as table:
@@ -130,8 +132,8 @@ class Foreign(Case):
             until(lambda: is_purged(broker), "it is not purged")
             self.assertEqual((broker.log().count(told[0]), broker.log().count(told[2])), (1, 1))
 
-    async def test_a_restore_tells_of_rows_that_a_rollback_has_taken(self):
-        with Served(lake=UNMERGED) as broker:
+    async def test_restore_warns_about_rolled_back_rows(self):
+        with LakeBroker(lake=NO_COMPACTION) as broker:
             await commits(broker, 1, 3)
             broker.stop()
             with changed(broker) as table:
@@ -146,17 +148,17 @@ class Foreign(Case):
             self.assertNotIn("rolled back", whole.stderr)
             self.assertRegex(short.stderr, f"rolled back.*{newest.snapshot_id}")
 
-    async def test_what_a_tag_has_kept_of_a_finished_log_goes_when_that_is_removed(self):
+    async def test_tagged_snapshot_of_finished_log_expires_after_tag_removal(self):
         def states_after_two_hours() -> int:
             for path in broker.table().glob("metadata/*.json"):
                 path.write_text(re.sub(r'(-ms": ?)(\d+)', lambda it: f"{it[1]}{int(it[2]) - 7_200_000}", path.read_text()))
             self.assertEqual(command(broker, "maintain").returncode, 0)
             return len(list(broker.table().glob("metadata/snap-*")))
 
-        with Served(lake=UNMERGED) as broker:
+        with LakeBroker(lake=NO_COMPACTION) as broker:
             await commits(broker, 1, 3)
             broker.stop()
-            self.assertEqual(command(broker, *ways_to_end(broker)["migrate"]).returncode, 0)
+            self.assertEqual(command(broker, *log_ending_commands(broker)["migrate"]).returncode, 0)
             with changed(broker) as table:
                 table.manage_snapshots().create_tag(table.current_snapshot().snapshot_id, "audit").commit()
             self.assertEqual(states_after_two_hours(), 2)

@@ -1,4 +1,4 @@
-"""A data root that was found to be an older copy stays one, though it has given out as many offsets as it lacked."""
+"""A data root detected as a stale backup stays fenced, even after its end offset has caught up with the table."""
 
 import json
 import re
@@ -11,107 +11,107 @@ from pathlib import Path
 
 import s3
 from disks import unmounted
-from served import EAGER, PATIENCE, Served, failing, offsets_of, received, until
+from served import EAGER, PATIENCE, LakeBroker, failing, offsets_of, received, until
 from test_copies import document
-from test_mover import Case, WithBucket, s3_env, s3_head
-from test_older import OLDER, backed_up, call, command, killed_at, put_back, ways_to_end
+from test_mover import AsyncCase, SharedBucketMixin, s3_env, s3_head
+from test_older import STALE_ROOT_ERROR, publish_and_back_up, call, command, killed_at, restore_backup, log_ending_commands
 
-ONLY_SEALING = "flush_every_s = 0.2, seal_every_s = 0.05, publish_every_s = 3600"
+SEAL_ONLY = "flush_every_s = 0.2, seal_every_s = 0.05, publish_every_s = 3600"
 
 
-def end(broker: Served) -> None:
-    """Whatever it could not publish."""
+def end(broker: LakeBroker) -> None:
+    """Terminates the broker and ignores its exit status, since publishing may fail."""
     broker.process.terminate()
     broker.process.wait(2 * PATIENCE)
 
 
-async def sealed_later(broker: Served) -> None:
-    """After the backup the row at offset 4 is sealed, and the broker is killed."""
-    await backed_up(broker)
+async def seal_row_after_backup(broker: LakeBroker) -> None:
+    """Takes a backup, seals one more row (offset 4) and kills the broker."""
+    await publish_and_back_up(broker)
     broker.start()
     await broker.publish(3, 1)
-    await broker.comes_to("sealed", 5)
+    await broker.wait_for_end_offset("sealed", 5)
     broker.kill()
 
 
-async def set_back_in_place(broker: Served) -> None:
-    """The table has the rows at offsets 4 and 5. The data root lacks them, and its files are still the same ones."""
-    await backed_up(broker)
+async def roll_back_in_place(broker: LakeBroker) -> None:
+    """Overwrites the data root in place (same inodes) with a backup that lacks offsets 4 and 5, which are in the table."""
+    await publish_and_back_up(broker)
     broker.start()
     await broker.publish(3, 2)
     broker.stop()
     shutil.copytree(broker.home / "backup", broker.root, dirs_exist_ok=True)
 
 
-async def without_logs(broker: Served) -> None:
-    """Both databases lose the row at offset 4, which is sealed."""
-    await sealed_later(broker)
+async def roll_back_databases(broker: LakeBroker) -> None:
+    """Rolls back the journal and the catalog, and deletes their WALs, so that both lose the sealed row at offset 4."""
+    await seal_row_after_backup(broker)
     for name in "journal.db", "lake.db":
         (broker.root / f"{name}-wal").unlink()
         shutil.copy(broker.home / "backup" / name, broker.root)
 
 
-class FoundOlder(WithBucket, Case):
+class StaleRootBucketTests(SharedBucketMixin, AsyncCase):
     def published(self) -> tuple:
-        """The offsets in the table, and the holes."""
+        """Returns the offsets in the table and the content of holes.json."""
         holes = self.store.client().get_object(Bucket="tables", Key="older/t/t.metadata/holes.json")["Body"].read()
         return offsets_of("s3://tables/older/t/t", self.store.pyiceberg()), holes
 
-    async def test_it_brings_back_no_erased_row_when_it_is_started_again(self):
+    async def test_stale_root_does_not_resurrect_erased_rows_on_restart(self):
         with s3.FaultProxy(self.store.endpoint) as proxy:
-            with Served(head=s3_head(proxy.endpoint), stream='published = "s3://tables/older"', env=s3_env()) as broker:
-                await backed_up(broker)
+            with LakeBroker(head=s3_head(proxy.endpoint), stream='published = "s3://tables/older"', env=s3_env()) as broker:
+                await publish_and_back_up(broker)
                 broker.start()
                 self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": [0, 1, 2]}}), 200)
                 broker.stop()
                 before = self.published()
-                put_back(broker)
+                restore_backup(broker)
                 proxy.fail("deny")
                 broker.start()
                 await broker.publish(3, 10)
                 proxy.heal()
                 end(broker)
-                self.assertIn(OLDER, broker.log())
-                told = broker.log().count(OLDER)
+                self.assertIn(STALE_ROOT_ERROR, broker.log())
+                told = broker.log().count(STALE_ROOT_ERROR)
                 with self.assertRaises(AssertionError):
                     broker.start()
-                self.assertGreater(broker.log().count(OLDER), told)
-                # Nor when the note of that cannot be read, as for want of a descriptor.
+                self.assertGreater(broker.log().count(STALE_ROOT_ERROR), told)
+                # Startup also fails if the staleness marker is unreadable, as it would be with EMFILE.
                 note = broker.root / "t/t.behind"
                 note.unlink()
                 note.symlink_to(note.name)
                 self.assertRaisesRegex(AssertionError, "cannot read .*t.behind", broker.start)
                 self.assertEqual(self.published(), before)
 
-    async def test_a_start_that_was_refused_is_refused_again_while_the_bucket_is_away(self):
+    async def test_refused_start_stays_refused_while_bucket_is_unreachable(self):
         with s3.FaultProxy(self.store.endpoint) as proxy:
-            with Served(head=s3_head(proxy.endpoint), stream='published = "s3://tables/away"', env=s3_env()) as broker:
-                await backed_up(broker)
+            with LakeBroker(head=s3_head(proxy.endpoint), stream='published = "s3://tables/away"', env=s3_env()) as broker:
+                await publish_and_back_up(broker)
                 broker.start()
                 await broker.publish(3, 2)
                 broker.stop()
                 shutil.copytree(broker.root, broker.home / "later")
-                put_back(broker)
-                with self.assertRaisesRegex(AssertionError, OLDER):
+                restore_backup(broker)
+                with self.assertRaisesRegex(AssertionError, STALE_ROOT_ERROR):
                     broker.start()
                 proxy.fail("deny")
                 with self.assertRaisesRegex(AssertionError, "cannot be asked now"):
                     broker.start()
-                # Also when the disk does not tell whether that is noted.
+                # It is also refused if stat on the staleness marker fails.
                 self.assertRaises(AssertionError, broker.start, failing(broker.root / "t/t.behind"))
                 proxy.heal()
                 shutil.copytree(broker.home / "later", broker.root, dirs_exist_ok=True)
                 broker.start()
                 self.assertFalse((broker.root / "t/t.behind").exists())
 
-    async def test_a_refusal_by_the_wrong_bucket_is_forgotten_also_by_a_stream_that_has_no_table_yet(self):
-        served = lambda endpoint: Served(head=s3_head(endpoint), stream='published = "s3://tables/moved"', env=s3_env())
+    async def test_refusal_caused_by_wrong_bucket_is_cleared_for_stream_without_table(self):
+        served = lambda endpoint: LakeBroker(head=s3_head(endpoint), stream='published = "s3://tables/moved"', env=s3_env())
         with s3.Server("tables") as wrong, s3.FaultProxy(self.store.endpoint) as proxy:
             with served(wrong.endpoint), served(proxy.endpoint) as broker:
                 broker.stop()
-                # As on another machine.
+                # Recreate the data root from a copy, as after a move to another machine.
                 shutil.copytree(broker.root, broker.home / "backup")
-                put_back(broker)
+                restore_backup(broker)
                 right = broker.config.read_text()
                 broker.config.write_text(right.replace(proxy.endpoint, wrong.endpoint))
                 with self.assertRaisesRegex(AssertionError, "another stream of the same name"):
@@ -123,47 +123,47 @@ class FoundOlder(WithBucket, Case):
                 proxy.fail("deny")
                 broker.start()
 
-    async def test_one_that_is_copied_over_the_data_root_deletes_no_later_file(self):
-        with Served(ONLY_SEALING, s3_head(self.store.endpoint), 'published = "s3://tables/over"', s3_env()) as broker:
-            await sealed_later(broker)
+    async def test_backup_copied_over_data_root_deletes_no_newer_file(self):
+        with LakeBroker(SEAL_ONLY, s3_head(self.store.endpoint), 'published = "s3://tables/over"', s3_env()) as broker:
+            await seal_row_after_backup(broker)
             (later,) = broker.root.glob("t/t/data/sealed/4-*.parquet")
             shutil.copytree(broker.home / "backup", broker.root, dirs_exist_ok=True)
-            self.assertRaisesRegex(AssertionError, f"{later.name} has offsets up to 4.*{OLDER}", broker.start)
-            self.assertIn(OLDER, command(broker, "flush", "t").stderr)
-            # The name of a merged one does not tell, and it may not be readable just then.
+            self.assertRaisesRegex(AssertionError, f"{later.name} has offsets up to 4.*{STALE_ROOT_ERROR}", broker.start)
+            self.assertIn(STALE_ROOT_ERROR, command(broker, "flush", "t").stderr)
+            # A compacted file's name does not show its end offset, and opening the file may fail.
             later = later.rename(later.with_name("1-00000000.parquet"))
             self.assertRaisesRegex(AssertionError, later.name, broker.start, failing(later, "openat", "EMFILE"))
-            # As a load leaves it that is cut off.
+            # An interrupted ingest leaves such a temporary file.
             unfinished = later.rename(f"{later}.tmp")
             broker.start()
             self.assertFalse(unfinished.exists())
 
-    async def test_accepting_a_loss_deletes_no_sealed_file_of_a_stream_that_was_restored_elsewhere(self):
-        with Served(ONLY_SEALING, s3_head(self.store.endpoint), 'published = "s3://tables/elsewhere"', s3_env()) as broker:
-            await without_logs(broker)
+    async def test_accept_loss_keeps_sealed_file_of_stream_restored_elsewhere(self):
+        with LakeBroker(SEAL_ONLY, s3_head(self.store.endpoint), 'published = "s3://tables/elsewhere"', s3_env()) as broker:
+            await roll_back_databases(broker)
             (later,) = broker.root.glob("t/t/data/sealed/4-*.parquet")
             restored = command(broker, "restore", "t", "--published", "s3://tables/elsewhere", root=broker.home / "new")
             self.assertEqual(restored.returncode, 0, restored)
             self.assertIn(f"{later.name} has rows", command(broker, "accept-loss").stderr)
 
-    async def test_a_restore_in_its_place_ends_that(self):
+    async def test_restore_in_place_clears_staleness_marker(self):
         with s3.FaultProxy(self.store.endpoint) as proxy:
-            with Served(head=s3_head(proxy.endpoint), stream='published = "s3://tables/empty"', env=s3_env()) as broker:
+            with LakeBroker(head=s3_head(proxy.endpoint), stream='published = "s3://tables/empty"', env=s3_env()) as broker:
                 broker.stop()
                 shutil.copytree(broker.root, broker.home / "backup")
                 broker.start()
                 await broker.publish(0, 3)
                 broker.stop()
-                put_back(broker)
+                restore_backup(broker)
                 proxy.fail("deny")
                 broker.start()
                 proxy.heal()
                 until((broker.root / "t/t.behind").exists, "it is not found out")
-                # The note is not written again where the disk of the stream is away.
+                # The marker must not be rewritten while the stream's disk is unmounted.
                 with unmounted(broker, broker.root / "t"):
                     failures = lambda: broker.metrics()["streamcast_stream_table_errors_total"]
                     before = failures()
-                    # One of each of two tasks may have been under way.
+                    # Two failures may come from tasks that were already running.
                     until(lambda: failures() >= before + 3, "it is not found out again")
                 end(broker)
                 self.assertEqual(command(broker, "restore", "t", "--published", "s3://tables/empty").returncode, 0)
@@ -172,13 +172,13 @@ class FoundOlder(WithBucket, Case):
                 broker.stop()
                 self.assertEqual(len(offsets_of("s3://tables/empty/t/t", self.store.pyiceberg())), 4)
 
-    async def test_a_copy_stays_one_that_has_taken_a_row_while_its_bucket_was_away(self):
+    async def test_copy_is_still_detected_after_accepting_row_during_bucket_outage(self):
         with s3.FaultProxy(self.store.endpoint) as proxy:
-            with Served(head=s3_head(proxy.endpoint), stream='published = "s3://tables/still"', env=s3_env()) as broker:
+            with LakeBroker(head=s3_head(proxy.endpoint), stream='published = "s3://tables/still"', env=s3_env()) as broker:
                 self.assertEqual(call(broker, "PUT", "/v1/streams/t/retention", {"maxAgeS": 3600}), 200)
-                await backed_up(broker)
+                await publish_and_back_up(broker)
                 self.assertEqual(command(broker, "retain", "t", "--max-age", "none").returncode, 0)
-                put_back(broker)
+                restore_backup(broker)
                 proxy.fail("deny")
                 broker.start()
                 await broker.publish(3, 1)
@@ -189,52 +189,52 @@ class FoundOlder(WithBucket, Case):
                 self.assertNotIn("retention", document(broker))
 
 
-class CopiedOver(Case):
-    """A backup is copied over a data root that has its tables in it."""
+class BackupOverlayTests(AsyncCase):
+    """A backup is copied over a data root that contains its own tables."""
 
-    async def test_it_is_refused_over_rows_that_are_sealed_and_not_published(self):
-        with Served(ONLY_SEALING) as broker:
-            await sealed_later(broker)
+    async def test_start_is_refused_if_newer_sealed_file_exists(self):
+        with LakeBroker(SEAL_ONLY) as broker:
+            await seal_row_after_backup(broker)
             (later,) = broker.table().glob("data/sealed/4-*.parquet")
             shutil.copytree(broker.home / "backup", broker.root, dirs_exist_ok=True)
-            self.assertRaisesRegex(AssertionError, f"{later.name} has offsets up to 4.*{OLDER}", broker.start)
+            self.assertRaisesRegex(AssertionError, f"{later.name} has offsets up to 4.*{STALE_ROOT_ERROR}", broker.start)
             new = broker.home / "new"
             self.assertEqual(command(broker, "restore", "t", "--published", f"file://{broker.root}", root=new).returncode, 0)
             self.assertEqual(command(broker, "flush", "t", root=new).returncode, 0)
-            # Files beside a table that is another's by now tell nothing of the former data root.
+            # Once another data root owns the table, its files no longer mark the former data root as stale.
             broker.start()
 
-    async def test_it_is_refused_after_a_migration_and_a_restore_finds_the_later_log(self):
-        # Only the mark on the old table tells, or only the new table.
+    async def test_start_is_refused_after_migration_and_restore_finds_newer_log(self):
+        # The only evidence is the retirement property of the old table in one case, and the new table in the other.
         for step, later in (None, 0), ("document committed", 2):
-            with self.subTest(step), Served() as broker:
+            with self.subTest(step), LakeBroker() as broker:
                 broker.config.write_text(re.sub("schema = .*", "durable = true", broker.config.read_text()))
-                await backed_up(broker)
-                migrate = ways_to_end(broker)["migrate"]
+                await publish_and_back_up(broker)
+                migrate = log_ending_commands(broker)["migrate"]
                 if step:
                     killed_at(broker, step, *migrate)
                     broker.start()
                     await broker.publish(3, later)
                     broker.stop()
                 else:
-                    # The version that this leaves is not to be taken for a migration.
+                    # The uncommitted metadata version left by this kill must not count as a migration.
                     killed_at(broker, "document: version written", *migrate)
                     self.assertEqual(command(broker, *migrate).returncode, 0)
                 shutil.copytree(broker.home / "backup", broker.root, dirs_exist_ok=True)
-                self.assertRaisesRegex(AssertionError, OLDER, broker.start)
-                self.assertIn(OLDER, command(broker, *migrate).stderr)
+                self.assertRaisesRegex(AssertionError, STALE_ROOT_ERROR, broker.start)
+                self.assertIn(STALE_ROOT_ERROR, command(broker, *migrate).stderr)
                 done = command(broker, "restore", "t", "--published", f"file://{broker.root}", root=broker.home / "new")
                 self.assertIn(f"t-v2 has {later} rows", done.stdout, done)
 
-    async def test_what_was_erased_in_the_later_log_stays_erased(self):
-        with Served() as broker:
+    async def test_restore_keeps_erasures_of_newer_log(self):
+        with LakeBroker() as broker:
             broker.config.write_text(re.sub("schema = .*", "durable = true", broker.config.read_text()))
-            await backed_up(broker)
-            self.assertEqual(command(broker, *ways_to_end(broker)["migrate"]).returncode, 0)
+            await publish_and_back_up(broker)
+            self.assertEqual(command(broker, *log_ending_commands(broker)["migrate"]).returncode, 0)
             broker.start()
             await broker.publish(3, 3)
             broker.stop()
-            # As an erasure leaves it that is not purged yet. The backup has no such file.
+            # Simulate an erasure that is not purged yet. The backup has no holes file.
             holes = {"streamcast_holes": 1, "stream_id": document(broker)["stream_id"], "holes": [[5, 6, 7], [7, 8, 7]], "erasures": [[7, 1, 1]]}
             (broker.root / "t/t.metadata/holes.json").write_text(json.dumps(holes))
             shutil.copytree(broker.home / "backup", broker.root, dirs_exist_ok=True)
@@ -246,19 +246,19 @@ class CopiedOver(Case):
                 self.assertEqual(await received(peer, 2), [(4, 3), (6, 5)])
 
 
-class WithoutLogs(Case):
-    async def test_accepting_the_loss_deletes_no_sealed_file_that_the_catalog_has_lost(self):
-        with Served(ONLY_SEALING) as broker:
-            await without_logs(broker)
+class LostWalTests(AsyncCase):
+    async def test_accept_loss_keeps_sealed_file_missing_from_catalog(self):
+        with LakeBroker(SEAL_ONLY) as broker:
+            await roll_back_databases(broker)
             (later,) = broker.table().glob("data/sealed/4-*.parquet")
             self.assertIn(f"{later.name} has rows", command(broker, "accept-loss").stderr)
             later.rename(broker.home / later.name)
             self.assertIn(f"the next row gets {5 + 2**40}", command(broker, "accept-loss").stdout)
 
 
-class CutOff(Case):
-    async def test_the_file_of_a_load_is_no_later_one_after_a_start_without_its_disk(self):
-        with tempfile.TemporaryDirectory() as mount, Served(stream=f'published = "file://{mount}"') as broker:
+class InterruptedIngestTests(AsyncCase):
+    async def test_leftover_ingest_file_is_deleted_after_start_without_table_disk(self):
+        with tempfile.TemporaryDirectory() as mount, LakeBroker(stream=f'published = "file://{mount}"') as broker:
             await broker.publish(0, 3)
             broker.stop()
             (broker.home / "rows.ndjson").write_text('{"id":3}\n')
@@ -274,47 +274,49 @@ class CutOff(Case):
             self.assertFalse(left.exists())
 
 
-class Snapshot(Case):
-    async def test_one_that_starts_without_the_disk_of_its_tables_is_found_out_when_that_comes(self):
-        with tempfile.TemporaryDirectory() as tables, Served(stream=f'published = "file://{tables}"') as broker:
-            await set_back_in_place(broker)
+class FilesystemSnapshotTests(AsyncCase):
+    """The data root is rolled back, as by a file system snapshot, while its tables are not."""
+
+    async def test_staleness_is_detected_when_table_disk_is_mounted_later(self):
+        with tempfile.TemporaryDirectory() as tables, LakeBroker(stream=f'published = "file://{tables}"') as broker:
+            await roll_back_in_place(broker)
             with unmounted(broker, Path(tables)):
                 broker.start()
                 await broker.publish(5, 3)
             until((broker.root / "t/t.behind").exists, "it is not found out")
             broker.kill()
-            self.assertRaisesRegex(AssertionError, OLDER, broker.start)
+            self.assertRaisesRegex(AssertionError, STALE_ROOT_ERROR, broker.start)
             self.assertEqual(offsets_of(f"{tables}/t/t"), [1, 2, 3, 4, 5])
 
-    async def test_it_is_found_out_by_rows_that_were_only_sealed_as_well(self):
-        with tempfile.TemporaryDirectory() as tables, Served(ONLY_SEALING, stream=f'published = "file://{tables}"') as broker:
-            await sealed_later(broker)
+    async def test_staleness_is_detected_from_sealed_unpublished_files(self):
+        with tempfile.TemporaryDirectory() as tables, LakeBroker(SEAL_ONLY, stream=f'published = "file://{tables}"') as broker:
+            await seal_row_after_backup(broker)
             (later,) = Path(tables).glob("t/t/data/sealed/4-*.parquet")
             shutil.copytree(broker.home / "backup", broker.root, dirs_exist_ok=True)
-            broker.config.write_text(broker.config.read_text().replace(ONLY_SEALING, EAGER))
+            broker.config.write_text(broker.config.read_text().replace(SEAL_ONLY, EAGER))
             with unmounted(broker, Path(tables)):
                 broker.start()
                 await broker.publish(4, 3)
             until((broker.root / "t/t.behind").exists, "it is not found out")
             broker.kill()
             (broker.home / "log").unlink()
-            self.assertRaisesRegex(AssertionError, f"{later.name} has offsets up to 4.*{OLDER}", broker.start)
+            self.assertRaisesRegex(AssertionError, f"{later.name} has offsets up to 4.*{STALE_ROOT_ERROR}", broker.start)
             self.assertEqual(offsets_of(f"{tables}/t/t"), [1, 2, 3])
 
-    async def test_one_that_such_rows_have_refused_does_not_start_without_their_disk(self):
-        with tempfile.TemporaryDirectory() as tables, Served(ONLY_SEALING, stream=f'published = "file://{tables}"') as broker:
-            await sealed_later(broker)
+    async def test_refused_root_does_not_start_without_table_disk(self):
+        with tempfile.TemporaryDirectory() as tables, LakeBroker(SEAL_ONLY, stream=f'published = "file://{tables}"') as broker:
+            await seal_row_after_backup(broker)
             (later,) = Path(tables).glob("t/t/data/sealed/4-*.parquet")
-            put_back(broker)
-            self.assertRaisesRegex(AssertionError, OLDER, broker.start)
+            restore_backup(broker)
+            self.assertRaisesRegex(AssertionError, STALE_ROOT_ERROR, broker.start)
             with unmounted(broker, Path(tables)):
                 self.assertRaisesRegex(AssertionError, "may be a copy.*mount its disk", broker.start)
             later.rename(broker.home / later.name)
             broker.start()
             self.assertFalse((broker.root / "t/t.behind").exists())
 
-    async def test_files_that_are_gathered_before_the_table_can_be_read_are_no_later_ones(self):
-        with Served() as broker:
+    async def test_files_compacted_while_table_is_unreadable_do_not_imply_staleness(self):
+        with LakeBroker() as broker:
             await broker.publish(0, 3)
             broker.stop()
             versions = {path: path.read_bytes() for path in broker.table().glob("metadata/*.json")}
@@ -323,38 +325,38 @@ class Snapshot(Case):
             broker.start()
             for first in 3, 4:
                 await broker.publish(first, 1)
-                await broker.comes_to("sealed", first + 2)
+                await broker.wait_for_end_offset("sealed", first + 2)
             until(lambda: broker.metrics()["streamcast_stream_merged_files_total"], "nothing is gathered")
             for path, whole in versions.items():
                 path.write_bytes(whole)
             broker.stop()
             self.assertEqual(offsets_of(str(broker.table())), [1, 2, 3, 4, 5])
 
-    async def test_one_whose_file_of_ends_is_replaced_by_a_copy_waits_for_that_disk(self):
-        with tempfile.TemporaryDirectory() as tables, Served(stream=f'published = "file://{tables}"') as broker:
-            await set_back_in_place(broker)
+    async def test_replaced_journal_ends_file_requires_table_disk_at_start(self):
+        with tempfile.TemporaryDirectory() as tables, LakeBroker(stream=f'published = "file://{tables}"') as broker:
+            await roll_back_in_place(broker)
             shutil.copy2(broker.root / "journal.ends", broker.root / "ends").rename(broker.root / "journal.ends")
             with unmounted(broker, Path(tables)):
                 for _ in "by hand", "by the service manager":
                     self.assertRaisesRegex(AssertionError, "may be a copy.*mount its disk", broker.start)
-            self.assertRaisesRegex(AssertionError, OLDER, broker.start)
+            self.assertRaisesRegex(AssertionError, STALE_ROOT_ERROR, broker.start)
 
-    async def test_one_from_the_middle_of_a_seal_deletes_no_file_that_the_table_names_by_now(self):
-        with tempfile.TemporaryDirectory() as tables, Served("flush_every_s = 0", stream=f'published = "file://{tables}"') as broker:
-            await backed_up(broker)
+    async def test_snapshot_taken_mid_seal_deletes_no_file_referenced_by_table(self):
+        with tempfile.TemporaryDirectory() as tables, LakeBroker("flush_every_s = 0", stream=f'published = "file://{tables}"') as broker:
+            await publish_and_back_up(broker)
             self.assertEqual(command(broker, "flush", "t").returncode, 0)
-            put_back(broker)
+            restore_backup(broker)
             (named,) = Path(tables).glob("t/t/data/sealed/*.parquet")
             left = shutil.copy(named, named.with_name("1-4-left.parquet"))
             with closing(sqlite3.connect(broker.root / "lake.db")) as catalog, catalog:
                 catalog.executemany("INSERT INTO intents VALUES (?, 1, 'sealed', 1, 4, NULL, 0)", [(str(named),), (str(left),)])
-            # Nor does a broker that seals while the table cannot be asked.
+            # The file also survives a broker that seals while the table is unreadable.
             manifests = {path: path.read_bytes() for path in Path(tables).glob("t/t/metadata/*.avro")}
             for path in manifests:
                 path.write_bytes(b"damaged")
             broker.config.write_text(broker.config.read_text().replace("flush_every_s = 0", "flush_every_s = 0.2, seal_every_s = 0.05"))
             broker.start()
-            await broker.comes_to("sealed", 4)
+            await broker.wait_for_end_offset("sealed", 4)
             broker.kill()
             self.assertEqual(command(broker, "retain", "t", "--max-age", "none").returncode, 0)
             self.assertTrue(named.exists())
@@ -365,11 +367,11 @@ class Snapshot(Case):
             self.assertEqual(offsets_of(f"{tables}/t/t"), [1, 2, 3])
 
 
-class Exchanged(Case):
-    async def test_a_file_that_is_no_database_does_not_get_the_log_of_a_crash(self):
+class ReplacedDatabaseTests(AsyncCase):
+    async def test_wal_is_preserved_when_database_file_is_invalid(self):
         for name in "lake.db", "registry.db":
-            with self.subTest(name), Served("flush_every_s = 0", "[registry]") as broker:
-                # So that the log does not have the first page, by which the file is judged.
+            with self.subTest(name), LakeBroker("flush_every_s = 0", "[registry]") as broker:
+                # Restart first, so that the WAL lacks page 1, which holds the database header.
                 broker.stop()
                 broker.start()
                 self.assertEqual(broker.remote("create", "s", "--schema", broker.id_schema()), 0)
@@ -382,9 +384,9 @@ class Exchanged(Case):
                 self.assertTrue(log.read_bytes() == commits, "the log is not as the crash has left it")
 
 
-class Former(Case):
-    async def test_nothing_fails_for_a_retired_stream_whose_table_another_data_root_has_taken(self):
-        with Served() as broker:
+class FormerOwnerTests(AsyncCase):
+    async def test_purge_does_not_fail_for_retired_stream_restored_elsewhere(self):
+        with LakeBroker() as broker:
             await broker.publish(0, 3)
             broker.stop()
             self.assertEqual(command(broker, "retire", "t").returncode, 0)
@@ -395,7 +397,7 @@ class Former(Case):
             with closing(sqlite3.connect(broker.root / "lake.db")) as catalog, catalog:
                 catalog.execute("INSERT INTO trash VALUES (?, 1, 0)", (due.as_uri(),))
             broker.start()
-            # Of a retired stream only the pass that purges deletes it, and a stop waits for that to end.
+            # For a retired stream only the purge pass deletes this file, and shutdown waits for that pass.
             until(lambda: not due.exists(), "no pass has begun")
             broker.stop()
             self.assertNotIn("purging failed", broker.log())

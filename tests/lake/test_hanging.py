@@ -1,4 +1,4 @@
-"""A directory for tables that does not answer."""
+"""The broker stays responsive while system calls on a table directory hang."""
 
 import shutil
 import subprocess
@@ -8,14 +8,14 @@ from http.client import HTTPConnection
 from pathlib import Path
 
 from api import Api
-from served import Served, until
-from test_mover import Case
+from served import LakeBroker, until
+from test_mover import AsyncCase
 
 
-class Hanging(Case):
+class HungTableDirectoryTests(AsyncCase):
     @contextmanager
-    def hanging(self, broker: Served, *directories: Path):
-        """Meanwhile nobody who asks for these gets an answer. Gives a function that waits until all of them were asked for."""
+    def hanging(self, broker: LakeBroker, *directories: Path):
+        """Makes the broker's statx calls on `directories` hang. Yields a function that waits until each directory has a hung call."""
         calls = broker.home / "calls"
         calls.touch()
         if not shutil.which("strace"):
@@ -29,12 +29,12 @@ class Hanging(Case):
             finally:
                 tracer.kill()
 
-    async def test_the_figures_of_the_alert_tell_of_it(self):
-        """Rows that are not published, and an end that stands still (operations.md). Their age need not tell."""
+    async def test_hang_is_visible_in_metrics(self):
+        """Unpublished rows grow while the published end offset stalls. The age metric need not show the hang."""
         far = Path(self.enterContext(tempfile.TemporaryDirectory()))
-        with Served(stream=f'published = "file://{far}"') as broker:
+        with LakeBroker(stream=f'published = "file://{far}"') as broker:
             await broker.publish(0, 3)
-            await broker.comes_to("published", 4)
+            await broker.wait_for_end_offset("published", 4)
             with self.hanging(broker, far / "t") as until_asked:
                 await broker.publish(3, 3)
                 until_asked()
@@ -42,9 +42,9 @@ class Hanging(Case):
                 until(lambda: broker.metrics()["streamcast_stream_unpublished_rows"] == 6, "the rows are not counted")
                 self.assertEqual(broker.metrics()["streamcast_stream_published_end_offset"], 4)
 
-    async def test_deletions_that_wait_for_it_keep_no_stream_from_being_created(self):
+    async def test_blocked_deletions_do_not_block_stream_creation(self):
         far = Path(self.enterContext(tempfile.TemporaryDirectory()))
-        with Served(stream=f'published = "file://{far}"') as broker, closing(Api(broker.port)) as api:
+        with LakeBroker(stream=f'published = "file://{far}"') as broker, closing(Api(broker.port)) as api:
             for name in "abcd":
                 self.assertEqual(api.create(name).status, 201)
             with self.hanging(broker, far / "t") as until_asked:
@@ -54,11 +54,11 @@ class Hanging(Case):
                     self.assertEqual(api.call("DELETE", f"/v1/streams/{name}", None, {}).status, 202)
                 self.assertEqual(api.create("e").status, 201)
 
-    async def test_retentions_that_wait_for_it_keep_no_stream_from_being_created(self):
+    async def test_blocked_retention_changes_do_not_block_stream_creation(self):
         far = Path(self.enterContext(tempfile.TemporaryDirectory()))
         there = f'published = "file://{far}"\n'
         others = "".join(f'[[stream]]\nname = "{name}"\ndurable = true\n{there}' for name in "uvw")
-        with Served(stream=there + others) as broker, closing(Api(broker.port)) as api:
+        with LakeBroker(stream=there + others) as broker, closing(Api(broker.port)) as api:
             with self.hanging(broker, *(far / name for name in "tuvw")) as until_asked:
                 for name in "tuvw":
                     peer = self.enterContext(closing(HTTPConnection("127.0.0.1", broker.port)))

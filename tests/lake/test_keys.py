@@ -1,4 +1,4 @@
-"""Whose keys a broker shows to which store: those that the AWS CLI would, or none."""
+"""S3 credential and endpoint resolution: the broker picks what the AWS CLI would pick, or fails."""
 
 import http.server
 import json
@@ -8,10 +8,10 @@ import threading
 import unittest
 from pathlib import Path
 
-from served import Served
+from served import LakeBroker
 
 NAMED = {"AWS_PROFILE": "p"}
-#: An environment in which nothing leaves this machine.
+#: Proxy settings that keep all requests on loopback.
 ONLY_LOOPBACK = dict.fromkeys(["HTTPS_PROXY", "https_proxy"], "http://127.0.0.1:1") | dict.fromkeys(["NO_PROXY", "no_proxy"], "127.0.0.1")
 
 
@@ -19,8 +19,8 @@ def keys(name: str, indent: str = "") -> str:
     return f"{indent}aws_access_key_id = {name}\n{indent}aws_secret_access_key = secret\n"
 
 
-class Cloud(http.server.BaseHTTPRequestHandler):
-    """A metadata service whose keys are called MACHINE, and a store that denies everybody and says whom, and where."""
+class FakeAwsHandler(http.server.BaseHTTPRequestHandler):
+    """Instance metadata service that issues the key MACHINE, and S3 endpoint whose 403 responses name the key and path used."""
 
     def do_GET(self):
         status, body = 200, "role"
@@ -40,58 +40,58 @@ class Cloud(http.server.BaseHTTPRequestHandler):
         pass
 
 
-class Keys(unittest.TestCase):
+class AwsCredentialTests(unittest.TestCase):
     @classmethod
     def setUpClass(cls):
         cls.home = Path(cls.enterClassContext(tempfile.TemporaryDirectory()))
-        cloud = cls.enterClassContext(http.server.ThreadingHTTPServer(("127.0.0.1", 0), Cloud))
+        cloud = cls.enterClassContext(http.server.ThreadingHTTPServer(("127.0.0.1", 0), FakeAwsHandler))
         threading.Thread(target=cloud.serve_forever, daemon=True).start()
         cls.addClassCleanup(cloud.shutdown)
         cls.url = f"http://127.0.0.1:{cloud.server_port}"
 
-    def ends(self, said: str, config: str = "", credentials: str = "", env: dict | None = None) -> None:
-        """The start of a broker with a new stream in a bucket ends with these words."""
+    def assert_start_fails(self, said: str, config: str = "", credentials: str = "", env: dict | None = None) -> None:
+        """Asserts that starting a broker with a new S3 stream fails with a message that matches `said`."""
         files = {"AWS_CONFIG_FILE": self.home / "config", "AWS_SHARED_CREDENTIALS_FILE": self.home / "credentials"}
         for file, text in zip(files.values(), (config, credentials)):
             file.write_text(text)
         usual = ONLY_LOOPBACK | files | {"HOME": self.home, "AWS_ENDPOINT_URL": self.url, "AWS_METADATA_ENDPOINT": self.url}
-        broker = Served(stream='published = "s3://tables/p"', env=usual | (env or {}))
+        broker = LakeBroker(stream='published = "s3://tables/p"', env=usual | (env or {}))
         self.addCleanup(broker.__exit__, None)
         with self.subTest(config=config, credentials=credentials, env=env):
             self.assertRaisesRegex(AssertionError, said, broker.start)
 
-    def test_profiles_are_read_as_the_cli_reads_them(self):
-        self.ends("machine at tables")
-        self.ends("file at tables", credentials="[default]\n" + keys("FILE") + "s3 =\n" + keys("NESTED", "  "))
-        self.ends("file at tables", credentials="  [default]\n" + keys("FILE", "    "))
-        self.ends("file at tables", credentials="[default]\n" + keys("FILE").replace(" =", ":"))
-        self.ends("file at tables", "[profile default]\n" + keys("FILE"))
-        self.ends("file at tables", '[profile "p"]\n' + keys("FILE"), env=NAMED)
-        self.ends("file at tables", "", f"[default]\n{keys('USUAL')}[p]\n{keys('FILE')}", {"AWS_DEFAULT_PROFILE": "p"})
-        self.ends("file at tables", "", "[default]\n" + keys("FILE"), {"AWS_SHARED_CREDENTIALS_FILE": "~/credentials"})
+    def test_profiles_are_parsed_like_aws_cli(self):
+        self.assert_start_fails("machine at tables")
+        self.assert_start_fails("file at tables", credentials="[default]\n" + keys("FILE") + "s3 =\n" + keys("NESTED", "  "))
+        self.assert_start_fails("file at tables", credentials="  [default]\n" + keys("FILE", "    "))
+        self.assert_start_fails("file at tables", credentials="[default]\n" + keys("FILE").replace(" =", ":"))
+        self.assert_start_fails("file at tables", "[profile default]\n" + keys("FILE"))
+        self.assert_start_fails("file at tables", '[profile "p"]\n' + keys("FILE"), env=NAMED)
+        self.assert_start_fails("file at tables", "", f"[default]\n{keys('USUAL')}[p]\n{keys('FILE')}", {"AWS_DEFAULT_PROFILE": "p"})
+        self.assert_start_fails("file at tables", "", "[default]\n" + keys("FILE"), {"AWS_SHARED_CREDENTIALS_FILE": "~/credentials"})
         services = f"[services own]\ns3 =\n  endpoint_url = {self.url}/own\nsts =\n  endpoint_url = {self.url}/sts\n"
-        self.ends("machine at own", f"[default]\nservices = own\nendpoint_url = {self.url}\n{services}", env={"AWS_ENDPOINT_URL": ""})
+        self.assert_start_fails("machine at own", f"[default]\nservices = own\nendpoint_url = {self.url}\n{services}", env={"AWS_ENDPOINT_URL": ""})
 
-    def test_the_web_identity_of_a_pod_goes_before_a_profile_without_keys(self):
+    def test_web_identity_takes_precedence_over_profile_without_keys(self):
         pod = {"AWS_ROLE_ARN": "r", "AWS_WEB_IDENTITY_TOKEN_FILE": self.home / "of-the-pod"}
-        self.ends("token file .*of-the-pod", "[default]\nrole_arn = r\nweb_identity_token_file = t\n", env=pod)
-        self.ends("token file .*of-the-pod", "[default]\ncredential_process = vault\n", env=pod)
-        self.ends("by role_arn", "[default]\nrole_arn = other\nsource_profile = p\n", env=pod)
+        self.assert_start_fails("token file .*of-the-pod", "[default]\nrole_arn = r\nweb_identity_token_file = t\n", env=pod)
+        self.assert_start_fails("token file .*of-the-pod", "[default]\ncredential_process = vault\n", env=pod)
+        self.assert_start_fails("by role_arn", "[default]\nrole_arn = other\nsource_profile = p\n", env=pod)
 
-    def test_no_keys_stand_in_for_those_that_are_meant(self):
+    def test_unusable_credential_source_does_not_fall_back_to_another(self):
         role = "role_arn = arn:aws:iam::123456789012:role/r\nsource_profile = default\n"
-        self.ends("by role_arn", "[profile p]\n" + role, "[default]\n" + keys("FILE"), NAMED)
-        self.ends("by role_arn", "[default]\n" + role, "[default]\n" + keys("FILE"))
-        self.ends("set at tables", "[default]\n" + role, env={"AWS_ACCESS_KEY_ID": "SET", "AWS_SECRET_ACCESS_KEY": "secret"})
-        self.ends("by credential_process", "[default]\ncredential_process = vault\n")
-        self.ends("file at tables", "[default]\ncredential_process = vault\n", "[default]\n" + keys("FILE"))
-        self.ends("by sso_account_id", "[default]\nsso_session = s\nsso_account_id = 1\n")
-        self.ends("has no aws_access_key_id and", credentials="[default]\naws_access_key_id = FILE\n")
-        self.ends("without AWS_SECRET_ACCESS_KEY", env={"AWS_ACCESS_KEY_ID": "SET"})
+        self.assert_start_fails("by role_arn", "[profile p]\n" + role, "[default]\n" + keys("FILE"), NAMED)
+        self.assert_start_fails("by role_arn", "[default]\n" + role, "[default]\n" + keys("FILE"))
+        self.assert_start_fails("set at tables", "[default]\n" + role, env={"AWS_ACCESS_KEY_ID": "SET", "AWS_SECRET_ACCESS_KEY": "secret"})
+        self.assert_start_fails("by credential_process", "[default]\ncredential_process = vault\n")
+        self.assert_start_fails("file at tables", "[default]\ncredential_process = vault\n", "[default]\n" + keys("FILE"))
+        self.assert_start_fails("by sso_account_id", "[default]\nsso_session = s\nsso_account_id = 1\n")
+        self.assert_start_fails("has no aws_access_key_id and", credentials="[default]\naws_access_key_id = FILE\n")
+        self.assert_start_fails("without AWS_SECRET_ACCESS_KEY", env={"AWS_ACCESS_KEY_ID": "SET"})
         container = {"AWS_CONTAINER_CREDENTIALS_FULL_URI": f"{self.url}/other/latest/role"}
-        self.ends("its token in a file", env=container)
-        self.ends("other at tables", env=container | {"AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE": self.home / "config"})
-        self.ends("forbids those of the machine", env={"AWS_EC2_METADATA_DISABLED": "true"})
-        self.ends("other at tables", env={"AWS_EC2_METADATA_SERVICE_ENDPOINT": f"{self.url}/other/"})
-        self.ends("is in no file", credentials="[default]\n" + keys("FILE"), env=NAMED)
-        self.ends("or is empty; .* or name no profile", "[profile p]\n", env=NAMED)
+        self.assert_start_fails("its token in a file", env=container)
+        self.assert_start_fails("other at tables", env=container | {"AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE": self.home / "config"})
+        self.assert_start_fails("forbids those of the machine", env={"AWS_EC2_METADATA_DISABLED": "true"})
+        self.assert_start_fails("other at tables", env={"AWS_EC2_METADATA_SERVICE_ENDPOINT": f"{self.url}/other/"})
+        self.assert_start_fails("is in no file", credentials="[default]\n" + keys("FILE"), env=NAMED)
+        self.assert_start_fails("or is empty; .* or name no profile", "[profile p]\n", env=NAMED)

@@ -1,4 +1,4 @@
-"""Something is wrong for so long that expiry and sweeps come to it. They delete no file that may be the only one with its rows."""
+"""Long-lasting faults: snapshot expiry and orphan sweeps never delete a file that may hold the only copy of its rows."""
 
 import asyncio
 import json
@@ -7,20 +7,20 @@ import shutil
 import tempfile
 from pathlib import Path
 
-from served import Served, until
-from test_found_older import ONLY_SEALING
-from test_mover import Case
-from test_older import backed_up, command
+from served import LakeBroker, until
+from test_found_older import SEAL_ONLY
+from test_mover import AsyncCase
+from test_older import publish_and_back_up, command
 
 
-class Lasting(Case):
-    async def test_files_that_an_older_catalog_lacks_outlast_a_start_without_their_disk(self):
+class PersistentFaultTests(AsyncCase):
+    async def test_sweep_keeps_files_missing_from_stale_catalog_after_late_mount(self):
         mount = Path(self.enterContext(tempfile.TemporaryDirectory()))
-        with Served(ONLY_SEALING + ", clean_every_s = 0.1", stream=f'published = "file://{mount}"') as broker:
-            await backed_up(broker)
+        with LakeBroker(SEAL_ONLY + ", clean_every_s = 0.1", stream=f'published = "file://{mount}"') as broker:
+            await publish_and_back_up(broker)
             broker.start()
             await broker.publish(3, 1)
-            await broker.comes_to("evicted", 5)
+            await broker.wait_for_end_offset("evicted", 5)
             broker.kill()
             (broker.root / "lake.db-wal").unlink()
             shutil.copy(broker.home / "backup/lake.db", broker.root)
@@ -37,9 +37,9 @@ class Lasting(Case):
             self.assertTrue(later.exists(), "the only file with the row is deleted")
             self.assertRaisesRegex(AssertionError, "files that lake.db does not know", broker.start)
 
-    async def test_a_restore_tells_of_a_file_that_the_table_has_lost(self):
+    async def test_restore_warns_about_missing_data_file(self):
         mount = Path(self.enterContext(tempfile.TemporaryDirectory()))
-        with Served(stream=f'published = "file://{mount}"') as broker:
+        with LakeBroker(stream=f'published = "file://{mount}"') as broker:
             await broker.publish(0, 1)
             broker.stop()
             shutil.rmtree(broker.root)
@@ -49,9 +49,9 @@ class Lasting(Case):
             self.assertEqual(restored.returncode, 0)
             self.assertRegex(restored.stderr, f"missing or damaged.*{lost.name}")
 
-    async def test_no_stream_goes_on_behind_the_highest_offset(self):
+    async def test_restore_refuses_stream_with_exhausted_offsets(self):
         mount = Path(self.enterContext(tempfile.TemporaryDirectory()))
-        with Served(stream=f'published = "file://{mount}"') as broker:
+        with LakeBroker(stream=f'published = "file://{mount}"') as broker:
             await broker.publish(0, 1)
             broker.stop()
             shutil.rmtree(broker.root)
@@ -62,9 +62,9 @@ class Lasting(Case):
                     version.write_text(json.dumps(table | {"properties": table["properties"] | {key: json.dumps(value)}}))
                     self.assertIn("are used up", command(broker, "restore", "t", "--published", f"file://{mount}").stderr)
 
-    async def test_a_stream_that_is_restored_from_its_table_misses_the_disk_at_its_first_start(self):
+    async def test_first_start_after_table_only_restore_requires_table_disk(self):
         mount = Path(self.enterContext(tempfile.TemporaryDirectory()))
-        with Served(stream=f'published = "file://{mount}"') as broker:
+        with LakeBroker(stream=f'published = "file://{mount}"') as broker:
             await broker.publish(0, 3)
             broker.stop()
             for lost in broker.root, *mount.glob("t/.documents-*"):
@@ -76,12 +76,12 @@ class Lasting(Case):
             away.rename(mount / "t")
             broker.start()
 
-    async def test_the_parts_of_a_merged_file_do_not_expire_while_that_is_missing(self):
+    async def test_compaction_inputs_do_not_expire_while_output_is_missing(self):
         lake = "seal_every_s = 0.05, publish_every_s = 0.1, clean_every_s = 0.1, compact_every_s = 3600, compact_min_files = 3"
-        with Served(lake + ", target_seal_rows = 1, snapshot_retention_s = 3600") as broker:
+        with LakeBroker(lake + ", target_seal_rows = 1, snapshot_retention_s = 3600") as broker:
             for row in range(3):
                 await broker.publish(row, 1)
-                await broker.comes_to("published", row + 2)
+                await broker.wait_for_end_offset("published", row + 2)
             broker.stop()
             parts = list(broker.table().glob("data/sealed/*.parquet"))
             self.assertEqual(command(broker, "maintain").returncode, 0)

@@ -1,21 +1,21 @@
-"""Documents whose writes reach the bucket after those that came next."""
+"""Stream metadata writes that reach the bucket out of order."""
 
 import asyncio
 import json
 import urllib.request
 
-from served import PATIENCE, Served, until
-from test_mover import Case, WithBucket, s3_env, s3_head
+from served import PATIENCE, LakeBroker, until
+from test_mover import AsyncCase, SharedBucketMixin, s3_env, s3_head
 
 
-class Late(WithBucket, Case):
-    async def test_a_retention_that_was_lengthened_stays_so(self):
+class DelayedMetadataWriteTests(SharedBucketMixin, AsyncCase):
+    async def test_delayed_write_does_not_revert_extended_retention(self):
         import s3
 
         store, place = self.store, self.place
         with s3.FaultProxy(store.endpoint) as proxy:
             read = lambda key: store.client().get_object(Bucket="tables", Key=f"{place}/t/{key}")["Body"].read()
-            with Served(head=s3_head(proxy.endpoint), stream=f'published = "s3://tables/{place}"', env=s3_env()) as broker:
+            with LakeBroker(head=s3_head(proxy.endpoint), stream=f'published = "s3://tables/{place}"', env=s3_env()) as broker:
                 until(lambda: f"{place}/t/t.metadata.json" in store.keys("tables", f"{place}/"), "no documents")
                 names = "t.metadata/version-hint.text", "t.metadata.json"
                 for name in names:
@@ -29,12 +29,12 @@ class Late(WithBucket, Case):
                 until(lambda: len(proxy.late) == len(names), "not delivered")
                 self.assertEqual([read(name) for name in names], before)
 
-    async def test_of_two_streams_that_are_made_at_once_the_slower_leaves_the_documents_alone(self):
+    async def test_loser_of_concurrent_creation_leaves_metadata_unchanged(self):
         import s3
 
         store, place = self.store, self.place
         with s3.FaultProxy(store.endpoint) as proxy:
-            served = lambda endpoint: Served(head=s3_head(endpoint), stream=f'published = "s3://tables/{place}"', env=s3_env())
+            served = lambda endpoint: LakeBroker(head=s3_head(endpoint), stream=f'published = "s3://tables/{place}"', env=s3_env())
             slower = served(proxy.endpoint)
             self.addCleanup(slower.__exit__, None)
             proxy.fail("hold", method="PUT", path="/t.metadata/0", times=1)

@@ -1,20 +1,20 @@
-"""A seal that waits for the disk of its table, and a stream that is deleted meanwhile."""
+"""A stream is deleted while a seal is blocked on the table's disk."""
 
 import subprocess
 import tempfile
 from pathlib import Path
 
-from served import Served, offsets_of, until
-from test_mover import Case
+from served import LakeBroker, offsets_of, until
+from test_mover import AsyncCase
 from test_older import delete, undeclare
 
 
-class LateName(Case):
-    async def test_a_file_that_gets_its_name_while_its_table_is_deleted_goes_with_it(self):
+class SealDuringDeletionTests(AsyncCase):
+    async def test_file_sealed_during_deletion_is_deleted_with_table(self):
         home = Path(self.enterContext(tempfile.TemporaryDirectory()))
         tables, library, held = home / "tables", home / "late_name.so", home / "held"
         subprocess.run(["cc", "-shared", "-fPIC", "-o", library, Path(__file__).with_name("late_name.c"), "-ldl"], check=True)
-        with Served(stream=f'published = "file://{tables}"') as broker:
+        with LakeBroker(stream=f'published = "file://{tables}"') as broker:
             await broker.publish(0, 3)
             broker.stop()
             declared, env = broker.config.read_text(), broker.env

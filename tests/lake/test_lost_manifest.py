@@ -1,25 +1,25 @@
-"""The manifest of a stream is away or damaged while a finished log is purged, and comes back."""
+"""A finished log is purged while the stream's manifest file is missing or corrupt; the file is put back afterwards."""
 
 import asyncio
 
 import streamcast
-from served import EAGER, PATIENCE, Served, until
-from test_mover import Case
-from test_older import call, command, is_purged, ways_to_end
+from served import EAGER, PATIENCE, LakeBroker, until
+from test_mover import AsyncCase
+from test_older import call, command, is_purged, log_ending_commands
 
 
-class LostManifest(Case):
-    async def test_readers_do_not_take_the_purged_log_for_short(self):
+class MissingStreamManifestTests(AsyncCase):
+    async def test_catch_up_reads_log_purged_while_manifest_was_missing(self):
         await self.purged_without(is_damaged=False)
 
-    async def test_a_damaged_one_replaces_no_copy_and_holds_up_no_purge(self):
+    async def test_corrupt_manifest_is_not_copied_and_does_not_block_purge(self):
         await self.purged_without(is_damaged=True)
 
     async def purged_without(self, is_damaged: bool) -> None:
-        with Served(lake=EAGER + ", snapshot_retention_s = 1") as broker:
+        with LakeBroker(lake=EAGER + ", snapshot_retention_s = 1") as broker:
             await broker.publish(0, 3)
             broker.stop()
-            self.assertEqual(command(broker, *ways_to_end(broker)["migrate"]).returncode, 0)
+            self.assertEqual(command(broker, *log_ending_commands(broker)["migrate"]).returncode, 0)
             broker.config.write_text(broker.config.read_text().replace('"note":', '"note":{"type":["string","null"]},"more":'))
             manifest = max((broker.root / "t/t.metadata").glob("*.manifest.parquet"))
             away = manifest.rename(broker.home / "away")

@@ -1,4 +1,4 @@
-"""A data root that was put back from a backup gives out no offset again, and takes nothing from the tables' readers."""
+"""A data root restored from an old backup never reuses offsets and never removes rows from the Iceberg tables."""
 
 import json
 import re
@@ -12,19 +12,19 @@ from pathlib import Path
 
 import s3
 from api import Api
-from served import BINARY, PATIENCE, Served, offsets_of, until
-from test_mover import Case, WithBucket, s3_env, s3_head
+from served import BINARY, PATIENCE, LakeBroker, offsets_of, until
+from test_mover import AsyncCase, SharedBucketMixin, s3_env, s3_head
 
-OLDER = "put back from an older copy"
+STALE_ROOT_ERROR = "put back from an older copy"
 
 
-def command(broker: Served, *words, root=None) -> subprocess.CompletedProcess:
+def command(broker: LakeBroker, *words, root=None) -> subprocess.CompletedProcess:
     words = BINARY, *words, "--config", broker.config, "--root", root or broker.root
     return subprocess.run(words, capture_output=True, text=True, env=broker.env, timeout=PATIENCE)
 
 
-def killed_at(broker: Served, step: str, *words, root=None) -> None:
-    """Runs a command that is killed after a step. A first run, which is undone, tells its number."""
+def killed_at(broker: LakeBroker, step: str, *words, root=None) -> None:
+    """Runs a command and kills it at the failpoint `step`. A trial run, which is rolled back, finds the failpoint's number."""
     env = broker.env
     with tempfile.TemporaryDirectory() as before:
         shutil.copytree(broker.home, before, dirs_exist_ok=True)
@@ -37,38 +37,38 @@ def killed_at(broker: Served, step: str, *words, root=None) -> None:
     broker.env = env
 
 
-def ways_to_end(broker: Served) -> dict[str, tuple]:
+def log_ending_commands(broker: LakeBroker) -> dict[str, tuple]:
     wider = broker.home / "wider.json"
     columns = {"id": {"type": "integer"}} | {name: {"type": ["string", "null"]} for name in ("note", "more")}
     wider.write_text(json.dumps({"type": "object", "required": ["id"], "properties": columns}))
     return {"migrate": ("migrate", "t", "--schema", wider), "retire": ("retire", "t")}
 
 
-async def backed_up(broker: Served) -> None:
+async def publish_and_back_up(broker: LakeBroker) -> None:
     await broker.publish(0, 3)
     broker.stop()
     shutil.copytree(broker.root, broker.home / "backup")
 
 
-def put_back(broker: Served) -> None:
+def restore_backup(broker: LakeBroker) -> None:
     shutil.rmtree(broker.root)
     (broker.home / "backup").rename(broker.root)
 
 
-def undeclare(broker: Served) -> None:
+def undeclare(broker: LakeBroker) -> None:
     broker.config.write_text(broker.config.read_text().partition("[[stream]]")[0])
 
 
-def delete(broker: Served, stream: str) -> None:
-    """Returns when nothing of it is left."""
+def delete(broker: LakeBroker, stream: str) -> None:
+    """Deletes a stream and waits until the deletion is complete."""
     with closing(Api(broker.port)) as api:
         gone = api.call("DELETE", f"/v1/streams/{stream}", None, {}).json["id"]
         until(lambda: api.get(f"/v1/streams/{gone}").json["error"].get("details", {}).get("state") == "deleted", "it is not deleted")
 
 
-async def made_again(broker: Served) -> None:
-    """Puts back a copy whose stream was deleted since. Another of its name has as many rows."""
-    await backed_up(broker)
+async def recreate_stream_and_restore_backup(broker: LakeBroker) -> None:
+    """Takes a backup, deletes and recreates the stream with the same number of rows, then restores the backup."""
+    await publish_and_back_up(broker)
     declared = broker.config.read_text()
     undeclare(broker)
     broker.start()
@@ -78,31 +78,31 @@ async def made_again(broker: Served) -> None:
     broker.start()
     await broker.publish(100, 3)
     broker.stop()
-    put_back(broker)
+    restore_backup(broker)
 
 
-def call(broker: Served, method: str, path: str, body: dict | None) -> int:
+def call(broker: LakeBroker, method: str, path: str, body: dict | None) -> int:
     with closing(Api(broker.port)) as api:
         return api.call(method, path, body, {}).status
 
 
-def is_purged(broker: Served) -> bool:
+def is_purged(broker: LakeBroker) -> bool:
     with closing(Api(broker.port)) as api:
         return bool(api.get("/v1/streams/t/erasures").json["erasures"][0]["purgedAt"])
 
 
-class Foreign(Case):
-    """The directory of a stream of the control API is exchanged while that is stopped."""
+class SwappedStreamDirectoryTests(AsyncCase):
+    """The directory of a stream managed by the control API is replaced while the stream is stopped."""
 
-    def with_rows(self, count: int) -> Served:
-        broker = self.enterContext(Served("maintain = false", "[registry]"))
+    def with_rows(self, count: int) -> LakeBroker:
+        broker = self.enterContext(LakeBroker("maintain = false", "[registry]"))
         self.assertEqual(broker.remote("create", "s", "--schema", broker.id_schema()), 0)
         broker.publish_to("s", count, "--window", "1")
         self.assertEqual(broker.remote("stop", "s"), 0)
         return broker
 
-    def fails_with(self, broker: Served, directory, verb: str) -> None:
-        """And goes well when its own is back."""
+    def assert_fails_with(self, broker: LakeBroker, directory, verb: str) -> None:
+        """Asserts that `verb` fails with `directory` swapped in, and succeeds with the original directory."""
         (broker.root / "s").rename(broker.home / "own")
         shutil.copytree(directory, broker.root / "s")
         self.assertEqual(broker.remote(verb, "s"), 3)
@@ -110,86 +110,90 @@ class Foreign(Case):
         (broker.home / "own").rename(broker.root / "s")
         self.assertEqual(broker.remote(verb, "s"), 0, broker.log())
 
-    def test_that_of_another_stream_takes_no_row_out_of_the_journal(self):
+    def test_retire_with_directory_of_another_stream_loses_no_rows(self):
         other, broker = self.with_rows(3), self.with_rows(5)
         self.assertEqual(other.remote("retire", "s"), 0)
-        self.fails_with(broker, other.root / "s", "retire")
+        self.assert_fails_with(broker, other.root / "s", "retire")
         self.assertEqual(offsets_of(broker.root / "s/s/published/s"), [1, 2, 3, 4, 5])
 
-    def test_one_from_before_a_migration_is_not_served(self):
+    def test_directory_from_before_migration_is_not_served(self):
         broker = self.with_rows(3)
         shutil.copytree(broker.root / "s", broker.home / "earlier")
         (broker.home / "schema").write_text('{"properties":{"id":{"type":"integer"},"x":{"type":["string","null"]}},"required":["id"]}')
         self.assertEqual(broker.remote("migrate", "s", "--schema", broker.home / "schema"), 0)
-        self.fails_with(broker, broker.home / "earlier", "serve")
+        self.assert_fails_with(broker, broker.home / "earlier", "serve")
 
 
-class Ended(Case):
-    def done(self, broker: Served, *words, **how) -> None:
+class CommandCase(AsyncCase):
+    """Base class with assertions on the outcome of offline commands."""
+
+    def assert_succeeds(self, broker: LakeBroker, *words, **how) -> None:
         done = command(broker, *words, **how)
         self.assertEqual(done.returncode, 0, done.stderr)
 
-    def refused(self, broker: Served, *words, why: str = OLDER, **how) -> None:
+    def assert_refused(self, broker: LakeBroker, *words, why: str = STALE_ROOT_ERROR, **how) -> None:
         done = command(broker, *words, **how)
         self.assertTrue(done.returncode != 0 and why in done.stderr, (words, done))
 
-    async def leaves_the_place_alone(self, former: Served, published: str, listed, heir: Served, is_made_again: bool) -> None:
-        """The stream of a broker that was cut off is restored by another, and deleted there. `listed()` are the files in its place."""
-        heir.stop()
-        shutil.rmtree(heir.root)
-        undeclare(heir)
-        with former.cut_off(former.root / "t/t.metadata"):
-            self.done(heir, "restore", "t", "--published", published)
-            heir.start()
-            delete(heir, "t")
-            heir.stop()
+    async def assert_former_owner_is_fenced(self, former: LakeBroker, published: str, listed, new_owner: LakeBroker, is_recreated: bool) -> None:
+        """Has `new_owner` restore and delete the stream while `former` is unreachable, then asserts that `former` does not change the files
+        at the table location, which `listed()` returns.
+        """
+        new_owner.stop()
+        shutil.rmtree(new_owner.root)
+        undeclare(new_owner)
+        with former.unreachable(former.root / "t/t.metadata"):
+            self.assert_succeeds(new_owner, "restore", "t", "--published", published)
+            new_owner.start()
+            delete(new_owner, "t")
+            new_owner.stop()
             self.assertEqual([Path(name).name[:9] for name in listed()], [".deleted-"])
-            if is_made_again:
-                heir.config.write_text(heir.config.read_text() + "".join(former.config.read_text().partition("[[stream]]")[1:]))
-                heir.start()
-                await heir.publish(100, 1)
-                heir.stop()
+            if is_recreated:
+                new_owner.config.write_text(new_owner.config.read_text() + "".join(former.config.read_text().partition("[[stream]]")[1:]))
+                new_owner.start()
+                await new_owner.publish(100, 1)
+                new_owner.stop()
             left = listed()
-        why = "another stream of the same name" if is_made_again else "was deleted by the data root"
+        why = "another stream of the same name" if is_recreated else "was deleted by the data root"
         await former.publish(0, 3)
         until(lambda: why in former.log(), "nothing is refused")
         former.stop()
-        if not is_made_again:
-            # As in a copy of the data root, whose start asks the place.
+        if not is_recreated:
+            # Give journal.ends a new inode, so that the data root looks copied and startup checks the table location.
             ends = former.root / "journal.ends"
             shutil.move(shutil.copy(ends, former.home), ends)
             former.start()
             self.assertNotIn("cannot be asked", former.log())
             await former.publish(3, 3)
             former.stop()
-            self.refused(former, "flush", "t", why=why)
+            self.assert_refused(former, "flush", "t", why=why)
         self.assertEqual(listed(), left)
 
 
-class OnDisk(Ended):
-    async def test_a_former_data_root_leaves_the_place_of_a_deleted_stream_alone(self):
-        with tempfile.TemporaryDirectory() as tables, Served(stream=f'published = "file://{tables}"') as former, Served() as heir:
+class DiskBackupTests(CommandCase):
+    async def test_former_owner_does_not_write_to_location_of_deleted_stream(self):
+        with tempfile.TemporaryDirectory() as tables, LakeBroker(stream=f'published = "file://{tables}"') as former, LakeBroker() as new_owner:
             listed = lambda: sorted(path for path in Path(tables).rglob("*") if path.is_file())
-            await self.leaves_the_place_alone(former, f"file://{tables}", listed, heir, False)
+            await self.assert_former_owner_is_fenced(former, f"file://{tables}", listed, new_owner, False)
 
-    async def test_it_is_refused_if_its_log_has_ended_since_and_a_restore_finds_the_next(self):
-        import streamcast  # It takes seconds, and the tests of purges import this file too.
+    async def test_backup_is_refused_after_its_log_ended_and_restore_finds_next_log(self):
+        import streamcast  # Slow import; the purge tests also load this module.
 
         for way, later in ("migrate", 2), ("migrate", 0), ("retire", 0):
             with (self.subTest(way, later=later), tempfile.TemporaryDirectory() as tables,
-                  Served(stream=f'published = "file://{tables}"') as broker):
+                  LakeBroker(stream=f'published = "file://{tables}"') as broker):
                 broker.config.write_text(re.sub("schema = .*", "durable = true", broker.config.read_text()))
-                await backed_up(broker)
-                self.done(broker, *ways_to_end(broker)[way])
+                await publish_and_back_up(broker)
+                self.assert_succeeds(broker, *log_ending_commands(broker)[way])
                 if later:
                     broker.start()
                     await broker.publish(3, later)
                     broker.stop()
-                put_back(broker)
-                with self.assertRaisesRegex(AssertionError, OLDER):
+                restore_backup(broker)
+                with self.assertRaisesRegex(AssertionError, STALE_ROOT_ERROR):
                     broker.start()
                 away = broker.root.rename(broker.home / "away")
-                self.done(broker, "restore", "t", "--published", f"file://{away}", *["--revive"] * (way == "retire"))
+                self.assert_succeeds(broker, "restore", "t", "--published", f"file://{away}", *["--revive"] * (way == "retire"))
                 broker.start()
                 await broker.publish(3 + later, 1)
                 broker.stop()
@@ -198,44 +202,44 @@ class OnDisk(Ended):
                 async with await streamcast.Stream.snapshot(f"file://{broker.root}/t/t.metadata/version-hint.text") as snapshot:
                     self.assertEqual((await snapshot.scan().read_all()).column("id").to_pylist(), list(range(4 + later)))
 
-    async def test_it_takes_nothing_from_a_stream_that_was_made_again(self):
-        with tempfile.TemporaryDirectory() as tables, Served(stream=f'published = "file://{tables}"') as broker:
-            await made_again(broker)
+    async def test_backup_does_not_affect_recreated_stream(self):
+        with tempfile.TemporaryDirectory() as tables, LakeBroker(stream=f'published = "file://{tables}"') as broker:
+            await recreate_stream_and_restore_backup(broker)
             with self.assertRaisesRegex(AssertionError, "another stream of the same name"):
                 broker.start()
             away = broker.root.rename(broker.home / "away")
-            self.refused(broker, "restore", "t", "--published", f"file://{away}", why=f"--published file://{tables}/t")
-            self.done(broker, "restore", "t", "--published", f"file://{tables}/t")
+            self.assert_refused(broker, "restore", "t", "--published", f"file://{away}", why=f"--published file://{tables}/t")
+            self.assert_succeeds(broker, "restore", "t", "--published", f"file://{tables}/t")
             self.assertEqual(offsets_of(f"{tables}/t/t"), [1, 2, 3])
 
-    async def test_a_restore_from_it_finds_later_logs_in_the_data_root(self):
-        with Served() as broker:
+    async def test_restore_from_backup_finds_newer_logs_in_data_root(self):
+        with LakeBroker() as broker:
             broker.config.write_text(re.sub("schema = .*", "durable = true", broker.config.read_text()))
-            await backed_up(broker)
-            self.done(broker, *ways_to_end(broker)["migrate"])
+            await publish_and_back_up(broker)
+            self.assert_succeeds(broker, *log_ending_commands(broker)["migrate"])
             broker.start()
             await broker.publish(3, 2)
             broker.stop()
             done = command(broker, "restore", "t", "--published", f"file://{broker.home}/backup", root=broker.home / "new")
             self.assertIn("t-v2 has 2 rows", done.stdout, done)
 
-    async def test_a_restore_from_it_finds_the_log_of_a_migration_that_was_killed_before_its_mark(self):
-        with Served() as broker:
+    async def test_restore_from_backup_finds_log_of_interrupted_migration(self):
+        with LakeBroker() as broker:
             broker.config.write_text(re.sub("schema = .*", "durable = true", broker.config.read_text()))
-            await backed_up(broker)
-            killed_at(broker, "document committed", *ways_to_end(broker)["migrate"])
+            await publish_and_back_up(broker)
+            killed_at(broker, "document committed", *log_ending_commands(broker)["migrate"])
             broker.start()
             await broker.publish(3, 2)
             broker.stop()
             done = command(broker, "restore", "t", "--published", f"file://{broker.home}/backup", root=broker.home / "new")
             self.assertIn("t-v2 has 2 rows", done.stdout, done)
 
-    async def test_a_data_root_whose_tables_were_taken_changes_nothing_that_a_restore_goes_by(self):
-        with Served() as broker:
+    async def test_former_owner_cannot_change_metadata_used_by_restore(self):
+        with LakeBroker() as broker:
             await broker.publish(0, 3)
             broker.stop()
-            self.done(broker, "restore", "t", "--published", f"file://{broker.root}", root=broker.home / "new")
-            self.refused(broker, "retain", "t", "--max-age", "1s", why="belongs to")
+            self.assert_succeeds(broker, "restore", "t", "--published", f"file://{broker.root}", root=broker.home / "new")
+            self.assert_refused(broker, "retain", "t", "--max-age", "1s", why="belongs to")
             broker.start()
             self.assertEqual(call(broker, "PUT", "/v1/streams/t/retention", {"maxAgeS": 1}), 503)
             self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": 1}}), 200)
@@ -244,153 +248,153 @@ class OnDisk(Ended):
             broker.config.write_text(broker.config.read_text() + "migrate = true")
             broker.start()
             broker.stop()
-            self.done(broker, "restore", "t", "--published", f"file://{broker.root}", root=broker.home / "third")
-            self.refused(broker, "retain", "t", "--max-age", "1s", root=broker.home / "new", why="belongs to")
+            self.assert_succeeds(broker, "restore", "t", "--published", f"file://{broker.root}", root=broker.home / "third")
+            self.assert_refused(broker, "retain", "t", "--max-age", "1s", root=broker.home / "new", why="belongs to")
 
-    async def test_a_restore_makes_no_second_table_for_a_log(self):
-        with Served() as broker:
+    async def test_restore_creates_no_second_table_for_log(self):
+        with LakeBroker() as broker:
             await broker.publish(0, 3)
             broker.stop()
-            self.done(broker, "retire", "t")
+            self.assert_succeeds(broker, "retire", "t")
             shutil.copytree(broker.root, broker.home / "backup")
-            self.done(broker, "revive", "t")
+            self.assert_succeeds(broker, "revive", "t")
             (broker.home / "rows.ndjson").write_text('{"id":9}\n')
             restore = "restore", "t", "--revive", "--published", f"file://{broker.home}/backup"
             for words in restore, ("ingest", "t", broker.home / "rows.ndjson"), ("flush", "t"):
-                self.done(broker, *words, root=broker.home / "new")
+                self.assert_succeeds(broker, *words, root=broker.home / "new")
             done = command(broker, "restore", "t", "--published", f"file://{broker.root}", root=broker.home / "third")
             self.assertIn("t-v2 has 1 row", done.stdout, done)
 
-    async def test_a_restore_finds_the_log_that_another_has_begun_after_its_own(self):
-        with Served() as broker:
+    async def test_second_restore_finds_log_started_after_first_restore(self):
+        with LakeBroker() as broker:
             await broker.publish(0, 3)
             broker.stop()
             broker.config.write_text(re.sub("schema = .*", "durable = true", broker.config.read_text()))
             (broker.home / "rows.ndjson").write_text('{"id":9}\n')
             restore = "restore", "t", "--published", f"file://{broker.root}"
-            for words in restore, ways_to_end(broker)["migrate"], ("ingest", "t", broker.home / "rows.ndjson"), ("flush", "t"):
-                self.done(broker, *words, root=broker.home / "new")
+            for words in restore, log_ending_commands(broker)["migrate"], ("ingest", "t", broker.home / "rows.ndjson"), ("flush", "t"):
+                self.assert_succeeds(broker, *words, root=broker.home / "new")
             done = command(broker, *restore, root=broker.home / "third")
             self.assertIn("t-v2 has 1 row", done.stdout, done)
-            self.refused(broker, "flush", "t", root=broker.home / "new", why="belongs to")
+            self.assert_refused(broker, "flush", "t", root=broker.home / "new", why="belongs to")
 
-    async def test_a_stream_that_is_revived_from_it_has_the_rows_of_an_earlier_revival(self):
-        with Served() as broker:
+    async def test_revive_from_backup_keeps_rows_of_earlier_revival(self):
+        with LakeBroker() as broker:
             await broker.publish(0, 3)
             broker.stop()
-            self.done(broker, "retire", "t")
+            self.assert_succeeds(broker, "retire", "t")
             shutil.copytree(broker.root, broker.home / "backup")
-            self.done(broker, "revive", "t")
+            self.assert_succeeds(broker, "revive", "t")
             broker.start()
             await broker.publish(3, 2)
             broker.stop()
             done = command(broker, "restore", "t", "--revive", "--published", f"file://{broker.home}/backup", root=broker.home / "new")
             self.assertIn("t-v2 has 2 rows", done.stdout, done)
-            self.refused(broker, "flush", "t", why="belongs to")
+            self.assert_refused(broker, "flush", "t", why="belongs to")
 
-    async def test_no_stream_is_revived_whose_next_table_a_restore_has_taken(self):
-        broker = Served()
+    async def test_revive_is_refused_after_restore_took_over_next_table(self):
+        broker = LakeBroker()
         tables = broker.home / "tables"
         broker.config.write_text(broker.config.read_text() + f'published = "file://{tables}"')
         with broker:
             await broker.publish(0, 3)
             broker.stop()
-            self.done(broker, "retire", "t")
+            self.assert_succeeds(broker, "retire", "t")
             killed_at(broker, "table taken over", "restore", "t", "--revive", "--published", f"file://{tables}", root=broker.home / "new")
-            self.refused(broker, "revive", "t", why="belongs to")
+            self.assert_refused(broker, "revive", "t", why="belongs to")
 
-    async def test_a_restore_from_it_goes_on_in_a_log_that_has_no_table_yet(self):
-        with Served() as broker:
+    async def test_restore_from_backup_continues_log_without_table(self):
+        with LakeBroker() as broker:
             await broker.publish(0, 3)
             broker.stop()
-            self.done(broker, *ways_to_end(broker)["migrate"])
+            self.assert_succeeds(broker, *log_ending_commands(broker)["migrate"])
             shutil.copytree(broker.root, broker.home / "backup")
             broker.config.write_text(re.sub("schema = .*", "durable = true", broker.config.read_text()))
-            self.done(broker, "restore", "t", "--published", f"file://{broker.home}/backup", root=broker.home / "new")
+            self.assert_succeeds(broker, "restore", "t", "--published", f"file://{broker.home}/backup", root=broker.home / "new")
 
-    async def test_a_restore_from_it_leaves_no_rows_behind_that_only_it_has(self):
-        with Served() as broker:
+    async def test_restore_refuses_to_drop_rows_that_only_backup_has(self):
+        with LakeBroker() as broker:
             await broker.publish(0, 3)
             broker.stop()
-            self.done(broker, *ways_to_end(broker)["migrate"])
+            self.assert_succeeds(broker, *log_ending_commands(broker)["migrate"])
             broker.config.write_text(re.sub("schema = .*", "durable = true", broker.config.read_text()))
             broker.start()
-            await backed_up(broker)
+            await publish_and_back_up(broker)
             shutil.rmtree(broker.root / "t/t-v2")
-            self.refused(broker, "restore", "t", "--published", f"file://{broker.home}/backup", root=broker.home / "new", why="put it back")
+            self.assert_refused(broker, "restore", "t", "--published", f"file://{broker.home}/backup", root=broker.home / "new", why="put it back")
 
-    async def test_a_stream_that_is_revived_from_it_gives_no_row_the_offset_of_an_erasure(self):
-        with Served() as broker:
+    async def test_revive_from_backup_does_not_reuse_erasure_offset(self):
+        with LakeBroker() as broker:
             await broker.publish(0, 3)
             broker.stop()
-            self.done(broker, "retire", "t")
+            self.assert_succeeds(broker, "retire", "t")
             shutil.copytree(broker.root, broker.home / "backup")
-            self.done(broker, "revive", "t")
+            self.assert_succeeds(broker, "revive", "t")
             broker.start()
             self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": 1}}), 200)
             broker.stop()
             done = command(broker, "restore", "t", "--revive", "--published", f"file://{broker.home}/backup", root=broker.home / "new")
             self.assertIn(f"the next row gets offset {4 + 2**40}\n", done.stdout, done)
 
-    async def test_no_erasure_counts_as_purged_while_the_table_has_the_row_in_a_file_of_later_times(self):
-        # Rows that were sealed at the turn of a minute would be in a file that the catalog knows.
+    async def test_erasure_is_not_purged_while_row_is_in_file_unknown_to_catalog(self):
+        # Use a long flush interval: a periodic flush would seal the rows into a file that the catalog knows.
         lake = "flush_every_s = 2000000, clean_every_s = 0.2, snapshot_retention_s = 1"
-        with tempfile.TemporaryDirectory() as tables, Served(lake, stream=f'published = "file://{tables}"') as broker:
+        with tempfile.TemporaryDirectory() as tables, LakeBroker(lake, stream=f'published = "file://{tables}"') as broker:
             await broker.publish(0, 3)
             broker.kill()
             shutil.copytree(broker.root, broker.home / "backup")
-            self.done(broker, "flush", "t")
-            put_back(broker)
+            self.assert_succeeds(broker, "flush", "t")
+            restore_backup(broker)
             broker.start()
             self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": 1}}), 200)
-            until(lambda: OLDER in broker.log() or is_purged(broker), "nothing comes of the erasure")
+            until(lambda: STALE_ROOT_ERROR in broker.log() or is_purged(broker), "nothing comes of the erasure")
             self.assertFalse(is_purged(broker), f"the table has {offsets_of(f'{tables}/t/t')}")
             broker.stop()
             broker.root.rename(broker.home / "away")
-            self.done(broker, "restore", "t", "--published", f"file://{tables}/t")
+            self.assert_succeeds(broker, "restore", "t", "--published", f"file://{tables}/t")
             broker.start()
             until(lambda: is_purged(broker), "it is not purged")
             self.assertEqual(offsets_of(f"{tables}/t/t"), [1, 3])
 
-    async def test_one_without_documents_does_not_take_those_of_a_stream_that_was_restored_since(self):
-        for way, in_its_place in (None, False), ("retire", True), ("migrate", True):
+    async def test_backup_without_metadata_does_not_adopt_that_of_restored_stream(self):
+        for way, in_place in (None, False), ("retire", True), ("migrate", True):
             with (self.subTest(way), tempfile.TemporaryDirectory() as tables,
-                  Served("flush_every_s = 0", stream=f'published = "file://{tables}"') as broker):
+                  LakeBroker("flush_every_s = 0", stream=f'published = "file://{tables}"') as broker):
                 broker.config.write_text(re.sub("schema = .*", "durable = true", broker.config.read_text()))
                 await broker.publish(0, 3)
                 broker.stop()
                 broker.root.rename(broker.home / "backup")
-                new = broker.root if in_its_place else broker.home / "new"
-                self.done(broker, "restore", "t", "--published", f"file://{tables}/t", root=new)
+                new = broker.root if in_place else broker.home / "new"
+                self.assert_succeeds(broker, "restore", "t", "--published", f"file://{tables}/t", root=new)
                 if way:
-                    self.done(broker, *ways_to_end(broker)[way], root=new)
+                    self.assert_succeeds(broker, *log_ending_commands(broker)[way], root=new)
                 new.rename(broker.home / "away")
                 (broker.home / "backup").rename(broker.root)
                 shutil.rmtree(broker.root / "t/t.metadata")
-                # An empty directory is refused for itself.
+                # Keep a file in the directory, because an empty one is refused for a different reason.
                 (broker.root / "t/t.metadata.json").rename(broker.root / "t/any")
-                # As a service manager does it.
+                # Start twice, as a service manager would.
                 for _ in range(2):
                     with self.assertRaisesRegex(AssertionError, "is not taken"):
                         broker.start()
                 with closing(sqlite3.connect(broker.root / "journal.db")) as journal:
                     self.assertEqual(journal.execute("SELECT sum(count) FROM batches_1").fetchone(), (3,))
 
-    async def test_a_copy_stays_one_that_was_started_while_the_original_was_away_with_the_tables(self):
+    async def test_copy_stays_refused_after_start_without_original_and_tables(self):
         with tempfile.TemporaryDirectory() as home:
             disk = Path(home) / "disk"
-            with Served(root=disk / "root", stream=f'published = "file://{disk}/tables"') as broker:
-                await backed_up(broker)
+            with LakeBroker(root=disk / "root", stream=f'published = "file://{disk}/tables"') as broker:
+                await publish_and_back_up(broker)
                 away = disk.rename(Path(home) / "away")
                 for words in ("flush", "t"), ():
-                    self.refused(broker, *words, root=broker.home / "backup", why="mount its disk")
+                    self.assert_refused(broker, *words, root=broker.home / "backup", why="mount its disk")
                 away.rename(disk)
-                self.refused(broker, "flush", "t", root=broker.home / "backup", why="a copy cannot go on beside the original")
+                self.assert_refused(broker, "flush", "t", root=broker.home / "backup", why="a copy cannot go on beside the original")
 
-    async def test_a_start_without_a_database_leaves_its_log_alone(self):
-        with Served("flush_every_s = 0", "[registry]") as broker:
+    async def test_start_with_missing_database_preserves_its_wal(self):
+        with LakeBroker("flush_every_s = 0", "[registry]") as broker:
             for number, name in enumerate(("journal.db", "lake.db", "registry.db")):
-                # Each of the logs has a commit.
+                # Put a commit into each WAL.
                 self.assertEqual(broker.remote("create", f"s{number}", "--schema", broker.id_schema()), 0)
                 await broker.publish(number, 1)
                 broker.kill()
@@ -401,26 +405,26 @@ class OnDisk(Ended):
                 broker.start()
             self.assertEqual(broker.remote("stop", "s2"), 0)
             broker.stop()
-            self.done(broker, "flush", "t")
+            self.assert_succeeds(broker, "flush", "t")
             self.assertEqual(offsets_of(broker.root / "t/t/published/t"), [1, 2, 3])
 
-    async def test_it_is_taken_for_a_copy_also_by_a_stream_that_had_no_row_yet(self):
+    async def test_backup_is_detected_for_stream_that_had_no_rows(self):
         with tempfile.TemporaryDirectory() as home:
             disk = Path(home) / "disk"
-            with Served(head=f'[registry.profiles.p]\nrevision = "1"\npublished = "file://{disk}/tables"') as broker:
+            with LakeBroker(head=f'[registry.profiles.p]\nrevision = "1"\npublished = "file://{disk}/tables"') as broker:
                 self.assertEqual(broker.remote("create", "s", "--schema", broker.id_schema(), "--profile", "p"), 0)
-                await backed_up(broker)
+                await publish_and_back_up(broker)
                 broker.start()
                 broker.publish_to("s", 2)
                 broker.stop()
-                put_back(broker)
+                restore_backup(broker)
                 disk.rename(Path(home) / "away")
                 broker.start()
                 until(lambda: "this data root may be a copy" in broker.log(), "it is not refused")
                 self.assertNotEqual(call(broker, "POST", "/v1/streams/s/entries", {"entries": [{"id": 1}]}), 200)
 
-    async def test_an_older_journal_has_no_files_forgotten_of_the_stream_that_followed_a_deleted_one(self):
-        with Served() as broker:
+    async def test_stale_journal_does_not_drop_files_of_recreated_stream(self):
+        with LakeBroker() as broker:
             journal = broker.root / "journal.db"
             self.assertEqual(call(broker, "POST", "/v1/streams", {"name": "s"}), 201)
             delete(broker, "s")
@@ -439,31 +443,31 @@ class OnDisk(Ended):
             broker.stop()
             self.assertEqual(offsets_of(broker.root / "s/s/published/s"), [1, 2, 3])
 
-    async def test_a_stream_waits_for_the_directory_that_has_its_files(self):
+    async def test_start_is_refused_while_stream_directory_is_missing(self):
         for is_declared in False, True:
-            broker = Served()
+            broker = LakeBroker()
             broker.config.write_text(broker.config.read_text() + f'published = "file://{broker.root}"' * is_declared)
             with self.subTest(is_declared=is_declared), broker:
-                await backed_up(broker)
-                self.done(broker, "flush", "t")
+                await publish_and_back_up(broker)
+                self.assert_succeeds(broker, "flush", "t")
                 away = (broker.root / "t").rename(broker.home / "away")
                 with self.assertRaisesRegex(AssertionError, "is missing .* put it back"):
                     broker.start()
                 away.rename(broker.root / "t")
                 broker.start()
 
-    async def test_a_stream_whose_documents_are_lost_can_be_retired_again(self):
-        with Served() as broker:
-            await backed_up(broker)
-            self.done(broker, "retire", "t")
+    async def test_retired_stream_with_lost_metadata_can_be_retired_again(self):
+        with LakeBroker() as broker:
+            await publish_and_back_up(broker)
+            self.assert_succeeds(broker, "retire", "t")
             shutil.rmtree(broker.root / "t/t.metadata")
             (broker.root / "t/t.metadata.json").unlink()
-            self.done(broker, "retire", "t")
+            self.assert_succeeds(broker, "retire", "t")
 
 
-class InBucket(WithBucket, Ended):
-    def served(self, prefix: str, endpoint: str | None = None) -> Served:
-        return Served(head=s3_head(endpoint or self.store.endpoint), stream=f'published = "s3://tables/{prefix}"', env=s3_env())
+class BucketBackupTests(SharedBucketMixin, CommandCase):
+    def served(self, prefix: str, endpoint: str | None = None) -> LakeBroker:
+        return LakeBroker(head=s3_head(endpoint or self.store.endpoint), stream=f'published = "s3://tables/{prefix}"', env=s3_env())
 
     def body(self, key: str) -> bytes:
         return self.store.client().get_object(Bucket="tables", Key=key)["Body"].read()
@@ -471,23 +475,23 @@ class InBucket(WithBucket, Ended):
     def hint(self, prefix: str, name: str = "version-hint.text") -> bytes:
         return self.body(f"{prefix}/t/t.metadata/{name}")
 
-    async def test_a_former_data_root_leaves_the_place_of_a_deleted_stream_alone(self):
-        for place, is_made_again in ("vacant", False), ("retaken", True):
-            with self.subTest(place), self.served(place) as former, Served(head=s3_head(self.store.endpoint), env=s3_env()) as heir:
+    async def test_former_owner_does_not_write_to_location_of_deleted_stream(self):
+        for place, is_recreated in ("vacant", False), ("retaken", True):
+            with self.subTest(place), self.served(place) as former, LakeBroker(head=s3_head(self.store.endpoint), env=s3_env()) as new_owner:
                 listed = lambda: self.store.keys("tables", f"{place}/")
-                await self.leaves_the_place_alone(former, f"s3://tables/{place}", listed, heir, is_made_again)
+                await self.assert_former_owner_is_fenced(former, f"s3://tables/{place}", listed, new_owner, is_recreated)
 
-    async def test_a_deletion_leaves_all_to_a_restore_that_was_cut_off(self):
+    async def test_deletion_keeps_objects_claimed_by_interrupted_restore(self):
         with self.served("halfway") as broker:
             await broker.publish(0, 3)
             broker.stop()
-            self.done(broker, *ways_to_end(broker)["migrate"])
+            self.assert_succeeds(broker, *log_ending_commands(broker)["migrate"])
             undeclare(broker)
-            restore, heir, env = ("restore", "t", "--published", "s3://tables/halfway"), broker.home / "heir", broker.env
-            # The bucket cannot be set back after a first run, so the step is sought.
+            restore, new_owner, env = ("restore", "t", "--published", "s3://tables/halfway"), broker.home / "heir", broker.env
+            # The bucket cannot be rolled back after a trial run, so try each failpoint in turn.
             for number in range(1, 20):
                 broker.env = env | {"STREAMCAST_STEPS": str(number)}
-                self.assertEqual(command(broker, *restore, root=heir).returncode, -9)
+                self.assertEqual(command(broker, *restore, root=new_owner).returncode, -9)
                 if any(b"streamcast.owner" in self.body(key) for key in self.store.keys("tables", "halfway/t/t-v2/metadata/")):
                     break
             broker.env, before = env, self.store.keys("tables", "halfway/")
@@ -495,27 +499,27 @@ class InBucket(WithBucket, Ended):
             delete(broker, "t")
             broker.stop()
             self.assertEqual(self.store.keys("tables", "halfway/"), before)
-            self.done(broker, *restore, root=heir)
+            self.assert_succeeds(broker, *restore, root=new_owner)
 
-    async def test_it_is_refused_if_its_log_has_ended_since_and_changes_no_document(self):
+    async def test_backup_is_refused_after_its_log_ended_and_metadata_is_unchanged(self):
         for way in "migrate", "retire":
             with self.subTest(way), self.served(way) as broker:
-                await backed_up(broker)
-                self.done(broker, *ways_to_end(broker)[way])
+                await publish_and_back_up(broker)
+                self.assert_succeeds(broker, *log_ending_commands(broker)[way])
                 hint = self.hint(way)
-                put_back(broker)
-                with self.assertRaisesRegex(AssertionError, OLDER):
+                restore_backup(broker)
+                with self.assertRaisesRegex(AssertionError, STALE_ROOT_ERROR):
                     broker.start()
-                for words in *ways_to_end(broker).values(), ("flush", "t"), ("retain", "t", "--max-age", "1d"):
-                    self.refused(broker, *words)
+                for words in *log_ending_commands(broker).values(), ("flush", "t"), ("retain", "t", "--max-age", "1d"):
+                    self.assert_refused(broker, *words)
                 self.assertEqual(self.hint(way), hint)
 
-    async def test_it_changes_no_document_when_the_bucket_answers_only_after_the_start(self):
+    async def test_backup_changes_no_metadata_when_bucket_recovers_after_start(self):
         with s3.FaultProxy(self.store.endpoint) as proxy, self.served("late", proxy.endpoint) as broker:
-            await backed_up(broker)
-            self.done(broker, *ways_to_end(broker)["migrate"])
+            await publish_and_back_up(broker)
+            self.assert_succeeds(broker, *log_ending_commands(broker)["migrate"])
             hint = self.hint("late")
-            put_back(broker)
+            restore_backup(broker)
             proxy.fail("deny")
             broker.start()
             proxy.heal()
@@ -523,36 +527,36 @@ class InBucket(WithBucket, Ended):
             until(lambda: broker.metrics()["streamcast_stream_sealed_end_offset"] == 5, "the row is not sealed")
             broker.process.terminate()
             broker.process.wait(2 * PATIENCE)
-            self.assertIn(OLDER, broker.log())
+            self.assertIn(STALE_ROOT_ERROR, broker.log())
             self.assertEqual(self.hint("late"), hint)
 
-    async def test_it_takes_nothing_from_a_stream_that_was_made_again(self):
+    async def test_backup_does_not_affect_recreated_stream(self):
         with s3.FaultProxy(self.store.endpoint) as proxy, self.served("again", proxy.endpoint) as broker:
-            await made_again(broker)
+            await recreate_stream_and_restore_backup(broker)
             hint = self.hint("again")
-            # A start that cannot tell leaves the question to the next.
+            # A start that cannot read the metadata defers the check to the next start.
             proxy.fail("deny", path="/t.metadata/")
             broker.start()
             broker.kill()
             proxy.heal()
             with self.assertRaisesRegex(AssertionError, "another stream of the same name"):
                 broker.start()
-            self.refused(broker, "flush", "t")
+            self.assert_refused(broker, "flush", "t")
             self.assertEqual(self.hint("again"), hint)
 
-    async def test_it_brings_back_no_erased_row_and_no_retention_however_many_rows_it_takes(self):
+    async def test_backup_cannot_undo_erasure_or_change_retention_after_new_rows(self):
         with s3.FaultProxy(self.store.endpoint) as proxy, self.served("erased", proxy.endpoint) as broker:
             await broker.publish(10, 1)
             self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": 10}}), 200)
             self.assertEqual(call(broker, "PUT", "/v1/streams/t/retention", {"maxAgeS": 3600}), 200)
-            await backed_up(broker)
+            await publish_and_back_up(broker)
             broker.start()
             self.assertEqual(call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": 2}}), 200)
             broker.stop()
             before = self.hint("erased"), self.hint("erased", "holes.json"), self.store.keys("tables", "erased/")
-            put_back(broker)
+            restore_backup(broker)
             for words in ("flush", "t"), ("retain", "t", "--max-age", "1s"):
-                self.refused(broker, *words)
+                self.assert_refused(broker, *words)
             proxy.fail("deny")
             broker.start()
             await broker.publish(3, 10)
@@ -560,23 +564,23 @@ class InBucket(WithBucket, Ended):
             self.assertEqual(call(broker, "PUT", "/v1/streams/t/retention", {"maxAgeS": 1}), 503)
             broker.process.terminate()
             broker.process.wait(2 * PATIENCE)
-            self.assertIn(OLDER, broker.log())
+            self.assertIn(STALE_ROOT_ERROR, broker.log())
             self.assertEqual((self.hint("erased"), self.hint("erased", "holes.json"), self.store.keys("tables", "erased/")), before)
 
-    async def test_no_command_goes_on_from_its_end_if_the_table_has_more_rows(self):
+    async def test_commands_refuse_backup_whose_table_has_more_rows(self):
         with self.served("more") as broker:
-            await backed_up(broker)
+            await publish_and_back_up(broker)
             broker.start()
             await broker.publish(3, 3)
             broker.stop()
-            put_back(broker)
+            restore_backup(broker)
             (broker.home / "rows.ndjson").write_text('{"id":9}\n')
-            for words in *ways_to_end(broker).values(), ("ingest", "t", broker.home / "rows.ndjson"):
-                self.refused(broker, *words)
+            for words in *log_ending_commands(broker).values(), ("ingest", "t", broker.home / "rows.ndjson"):
+                self.assert_refused(broker, *words)
             self.assertEqual(json.loads(command(broker, "show", "t", "--json").stdout)["end_offset"], 4)
 
-    async def test_a_restore_takes_the_place_of_nothing_that_is_not_the_stream(self):
-        with self.served("taken") as broker, Served() as other:
+    async def test_restore_does_not_overwrite_unrelated_files(self):
+        with self.served("taken") as broker, LakeBroker() as other:
             for each in broker, other:
                 await each.publish(0, 3)
                 each.stop()
@@ -584,12 +588,12 @@ class InBucket(WithBucket, Ended):
             theirs = broker.home / "new/t/t/data/sealed/theirs.parquet"
             theirs.parent.mkdir(parents=True)
             theirs.write_text("rows")
-            self.refused(broker, *restore, root=broker.home / "new", why="theirs.parquet is where it would keep its rows")
+            self.assert_refused(broker, *restore, root=broker.home / "new", why="theirs.parquet is where it would keep its rows")
             for lost in *other.root.glob("journal.*"), *other.root.glob("lake.db*"):
                 lost.unlink()
-            self.refused(broker, *restore, root=other.root, why="that the journal does not have")
+            self.assert_refused(broker, *restore, root=other.root, why="that the journal does not have")
             theirs.unlink()
-            self.done(broker, *restore, root=broker.home / "new")
+            self.assert_succeeds(broker, *restore, root=broker.home / "new")
 
 
 if __name__ == "__main__":

@@ -1,27 +1,27 @@
-"""Of a merged file and its parts, the one is not deleted while the other is missing."""
+"""A compacted file is not deleted while its inputs are missing, and the inputs are not deleted while it is missing."""
 
 import time
 from pathlib import Path
 
-from served import PATIENCE, Served, until
+from served import PATIENCE, LakeBroker, until
 from stored import execute
-from test_mover import Case
+from test_mover import AsyncCase
 from test_older import command, killed_at
 
 LAKE = "seal_every_s = 0.05, target_seal_rows = 1, clean_every_s = 0.1, compact_every_s = 3600, compact_min_files = 3"
 
 
-class Parts(Case):
-    async def test_a_merged_file_that_is_only_noted_stays_while_its_parts_are_missing(self):
+class CompactionInputTests(AsyncCase):
+    async def test_uncommitted_compaction_output_is_kept_while_inputs_are_missing(self):
         for step in "compact: the file has its name", "compact: the file is described":
-            with self.subTest(step), Served(LAKE + ", publish_every_s = 0.1") as broker:
+            with self.subTest(step), LakeBroker(LAKE + ", publish_every_s = 0.1") as broker:
                 for row in range(3):
                     await broker.publish(row, 1)
-                    await broker.comes_to("published", row + 2)
+                    await broker.wait_for_end_offset("published", row + 2)
                 broker.stop()
                 killed_at(broker, step, "maintain")
                 (merged,) = broker.table().glob("data/compacted/*.parquet")
-                # A copy that has the catalog and the table of that moment, and comes to the files when the parts have gone.
+                # Simulate a slow backup: catalog and table from this moment, data files from after the inputs were deleted.
                 for part in list(broker.table().glob("data/sealed/*.parquet")):
                     part.unlink()
                 broker.start()
@@ -29,8 +29,8 @@ class Parts(Case):
                 self.assertTrue(merged.exists(), "the only file with the rows is deleted")
                 self.assertRegex(broker.log(), f"is kept for the rows.*{merged.name}")
 
-    async def test_the_parts_of_a_gathered_file_stay_while_that_is_missing(self):
-        with Served(LAKE + ", publish_every_s = 0.5") as broker:
+    async def test_pre_publish_compaction_inputs_are_kept_while_output_is_missing(self):
+        with LakeBroker(LAKE + ", publish_every_s = 0.5") as broker:
             catalog = broker.root / "lake.db"
             rows, deadline = 0, time.monotonic() + PATIENCE
             while not execute(catalog, "SELECT * FROM trash"):
@@ -40,7 +40,7 @@ class Parts(Case):
             parts = [Path(uri.removeprefix("file://")) for (uri,) in execute(catalog, "SELECT uri FROM trash")]
             gathered = broker.table() / "data/compacted"
             aside = gathered.rename(broker.home / "aside")
-            # Their minute is over, and that of another file right after.
+            # Make the inputs due for deletion, followed by an unrelated file.
             other = parts[0].with_name("other")
             other.touch()
             execute(catalog, "UPDATE trash SET due_us = 1")

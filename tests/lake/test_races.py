@@ -1,4 +1,4 @@
-"""Two data roots and one bucket: a request of the one is slow, and meanwhile the other restores the stream, or ends its log."""
+"""Fencing between data roots that share a bucket: one has a request delayed while another restores, migrates or deletes."""
 
 import json
 import shutil
@@ -7,34 +7,34 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import s3
-from served import Served, until
-from test_mover import WithBucket, s3_env, s3_head
-from test_older import Ended, call, command, delete, undeclare, ways_to_end
+from served import LakeBroker, until
+from test_mover import SharedBucketMixin, s3_env, s3_head
+from test_older import CommandCase, call, command, delete, undeclare, log_ending_commands
 
 TABLE_VERSION, HINT = r"/metadata/\d+.*json$", "/t.metadata/version-hint.text$"
 
 
-class Races(WithBucket, Ended):
+class OwnershipRaceTests(SharedBucketMixin, CommandCase):
     async def asyncSetUp(self):
-        """`former` has published three rows. It and `rival` get to the bucket through `proxy`, and `heir` without."""
+        """`former` has published three rows. `former` and `rival` reach the bucket through `proxy`; `new_owner` reaches it directly."""
         await super().asyncSetUp()
         self.restore = "restore", "t", "--published", f"s3://tables/{self.place}"
         self.proxy = self.enterContext(s3.FaultProxy(self.store.endpoint))
-        self.former = self.enterContext(Served(head=s3_head(self.proxy.endpoint), stream=f'published = "{self.restore[-1]}"', env=s3_env()))
+        self.former = self.enterContext(LakeBroker(head=s3_head(self.proxy.endpoint), stream=f'published = "{self.restore[-1]}"', env=s3_env()))
         await self.former.publish(0, 3)
         self.former.stop()
         undeclare(self.former)
-        self.rival, self.heir = self.without_streams(self.proxy.endpoint), self.without_streams(self.store.endpoint)
+        self.rival, self.new_owner = self.without_streams(self.proxy.endpoint), self.without_streams(self.store.endpoint)
 
-    def without_streams(self, endpoint: str) -> Served:
-        broker = Served(head=s3_head(endpoint), env=s3_env())
+    def without_streams(self, endpoint: str) -> LakeBroker:
+        broker = LakeBroker(head=s3_head(endpoint), env=s3_env())
         self.addCleanup(broker.__exit__, None)
         undeclare(broker)
         return broker
 
     @contextmanager
-    def slow(self, path: str, work, method: str = "PUT"):
-        """Does `work`, whose first such request is held meanwhile. Gives its future."""
+    def delayed_request(self, path: str, work, method: str = "PUT"):
+        """Runs `work` in a thread, holds its first matching request until the block exits, and yields its future."""
         with ThreadPoolExecutor(1) as pool:
             self.proxy.fail("hold", method, path, times=1)
             future = pool.submit(work)
@@ -45,174 +45,174 @@ class Races(WithBucket, Ended):
                 self.proxy.heal()
 
     def restored(self) -> subprocess.CompletedProcess:
-        """By `heir`, which does not see that the former data root is at work."""
-        with self.former.cut_off():
-            return command(self.heir, *self.restore)
+        """Restores the stream into `new_owner` while the former data root is unreachable."""
+        with self.former.unreachable():
+            return command(self.new_owner, *self.restore)
 
     def objects(self, below: str = "") -> dict[str, bytes]:
         read = lambda key: self.store.client().get_object(Bucket="tables", Key=key)["Body"].read()
         return {key: read(key) for key in self.store.keys("tables", f"{self.place}/t/{below}")}
 
-    async def goes_on(self, broker: Served) -> None:
-        """It has the table and the documents."""
+    async def assert_can_publish(self, broker: LakeBroker) -> None:
+        """Asserts that `broker` owns the table and the stream metadata, and can write to both."""
         broker.start()
         await broker.publish(9, 1)
         broker.stop()
-        self.done(broker, "flush", "t", "--evict")
-        self.done(broker, "retain", "t", "--max-age", "90d")
+        self.assert_succeeds(broker, "flush", "t", "--evict")
+        self.assert_succeeds(broker, "retain", "t", "--max-age", "90d")
         self.assertEqual(json.loads(self.objects("t.metadata.json").popitem()[1])["data_root"], str(broker.root))
 
-    async def test_a_deletion_leaves_the_table_that_was_restored_meanwhile(self):
+    async def test_deletion_keeps_concurrently_restored_table(self):
         self.former.start()
-        with self.slow(TABLE_VERSION, lambda: delete(self.former, "t")) as deleted:
+        with self.delayed_request(TABLE_VERSION, lambda: delete(self.former, "t")) as deleted:
             self.assertEqual(self.restored().returncode, 0)
             files = self.objects("t/data/")
         deleted.result()
         self.assertEqual(self.objects("t/data/"), files)
-        await self.goes_on(self.heir)
+        await self.assert_can_publish(self.new_owner)
 
-    async def test_a_retirement_leaves_the_documents_that_were_restored_meanwhile(self):
-        with self.slow(HINT, lambda: command(self.former, "retire", "t")) as retired:
+    async def test_retire_keeps_concurrently_restored_metadata(self):
+        with self.delayed_request(HINT, lambda: command(self.former, "retire", "t")) as retired:
             self.assertEqual(self.restored().returncode, 0)
         self.assertNotEqual(retired.result().returncode, 0)
-        await self.goes_on(self.heir)
+        await self.assert_can_publish(self.new_owner)
 
-    async def test_an_erasure_leaves_the_holes_that_were_written_meanwhile(self):
+    async def test_delayed_erasure_does_not_overwrite_holes_of_new_owner(self):
         self.former.start()
-        with self.slow("/holes.json$", lambda: call(self.former, "POST", "/v1/streams/t/erasures", {"where": {"id": 0}})):
+        with self.delayed_request("/holes.json$", lambda: call(self.former, "POST", "/v1/streams/t/erasures", {"where": {"id": 0}})):
             self.assertEqual(self.restored().returncode, 0)
-            self.heir.start()
-            self.assertEqual(call(self.heir, "POST", "/v1/streams/t/erasures", {"where": {"id": 1}}), 200)
-            self.heir.stop()
+            self.new_owner.start()
+            self.assertEqual(call(self.new_owner, "POST", "/v1/streams/t/erasures", {"where": {"id": 1}}), 200)
+            self.new_owner.stop()
             holes = self.objects("t.metadata/holes.json")
         self.assertTrue(holes)
         until(lambda: self.proxy.late, "the request is not delivered")
         self.former.stop()
         self.assertEqual(self.objects("t.metadata/holes.json"), holes)
 
-    async def test_a_purge_that_was_cut_off_leaves_its_file_to_the_heir_that_has_replaced_it(self):
+    async def test_interrupted_purge_deletes_no_file_of_new_owner(self):
         erase = lambda broker, row: call(broker, "POST", "/v1/streams/t/erasures", {"where": {"id": row}})
         self.former.start()
-        with self.slow("/t/metadata/version-hint.text$", lambda: erase(self.former, 0)) as erased:
+        with self.delayed_request("/t/metadata/version-hint.text$", lambda: erase(self.former, 0)) as erased:
             self.assertEqual(erased.result(), 200)
             self.former.kill()
-            self.done(self.heir, *self.restore)
-            self.heir.start()
-            self.assertEqual(erase(self.heir, 1), 200)
-            self.heir.stop()
-            self.done(self.heir, "flush", "t")
+            self.assert_succeeds(self.new_owner, *self.restore)
+            self.new_owner.start()
+            self.assertEqual(erase(self.new_owner, 1), 200)
+            self.new_owner.stop()
+            self.assert_succeeds(self.new_owner, "flush", "t")
             files = list(self.objects("t/data/"))
-            self.refused(self.former, "maintain", why="which restored it")
+            self.assert_refused(self.former, "maintain", why="which restored it")
             self.assertEqual(list(self.objects("t/data/")), files)
 
-    async def test_a_restore_is_refused_when_the_log_has_ended_meanwhile(self):
-        with self.slow(TABLE_VERSION, lambda: command(self.rival, *self.restore)) as restored:
-            self.done(self.former, *ways_to_end(self.former)["migrate"])
+    async def test_restore_is_refused_after_concurrent_migration(self):
+        with self.delayed_request(TABLE_VERSION, lambda: command(self.rival, *self.restore)) as restored:
+            self.assert_succeeds(self.former, *log_ending_commands(self.former)["migrate"])
         self.assertIn("try again", restored.result().stderr)
-        self.done(self.former, "maintain", "t")
-        await self.goes_on(self.former)
+        self.assert_succeeds(self.former, "maintain", "t")
+        await self.assert_can_publish(self.former)
 
-    async def test_of_two_restores_that_find_no_table_the_slower_is_refused(self):
-        self.done(self.former, *ways_to_end(self.former)["migrate"])
-        with self.slow(TABLE_VERSION, lambda: command(self.rival, *self.restore)) as restored:
-            self.done(self.heir, *self.restore)
+    async def test_slower_restore_is_refused_when_log_has_no_table(self):
+        self.assert_succeeds(self.former, *log_ending_commands(self.former)["migrate"])
+        with self.delayed_request(TABLE_VERSION, lambda: command(self.rival, *self.restore)) as restored:
+            self.assert_succeeds(self.new_owner, *self.restore)
         self.assertIn("try again", restored.result().stderr)
-        await self.goes_on(self.heir)
+        await self.assert_can_publish(self.new_owner)
 
-    async def test_the_slower_of_two_restores_does_not_get_the_offsets_of_the_other(self):
-        with self.slow(TABLE_VERSION, lambda: command(self.rival, *self.restore)) as restored:
-            self.done(self.heir, *self.restore)
+    async def test_slower_restore_is_fenced_by_faster_one(self):
+        with self.delayed_request(TABLE_VERSION, lambda: command(self.rival, *self.restore)) as restored:
+            self.assert_succeeds(self.new_owner, *self.restore)
         self.assertIn("belongs to", restored.result().stderr)
-        await self.goes_on(self.heir)
+        await self.assert_can_publish(self.new_owner)
 
-    async def test_whoever_has_the_last_table_gets_the_earlier_and_the_documents(self):
-        self.done(self.former, *ways_to_end(self.former)["migrate"])
+    async def test_owner_of_newest_table_also_gets_older_tables_and_metadata(self):
+        self.assert_succeeds(self.former, *log_ending_commands(self.former)["migrate"])
         for path in "/t/t" + TABLE_VERSION, HINT:
             self.proxy.struck.clear()
-            rival, heir = self.without_streams(self.proxy.endpoint), self.without_streams(self.store.endpoint)
+            rival, new_owner = self.without_streams(self.proxy.endpoint), self.without_streams(self.store.endpoint)
             with self.subTest(path):
-                with self.slow(path, lambda: command(rival, *self.restore)) as restored:
-                    self.done(heir, *self.restore)
+                with self.delayed_request(path, lambda: command(rival, *self.restore)) as restored:
+                    self.assert_succeeds(new_owner, *self.restore)
                 self.assertIn("belongs to", restored.result().stderr)
-                await self.goes_on(heir)
-                self.done(heir, "maintain", "t")
+                await self.assert_can_publish(new_owner)
+                self.assert_succeeds(new_owner, "maintain", "t")
 
-    async def test_no_restore_succeeds_once_an_earlier_table_is_being_deleted(self):
-        self.done(self.former, *ways_to_end(self.former)["migrate"])
+    async def test_restore_fails_once_deletion_of_older_table_has_begun(self):
+        self.assert_succeeds(self.former, *log_ending_commands(self.former)["migrate"])
         self.former.start()
         await self.former.publish(3, 1)
-        await self.former.comes_to("published", 5)
-        with self.slow("", lambda: delete(self.former, "t"), "POST") as deleted:
+        await self.former.wait_for_end_offset("published", 5)
+        with self.delayed_request("", lambda: delete(self.former, "t"), "POST") as deleted:
             self.assertIn("marked as finished", self.restored().stderr)
         deleted.result()
         self.assertEqual(self.objects(), {})
 
-    async def test_a_deletion_leaves_all_to_a_restore_that_revives_the_stream(self):
-        self.done(self.former, "retire", "t")
-        with self.slow("/t/t" + TABLE_VERSION, lambda: command(self.rival, *self.restore, "--revive")) as restored:
+    async def test_deletion_yields_to_concurrent_reviving_restore(self):
+        self.assert_succeeds(self.former, "retire", "t")
+        with self.delayed_request("/t/t" + TABLE_VERSION, lambda: command(self.rival, *self.restore, "--revive")) as restored:
             before = self.objects()
             self.former.start()
             delete(self.former, "t")
             self.former.stop()
             self.assertLessEqual(before.keys(), self.objects().keys())
         self.assertEqual(restored.result().returncode, 0, restored.result().stderr)
-        await self.goes_on(self.rival)
+        await self.assert_can_publish(self.rival)
 
-    async def test_also_to_one_that_takes_the_next_table_just_before_that_is_marked(self):
+    async def test_deletion_yields_to_restore_that_claims_next_table_first(self):
         former, self.restore = self.former, (*self.restore, "--revive")
-        self.done(former, "retire", "t")
-        # The version that would name its owner.
+        self.assert_succeeds(former, "retire", "t")
+        # Reject the table version that would record the new owner.
         self.proxy.fail("deny", "PUT", "/t-v2/metadata/00001-")
-        self.refused(self.rival, *self.restore, why="t-v2")
+        self.assert_refused(self.rival, *self.restore, why="t-v2")
         self.proxy.heal()
         self.proxy.struck.clear()
         former.start()
-        with self.slow("/t-v2" + TABLE_VERSION, lambda: call(former, "DELETE", "/v1/streams/t", None)):
+        with self.delayed_request("/t-v2" + TABLE_VERSION, lambda: call(former, "DELETE", "/v1/streams/t", None)):
             self.assertEqual(self.restored().returncode, 0)
             restored = self.objects()
         until(lambda: "cannot be cleared yet" in former.log(), "the mark is not refused")
-        # It would try again in half a minute.
+        # Restart instead of waiting 30 s for the retry.
         former.stop()
         former.start()
         until(lambda: not any((former.root / ".deleted").iterdir()), "it is not deleted")
         self.assertLessEqual(restored.items(), self.objects().items())
-        await self.goes_on(self.heir)
+        await self.assert_can_publish(self.new_owner)
 
-    async def test_no_offset_is_given_again_after_a_revival_that_the_documents_there_lack(self):
-        self.done(self.former, "retire", "t")
+    async def test_offsets_are_not_reused_after_revive_missing_from_bucket_metadata(self):
+        self.assert_succeeds(self.former, "retire", "t")
         self.proxy.fail("deny", "PUT", r"t\.metadata/\d")
-        # It holds in the data root, whose broker would take rows from offset 4 on.
+        # The revive takes effect locally, so this data root would assign offsets from 4 on.
         self.assertEqual(command(self.former, "revive", "t").returncode, 4)
         self.former.root.rename(self.former.home / "lost")
-        done = command(self.heir, *self.restore, "--revive")
+        done = command(self.new_owner, *self.restore, "--revive")
         self.assertIn(f"the next row gets offset {4 + 2**40}\n", done.stdout, done)
 
-    def migrated_in_the_data_root_alone(self) -> None:
+    def migrate_locally_only(self) -> None:
         self.proxy.fail("deny", "PUT", r"t\.metadata/\d")
-        self.refused(self.former, *ways_to_end(self.former)["migrate"], why="holds all the same")
+        self.assert_refused(self.former, *log_ending_commands(self.former)["migrate"], why="holds all the same")
 
-    async def test_nothing_is_published_of_a_log_that_the_documents_there_lack(self):
-        self.migrated_in_the_data_root_alone()
+    async def test_log_missing_from_bucket_metadata_is_not_published(self):
+        self.migrate_locally_only()
         self.former.start()
         await self.former.publish(3, 1)
         self.former.kill()
-        self.refused(self.former, "flush", "t", why="no access to")
+        self.assert_refused(self.former, "flush", "t", why="no access to")
         self.assertEqual(list(self.objects("t-v2/")), [])
         self.proxy.heal()
-        self.done(self.former, "flush", "t")
+        self.assert_succeeds(self.former, "flush", "t")
         self.assertIn("t-v2 has 1 row", self.restored_after_loss().stdout)
 
-    async def test_no_table_is_marked_as_finished_before_the_documents_there_say_so(self):
-        self.migrated_in_the_data_root_alone()
-        self.refused(self.former, "retire", "t", why="no access to")
+    async def test_table_is_not_marked_retired_before_bucket_metadata_is_updated(self):
+        self.migrate_locally_only()
+        self.assert_refused(self.former, "retire", "t", why="no access to")
         done = self.restored_after_loss()
         self.assertIn("t has 3 rows", done.stdout, done)
         self.assertEqual(list(self.objects("t-v2/")), [])
 
-    async def lost_after_that(self) -> None:
-        """The journal loses a row of a log that the documents there lack. That cannot be accepted until they can be written."""
-        self.migrated_in_the_data_root_alone()
-        # A row that is sealed would not be lost.
+    async def lose_row_after_local_migration(self) -> None:
+        """Loses a journal row of a log missing from the bucket's metadata; `accept-loss` must fail until that is writable."""
+        self.migrate_locally_only()
+        # Disable maintenance, because a sealed row would not be lost.
         self.former.config.write_text(self.former.config.read_text().replace("lake = {", "lake = { maintain = false,"))
         earlier = shutil.copy(self.former.root / "journal.db", self.former.home)
         self.former.start()
@@ -220,101 +220,101 @@ class Races(WithBucket, Ended):
         self.former.kill()
         (self.former.root / "journal.db-wal").unlink()
         shutil.copy(earlier, self.former.root)
-        self.refused(self.former, "accept-loss", why="no access to")
+        self.assert_refused(self.former, "accept-loss", why="no access to")
         self.proxy.heal()
 
-    async def test_accepting_a_loss_has_the_documents_there_name_its_log(self):
-        await self.lost_after_that()
-        self.done(self.former, "accept-loss")
+    async def test_accept_loss_adds_its_log_to_bucket_metadata(self):
+        await self.lose_row_after_local_migration()
+        self.assert_succeeds(self.former, "accept-loss")
         self.assertIn("t-v2 has 0 rows", self.restored_after_loss().stdout)
 
-    async def test_accepting_a_loss_makes_no_table_for_a_log_that_the_heir_lacks(self):
-        await self.lost_after_that()
-        self.done(self.heir, *self.restore)
-        self.done(self.former, "accept-loss")
-        # The next migration of the heir would come upon it.
+    async def test_accept_loss_creates_no_table_for_log_unknown_to_new_owner(self):
+        await self.lose_row_after_local_migration()
+        self.assert_succeeds(self.new_owner, *self.restore)
+        self.assert_succeeds(self.former, "accept-loss")
+        # Such a table would conflict with the new owner's next migration.
         self.assertEqual(list(self.objects("t-v2/")), [])
 
-    async def test_nothing_is_published_of_a_stream_that_has_no_documents_there(self):
-        new = Served(head=s3_head(self.proxy.endpoint), stream=f'published = "{self.restore[-1]}/new"', env=s3_env())
+    async def test_stream_without_bucket_metadata_is_not_published(self):
+        new = LakeBroker(head=s3_head(self.proxy.endpoint), stream=f'published = "{self.restore[-1]}/new"', env=s3_env())
         self.addCleanup(new.__exit__, None)
         self.proxy.fail("deny", "PUT", r"t\.metadata")
-        self.refused(new, "serve", why="no access to")
-        # The data root has the stream now, and its start waits for no bucket.
+        self.assert_refused(new, "serve", why="no access to")
+        # The stream now exists locally, so startup does not wait for the bucket.
         new.start()
         await new.publish(0, 1)
         new.kill()
-        self.refused(new, "flush", "t", why="no access to")
+        self.assert_refused(new, "flush", "t", why="no access to")
         self.assertEqual(self.store.keys("tables", f"{self.place}/new/"), [])
 
-    async def test_ending_a_log_without_rows_makes_no_table_before_the_documents_are_there(self):
+    async def test_ending_empty_log_creates_no_table_before_metadata_upload(self):
         place = f"{self.restore[-1]}/new"
-        new = Served(head=s3_head(self.proxy.endpoint), stream=f'published = "{place}"', env=s3_env())
+        new = LakeBroker(head=s3_head(self.proxy.endpoint), stream=f'published = "{place}"', env=s3_env())
         self.addCleanup(new.__exit__, None)
         self.proxy.fail("deny", "PUT", r"t\.metadata")
-        self.refused(new, "serve", why="no access to")
+        self.assert_refused(new, "serve", why="no access to")
         undeclare(new)
-        for words in ways_to_end(new).values():
-            self.refused(new, *words, why="no access to")
-            # After a crash the log would go on, and rows do not wait for the documents where there is a table.
+        for words in log_ending_commands(new).values():
+            self.assert_refused(new, *words, why="no access to")
+            # After a crash the log would stay live, and an existing table lets rows be published without the metadata.
             self.assertEqual(self.store.keys("tables", f"{self.place}/new/"), [])
         self.proxy.heal()
-        self.done(new, "retire", "t")
-        self.done(self.heir, "restore", "t", "--published", place, "--revive")
+        self.assert_succeeds(new, "retire", "t")
+        self.assert_succeeds(self.new_owner, "restore", "t", "--published", place, "--revive")
 
-    async def test_a_migration_takes_no_table_that_has_rows(self):
+    async def test_migration_refuses_to_adopt_nonempty_table(self):
         client, before = self.store.client(), self.objects()
-        self.done(self.former, *ways_to_end(self.former)["migrate"])
+        self.assert_succeeds(self.former, *log_ending_commands(self.former)["migrate"])
         self.former.start()
         await self.former.publish(3, 1)
         self.former.stop()
-        # All but the new table is set back.
+        # Roll back everything except the new table.
         for key in self.objects().keys() - self.objects("t-v2/").keys():
             client.delete_object(Bucket="tables", Key=key)
         for key, body in before.items():
             client.put_object(Bucket="tables", Key=key, Body=body)
         self.assertIn("t has 3 rows", self.restored_after_loss().stdout)
-        self.refused(self.heir, *ways_to_end(self.heir)["migrate"], why="t-v2 cannot be taken up: it has rows")
+        self.assert_refused(self.new_owner, *log_ending_commands(self.new_owner)["migrate"], why="t-v2 cannot be taken up: it has rows")
 
-    async def test_ending_a_log_without_rows_brings_no_table_back_that_the_heir_has_deleted(self):
+    async def test_retiring_empty_log_does_not_recreate_table_deleted_by_new_owner(self):
         place = f"{self.restore[-1]}/new"
-        empty = self.enterContext(Served(head=s3_head(self.store.endpoint), stream=f'published = "{place}"', env=s3_env()))
+        empty = self.enterContext(LakeBroker(head=s3_head(self.store.endpoint), stream=f'published = "{place}"', env=s3_env()))
         empty.stop()
-        self.done(self.heir, "restore", "t", "--published", place)
-        self.done(self.heir, *ways_to_end(self.heir)["migrate"])
+        self.assert_succeeds(self.new_owner, "restore", "t", "--published", place)
+        self.assert_succeeds(self.new_owner, *log_ending_commands(self.new_owner)["migrate"])
         table = lambda: self.store.keys("tables", f"{self.place}/new/t/t/")
-        # As its retention does.
+        # Delete the table as the new owner's retention would.
         for key in table():
             self.store.client().delete_object(Bucket="tables", Key=key)
-        self.refused(empty, "retire", "t", why="which restored it")
+        self.assert_refused(empty, "retire", "t", why="which restored it")
         self.assertEqual(table(), [])
 
     def restored_after_loss(self) -> subprocess.CompletedProcess:
         self.former.root.rename(self.former.home / "lost")
-        return command(self.heir, *self.restore)
+        return command(self.new_owner, *self.restore)
 
-    async def test_a_revival_that_a_deletion_has_overtaken_leaves_no_table(self):
-        self.done(self.former, "retire", "t")
-        with self.slow("/t-v2" + TABLE_VERSION, lambda: command(self.rival, *self.restore, "--revive")) as restored:
+    async def test_revive_overtaken_by_deletion_leaves_no_table(self):
+        self.assert_succeeds(self.former, "retire", "t")
+        with self.delayed_request("/t-v2" + TABLE_VERSION, lambda: command(self.rival, *self.restore, "--revive")) as restored:
             self.former.start()
             delete(self.former, "t")
         self.assertNotEqual(restored.result().returncode, 0)
         self.assertEqual(list(self.objects()), [], restored.result().stderr)
 
-    async def test_it_deletes_no_file_that_waits_for_that_table(self):
-        self.done(self.former, "retire", "t")
+    async def test_overtaken_revive_keeps_files_uploaded_by_next_stream(self):
+        self.assert_succeeds(self.former, "retire", "t")
         waiting = f"{self.place}/t/t-v2/data/sealed/4-5-00000000.parquet"
-        with self.slow("/t-v2" + TABLE_VERSION, lambda: command(self.rival, *self.restore, "--revive")) as restored:
+        with self.delayed_request("/t-v2" + TABLE_VERSION, lambda: command(self.rival, *self.restore, "--revive")) as restored:
             self.former.start()
             delete(self.former, "t")
-            # As the next stream of the name uploads it.
+            # Simulate an upload by the next stream of the same name.
             self.store.client().put_object(Bucket="tables", Key=waiting, Body=b"rows")
         self.assertNotEqual(restored.result().returncode, 0)
         self.assertIn(waiting, self.objects())
 
-    async def test_the_restored_document_is_not_taken_for_the_oldest(self):
+    async def test_restored_metadata_version_is_not_pruned_as_oldest(self):
         for days in range(1, 12):
-            self.done(self.former, "retain", "t", "--max-age", f"{days}d")
-        with self.slow("/t.metadata.json$", lambda: command(self.former, "retain", "t", "--max-age", "30d")):
+            self.assert_succeeds(self.former, "retain", "t", "--max-age", f"{days}d")
+        with self.delayed_request("/t.metadata.json$", lambda: command(self.former, "retain", "t", "--max-age", "30d")):
             self.assertEqual(self.restored().returncode, 0)
-        await self.goes_on(self.heir)
+        await self.assert_can_publish(self.new_owner)

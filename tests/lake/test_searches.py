@@ -1,22 +1,22 @@
-"""An erasure that is slow to look through finished logs, and a stream that goes meanwhile."""
+"""A stream is deleted while an erasure is still scanning its finished logs."""
 
 import os
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
 from api import Api
-from served import Served
-from test_older import Ended, call, delete, undeclare, ways_to_end
+from served import LakeBroker
+from test_older import CommandCase, call, delete, undeclare, log_ending_commands
 from test_tombstone import writing_to
 
 
-class Searches(Ended):
-    async def test_that_of_a_deleted_stream_takes_no_rows_from_the_next_of_its_name(self):
-        # Nothing but the search reads the finished log.
-        with Served("flush_every_s = 0.2, seal_every_s = 0.05, clean_every_s = 3600") as broker:
+class ErasureDuringDeletionTests(CommandCase):
+    async def test_erasure_on_deleted_stream_does_not_affect_recreated_stream(self):
+        # With this cleanup interval, only the erasure's scan reads the finished log.
+        with LakeBroker("flush_every_s = 0.2, seal_every_s = 0.05, clean_every_s = 3600") as broker:
             await broker.publish(0, 3)
             broker.stop()
-            self.done(broker, *ways_to_end(broker)["migrate"])
+            self.assert_succeeds(broker, *log_ending_commands(broker)["migrate"])
             undeclare(broker)
             broker.start()
             (manifest,) = broker.table().glob("metadata/*-m0.avro")
@@ -29,7 +29,7 @@ class Searches(Ended):
                     delete(broker, "t")
                     self.assertEqual(api.create("t").status, 201)
                     self.assertEqual(api.insert("t", [{"id": 7}, {"id": 8}]).status, 200)
-                    await broker.comes_to("sealed", 3)
+                    await broker.wait_for_end_offset("sealed", 3)
                     pipe.buffer.write(content)
                 self.assertEqual(erased.result(), 410)
                 self.assertEqual(api.insert("t", [{"id": 9}]).status, 200)

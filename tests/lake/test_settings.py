@@ -1,30 +1,30 @@
-"""What is set arrives where it counts, by each way that a stream and a setting can come."""
+"""Global and per-stream `lake` settings apply in the broker, in offline commands and in control API operations."""
 
 import asyncio
 import json
 import subprocess
 import unittest
 
-from served import BINARY, PATIENCE, Served
+from served import BINARY, PATIENCE, LakeBroker
 from test_commands import call
-from test_mover import Case
+from test_mover import AsyncCase
 from test_older import call as ask
 
 SMALL_FILES = "maintain = false, target_seal_rows = 10, target_compact_bytes = 1024"
 
 
-def files(broker: Served, name: str) -> int:
+def files(broker: LakeBroker, name: str) -> int:
     return json.loads(call("show", name, "--root", broker.root, "--json"))["logs"][0]["files"]["files"]
 
 
-class Settings(Case):
-    async def test_the_lake_of_a_stream_holds_in_a_broker(self):
-        with Served("publish_every_s = 3600", stream='lake = { acknowledge = "table" }') as broker:
+class LakeSettingsTests(AsyncCase):
+    async def test_broker_applies_per_stream_lake_settings(self):
+        with LakeBroker("publish_every_s = 3600", stream='lake = { acknowledge = "table" }') as broker:
             self.assertEqual(await asyncio.to_thread(ask, broker, "POST", "/v1/streams/t/entries", {"entries": [{"id": 1}]}), 200)
             self.assertEqual(broker.published(), [1])
 
-    def test_a_command_moves_rows_as_is_said_for_their_stream_or_for_all(self):
-        with Served(SMALL_FILES, stream="lake = { target_seal_rows = 15 }") as broker:
+    def test_flush_applies_per_stream_or_global_seal_size(self):
+        with LakeBroker(SMALL_FILES, stream="lake = { target_seal_rows = 15 }") as broker:
             broker.stop()
             call("create", "u", "--schema", broker.id_schema(), "--config", broker.config)
             broker.start()
@@ -35,16 +35,16 @@ class Settings(Case):
                 call("flush", name, "--config", broker.config)
             self.assertEqual([files(broker, name) for name in "tu"], [2, 3])
 
-    def test_a_retirement_over_the_control_api_moves_them_so_too(self):
-        with Served(SMALL_FILES, "[registry]") as broker:
+    def test_control_api_retire_applies_global_seal_size(self):
+        with LakeBroker(SMALL_FILES, "[registry]") as broker:
             self.assertEqual(broker.remote("create", "s", "--schema", broker.id_schema(), "--exactly-once"), 0)
             broker.publish_to("s", 30, "--publisher", "p")
             self.assertEqual(broker.remote("retire", "s"), 0)
             broker.stop()
             self.assertEqual(files(broker, "s"), 3)
 
-    def test_a_restore_heeds_the_usual_configuration_and_a_buffer_unless_told(self):
-        with Served() as broker:
+    def test_restore_checks_default_config_and_replica_buffer(self):
+        with LakeBroker() as broker:
             broker.publish_to("t", 3)
             broker.stop()
             words = BINARY, "restore", "t", "--published", f"file://{broker.root}", "--root", broker.home / "new"

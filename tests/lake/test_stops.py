@@ -1,4 +1,4 @@
-"""What is answered while a stream or the broker stops is in the table afterwards."""
+"""Writes acknowledged while a stream or the broker is stopping are reflected in the Iceberg table."""
 
 import asyncio
 import http.client
@@ -9,18 +9,18 @@ import unittest
 from contextlib import closing, suppress
 
 from api import Api
-from served import PATIENCE, Served, offsets_of
-from test_mover import Case
+from served import PATIENCE, LakeBroker, offsets_of
+from test_mover import AsyncCase
 
 
-class Stops(Case):
-    async def test_every_insert_that_is_answered_before_the_end_is_published(self):
+class GracefulStopTests(AsyncCase):
+    async def test_inserts_acknowledged_before_shutdown_are_published(self):
         def insert() -> None:
             with closing(Api(broker.port)) as api, suppress(OSError, http.client.HTTPException):
                 while (answer := api.insert("t", [{"id": 1}])).status == 200:
                     answered.append(answer.json["offset"])
 
-        with Served(lake="", head="stop_timeout_s = 60") as broker:
+        with LakeBroker(lake="", head="stop_timeout_s = 60") as broker:
             answered = []
             inserting = asyncio.create_task(asyncio.to_thread(insert))
             while len(answered) < 10 and not inserting.done():
@@ -29,8 +29,8 @@ class Stops(Case):
             await inserting
             self.assertEqual(broker.published(), answered)
 
-    async def test_no_erasure_that_is_answered_while_its_stream_stops_leaves_its_row_in_the_table(self):
-        with Served(lake="", head="[registry]") as broker, closing(Api(broker.port)) as api:
+    async def test_erasures_acknowledged_during_stream_stop_are_applied_to_table(self):
+        with LakeBroker(lake="", head="[registry]") as broker, closing(Api(broker.port)) as api:
             self.assertEqual(broker.remote("create", "s", "--schema", broker.id_schema()), 0)
             peers = []
             for entry in api.insert("s", [{"id": id} for id in range(101)]).json["entries"][1:]:

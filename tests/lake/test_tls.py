@@ -1,4 +1,4 @@
-"""A bucket behind TLS, as nearly all are."""
+"""Connections to the object store over TLS, and recovery from unreadable CA and profile files."""
 
 import os
 import shutil
@@ -7,13 +7,13 @@ import unittest
 from pathlib import Path
 
 from certificates import certificate
-from served import Served, offsets_of, until
+from served import LakeBroker, offsets_of, until
 from test_keys import ONLY_LOOPBACK
-from test_mover import Case, WithBucket, s3_env, s3_head
+from test_mover import AsyncCase, SharedBucketMixin, s3_env, s3_head
 
 
 @unittest.skipUnless(shutil.which("openssl"), "makes its certificates with openssl")
-class Authorities(WithBucket, Case):
+class BucketTlsTests(SharedBucketMixin, AsyncCase):
     @classmethod
     def setUpClass(cls):
         import s3
@@ -24,22 +24,22 @@ class Authorities(WithBucket, Case):
         cls.secure = cls.enterClassContext(s3.FaultProxy(cls.store.endpoint, cls.tls))
         (cls.home / "none").mkdir()
 
-    def served(self, endpoint: str, trusted: bytes) -> Served:
-        """A broker on a host that trusts these certificates and no others, with a prefix of its own."""
+    def served(self, endpoint: str, trusted: bytes) -> LakeBroker:
+        """Returns a broker that trusts only the certificates in `trusted` and uses a per-test key prefix."""
         (self.home / "trusted.pem").write_bytes(trusted)
         env = s3_env() | {"SSL_CERT_FILE": str(self.home / "trusted.pem"), "SSL_CERT_DIR": str(self.home / "none")}
-        return Served(head=s3_head(endpoint, 1), stream=f'published = "s3://tables/{self._testMethodName}"', env=env)
+        return LakeBroker(head=s3_head(endpoint, 1), stream=f'published = "s3://tables/{self._testMethodName}"', env=env)
 
-    async def publishes(self, broker: Served) -> None:
+    async def publishes(self, broker: LakeBroker) -> None:
         await broker.publish(0, 10)
         table = f"s3://tables/{self._testMethodName}/t/t"
         until(lambda: len(offsets_of(table, self.store.pyiceberg())) == 10, "nothing is published")
 
-    async def test_a_store_gets_the_rows_once_it_is_trusted(self):
+    async def test_publishing_resumes_once_certificate_is_trusted(self):
         nonsense = b"-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"
         trusted, file = nonsense + self.tls[0].read_bytes(), self.home / "trusted.pem"
         with self.served(self.secure.endpoint, trusted) as broker:
-            # As when the authority is not installed, or there is no descriptor to read it with.
+            # Simulate a CA that is not installed, or that cannot be read because of EMFILE.
             broker.kill()
             file.write_bytes(b"")
             broker.start()
@@ -47,15 +47,15 @@ class Authorities(WithBucket, Case):
             file.write_bytes(trusted)
             await self.publishes(broker)
 
-    async def test_a_store_gets_the_rows_once_the_profile_that_names_it_can_be_read(self):
-        # The one that goes second keeps requests on this machine.
+    async def test_publishing_resumes_once_aws_profile_is_readable(self):
+        # The lower-priority file also names a loopback endpoint, so no request can leave this machine.
         first, second = self.home / "credentials", self.home / "config"
         second.write_text("[default]\nendpoint_url = http://127.0.0.1:1\n")
         first.write_text(f"[default]\nendpoint_url = {self.store.endpoint}\n")
         env = s3_env() | {"AWS_SHARED_CREDENTIALS_FILE": str(first), "AWS_CONFIG_FILE": str(second)}
-        with Served(stream=f'published = "s3://tables/{self._testMethodName}"', env=env) as broker:
+        with LakeBroker(stream=f'published = "s3://tables/{self._testMethodName}"', env=env) as broker:
             broker.kill()
-            # As when there is no descriptor to read it with.
+            # Make the file unreadable, as EMFILE would.
             aside = first.rename(self.home / "aside")
             first.symlink_to(first.name)
             broker.start()
@@ -63,14 +63,14 @@ class Authorities(WithBucket, Case):
             aside.replace(first)
             await self.publishes(broker)
 
-    async def test_a_host_without_authorities_or_readable_profiles_reaches_a_store_without_tls(self):
+    async def test_plain_http_needs_no_ca_certificates_or_readable_profile(self):
         broker, loop = self.served(self.store.endpoint, b""), self.home / "loop"
         loop.symlink_to(loop.name)
         broker.env["AWS_CONFIG_FILE"] = str(loop)
         with broker:
             await self.publishes(broker)
 
-    async def test_a_store_that_is_not_trusted_gets_nothing(self):
+    async def test_untrusted_store_receives_no_requests(self):
         for trusted in certificate(self.home, "other")[0].read_bytes(), b"":
             with self.subTest(has_authorities=bool(trusted)):
                 requests, broker = len(self.secure.seen), self.served(self.secure.endpoint, trusted)
@@ -78,8 +78,8 @@ class Authorities(WithBucket, Case):
                 self.assertRaisesRegex(AssertionError, "error: cannot read .* SSL_CERT_FILE", broker.start)
                 self.assertEqual(self.secure.seen[requests:], [])
 
-    def test_a_bucket_with_a_dot_is_asked_for_under_a_name_that_the_certificate_of_aws_has(self):
+    def test_bucket_name_with_dot_uses_path_style_on_aws(self):
         env = ONLY_LOOPBACK | dict.fromkeys(["AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE"], os.devnull)
-        broker = Served(stream='published = "s3://my.tables/p"', env=s3_env() | env)
+        broker = LakeBroker(stream='published = "s3://my.tables/p"', env=s3_env() | env)
         self.addCleanup(broker.__exit__, None)
         self.assertRaisesRegex(AssertionError, "GET https://s3.us-east-1.amazonaws.com/my.tables/p/", broker.start)

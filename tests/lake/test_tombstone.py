@@ -1,4 +1,4 @@
-"""What stays of a restored stream that is deleted, for those who have followed the advice of its errors or come back to it."""
+"""The tombstone left by deleting a restored stream, and its effect on former owners and later restores."""
 
 import json
 import os
@@ -10,19 +10,19 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
-from served import BINARY, PATIENCE, Served, until
-from test_older import Ended, delete, undeclare
+from served import BINARY, PATIENCE, LakeBroker, until
+from test_older import CommandCase, delete, undeclare
 
 
 def waits_for(process: subprocess.Popen, lock: Path) -> bool:
-    """Whether it has the file open for writing."""
+    """Returns whether `process` has the file `lock` open for writing."""
     with suppress(OSError):
         return any(fd.readlink() == lock and fd.lstat().st_mode & stat.S_IWUSR for fd in Path(f"/proc/{process.pid}/fd").iterdir())
     return False
 
 
 def writing_to(pipe: Path):
-    """A FIFO, as soon as somebody reads it."""
+    """Waits until the FIFO has a reader, then opens it for writing."""
     opened = []
 
     def is_read() -> bool:
@@ -34,24 +34,24 @@ def writing_to(pipe: Path):
     return os.fdopen(opened[0], "w")
 
 
-class Tombstone(Ended):
+class TombstoneTests(CommandCase):
     async def asyncSetUp(self):
         """`former` has published three rows, and is stopped."""
         await super().asyncSetUp()
         self.tables = Path(self.enterContext(tempfile.TemporaryDirectory()))
-        self.former = self.enterContext(Served(stream=f'published = "file://{self.tables}"'))
+        self.former = self.enterContext(LakeBroker(stream=f'published = "file://{self.tables}"'))
         await self.former.publish(0, 3)
         self.former.stop()
         undeclare(self.former)
 
-    def restored(self, published: Path) -> Served:
-        heir = Served()
-        self.addCleanup(heir.__exit__, None)
-        undeclare(heir)
-        self.done(heir, "restore", "t", "--published", f"file://{published}")
-        return heir
+    def restored(self, published: Path) -> LakeBroker:
+        new_owner = LakeBroker()
+        self.addCleanup(new_owner.__exit__, None)
+        undeclare(new_owner)
+        self.assert_succeeds(new_owner, "restore", "t", "--published", f"file://{published}")
+        return new_owner
 
-    def deleted(self, broker: Served) -> None:
+    def deleted(self, broker: LakeBroker) -> None:
         broker.start()
         delete(broker, "t")
         broker.stop()
@@ -59,7 +59,7 @@ class Tombstone(Ended):
     def tombstones(self) -> list[str]:
         return [path.read_text() for path in self.tables.glob("t/.deleted-*")]
 
-    async def test_a_former_data_root_that_has_lost_commits_starts_again(self):
+    async def test_former_owner_starts_after_accept_loss_without_touching_tables(self):
         earlier = shutil.copy(self.former.root / "journal.db", self.former.home)
         self.former.start()
         await self.former.publish(3, 3)
@@ -68,11 +68,11 @@ class Tombstone(Ended):
         shutil.copy(earlier, self.former.root)
         self.deleted(self.restored(self.tables))
         left = sorted(self.tables.rglob("*"))
-        self.done(self.former, "accept-loss")
+        self.assert_succeeds(self.former, "accept-loss")
         self.former.start()
         self.assertEqual(sorted(self.tables.rglob("*")), left)
 
-    async def test_it_names_the_last_owner_until_the_stream_is_restored_once_more(self):
+    async def test_tombstone_names_last_owner_until_next_restore(self):
         second = self.restored(self.tables)
         third = self.restored(self.tables)
         self.deleted(third)
@@ -81,20 +81,20 @@ class Tombstone(Ended):
         self.restored(self.former.root)
         self.assertEqual(self.tombstones(), [])
 
-    async def test_a_slow_deletion_takes_nothing_from_a_restore_that_has_succeeded(self):
+    async def test_slow_deletion_removes_nothing_from_successful_restore(self):
         owner, claim = self.restored(self.tables), self.tables.resolve() / "t/.claim"
-        heir = Served()
-        self.addCleanup(heir.__exit__, None)
-        undeclare(heir)
+        new_owner = LakeBroker()
+        self.addCleanup(new_owner.__exit__, None)
+        undeclare(new_owner)
         owner.start()
-        # The deletion stands still where it looks for the tombstone.
+        # A FIFO blocks the deletion when it reads the tombstone.
         pipe = claim.with_name(".deleted-" + json.loads(claim.read_text())["stream_id"])
         os.mkfifo(pipe)
         with ThreadPoolExecutor(1) as pool:
             deleted = pool.submit(delete, owner, "t")
             with writing_to(pipe):
                 pipe.unlink()
-                words = BINARY, "restore", "t", "--published", f"file://{self.tables}", "--config", heir.config
+                words = BINARY, "restore", "t", "--published", f"file://{self.tables}", "--config", new_owner.config
                 restore = self.enterContext(subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL))
                 until(lambda: restore.poll() is not None or waits_for(restore, claim), "the restore neither ends nor waits")
             deleted.result()

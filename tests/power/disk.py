@@ -1,7 +1,6 @@
-"""A file system that can lose power: on a loop device, in a mount namespace of this process, which takes it along when it ends.
-
-A cut is the shutdown that ext4 and XFS offer for this purpose (ioctl_xfs_goingdown(2)): the file system stops writing, its own journal
-included, and is mounted again. What was only in memory is gone then. The device itself loses nothing that it was given.
+"""Simulates power loss on a loop-mounted file system in a private mount namespace. It uses the shutdown ioctl of ext4 and XFS
+(ioctl_xfs_goingdown(2)), which stops all writes, including those to the file system's journal, and then remounts. Data that was only in
+memory is lost; writes that reached the block device are kept.
 """
 
 import ctypes
@@ -18,7 +17,7 @@ from pathlib import Path
 
 CLONE_NEWNS = 0x20000
 FS_IOC_SHUTDOWN, NO_LOG_FLUSH = 0x8004587D, 2
-#: XFS takes no less than 300 MiB. Only what is written takes room.
+#: XFS needs at least 300 MiB. The image is sparse.
 SIZE_BYTES = 1 << 30
 MAKE = {"ext4": ["mkfs.ext4", "-q", "-F"], "xfs": ["mkfs.xfs", "-q", "-f"]}
 LIBC = ctypes.CDLL(None, use_errno=True)
@@ -26,12 +25,12 @@ LIBC = ctypes.CDLL(None, use_errno=True)
 
 @functools.cache
 def has_own_mounts() -> bool:
-    """Mounts of others could be copied into further namespaces, and would not end with a cut."""
+    """Enters a private mount namespace. A shared mount could propagate to other namespaces and survive the unmount."""
     return LIBC.unshare(CLONE_NEWNS) == 0 and subprocess.run(["mount", "--make-rprivate", "/"]).returncode == 0
 
 
 class Disk:
-    """`with Disk("xfs") as disk:`; files are below `disk.path`. Skips the test where there can be none."""
+    """A file system mounted at `disk.path`, used as `with Disk("xfs") as disk:`. Skips the test if it cannot be mounted."""
 
     def __init__(self, kind: str):
         self.kind = kind
@@ -55,17 +54,17 @@ class Disk:
         shutil.rmtree(self.home)
 
     def sync(self) -> None:
-        """Makes what a test has put there last."""
+        """Makes everything written so far durable."""
         subprocess.run(["sync", "--file-system", self.path], check=True)
 
     def cut(self) -> None:
-        """Loses power and gets it back. Whoever had files open there must have ended."""
+        """Simulates a power loss and remounts. All processes with open files on the disk must have exited."""
         directory = os.open(self.path, os.O_RDONLY)
         try:
             fcntl.ioctl(directory, FS_IOC_SHUTDOWN, struct.pack("I", NO_LOG_FLUSH))
         finally:
             os.close(directory)
-        # The kernel closes the files of a ring some time after its process has ended.
+        # The kernel closes an io_uring's files asynchronously after the process exits.
         deadline = time.monotonic() + 60
         while (done := subprocess.run(["umount", self.path], capture_output=True, text=True)).returncode != 0:
             assert time.monotonic() < deadline, done.stderr

@@ -1,7 +1,6 @@
-"""What a process has changed and not synced, read from its system calls: the disk that POSIX allows, which no real one is.
-
-On ext4 and XFS a sync of almost anything takes earlier changes of names along, so a cut of power there does not show that the sync
-of a directory is missing. Here bytes last once their file is synced, names once their directory is, and nothing else lasts.
+"""Finds missing fsync calls by checking an strace log against the POSIX durability rules. On ext4 and XFS almost any fsync also
+persists earlier directory changes, so a power loss test cannot reveal a missing directory fsync. In this model, content is durable only
+after an fsync of the file, and a directory entry only after an fsync of its directory.
 """
 
 import codecs
@@ -17,11 +16,11 @@ WRITES = "write writev pwrite64 pwritev pwritev2 sendfile copy_file_range ftrunc
 MAKES, DELETES = "open openat mkdir mkdirat".split(), "unlink unlinkat rmdir".split()
 MOVES, LINKS, SYNCS = "rename renameat renameat2".split(), "link linkat".split(), "fsync fdatasync".split()
 UNFINISHED = " <unfinished ...>"
-#: A path in a call: that of a descriptor, a name below that, or a name alone.
+#: Matches a path argument in strace output: a descriptor, a name relative to one, or a plain name.
 PATH = re.compile(r'(?:\d+|AT_FDCWD)<([^>]*)>(?:, "([^"]*)")?|"([^"]*)"')
-#: Files that may be anything after a loss of power.
-FLEETING = re.compile(r".*(\.tmp|\.new|[./]lock|-shm|-journal|/journal.ends)")
-#: The command stays the child of its caller. Not every architecture has all calls.
+#: Files that need not be durable.
+TRANSIENT_FILES = re.compile(r".*(\.tmp|\.new|[./]lock|-shm|-journal|/journal.ends)")
+#: -D keeps the command a child of its caller. `?` ignores system calls that this architecture lacks.
 STRACE = "strace -D -f --seccomp-bpf -y -s 8 -e".split() + ["trace=?" + ",?".join(WRITES + MAKES + DELETES + MOVES + LINKS + SYNCS)]
 
 
@@ -34,11 +33,10 @@ def path_of(*escaped: str) -> Path:
     return Path(*(os.fsdecode(codecs.escape_decode(part)[0]) for part in escaped))
 
 
-class Trace:
-    """Of what is done below `top` by a command that has `prefix` before it. Skips the test where there can be none.
-
-    `faults` has the files that got a name before their bytes were synced. Of a process that does one thing after the other it also
-    has whatever was not synced when the next began to count: at a new name, a commit, or a mark of `STREAMCAST_STEPS=print`.
+class SyncTrace:
+    """Tracks unsynced changes below `top` made by a command run with `prefix`. Skips the test if strace is unavailable. `faults` lists
+    files that were renamed or linked before their content was synced. With `in_sequence` it also lists changes that were still unsynced
+    at the next rename, link, SQLite commit or failpoint (`STREAMCAST_STEPS=print`).
     """
 
     def __init__(self, top: Path, file: Path, in_sequence: bool):
@@ -52,11 +50,11 @@ class Trace:
         self.faults: list[str] = []
 
     def unsynced(self) -> list[str]:
-        """What a loss of power could undo by now."""
+        """Returns the changes that a power loss could undo at this point."""
         lines = self.file.read_text().split("\n")[:-1]
         for line in lines[self.lines :]:
             thread, text = line.split(maxsplit=1)
-            # A call that others came between is in two lines.
+            # strace splits a call into two lines if another thread's call intervenes.
             text = self.begun.pop(thread, "") + re.sub(r"^<\.\.\. \w+ resumed>", "", text)
             if text.endswith(UNFINISHED):
                 self.begun[thread] = text.removesuffix(UNFINISHED)
@@ -67,7 +65,7 @@ class Trace:
 
     def _unsynced(self) -> list[str]:
         both = [("bytes", path) for path in self.contents] + [("name", path) for path in self.names]
-        return sorted(f"the {what} of {path}" for what, path in both if not FLEETING.fullmatch(str(path)))
+        return sorted(f"the {what} of {path}" for what, path in both if not TRANSIENT_FILES.fullmatch(str(path)))
 
     def _begins(self, what: str) -> None:
         if self.in_sequence:
@@ -86,7 +84,7 @@ class Trace:
             if path.name.endswith("-wal") and path not in self.names:
                 self._begins(f"a commit to {path}")
         elif call in WRITES:
-            # SQLite cuts its logs off when they are all in their databases. Only a purge relies on that.
+            # SQLite truncates a WAL after a full checkpoint. Only a purge needs that to be durable.
             if call != "ftruncate" or not (self.in_sequence and path.name.endswith("-wal")):
                 self.contents.add(path)
         elif call in MAKES:
@@ -95,7 +93,7 @@ class Trace:
                 self.names.add(path)
         elif call in DELETES:
             is_directory = call == "rmdir" or "AT_REMOVEDIR" in arguments
-            # A directory may come back empty, and a log that is all in its database.
+            # It is harmless if an empty directory or a checkpointed WAL reappears.
             may_return = not any(name.parent == path for name in self.names) if is_directory else path.name.endswith("-wal")
             self._forget(path)
             if not may_return:

@@ -1,4 +1,4 @@
-"""Nothing is relied on before it is synced, and nothing stays unsynced: by the rules of POSIX, whatever the file system forgives."""
+"""Checks with strace that every change is synced, and synced before anything depends on it, under strict POSIX rules."""
 
 import asyncio
 import contextlib
@@ -15,14 +15,14 @@ from pathlib import Path
 import s3
 from api import Api, until
 from broker import A, row
-from order import STRACE, Trace
-from served import BINARY, EAGER, PATIENCE, Served
+from order import STRACE, SyncTrace
+from served import BINARY, EAGER, PATIENCE, LakeBroker
 from test_mover import s3_env
 
 OTHER = {"type": "object", "properties": {"id": {"type": "integer"}}, "required": ["id"]}
 
 
-class Traced(unittest.TestCase):
+class SyncTraceCase(unittest.TestCase):
     maxDiff = None
 
     def setUp(self):
@@ -32,7 +32,7 @@ class Traced(unittest.TestCase):
         self.root, self.env = self.top / "root", {}
 
     def faults(self, *command, code: int = 0, **how) -> list[str]:
-        trace = Trace(self.top, self.home / "trace", in_sequence=True)
+        trace = SyncTrace(self.top, self.home / "trace", in_sequence=True)
         how = {"stdout": subprocess.PIPE, "env": os.environ | self.env | {"STREAMCAST_STEPS": "print"}} | how
         done = subprocess.run([*trace.prefix, *map(str, command)], stderr=subprocess.PIPE, text=True, timeout=PATIENCE, **how)
         self.assertEqual(done.returncode, code, done.stderr)
@@ -49,8 +49,8 @@ class Traced(unittest.TestCase):
         return self.home / name
 
 
-class Judge(Traced):
-    def test_it_finds_every_sync_that_is_left_out(self):
+class SyncTraceSelfTests(SyncTraceCase):
+    def test_trace_detects_each_omitted_fsync(self):
         work = ["os.mkdir(d)", "sync(top)", "Path(d, 'a.tmp').write_text('x')", "sync(d + '/a.tmp')", "os.rename(d + '/a.tmp', d + '/a')", "sync(d)"]
         work += ["os.link(d + '/a', d + '/b')", "sync(d)", "os.write(2, b'step ')", "shutil.rmtree(d)", "sync(top)"]
         head = f"import os, shutil; from pathlib import Path; top = '{self.top}'; d = top + '/d'; sync = lambda path: os.fsync(os.open(path, 0))"
@@ -59,8 +59,8 @@ class Judge(Traced):
             self.assertEqual(self.faults(sys.executable, "-ISc", script) == [], without is None, without)
 
 
-class Commands(Traced):
-    def life(self, prefix: str) -> None:
+class CommandSyncTests(SyncTraceCase):
+    def run_lifecycle(self, prefix: str) -> None:
         config = self.file("config", f'root = "{self.root}"\n[[stream]]\nname = "r"\ndurable = true\npublished = "{prefix}"\n')
 
         def on_stream(verb, *words):
@@ -85,44 +85,44 @@ class Commands(Traced):
         on_stream("retire")
         on_stream("revive")
 
-    def test_of_a_stream_with_tables_on_disk(self):
+    def test_lifecycle_commands_sync_in_order_with_tables_on_disk(self):
         (self.top / "tables").mkdir()
-        self.life(f"file://{self.top}/tables")
+        self.run_lifecycle(f"file://{self.top}/tables")
 
-    def test_of_a_stream_with_tables_in_a_bucket(self):
+    def test_lifecycle_commands_sync_in_order_with_tables_in_bucket(self):
         with s3.Server("tables") as store:
             self.env = s3_env() | {"AWS_ENDPOINT_URL": store.endpoint, "AWS_REGION": "us-east-1"}
-            self.life("s3://tables/pre")
+            self.run_lifecycle("s3://tables/pre")
 
-    def test_of_keys(self):
+    def test_keys_commands_sync_in_order(self):
         keys = "--file", self.top / "keys.json"
         self.command("keys", "add", "somebody", *keys)
         self.command("keys", "revoke", self.printed.split("_")[1], *keys)
 
-    def test_of_publishers_and_subscribers(self):
-        with Served(stream="exactly_once = true") as broker, open(self.top / "printed", "w") as printed:
+    def test_publish_and_subscribe_sync_in_order(self):
+        with LakeBroker(stream="exactly_once = true") as broker, open(self.top / "printed", "w") as printed:
             uri = f"ws://127.0.0.1:{broker.port}/t"
             self.command("publish", uri, self.file("rows", '{}\n{"id":1}\n'), "--publisher", "p", "--refused", self.top / "refused", code=1)
             self.command("subscribe", uri, "--offset", 1, "--limit", 1, "--cursor", self.top / "cursor", stdout=printed)
-            # Some file systems cannot sync a directory.
+            # Some file systems do not support fsync on a directory.
             refusing = [*STRACE, "-o", os.devnull, "-e", "inject=fsync:error=EINVAL", BINARY]
             for words in ("publish", uri, "--refused", "other"), ("subscribe", uri, "--limit", "1", "--cursor", "cursor"):
                 subprocess.run([*refusing, *words], input=b'{"id":2}\n', cwd=self.top, capture_output=True, timeout=PATIENCE, check=True)
 
-    def test_no_row_is_numbered_behind_a_line_that_a_killed_run_has_set_aside_and_not_synced(self):
-        with Served(stream="exactly_once = true") as broker:
+    def test_publish_syncs_dead_letter_file_left_by_killed_run(self):
+        with LakeBroker(stream="exactly_once = true") as broker:
             rows = self.file("rows", '{}\n{"id":1}\n')
             publish = BINARY, "publish", f"ws://127.0.0.1:{broker.port}/t", rows, "--publisher", "p", "--refused", self.top / "refused"
-            # The second run is ended by the same sync as the first, if it makes it.
+            # The second run must also reach the fdatasync, where it is killed like the first.
             for _ in range(2):
-                # With a filter of seccomp strace sends no signal.
+                # No --seccomp-bpf here: with it, strace does not inject signals.
                 killing = "strace", "-D", "-f", "-o", os.devnull, "-e", "inject=fdatasync:signal=KILL"
                 done = subprocess.run([*killing, *publish], capture_output=True, text=True, timeout=PATIENCE)
                 self.assertEqual(len((self.top / "refused").read_text().splitlines()), 1)
                 self.assertEqual(done.returncode, -9, done.stderr)
 
-    def test_rows_stay_in_a_file_whose_cursor_has_moved_and_could_not_be_synced(self):
-        with Served() as broker:
+    def test_subscribe_output_matches_cursor_after_failed_fsync(self):
+        with LakeBroker() as broker:
             asyncio.run(broker.publish(1, 3))
             subscribe = BINARY, "subscribe", f"ws://127.0.0.1:{broker.port}/t", "--offset", "1", "--limit", "1", "--cursor", "cursor"
             for failing in None, 1, 2:
@@ -133,80 +133,82 @@ class Commands(Traced):
                 self.assertEqual(offsets, list(range(1, int((self.top / "cursor").read_text()) + 1)))
 
 
-class FailedSyncs(Traced):
-    """What a failed sync has left is visible, and not on disk."""
+class FailedFsyncTests(SyncTraceCase):
+    """After a failed fsync a change is visible but not durable, so it must be reported or synced again."""
 
     def failing(self, directory: Path, turn: int = 1) -> list:
         return [*STRACE, "-o", os.devnull, "-P", directory, "-e", f"inject=fsync:error=EIO:when={turn}"]
 
-    def told(self, *command, code: int = 4) -> str:
+    def stderr_of(self, *command, code: int = 4) -> str:
         done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE)
         self.assertEqual(done.returncode, code, done.stderr)
         return done.stderr
 
     def synced(self, *command) -> str:
-        return self.told("strace", "-f", "-y", "-e", "trace=fsync", *command, code=0)
+        return self.stderr_of("strace", "-f", "-y", "-e", "trace=fsync", *command, code=0)
 
     def on_stream(self, verb: str, *words) -> tuple:
         return BINARY, verb, "r", *words, "--root", self.root
 
     def loaded(self) -> None:
-        self.told(*self.on_stream("create", "--schema", self.file("a", json.dumps(A))), code=0)
-        self.told(*self.on_stream("ingest", self.file("rows", f"{row(1)}\n")), code=0)
+        self.stderr_of(*self.on_stream("create", "--schema", self.file("a", json.dumps(A))), code=0)
+        self.stderr_of(*self.on_stream("ingest", self.file("rows", f"{row(1)}\n")), code=0)
 
-    def test_a_directory_is_made_and_synced_once_more(self):
+    def test_retried_create_syncs_parent_directory_again(self):
         create = BINARY, "create", "r", "--schema", self.file("a", json.dumps(A)), "--root", self.top / "above/root"
-        self.told(*self.failing(self.top), *create)
+        self.stderr_of(*self.failing(self.top), *create)
         self.assertIn(f"<{self.top}>", self.synced(*create))
 
-    def test_the_journal_follows_no_document_that_is_not_on_disk(self):
+    def test_retried_migration_syncs_stream_metadata_again(self):
         self.loaded()
         versions, migrate = self.root / "r/r.metadata", self.on_stream("migrate", "--schema", self.file("b", json.dumps(OTHER)))
-        self.told(*self.failing(versions, 3), *migrate)
+        self.stderr_of(*self.failing(versions, 3), *migrate)
         self.assertIn(f"<{versions}>", self.synced(*migrate))
 
-    def test_a_retention_that_is_in_force_is_told(self):
+    def test_retain_reports_change_in_force_despite_failed_fsync(self):
         self.loaded()
-        self.assertIn("in force", self.told(*self.failing(self.root / "r"), *self.on_stream("retain", "--max-age", "1s")))
+        self.assertIn("in force", self.stderr_of(*self.failing(self.root / "r"), *self.on_stream("retain", "--max-age", "1s")))
 
-    def test_a_retention_that_is_asked_for_again_is_synced(self):
+    def test_retried_retain_syncs_stream_metadata_again(self):
         self.loaded()
         versions, retain = self.root / "r/r.metadata", self.on_stream("retain", "--max-age", "1h")
-        self.told(*self.failing(versions, 2), *retain)
+        self.stderr_of(*self.failing(versions, 2), *retain)
         self.assertIn(f"<{versions}>", self.synced(*retain))
         unseen = "strace", "-f", "-P", versions, "-e", "trace=statx,fsync", "-e", "inject=statx:error=EIO:when=1"
-        self.assertIn("fsync(", self.told(*unseen, *retain, code=0))
+        self.assertIn("fsync(", self.stderr_of(*unseen, *retain, code=0))
 
-    def test_keys_that_are_changed_are_told(self):
-        self.assertIn("SIGHUP", self.told(*self.failing(self.top), BINARY, "keys", "add", "somebody", "--file", self.top / "keys.json"))
+    def test_keys_add_reports_change_despite_failed_fsync(self):
+        self.assertIn("SIGHUP", self.stderr_of(*self.failing(self.top), BINARY, "keys", "add", "somebody", "--file", self.top / "keys.json"))
 
-    def test_a_new_stream_is_not_kept_out_by_its_own_claim(self):
-        broker = Served(head=f'[registry.profiles.far]\nrevision = "1"\npublished = "file://{self.top}"')
+    def test_new_stream_is_not_blocked_by_own_claim_after_failed_fsync(self):
+        broker = LakeBroker(head=f'[registry.profiles.far]\nrevision = "1"\npublished = "file://{self.top}"')
         self.addCleanup(broker.__exit__, None)
         broker.start(self.failing(self.top / "r"))
         remote = BINARY, "remote", "--broker", f"http://127.0.0.1:{broker.port}"
-        self.told(*remote, "create", "r", "--schema", self.file("a", json.dumps(A)), "--profile", "far", code=3)
+        self.stderr_of(*remote, "create", "r", "--schema", self.file("a", json.dumps(A)), "--profile", "far", code=3)
         broker.kill()
         broker.start()
-        self.told(*remote, "serve", "r", code=0)
+        self.stderr_of(*remote, "serve", "r", code=0)
 
 
-class Broker(Traced):
-    def start(self, broker: Served) -> None:
-        self.trace = Trace(self.top, Path(tempfile.mkdtemp(dir=self.home), "trace"), in_sequence=False)
+class BrokerSyncTests(SyncTraceCase):
+    def start(self, broker: LakeBroker) -> None:
+        self.trace = SyncTrace(self.top, Path(tempfile.mkdtemp(dir=self.home), "trace"), in_sequence=False)
         broker.start(self.trace.prefix)
 
-    def comes_to_rest(self, after: str) -> None:
-        """Its work goes on side by side, so all that can be asked is that each sync comes, and without further work."""
+    def assert_eventually_synced(self, after: str) -> None:
+        """Asserts that all changes are eventually synced without further requests. The order is not checked, as the broker is
+        concurrent.
+        """
         deadline = time.monotonic() + PATIENCE
         while (unsynced := self.trace.unsynced()) and time.monotonic() < deadline:
             time.sleep(0.02)
         self.assertEqual(unsynced + self.trace.faults, [], f"after {after}")
 
-    def test_from_its_first_start_to_the_deletion_of_its_streams(self):
+    def test_broker_syncs_all_changes_from_first_start_to_stream_deletion(self):
         tables = self.top / "tables"
         tables.mkdir()
-        broker = Served(EAGER + ", snapshot_retention_s = 1", head="registry = {}", stream=f'published = "file://{tables}"', root=self.root)
+        broker = LakeBroker(EAGER + ", snapshot_retention_s = 1", head="registry = {}", stream=f'published = "file://{tables}"', root=self.root)
         self.addCleanup(broker.__exit__, None)
         api = self.enterContext(contextlib.closing(Api(broker.port)))
 
@@ -214,38 +216,38 @@ class Broker(Traced):
             stream_id = api.get(f"/v1/streams/{name}").json["id"]
             self.assertEqual(api.call("DELETE", f"/v1/streams/{name}").status, 202)
             until(lambda: api.get(f"/v1/streams/{stream_id}").json["error"]["details"]["state"] == "deleted")
-            self.comes_to_rest(f"the deletion of {name}")
+            self.assert_eventually_synced(f"the deletion of {name}")
 
         self.start(broker)
-        self.comes_to_rest("the first start")
+        self.assert_eventually_synced("the first start")
         for first in 0, 500, 1000:
             stored = asyncio.run(broker.publish(first, 500, 500))
             until(lambda: broker.metrics()["streamcast_stream_published_end_offset"] > stored)
-            self.comes_to_rest("a commit to the table")
+            self.assert_eventually_synced("a commit to the table")
         until(lambda: list(tables.rglob("compacted/*.parquet")) and not list(tables.rglob("sealed/*")))
-        self.comes_to_rest("a merge")
+        self.assert_eventually_synced("a merge")
         api.create("h")
         inserted = api.insert("h", [{"text": "first"}, {"text": "second"}]).json
         until(lambda: broker.metrics("h")["streamcast_stream_published_end_offset"] > 2)
         api.erase("h", entryIds=[inserted["entries"][1]["id"]])
         until(lambda: api.get("/v1/streams/h/erasures").json["erasures"][0]["purgedAt"])
-        self.comes_to_rest("a purge")
+        self.assert_eventually_synced("a purge")
         delete("h")
         broker.kill()
         broker.config.write_text(broker.config.read_text().split("[[stream]]")[0])
-        # Its directory cannot be moved away as a whole then.
+        # An unrelated file prevents moving the stream directory away with a single rename.
         (self.root / "t/foreign").touch()
         self.start(broker)
         self.trace.contents.add(self.root / "journal.db-wal")
-        self.comes_to_rest("a start after a kill, which may have come between a write and its sync")
+        self.assert_eventually_synced("a start after a kill, which may have come between a write and its sync")
         delete("t")
         broker.stop()
-        self.comes_to_rest("the stop")
+        self.assert_eventually_synced("the stop")
 
-    def test_no_erasure_is_purged_by_deletions_that_a_killed_broker_has_not_synced(self):
+    def test_purge_syncs_deletions_left_by_killed_broker(self):
         tables = self.top / "tables"
         tables.mkdir()
-        broker = Served(EAGER + ", snapshot_retention_s = 3600", stream=f'published = "file://{tables}"', root=self.root)
+        broker = LakeBroker(EAGER + ", snapshot_retention_s = 3600", stream=f'published = "file://{tables}"', root=self.root)
         self.addCleanup(broker.__exit__, None)
         api = self.enterContext(contextlib.closing(Api(broker.port)))
         broker.start()
@@ -254,7 +256,7 @@ class Broker(Traced):
         [old] = tables.rglob("sealed/*.parquet")
         api.erase("t", entryIds=[inserted["entries"][1]["id"]])
         api.close()
-        # The file is written anew by then, and stays for the readers of its snapshot.
+        # By now the file is rewritten; the old one is retained for readers of its snapshot.
         broker.stop()
         broker.config.write_text(broker.config.read_text().replace("snapshot_retention_s = 3600", "snapshot_retention_s = 1"))
         old.unlink()

@@ -1,4 +1,4 @@
-"""The rigs that kill, on a disk that loses power with every kill; and what only a loss of power can take."""
+"""Runs the crash tests with a simulated power loss at every kill, and checks the durability of acknowledged operations."""
 
 import asyncio
 import contextlib
@@ -16,13 +16,13 @@ import websockets
 from api import Api, until
 from broker import TESTS
 from disk import Disk
-from served import BINARY, EAGER, PATIENCE, Served, offsets_of
+from served import BINARY, EAGER, PATIENCE, LakeBroker, offsets_of
 from stored import below, holders
 
 CUTS = int(os.environ.get("CUTS", "25"))
 SEED = int(os.environ.get("SEED") or random.randrange(1 << 30))
 ADAPTER = str(TESTS / "conformance" / "adapter")
-#: Rows are sealed, merged and published within a life of a third of a second.
+#: Short enough to seal, compact and publish within the 0.35 s between kills.
 CADENCE = {"flush_every": 0.1, "seal_every": 0.02, "publish_every": 0.05, "compact_every": 0.05, "clean_every": 0.05}
 
 
@@ -36,8 +36,8 @@ def rig(path: str):
 crash, control, life = rig("crash/run.py"), rig("control/crash.py"), rig("life/run.py")
 
 
-class Place(life.Place):
-    """Power is lost when a command is killed, and when it has ended."""
+class PowerLossWorkspace(life.Place):
+    """Lifecycle test workspace that loses power after each command, whether it was killed or has finished."""
 
     def __init__(self, disk: Disk):
         super().__init__(disk.path)
@@ -50,8 +50,8 @@ class Place(life.Place):
         return done
 
 
-class Cuts:
-    """What has to hold on any file system."""
+class PowerLossMixin:
+    """Power loss tests; subclasses set `kind` to the file system type."""
 
     kind: str
 
@@ -59,8 +59,8 @@ class Cuts:
         self.disk = self.enterContext(Disk(self.kind))
         self.root = self.disk.path / "root"
 
-    def plugged(self, server):
-        """The server, whose disk loses power whenever it is killed."""
+    def with_power_loss(self, server):
+        """Patches `server` so that every kill also causes a power loss."""
         kill = server.kill
 
         def cut():
@@ -71,17 +71,17 @@ class Cuts:
         self.addCleanup(kill)
         return server
 
-    def served(self, lake: str, **more) -> Served:
-        return self.plugged(Served(lake, root=self.root, **more))
+    def served(self, lake: str, **more) -> LakeBroker:
+        return self.with_power_loss(LakeBroker(lake, root=self.root, **more))
 
     def command(self, *words) -> str:
-        """Power is lost as soon as it has ended; what it has printed."""
+        """Runs a command, simulates a power loss right after it exits, and returns its stdout."""
         done = subprocess.run([BINARY, *words], capture_output=True, text=True, timeout=PATIENCE)
         self.assertEqual(done.returncode, 0, done.stderr)
         self.disk.cut()
         return done.stdout
 
-    def test_a_cut_takes_what_was_not_synced(self):
+    def test_power_loss_discards_unsynced_changes(self):
         with open(self.disk.path / "synced", "w") as file:
             print("text", file=file, flush=True)
             os.fsync(file.fileno())
@@ -90,10 +90,10 @@ class Cuts:
         self.disk.cut()
         self.assertEqual({path.name: path.read_text() for path in self.disk.path.iterdir() if path.is_file()}, {"synced": "text\n"})
 
-    def test_under_publishers_and_subscribers_while_rows_move(self):
+    def test_acknowledged_rows_survive_power_loss_under_load(self):
         args = SimpleNamespace(kills=CUTS, seed=SEED, adapter=ADAPTER, life=0.35, start=0.1, go_on=False)
         storm = crash.Storm(args, self.disk.path)
-        self.plugged(storm.server).config["maintenance"] = CADENCE
+        self.with_power_loss(storm.server).config["maintenance"] = CADENCE
         asyncio.run(storm.run())
         self.assertFalse(storm.failed, f"SEED={SEED}")
         self.disk.cut()
@@ -101,17 +101,17 @@ class Cuts:
             table = self.root / stream.name / stream.name / "published" / stream.name
             self.assertEqual(offsets_of(table), list(range(1, stream.next)), f"SEED={SEED}")
 
-    def test_during_operations_of_the_control_api(self):
-        server = self.plugged(control.Server(control.Adapter(ADAPTER), self.root, dict(control.OPTIONS)))
+    def test_control_api_operations_survive_power_loss(self):
+        server = self.with_power_loss(control.Server(control.Adapter(ADAPTER), self.root, dict(control.OPTIONS)))
         with self.subTest(SEED=SEED):
             asyncio.run(control.run(SimpleNamespace(kills=CUTS // 2, seed=SEED, streams=3, life=0.4), server))
 
-    def test_after_every_step_of_every_command(self):
+    def test_commands_recover_from_power_loss_at_each_failpoint(self):
         for name, case in life.CASES.items():
             with self.subTest(name):
-                self.assertEqual(life.run(name, case, Place(self.disk), every=8)[1], [])
+                self.assertEqual(life.run(name, case, PowerLossWorkspace(self.disk), every=8)[1], [])
 
-    def test_after_every_step_of_a_broker_from_its_first_start_on(self):
+    def test_broker_recovers_from_power_loss_at_each_failpoint(self):
         for step in itertools.count(1):
             self.root, stored, status = self.disk.path / f"root-{step}", 0, None
             broker = self.served(EAGER, env={"STREAMCAST_STEPS": str(step)})
@@ -139,7 +139,7 @@ class Cuts:
                 self.assertEqual((status, step > 10), (0, True))
                 break
 
-    def test_after_every_answer_of_the_batch_api(self):
+    def test_batch_api_changes_are_durable_once_acknowledged(self):
         with self.served(EAGER + ", snapshot_retention_s = 1") as broker, contextlib.closing(Api(broker.port)) as api:
             def cut(answer=None):
                 broker.kill()
@@ -171,14 +171,14 @@ class Cuts:
             broker.kill()
             self.assertEqual(holders(b"first-text", below(self.root)), [], "what was deleted is back")
 
-    def test_after_a_subscriber_has_noted_its_place(self):
-        with Served() as broker:
+    def test_subscriber_cursor_survives_power_loss(self):
+        with LakeBroker() as broker:
             asyncio.run(broker.publish(1, 9))
             words = "subscribe", f"ws://127.0.0.1:{broker.port}/t", "--offset", "1", "--limit", "3", "--cursor", self.disk.path / "cursor"
             printed = "".join(self.command(*words) for _ in range(3))
             self.assertEqual([json.loads(line)[0] for line in printed.splitlines()], list(range(1, 10)))
 
-    def test_after_a_key_was_made_and_revoked(self):
+    def test_key_creation_and_revocation_survive_power_loss(self):
         keys = "--file", self.disk.path / "keys.json"
         key_id = self.command("keys", "add", "somebody", *keys).split("_")[1]
         self.assertIn(key_id, self.command("keys", "list", *keys))
@@ -186,13 +186,13 @@ class Cuts:
         self.assertNotIn("no end", self.command("keys", "list", *keys))
 
 
-def data_files(broker: Served) -> list:
+def data_files(broker: LakeBroker) -> list:
     return list(broker.table().glob("data/*/*.parquet"))
 
 
-class Ext4(Cuts, unittest.TestCase):
+class Ext4(PowerLossMixin, unittest.TestCase):
     kind = "ext4"
 
 
-class Xfs(Cuts, unittest.TestCase):
+class Xfs(PowerLossMixin, unittest.TestCase):
     kind = "xfs"

@@ -1,4 +1,4 @@
-"""What the disk does not tell of is not taken for missing."""
+"""An I/O error from stat, open or read must never be treated as "file not found"."""
 
 import subprocess
 import tempfile
@@ -6,14 +6,14 @@ import unittest
 from pathlib import Path
 
 from order import can_trace
-from served import BINARY, PATIENCE, Served, failing, until
+from served import BINARY, PATIENCE, LakeBroker, failing, until
 from test_older import call
 
 
 @unittest.skipUnless(can_trace(), "needs strace")
-class Unseen(unittest.TestCase):
-    def test_the_log_of_a_database_that_is_missing(self):
-        with Served("flush_every_s = 0") as broker:
+class IoErrorTests(unittest.TestCase):
+    def test_unreadable_wal_of_missing_database_fails_startup(self):
+        with LakeBroker("flush_every_s = 0") as broker:
             broker.publish_to("t", 3)
             broker.kill()
             (broker.root / "journal.db").unlink()
@@ -22,21 +22,21 @@ class Unseen(unittest.TestCase):
                 broker.start(failing(log, "openat", "EMFILE"))
             self.assertTrue(log.stat().st_size)
 
-    def test_the_ends_of_the_streams(self):
-        with Served() as broker:
+    def test_stat_error_on_journal_ends_fails_startup(self):
+        with LakeBroker() as broker:
             broker.stop()
             self.assertRaisesRegex(AssertionError, "cannot read .*journal.ends", broker.start, failing(broker.root / "journal.ends"))
 
-    def test_a_file_of_a_log(self):
-        """A purge goes by the same listing as the sweep of a start."""
-        with Served() as broker:
+    def test_stat_error_on_data_file_fails_startup(self):
+        """Purges use the same directory listing as the startup sweep, so this covers them too."""
+        with LakeBroker() as broker:
             broker.publish_to("t", 3)
             broker.stop()
             (broker.table() / "data/sealed/stray.parquet").touch()
             self.assertRaisesRegex(AssertionError, "cannot look at .*stray.parquet", broker.start, failing("stray.parquet"))
 
-    def test_files_in_the_way_of_a_new_stream(self):
-        with Served() as broker:
+    def test_unreadable_directory_blocks_stream_creation(self):
+        with LakeBroker() as broker:
             broker.stop()
             theirs = broker.root / "backup/backup-v2024/notes/mine"
             theirs.parent.mkdir(parents=True)
@@ -45,15 +45,15 @@ class Unseen(unittest.TestCase):
             self.assertEqual(call(broker, "POST", "/v1/streams", {"name": "backup"}), 503)
             self.assertEqual(call(broker, "DELETE", "/v1/streams/backup", None), 404)
 
-    def test_the_file_of_keys(self):
+    def test_stat_error_on_key_file_does_not_drop_existing_keys(self):
         keys = Path(self.enterContext(tempfile.TemporaryDirectory())) / "keys.json"
         add = BINARY, "keys", "add", "--file", keys
         subprocess.run([*add, "first"], capture_output=True, timeout=PATIENCE, check=True)
         subprocess.run([*failing(keys), *add, "second"], capture_output=True, timeout=PATIENCE)
         self.assertIn('"first"', keys.read_text())
 
-    def test_the_registry(self):
-        with Served(head="[registry]") as broker:
+    def test_stat_error_on_registry_does_not_bypass_or_recreate_it(self):
+        with LakeBroker(head="[registry]") as broker:
             self.assertEqual(broker.remote("create", "s", "--schema", broker.id_schema()), 0)
             broker.stop()
             (broker.home / "wider").write_text('{"properties":{"id":{"type":"integer"},"x":{"type":["string","null"]}},"required":["id"]}')
@@ -66,8 +66,8 @@ class Unseen(unittest.TestCase):
             done = subprocess.run([*failing(broker.root / "registry.db"), *undeclare], capture_output=True, timeout=PATIENCE)
             self.assertEqual((list(broker.root.glob("registry.db*")), done.returncode), ([], 4))
 
-    def test_the_table_of_a_deleted_stream(self):
-        with Served() as broker:
+    def test_stat_error_on_table_does_not_skip_its_deletion(self):
+        with LakeBroker() as broker:
             broker.stop()
             declared, tables = broker.config.read_text(), broker.root / "u/tables"
             broker.config.write_text(declared.replace('"t"', '"u"') + f'published = "file://{tables}"')
@@ -81,12 +81,12 @@ class Unseen(unittest.TestCase):
             self.assertEqual(call(broker, "DELETE", "/v1/streams/u", None), 202)
             until(lambda: not any(file.exists() for file in files), "its rows are there")
 
-    def test_the_directory_of_a_deleted_stream_that_was_restored_meanwhile(self):
-        with Served() as broker:
+    def test_stat_error_does_not_delete_table_restored_elsewhere(self):
+        with LakeBroker() as broker:
             broker.publish_to("t", 3)
             broker.stop()
             broker.config.write_text(broker.config.read_text().replace('"t"', '"u"'))
-            # Its deletion comes no further than to be recorded.
+            # A file named .deleted stalls the deletion right after it is recorded.
             (broker.root / ".deleted").touch()
             broker.start()
             self.assertEqual(call(broker, "DELETE", "/v1/streams/t", None), 202)
@@ -99,8 +99,8 @@ class Unseen(unittest.TestCase):
             broker.start(failing(broker.root / "t"))
             self.assertTrue(table.exists(), "the table of the other data root")
 
-    def test_the_claim_of_another_stream_to_the_place_of_a_deleted_one(self):
-        with Served() as broker:
+    def test_unreadable_claim_does_not_delete_table_of_another_stream(self):
+        with LakeBroker() as broker:
             broker.stop()
             declared, tables = broker.config.read_text(), broker.home / "tables"
             with_u = declared.replace('"t"', '"u"') + f'published = "file://{tables}"'
@@ -108,7 +108,7 @@ class Unseen(unittest.TestCase):
             broker.start()
             broker.stop()
             broker.config.write_text(declared)
-            # Its deletion comes no further than to be recorded.
+            # A file named .deleted stalls the deletion right after it is recorded.
             (broker.root / ".deleted").touch()
             broker.start()
             self.assertEqual(call(broker, "DELETE", "/v1/streams/u", None), 202)
@@ -126,8 +126,8 @@ class Unseen(unittest.TestCase):
             until(lambda: ".claim: Input/output" in broker.log() or not theirs.exists(), "nothing comes of it")
             self.assertTrue(theirs.exists())
 
-    def test_the_table_of_a_data_root_that_was_moved(self):
-        with Served() as broker:
+    def test_stat_error_on_version_hint_does_not_hide_moved_data_root(self):
+        with LakeBroker() as broker:
             broker.publish_to("t", 3)
             broker.stop()
             hint = broker.table().relative_to(broker.root) / "metadata/version-hint.text"

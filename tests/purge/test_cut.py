@@ -1,4 +1,4 @@
-"""Purges beside work that was cut off and files that come back; and a table that nothing happens to."""
+"""Purges and deletions combined with interrupted commits, retention, gateway errors and rolled-back tables."""
 
 import io
 import json
@@ -10,24 +10,24 @@ from contextlib import closing, contextmanager, suppress
 import pyarrow.parquet as pq
 import s3
 from api import Api
-from served import Served, until
+from served import LakeBroker, until
 from stored import properties, query
-from test_mover import WithBucket, s3_env, s3_head
-from test_older import Ended, call, is_purged, killed_at, undeclare, ways_to_end
+from test_mover import SharedBucketMixin, s3_env, s3_head
+from test_older import CommandCase, call, is_purged, killed_at, undeclare, log_ending_commands
 
-UNMERGED = "flush_every_s = 0.1, seal_every_s = 0.05, publish_every_s = 0.1, clean_every_s = 0.2, compact_min_files = 50, " \
+NO_COMPACTION = "flush_every_s = 0.1, seal_every_s = 0.05, publish_every_s = 0.1, clean_every_s = 0.2, compact_min_files = 50, " \
            "snapshot_retention_s = 2"
 
 
-class Faults(WithBucket, Ended):
+class PurgeFaultTests(SharedBucketMixin, CommandCase):
     async def asyncSetUp(self):
-        """`broker` has published the ids 0 to 2, and gets to the bucket through `proxy`."""
+        """`broker` has published ids 0 to 2 and reaches the bucket through `proxy`."""
         await super().asyncSetUp()
         self.proxy = self.enterContext(s3.FaultProxy(self.store.endpoint))
         published = f'published = "s3://tables/{self.place}"'
-        self.broker = self.enterContext(Served(UNMERGED, s3_head(self.proxy.endpoint), published, s3_env()))
+        self.broker = self.enterContext(LakeBroker(NO_COMPACTION, s3_head(self.proxy.endpoint), published, s3_env()))
         await self.broker.publish(0, 3)
-        await self.broker.comes_to("published", 4)
+        await self.broker.wait_for_end_offset("published", 4)
 
     def erase(self, number: int) -> int:
         return call(self.broker, "POST", "/v1/streams/t/erasures", {"where": {"id": number}})
@@ -36,14 +36,14 @@ class Faults(WithBucket, Ended):
         self.broker.config.write_text(re.sub(pattern, text, self.broker.config.read_text()))
 
     def migrate(self) -> None:
-        """Leaves the broker stopped."""
+        """Migrates the stream to a wider schema and leaves the broker stopped."""
         self.broker.stop()
-        self.done(self.broker, *ways_to_end(self.broker)["migrate"])
+        self.assert_succeeds(self.broker, *log_ending_commands(self.broker)["migrate"])
         self.reconfigure("(?m)^schema = .*", "durable = true")
 
     @contextmanager
     def document(self):
-        """That of the broker, to be changed while it commits none."""
+        """Yields the current stream metadata and writes it back. The broker must not commit metadata meanwhile."""
         versions = self.broker.root / "t/t.metadata"
         current = versions / (versions / "version-hint.text").read_text()
         document = json.loads(current.read_text())
@@ -53,7 +53,7 @@ class Faults(WithBucket, Ended):
         changed.replace(current)
 
     def table(self, log: str = "t") -> dict[str, bytes]:
-        """The objects of a log, but for those that are deleted meanwhile."""
+        """Returns the objects of a log's table, skipping those deleted during the listing."""
         client, objects = self.store.client(), {}
         for key in self.store.keys("tables", f"{self.place}/t/{log}/"):
             with suppress(client.exceptions.NoSuchKey):
@@ -67,18 +67,18 @@ class Faults(WithBucket, Ended):
             self.store.client().put_object(Bucket="tables", Key=key, Body=body)
 
     def ids(self, log: str = "t") -> list[int]:
-        """Of all data files, named or not."""
+        """Returns the ids in all data files, including files that the table does not reference."""
         files = [body for key, body in self.table(log).items() if "/data/" in key]
         return sorted(each for body in files for each in pq.ParquetFile(io.BytesIO(body)).read()["id"].to_pylist())
 
     def versions(self) -> list[str]:
         return [key for key in self.store.keys("tables", f"{self.place}/t/t/metadata/") if key.endswith(".json")]
 
-    async def test_an_erasure_waits_for_the_files_that_retention_has_half_deleted(self):
+    async def test_purge_waits_for_files_partly_deleted_by_retention(self):
         self.broker.stop()
         time.sleep(1)
-        self.done(self.broker, "retain", "t", "--max-age", "1s")
-        self.done(self.broker, "maintain", "t")
+        self.assert_succeeds(self.broker, "retain", "t", "--max-age", "1s")
+        self.assert_succeeds(self.broker, "maintain", "t")
         with self.document() as document:
             document["pending"]["at"] -= 3_700_000_000
         self.proxy.fail("deny", "PUT", r"-m0\.avro$")
@@ -90,15 +90,15 @@ class Faults(WithBucket, Ended):
         until(lambda: is_purged(self.broker), "it is not purged")
         self.assertNotIn(1, self.ids())
 
-    async def test_a_stop_that_cannot_tell_of_an_erasure_claims_no_rows_to_be_left(self):
+    async def test_shutdown_with_unreplicated_erasure_reports_no_unpublished_rows(self):
         self.proxy.fail("deny", "PUT", "holes.json")
         self.assertEqual(self.erase(1), 200)
         self.broker.stop()
         self.assertIn("the table has all rows", self.broker.log())
         self.assertNotIn("not in the table yet", self.broker.log())
 
-    def deletion_waits(self, *fault) -> None:
-        """The stream does not count as cleared while the fault lasts, and nothing is left of its table afterwards."""
+    def assert_deletion_waits(self, *fault) -> None:
+        """Asserts that a deletion stays incomplete during the fault and removes the whole table afterwards."""
         self.broker.stop()
         undeclare(self.broker)
         self.broker.start()
@@ -110,13 +110,13 @@ class Faults(WithBucket, Ended):
         self.broker.start()
         until(lambda: not self.table(), "the table stays")
 
-    async def test_a_404_of_a_gateway_deletes_nothing(self):
-        self.deletion_waits("unrouted", "POST", r"\?delete")
+    async def test_gateway_404_does_not_count_as_successful_delete(self):
+        self.assert_deletion_waits("unrouted", "POST", r"\?delete")
 
-    async def test_a_page_of_a_gateway_is_no_empty_listing(self):
-        self.deletion_waits("page", "GET", "list-type=2.*%2Fdata%2F")
+    async def test_gateway_page_is_not_treated_as_empty_listing(self):
+        self.assert_deletion_waits("page", "GET", "list-type=2.*%2Fdata%2F")
 
-    async def test_a_page_of_a_gateway_is_no_object(self):
+    async def test_gateway_page_is_not_treated_as_object(self):
         self.broker.stop()
         self.proxy.fail("page")
         before = len(self.broker.log())
@@ -125,7 +125,7 @@ class Faults(WithBucket, Ended):
         self.assertNotRegex(self.broker.log(), "was deleted by|is damaged")
         self.assertIn("no object of S3", self.broker.log())
 
-    async def test_a_404_to_a_head_leaves_nothing_of_a_deleted_table(self):
+    async def test_deletion_removes_table_despite_404_on_head(self):
         self.broker.stop()
         undeclare(self.broker)
         self.broker.start()
@@ -135,7 +135,7 @@ class Faults(WithBucket, Ended):
         self.assertTrue(self.proxy.struck)
         self.assertEqual(list(self.table()), [])
 
-    async def test_keys_that_may_not_delete_keep_no_file_from_being_written_anew(self):
+    async def test_file_is_rewritten_even_without_delete_permission(self):
         self.proxy.fail("deny", "PUT", "/data/")
         self.assertEqual(self.erase(1), 200)
         until(lambda: self.proxy.struck, "no attempt fails")
@@ -146,9 +146,9 @@ class Faults(WithBucket, Ended):
         until(lambda: self.ids().count(0) == 2, "the file is not written anew")
         self.assertFalse(is_purged(self.broker))
 
-    async def test_a_purge_waits_for_an_upload_that_has_come_late_and_cannot_be_deleted(self):
+    async def test_purge_waits_for_late_upload_that_cannot_be_deleted(self):
         await self.broker.publish(3, 3)
-        await self.broker.comes_to("published", 7)
+        await self.broker.wait_for_end_offset("published", 7)
         self.broker.stop()
         self.reconfigure("compact_min_files = 50", "compact_min_files = 2, compact_every_s = 0.1")
         self.proxy.fail("postpone", "PUT", "/data/compacted/", times=1)
@@ -168,8 +168,8 @@ class Faults(WithBucket, Ended):
         until(lambda: "a file that was left over is deleted" in self.broker.log(), "the copy stays")
         self.assertIn((f"s3:/{late}",), query(*condemned))
 
-    async def test_a_404_of_a_gateway_brings_no_erased_row_back(self):
-        self.proxy.fail("deny", "PUT", "/data/")  # The file is not written anew.
+    async def test_gateway_404_during_restore_does_not_resurrect_erased_row(self):
+        self.proxy.fail("deny", "PUT", "/data/")  # Keeps the file from being rewritten.
         self.assertEqual(self.erase(1), 200)
         until(lambda: self.store.keys("tables", f"{self.place}/t/t.metadata/holes.json"), "the bucket is not told")
         self.broker.kill()
@@ -177,13 +177,13 @@ class Faults(WithBucket, Ended):
         shutil.rmtree(self.broker.root)
         restore = "restore", "t", "--published", f"s3://tables/{self.place}"
         self.proxy.fail("unrouted", "GET", "holes.json", times=1)
-        self.refused(self.broker, *restore, why="404 page not found")
-        self.done(self.broker, *restore)
+        self.assert_refused(self.broker, *restore, why="404 page not found")
+        self.assert_succeeds(self.broker, *restore)
         self.broker.start()
         with closing(Api(self.broker.port)) as api:
             self.assertEqual([each["entry"]["id"] for each in api.read("t", offset=1).json["entries"]], [0, 2])
 
-    async def test_a_finished_log_is_purged_of_what_a_killed_commit_has_left(self):
+    async def test_finished_log_is_purged_after_kill_during_commit(self):
         self.migrate()
         self.broker.start()
         self.proxy.fail("refuse", "PUT", "/t/t/metadata/snap-")
@@ -194,19 +194,19 @@ class Faults(WithBucket, Ended):
         self.broker.start()
         until(lambda: is_purged(self.broker), "it is not purged")
 
-    async def test_a_merge_that_is_completed_after_an_eviction_takes_no_row_from_replays(self):
+    async def test_compaction_completed_after_eviction_keeps_rows_replayable(self):
         await self.broker.publish(3, 3)
-        await self.broker.comes_to("published", 7)
+        await self.broker.wait_for_end_offset("published", 7)
         self.broker.stop()
         both = sum(path.stat().st_size for path in self.broker.root.glob("t/t/data/*/*.parquet"))
         self.reconfigure("publish_every_s = 0.1", f"publish_every_s = 600, compact_every_s = 0.1, local_max_bytes = {both + 500}")
         self.reconfigure("compact_min_files = 50, snapshot_retention_s = 2", "compact_min_files = 2")
-        # The commit of the merge fails, and is carried out later.
+        # The compaction's commit appears to fail but reaches the bucket later.
         self.proxy.fail("postpone", "PUT", r"/t/t/metadata/.*\.metadata\.json", times=1)
         self.proxy.fail("deny", "PUT", r"/t/t/metadata/.*\.metadata\.json")
         self.broker.start()
         until(lambda: "merging failed" in self.broker.log(), "no merge fails")
-        await self.broker.publish(6, 1)  # For which the first file has to make room.
+        await self.broker.publish(6, 1)  # Exceeds local_max_bytes, which evicts the first file.
         local = "SELECT local FROM files ORDER BY start_offset"
         until(lambda: query(self.broker.root / "lake.db", local) == [(0,), (1,), (1,)], "nothing is evicted")
         rest = [(4, 3), (5, 4), (6, 5), (7, 6)]
@@ -217,13 +217,13 @@ class Faults(WithBucket, Ended):
             self.assertEqual(api.read("t", offset=4).status, 200)
         self.assertEqual(await self.broker.replay(4), rest)
 
-    async def test_a_damaged_earlier_version_of_a_table_holds_up_no_purge(self):
+    async def test_corrupt_old_table_version_does_not_block_purge(self):
         self.broker.stop()
         self.reconfigure("snapshot_retention_s = 2", "snapshot_retention_s = 3600")
         self.broker.start()
         for number in range(3, 6):
             await self.broker.publish(number, 1)
-            await self.broker.comes_to("published", number + 2)
+            await self.broker.wait_for_end_offset("published", number + 2)
         self.broker.stop()
         before = sorted(self.versions())[:-1]
         self.store.client().put_object(Bucket="tables", Key=before[-2], Body=b"damaged")
@@ -234,37 +234,37 @@ class Faults(WithBucket, Ended):
         self.assertEqual(self.ids(), [0, 2, 3, 4, 5])
         until(lambda: not set(before) & set(self.versions()), "old versions stay")
 
-    async def test_an_idle_table_gets_no_more_versions(self):
+    async def test_idle_table_gets_no_new_versions(self):
         self.broker.stop()
         self.reconfigure("snapshot_retention_s = 2", "snapshot_retention_s = 5")
         self.broker.start()
         for number in range(3, 6):
             await self.broker.publish(number, 1)
-            await self.broker.comes_to("published", number + 2)
-            time.sleep(1.4)  # Each in an expiry of its own.
+            await self.broker.wait_for_end_offset("published", number + 2)
+            time.sleep(1.4)  # Makes each snapshot expire in a separate pass.
         until(lambda: len(self.versions()) == 2, "old versions stay")
         before = self.versions()
         time.sleep(8)
         self.assertEqual(self.versions(), before)
 
-    async def test_it_gets_one_where_a_purge_waits_for_that(self):
+    async def test_idle_table_gets_new_version_when_purge_needs_one(self):
         self.migrate()
         self.broker.start()
         await self.broker.publish(3, 3)
-        await self.broker.comes_to("published", 7)
-        time.sleep(5)  # Until nothing expires any more.
-        # As of a commit that was cut off, and not made again.
+        await self.broker.wait_for_end_offset("published", 7)
+        time.sleep(5)  # Wait until snapshot expiry is idle.
+        # Simulate a manifest left by an interrupted commit that was never retried.
         left = f"{self.place}/t/t-v2/metadata/00000000-0000-4000-8000-000000000000-m0.avro"
         self.store.client().put_object(Bucket="tables", Key=left, Body=b"")
         self.assertEqual(self.erase(1), 200)
         until(lambda: is_purged(self.broker), "it is not purged")
         self.assertEqual(self.store.keys("tables", left), [])
 
-    async def test_an_erasure_reaches_files_that_are_published_again(self):
+    async def test_erasure_applies_to_republished_files(self):
         await self.broker.publish(3, 3)
-        await self.broker.comes_to("published", 7)
+        await self.broker.wait_for_end_offset("published", 7)
         self.broker.stop()
-        # The purge is the first to look at the table, and finds nothing published again by another task.
+        # Slow down the other tasks, so that the purge sees the emptied table before anything is republished.
         self.reconfigure(r"(publish|clean)_every_s = [\d.]+", r"\1_every_s = 3")
         self.proxy.fail("deny", "", "/t/t/")
         self.broker.start()
@@ -274,22 +274,22 @@ class Faults(WithBucket, Ended):
         self.set_table({})
         self.broker.start()
         until(lambda: is_purged(self.broker), "it is not purged")
-        await self.broker.comes_to("published", 7)
+        await self.broker.wait_for_end_offset("published", 7)
         self.assertEqual(self.ids(), [3, 5])
 
-    async def test_retention_takes_the_rest_of_a_purge_that_was_killed(self):
+    async def test_retention_completes_purge_interrupted_by_kill(self):
         await self.broker.publish(3, 1)
-        await self.broker.comes_to("published", 5)
+        await self.broker.wait_for_end_offset("published", 5)
         self.migrate()
         self.broker.start()
-        # An expiry writes the hint, too, and the erasure would wait behind it. It deletes the lists after that.
+        # Wait for snapshot expiry to finish: it also writes the version hint and would block the erasure.
         until(lambda: len(self.store.keys("tables", f"{self.place}/t/t/metadata/snap-")) == 1, "the earlier state stays")
         self.proxy.fail("hold", "PUT", "/t/t/metadata/version-hint.text")
         self.assertEqual(self.erase(2), 200)
         until(lambda: self.proxy.struck, "no commit is under way")
         self.broker.kill()
         self.proxy.heal()
-        # Retention had cut off the ids 0 and 1, which share a file with the erased one.
+        # Simulate retention having dropped ids 0 and 1, which share a file with the erased row.
         with self.document() as document:
             document["pending"] = {"floor": 3, "at": 1, "dropped": []}
             document["sealed_logs"][0]["start_offset"] = 3
@@ -297,35 +297,35 @@ class Faults(WithBucket, Ended):
         until(lambda: is_purged(self.broker), "it is not purged")
         self.assertEqual(self.ids(), [3])
 
-    async def test_a_cut_that_fails_after_a_purge_in_doubt_is_made_again(self):
+    async def test_failed_truncation_after_ambiguous_purge_commit_is_retried(self):
         await self.broker.publish(3, 1)
-        await self.broker.comes_to("published", 5)
+        await self.broker.wait_for_end_offset("published", 5)
         self.broker.stop()
         self.reconfigure("clean_every_s = 0.2", "clean_every_s = 0.2, compact_every_s = 600")
-        # Retention has just cut off the ids 0 and 1, which share a file with the erased one.
+        # Simulate retention having just dropped ids 0 and 1, which share a file with the erased row.
         with self.document() as document:
             document["pending"] = {"floor": 3, "at": int(time.time() * 1e6), "dropped": []}
             document["live_log"]["start_offset"] = 3
         self.broker.start()
-        # An expiry writes versions, too, but no such list.
+        # Match the manifest list: snapshot expiry also writes table versions, but no manifest list.
         self.proxy.fail("hold", "PUT", "/t/t/metadata/snap-", times=1)
         self.assertEqual(self.erase(2), 200)
         until(lambda: self.proxy.struck, "no commit is under way")
-        # Only now is their hour over: a start would settle the purge first, and a cut before it would find no file to take.
+        # End the one-hour grace period only now: a restart would resolve the purge first, and an earlier truncation would find no file.
         with self.document() as document:
             document["pending"]["at"] = 1
         time.sleep(1)  # The next pass begins with retention.
-        # The version of the purge is the last thing that the table's store takes.
+        # Let the purge's table version through and reject the writes that follow.
         self.proxy.fail("deny", "PUT", r"/t/t/metadata/(version-hint|.*\.avro)")
         self.proxy.faults[0]["healed"].set()
         until(lambda: "retention failed" in self.broker.log(), "the cut does not fail")
         self.assertEqual(query(self.broker.root / "lake.db", "SELECT start_offset FROM files"), [(4,)])
         self.proxy.heal()
-        until(lambda: is_purged(self.broker), "it is not purged", 120)  # A copy may stay for a minute.
+        until(lambda: is_purged(self.broker), "it is not purged", 120)  # A local copy may remain for a minute.
         self.assertEqual(self.ids(), [3])
         self.assertNotIn("a merge that was interrupted is completed", self.broker.log())
 
-    async def test_a_purge_ends_when_the_table_of_a_finished_log_is_deleted_meanwhile(self):
+    async def test_purge_completes_when_table_of_finished_log_is_deleted(self):
         self.migrate()
         self.reconfigure("snapshot_retention_s = 2", "snapshot_retention_s = 3600")
         self.broker.start()
@@ -336,7 +336,7 @@ class Faults(WithBucket, Ended):
         self.broker.start()
         until(lambda: is_purged(self.broker), "it is not purged")
 
-    async def test_a_table_that_is_set_back_acquits_no_file(self):
+    async def test_rolled_back_table_does_not_complete_purge(self):
         self.broker.stop()
         backup = self.table()
         self.reconfigure("snapshot_retention_s = 2", "snapshot_retention_s = 3600")
@@ -348,15 +348,15 @@ class Faults(WithBucket, Ended):
         time.sleep(8)
         self.assertFalse(is_purged(self.broker))
 
-    async def test_no_filter_passes_over_a_table_without_metadata(self):
+    async def test_filter_erasure_fails_on_table_without_metadata(self):
         self.migrate()
         shutil.rmtree(self.broker.root)
-        self.done(self.broker, "restore", "t", "--published", f"s3://tables/{self.place}")
+        self.assert_succeeds(self.broker, "restore", "t", "--published", f"s3://tables/{self.place}")
         table = self.table()
         self.set_table({key: body for key, body in table.items() if "/data/" in key})
         self.broker.start()
         self.assertEqual(self.erase(1), 503)
-        # Other logs are purged all the same.
+        # Other logs are still purged.
         with closing(Api(self.broker.port)) as api:
             made = api.insert("t", [{"id": 10}, {"id": 11}]).json["entries"]
         until(lambda: self.ids("t-v2") == [10, 11], "they are not published")
@@ -368,20 +368,20 @@ class Faults(WithBucket, Ended):
         until(lambda: is_purged(self.broker), "it is not purged")
         self.assertEqual(self.ids(), [0, 2])
 
-    async def test_statistics_that_a_restore_has_found_damaged_hold_up_no_purge(self):
+    async def test_corrupt_statistics_found_by_restore_do_not_block_purge(self):
         self.migrate()
         with self.document() as document:
             self.store.client().put_object(Bucket="tables", Key=f"{self.place}/t/t.metadata/{document['manifest']}", Body=b"damaged")
         shutil.rmtree(self.broker.root)
-        self.done(self.broker, "restore", "t", "--published", f"s3://tables/{self.place}")
+        self.assert_succeeds(self.broker, "restore", "t", "--published", f"s3://tables/{self.place}")
         self.broker.start()
         self.assertEqual(self.erase(1), 200)
         until(lambda: is_purged(self.broker), "it is not purged")
         self.assertEqual(self.ids(), [0, 2])
 
-    async def test_a_moved_data_root_acquits_no_copy(self):
+    async def test_purge_deletes_local_copies_after_data_root_is_moved(self):
         self.broker.stop()
-        self.done(self.broker, "flush", "t", "--evict")  # The copy stays for a minute.
+        self.assert_succeeds(self.broker, "flush", "t", "--evict")  # The evicted local copy remains for a minute.
         self.migrate()
         self.broker.start()
         self.assertEqual(self.erase(1), 200)
@@ -393,9 +393,9 @@ class Faults(WithBucket, Ended):
         copies = self.broker.root.glob("t/*/data/*/*.parquet")
         self.assertNotIn(1, [each for path in copies for each in pq.ParquetFile(path).read()["id"].to_pylist()])
 
-    async def test_a_filter_does_not_wait_for_a_merge_that_the_bucket_holds_up(self):
+    async def test_filter_erasure_does_not_wait_for_stalled_compaction(self):
         await self.broker.publish(3, 3)
-        await self.broker.comes_to("published", 7)
+        await self.broker.wait_for_end_offset("published", 7)
         self.broker.stop()
         self.reconfigure("compact_min_files = 50", "compact_min_files = 2, compact_every_s = 0.1")
         self.proxy.fail("hold", "PUT", "/data/compacted/")
@@ -404,13 +404,13 @@ class Faults(WithBucket, Ended):
         until(lambda: self.proxy.struck, "no merge is under way")
         self.assertEqual(self.erase(1), 200)
 
-    async def test_a_deletion_ends_where_the_hint_of_the_documents_names_nothing(self):
+    async def test_deletion_completes_with_dangling_metadata_hint(self):
         self.broker.stop()
         undeclare(self.broker)
-        # The start would write the documents anew.
+        # Block the bucket, or startup would rewrite the stream metadata.
         self.proxy.fail("deny")
         self.broker.start()
-        # As one that has come late leaves it, after an attempt that has deleted its version and then failed.
+        # Simulate a delayed hint write that lands after a failed deletion attempt removed its version.
         hint = f"{self.place}/t/t.metadata/version-hint.text"
         self.store.client().put_object(Bucket="tables", Key=hint, Body=f"00002-{32 * '0'}.metadata.json".encode())
         with closing(Api(self.broker.port)) as api:
@@ -421,21 +421,21 @@ class Faults(WithBucket, Ended):
         self.assertEqual(self.store.keys("tables", f"{self.place}/"), [])
 
 
-class Marks(Ended):
-    async def test_a_migration_that_was_killed_has_its_table_marked_by_the_next_end_of_a_log(self):
+class RetirementPropertyTests(CommandCase):
+    async def test_table_of_interrupted_migration_is_marked_retired_when_next_log_ends(self):
         for way in "retire", "migrate":
-            broker = Served()
+            broker = LakeBroker()
             tables = broker.home / "tables"
             tables.mkdir()
             broker.config.write_text(f'{broker.config.read_text()}published = "file://{tables}"\n')
             with self.subTest(way), broker:
                 await broker.publish(0, 3)
                 broker.stop()
-                ways = ways_to_end(broker)
+                ways = log_ending_commands(broker)
                 killed_at(broker, "journal follows", *ways["migrate"])
                 wider = json.loads(ways["migrate"][-1].read_text())
                 wider["properties"]["most"] = {"type": ["string", "null"]}
                 ways["migrate"][-1].write_text(json.dumps(wider))
-                self.done(broker, *ways[way])
-                self.done(broker, "maintain", "t")
+                self.assert_succeeds(broker, *ways[way])
+                self.assert_succeeds(broker, "maintain", "t")
                 self.assertIn("litelink.retired", properties(tables / "t/t"))

@@ -1,4 +1,4 @@
-"""What is erased leaves the journal, the files and the bucket; readers of the table find what is left."""
+"""Purging removes erased rows from the journal, local files and the bucket; table readers see the remaining rows."""
 
 import asyncio
 import contextlib
@@ -20,8 +20,8 @@ from pathlib import Path
 import pyarrow.parquet
 import readers
 import served
-from served import EAGER, Served, offsets_of, until, version_of
-from test_mover import Case, WithBucket, s3_env, s3_head
+from served import EAGER, LakeBroker, offsets_of, until, version_of
+from test_mover import AsyncCase, SharedBucketMixin, s3_env, s3_head
 
 TESTS = Path(__file__).resolve().parents[1]
 sys.path[:0] = [str(TESTS / "support"), str(TESTS / "batches")]
@@ -32,7 +32,7 @@ from stored import below, holders, query  # noqa: E402
 from test_older import is_purged  # noqa: E402
 
 RETENTION = 2
-# Hardly anything is kept here: what is erased is for the most part in the bucket only.
+# A tiny local cache, so that most erased rows exist only in the bucket.
 LAKE = EAGER + f", snapshot_retention_s = {RETENTION}, local_max_bytes = 2000"
 
 
@@ -46,10 +46,12 @@ def objects(store: s3.Server) -> dict[str, bytes]:
     return found
 
 
-class Search(unittest.TestCase):
-    def test_it_finds_a_text_that_is_compressed_whatever_its_file_is_called(self):
+class SecretSearchTests(unittest.TestCase):
+    """Self-test of the helper that searches files for leftover data."""
+
+    def test_search_finds_compressed_text_under_any_file_name(self):
         secret, root = "S" + secrets.token_hex(7) + "x", Path(self.enterContext(tempfile.TemporaryDirectory()))
-        # It is neither of the bounds, which are not compressed.
+        # The secret is neither the minimum nor the maximum, which Parquet stores uncompressed.
         notes = pyarrow.table({"note": ["A", secret[:8], secret[8:], secret, "Z"]})
         paths = [root / name for name in ("a.parquet", "a.parquet.tmp", ".a.parquet.0123.tmp")]
         for path in paths:
@@ -58,24 +60,25 @@ class Search(unittest.TestCase):
         self.assertCountEqual(holders(secret.encode(), below(root)), map(str, paths))
 
 
-class Purged(Case):
-    async def test_no_byte_of_it_is_left_and_readers_find_the_rest(self):
-        """Rows that were sealed, merged and uploaded are erased while more come in, through a kill; then nothing anywhere
-        holds them, and every reader counts the others. A machine that has lost everything restores them erased."""
-        # What a manifest keeps of a text is its first 16 characters.
+class EndToEndPurgeTests(AsyncCase):
+    async def test_purge_leaves_no_trace_and_readers_see_remaining_rows(self):
+        """Erases published rows during inserts and a SIGKILL. Afterwards no file or object contains them, every reader sees the other
+        rows, and a restore into an empty data root keeps the erasure.
+        """
+        # Manifests truncate string bounds to 16 characters, so the secret must fit in that.
         secret = "S" + secrets.token_hex(7) + "x"
         with s3.Server("tables") as store:
             head = f'[s3]\nendpoint = "{store.endpoint}"\nregion = "us-east-1"\npath_style = true\n'
             stream = 'published = "s3://tables/pre"\nreplay_published = true'
-            with Served(lake=LAKE, head=head, stream=stream, env=s3_env()) as broker:
+            with LakeBroker(lake=LAKE, head=head, stream=stream, env=s3_env()) as broker:
                 await asyncio.to_thread(self.erase_all, broker, store, secret)
                 left = await self.replay(broker)
                 self.assertEqual(len(left), self.rows)
-                await asyncio.to_thread(self.read_by_others, broker, store, left)
+                await asyncio.to_thread(self.check_table_readers, broker, store, left)
                 broker.kill()
                 await asyncio.to_thread(self.restore, broker, left)
 
-    def erase_all(self, broker: Served, store: s3.Server, secret: str) -> None:
+    def erase_all(self, broker: LakeBroker, store: s3.Server, secret: str) -> None:
         api = Api(broker.port)
         victims, total = [], 0
         for part in range(12):
@@ -87,16 +90,16 @@ class Purged(Case):
         until(lambda: broker.metrics()["streamcast_stream_published_end_offset"] == head, "nothing is published")
         self.assertTrue(holders(secret.encode(), objects(store)), "the test would find nothing")
         self.assertTrue(holders(secret.encode(), below(broker.root)), "the test would find nothing")
-        # As a kill in the middle of a commit leaves one; the kill below does so now and then.
+        # Plant an orphan manifest, as a kill during a commit leaves; the kill below does so only sometimes.
         store.client().put_object(Bucket="tables", Key="pre/t/t/metadata/orphan-m0.avro", Body=secret.encode())
-        # Some that were published, some that never left the journal.
+        # Erase both published rows and rows that are still only in the journal.
         entries = [{"id": total, "note": secret}, {"id": total + 1, "note": None}]
         victims.append(api.insert("t", entries).json["entries"][0]["id"])
         self.rows = total + 2 - len(victims)
         body = {"entryIds": victims, "idempotencyKey": "e"}
         marker = api.erase("t", **body)
         self.assertEqual((marker.status, marker.json["erased"]), (200, len(victims)), marker.body)
-        # Rows come in and files are merged meanwhile, and it all ends at an arbitrary line.
+        # Keep inserts and compaction running, then kill the broker at an arbitrary point.
         for _ in range(5):
             api.insert("t", [{"id": total + 2 + i, "note": "later"} for i in range(200)])
             self.rows += 200
@@ -104,15 +107,15 @@ class Purged(Case):
         broker.kill()
         api.close()
         broker.start()
-        # Copies here that were merged stay for a minute.
+        # Local compaction inputs remain for a minute.
         until(lambda: api.erase("t", **body).json["purgedAt"], "it is not purged", 150)
         self.assertTrue(api.get("/v1/streams/t/erasures").json["erasures"][0]["purgedAt"])
         api.close()
         self.assertEqual(holders(secret.encode(), objects(store)), [])
         self.assertEqual(holders(secret.encode(), below(broker.root)), [])
 
-    async def replay(self, broker: Served) -> list[int]:
-        """The offsets of all rows, as the official client gets them."""
+    async def replay(self, broker: LakeBroker) -> list[int]:
+        """Returns the offsets of all rows as received by the official client."""
         import streamcast
 
         found = []
@@ -123,7 +126,7 @@ class Purged(Case):
                 if len(found) == self.rows:
                     return found
 
-    def read_by_others(self, broker: Served, store: s3.Server, left: list[int]) -> None:
+    def check_table_readers(self, broker: LakeBroker, store: s3.Server, left: list[int]) -> None:
         properties = store.pyiceberg()
         until(lambda: offsets_of("s3://tables/pre/t/t", properties) == left, "PyIceberg finds other rows")
         db = readers.connect({"endpoint": store.endpoint, "access_key": s3.ACCESS_KEY, "secret_key": s3.SECRET_KEY})
@@ -131,7 +134,7 @@ class Purged(Case):
         rows = readers.by_duckdb(db, f"s3://tables/pre/t/t/metadata/{stem}.metadata.json")
         self.assertEqual([row["litelink_offset"] for row in rows], left)
 
-    def restore(self, broker: Served, left: list[int]) -> None:
+    def restore(self, broker: LakeBroker, left: list[int]) -> None:
         root = broker.home / "fresh"
         command = [served.BINARY, "restore", "t", "--published", "s3://tables/pre", "--root", root, "--config", broker.config]
         done = served.subprocess.run(list(map(str, command)), capture_output=True, text=True, env=broker.env, timeout=60)
@@ -146,16 +149,16 @@ class Purged(Case):
         api.close()
 
 
-def offline(broker: Served, *words: str, status: int = 0) -> str:
-    """A command on the root of a broker that is stopped; what it tells."""
+def offline(broker: LakeBroker, *words: str, status: int = 0) -> str:
+    """Runs an offline command on the data root of a stopped broker and returns its stderr."""
     command = [served.BINARY, *words, "--config", str(broker.config)]
     done = served.subprocess.run(command, capture_output=True, text=True, env=broker.env, timeout=120)
     assert done.returncode == status, (done.returncode, done.stderr)
     return done.stderr
 
 
-def migrate(broker: Served, *more: str) -> None:
-    """Ends the log of a broker that is stopped. The next has these further columns."""
+def migrate(broker: LakeBroker, *more: str) -> None:
+    """Migrates the stream of a stopped broker to a schema with the additional columns `more`."""
     columns = {"id": {"type": "integer"}} | {name: {"type": ["string", "null"]} for name in ("note", *more)}
     wider = broker.home / "wider.json"
     wider.write_text(json.dumps({"type": "object", "required": ["id"], "properties": columns}))
@@ -163,14 +166,14 @@ def migrate(broker: Served, *more: str) -> None:
     broker.config.write_text(re.sub("schema = .*", f"schema = '{wider.read_text()}'", broker.config.read_text()))
 
 
-class Untold(Case):
-    async def test_nothing_counts_as_purged_while_the_documents_of_an_earlier_log_are_away(self):
-        with Served(f"clean_every_s = 0.1, snapshot_retention_s = {RETENTION}") as broker:
+class MissingMetadataPurgeTests(AsyncCase):
+    async def test_purge_does_not_complete_while_metadata_of_older_log_is_missing(self):
+        with LakeBroker(f"clean_every_s = 0.1, snapshot_retention_s = {RETENTION}") as broker:
             await broker.publish(0, 3)
             broker.stop()
             migrate(broker, "x")
             table, documents = broker.root / "t/t/published/t", broker.root / "t/t.metadata"
-            # No file can be written anew.
+            # A file in place of the directory makes every rewrite fail.
             (table / "data/compacted").touch(exist_ok=False)
             broker.start()
             with contextlib.closing(Api(broker.port)) as api:
@@ -179,7 +182,7 @@ class Untold(Case):
             (table / "data/compacted").unlink()
             aside = documents.rename(broker.home / "aside")
             (broker.root / "t/t.metadata.json").unlink()
-            # A table that cannot be looked for is not one that was deleted.
+            # A table whose stat fails must not be treated as deleted.
             broker.start(served.failing(table))
             until(lambda: "do not tell of its log" in broker.log() or is_purged(broker), "nothing comes of the erasure")
             self.assertFalse(is_purged(broker))
@@ -193,16 +196,16 @@ class Untold(Case):
             self.assertEqual(offsets_of(table), [1, 3])
 
 
-class SeveralLogs(unittest.TestCase):
-    """Two logs are over, and the rows of the third stay in the journal. Every erasure takes the rows with one note."""
+class MultiLogPurgeTests(unittest.TestCase):
+    """Two finished logs and a live log whose rows stay in the journal. Each erasure removes the rows with one note."""
 
     def setUp(self):
         tables = self.enterContext(tempfile.TemporaryDirectory())
         lake = f"flush_every_s = 3600, clean_every_s = 0.1, snapshot_retention_s = {RETENTION}"
-        self.tables, self.broker = Path(tables), self.enterContext(Served(lake, stream=f'published = "file://{tables}"'))
+        self.tables, self.broker = Path(tables), self.enterContext(LakeBroker(lake, stream=f'published = "file://{tables}"'))
         self.api = self.enterContext(contextlib.closing(Api(self.broker.port)))
         self.notes = {name: "S" + secrets.token_hex(7) + "x" for name in ("kept", "first", "second", *"abcdefgh")}
-        #: Notes by the batch of their erasure.
+        #: Note names by the batch id of their erasure.
         self.erased: dict[str, str] = {}
         for more, names in (["x"], ("first", "kept", "a", "kept", "second")), (["x", "y"], ("b", "kept", "first")):
             self.insert(*names)
@@ -224,7 +227,7 @@ class SeveralLogs(unittest.TestCase):
         return holders(self.notes[name].encode(), below(self.broker.root) | below(self.tables))
 
     def purged(self) -> set[str]:
-        """The notes whose erasures are said to be purged, of which nothing may be left."""
+        """Returns the notes whose erasures are reported as purged, and asserts that no file contains them."""
         erasures = self.api.get("/v1/streams/t/erasures").json["erasures"]
         names = {self.erased[erasure["batchId"]] for erasure in erasures if erasure["purgedAt"]}
         for name in names:
@@ -234,14 +237,14 @@ class SeveralLogs(unittest.TestCase):
     def in_tables(self) -> list[list[int]]:
         return [offsets_of(self.tables / "t" / log) for log in ("t", "t-v2")]
 
-    def test_nothing_is_left_of_any_erasure_from_the_moment_that_it_is_said_to_be_purged(self):
+    def test_no_data_remains_once_erasure_is_reported_purged(self):
         self.insert("first", "kept")
         self.erase("first", 3)
-        # The second comes while the files that the first has replaced wait for their readers.
+        # The second erasure arrives while the files replaced by the first are still retained for readers.
         until(lambda: self.purged() or self.in_tables() == [[2, 3, 4, 5], [6, 7]], "the tables keep the rows")
         self.erase("second", 1)
         until(self.purged, "the first is not purged")
-        # The others come all at once, when the first is through, also to the log that has nothing to wait for.
+        # After the first is purged, the rest arrive concurrently, also for the log that has no files to wait for.
         entries = [self.insert(name, "kept")[0] for name in "cdefgh"]
         self.assertTrue(all(map(self.holders, "abcdefgh")), "the test would find nothing")
         with ThreadPoolExecutor(8) as pool:
@@ -255,8 +258,8 @@ class SeveralLogs(unittest.TestCase):
         logs = pyarrow.parquet.read_table(self.broker.root / "t/t.manifest.parquet").to_pylist()
         self.assertEqual([(log["record_count"], log["id"]["min"], log["id"]["max"]) for log in logs], [(2, 1, 3), (1, 1, 1)])
 
-    def test_whoever_restores_purges_what_was_only_erased(self):
-        # No file can be written anew.
+    def test_restored_broker_purges_pending_erasures(self):
+        # A file in place of the directory makes every rewrite fail.
         in_the_way = [self.tables / "t" / log / "data/compacted" for log in ("t", "t-v2")]
         for path in in_the_way:
             path.touch(exist_ok=False)
@@ -278,16 +281,16 @@ class SeveralLogs(unittest.TestCase):
 
 @contextlib.contextmanager
 def writes_in(directory: str):
-    """Something to read from once a file there is written, even one that has no name (inotify)."""
+    """Yields an inotify handle that becomes readable when any file in `directory` is written, even an unlinked one."""
     libc, in_modify = ctypes.CDLL(None), 2
     with open(libc.inotify_init1(os.O_NONBLOCK), "rb", buffering=0) as events:
         assert libc.inotify_add_watch(events.fileno(), directory.encode(), in_modify) >= 0
         yield events
 
 
-class Confined(Case):
-    async def test_a_purge_needs_no_directory_but_the_data_root(self):
-        with tempfile.TemporaryDirectory() as temporary, Served(lake=LAKE, env={"SQLITE_TMPDIR": temporary}) as broker:
+class PurgeTempFileTests(AsyncCase):
+    async def test_purge_writes_nothing_to_sqlite_temp_directory(self):
+        with tempfile.TemporaryDirectory() as temporary, LakeBroker(lake=LAKE, env={"SQLITE_TMPDIR": temporary}) as broker:
             with writes_in(temporary) as events, contextlib.closing(Api(broker.port)) as api:
                 entries = api.insert("t", [{"id": i, "note": "x" * 500} for i in range(2000)]).json["entries"]
                 body = {"entryIds": [entry["id"] for entry in entries], "idempotencyKey": "e"}
@@ -295,10 +298,10 @@ class Confined(Case):
                 self.assertIsNone(events.read(4096))
 
 
-class Interrupted(Case):
-    async def test_a_log_can_end_wherever_the_purge_of_a_whole_file_was_killed(self):
+class PurgeCrashTests(AsyncCase):
+    async def test_retire_succeeds_after_kill_at_each_purge_failpoint(self):
         for step in itertools.count(1):
-            with Served("") as broker:
+            with LakeBroker("") as broker:
                 await broker.publish(0, 2)
                 broker.stop()
                 broker.env["STREAMCAST_STEPS"] = str(step)
@@ -313,10 +316,10 @@ class Interrupted(Case):
                     self.assertEqual((status, step > 3), (0, True))
                     break
 
-    async def test_no_file_keeps_an_erased_row_wherever_a_merge_was_killed_before(self):
+    async def test_purge_is_complete_after_kill_at_each_compaction_failpoint(self):
         secret = "S" + secrets.token_hex(7) + "x"
         for step in itertools.count(1):
-            with Served("compact_every_s = 3600, compact_min_files = 3, clean_every_s = 0.2, snapshot_retention_s = 1") as broker:
+            with LakeBroker("compact_every_s = 3600, compact_min_files = 3, clean_every_s = 0.2, snapshot_retention_s = 1") as broker:
                 for i in range(3):
                     with contextlib.closing(Api(broker.port)) as api:
                         api.insert("t", [{"id": i, "note": secret}, {"id": i, "note": None}])
@@ -335,13 +338,13 @@ class Interrupted(Case):
                     break
 
 
-class FailingBucket(WithBucket, unittest.TestCase):
+class FailingBucketTests(SharedBucketMixin, unittest.TestCase):
     """Erasures, deletions and other changes while the bucket fails."""
 
     def setUp(self):
         self.proxy = self.enterContext(s3.FaultProxy(self.store.endpoint))
         self.broker = self.enterContext(
-            Served(lake=LAKE, head=s3_head(self.proxy.endpoint), stream=f'published = "s3://tables/{self.place}"', env=s3_env()))
+            LakeBroker(lake=LAKE, head=s3_head(self.proxy.endpoint), stream=f'published = "s3://tables/{self.place}"', env=s3_env()))
         self.api = Api(self.broker.port)
         self.addCleanup(self.api.close)
         self.entries = self.api.insert("t", [{"id": i, "note": None} for i in range(20)]).json["entries"]
@@ -354,7 +357,7 @@ class FailingBucket(WithBucket, unittest.TestCase):
     def erase(self) -> None:
         self.assertEqual(self.api.erase("t", entryIds=[self.entries[3]["id"]]).json["erased"], 1)
 
-    def test_a_flush_tells_the_bucket_what_was_erased(self):
+    def test_flush_uploads_pending_holes_file(self):
         self.proxy.fail("refuse")
         self.erase()
         self.broker.kill()
@@ -362,7 +365,7 @@ class FailingBucket(WithBucket, unittest.TestCase):
         self.offline("flush", "t")
         self.assertIn(f"{self.place}/t/t.metadata/holes.json", self.store.keys("tables", f"{self.place}/t/"))
 
-    def test_the_files_of_purges_that_fail_do_not_pile_up(self):
+    def test_failed_purges_do_not_accumulate_files(self):
         self.proxy.fail("deny", method="PUT", path="/data/compacted/")
         self.erase()
         until(lambda: len(set(self.proxy.struck)) >= 3, "the purge is not tried three times")
@@ -370,7 +373,7 @@ class FailingBucket(WithBucket, unittest.TestCase):
         time.sleep(5)
         self.assertEqual((len(set(self.proxy.struck)), len(list(self.broker.root.rglob("compacted/*.parquet")))), (3, 3))
 
-    def test_what_a_failed_purge_of_a_finished_log_has_written_is_deleted(self):
+    def test_output_of_failed_purge_of_finished_log_is_deleted(self):
         self.broker.stop()
         self.api.close()
         migrate(self.broker, "more")
@@ -380,13 +383,13 @@ class FailingBucket(WithBucket, unittest.TestCase):
         until(lambda: "purging failed" in self.broker.log(), "the purge does not fail", 150)
         self.proxy.heal()
         until(self.is_rewritten, "it is not tried again", 150)
-        # The process that wrote a file keeps it for two minutes, in case the table comes to know it.
+        # Restart: the process that wrote a file keeps it for two minutes, in case its commit still lands.
         self.api.close()
         self.broker.stop()
         self.broker.start()
         until(lambda: self.api.get("/v1/streams/t/erasures").json["erasures"][0]["purgedAt"], "it is not purged", 150)
 
-    def test_nothing_is_restored_where_its_deletion_is_going_to_go_on(self):
+    def test_restore_is_refused_while_deletion_is_pending(self):
         self.api.close()
         self.broker.stop()
         self.broker.config.write_text(self.broker.config.read_text().split("[[stream]]")[0])
@@ -397,7 +400,7 @@ class FailingBucket(WithBucket, unittest.TestCase):
         self.proxy.heal()
         self.assertIn("another data root", self.offline("restore", "t", "--published", f"s3://tables/{self.place}", status=2))
 
-    def test_a_table_that_has_lost_its_hint_goes_on_and_can_be_deleted(self):
+    def test_table_without_version_hint_is_writable_and_deletable(self):
         hint = "t/metadata/version-hint.text"
         self.broker.stop()
         self.offline("flush", "t", "--evict")
@@ -420,7 +423,7 @@ class FailingBucket(WithBucket, unittest.TestCase):
         until(lambda: self.api.get(gone).json["error"]["details"]["state"] == "deleted", "it is not deleted")
         self.assertEqual(self.store.keys("tables", f"{self.place}/t/"), [])
 
-    def test_the_bucket_knows_of_an_erasure_for_as_long_as_it_has_its_rows(self):
+    def test_lost_holes_file_is_reuploaded_while_purge_is_pending(self):
         self.proxy.fail("deny", method="PUT", path="/data/")
         self.erase()
         is_known = lambda: f"{self.place}/t/t.metadata/holes.json" in self.store.keys("tables", f"{self.place}/t/")  # noqa: E731
@@ -431,14 +434,14 @@ class FailingBucket(WithBucket, unittest.TestCase):
     def lose(self, name: str) -> None:
         self.store.client().delete_object(Bucket="tables", Key=f"{self.place}/t/{name}")
 
-    def test_a_retention_that_was_refused_does_not_stay_in_the_bucket(self):
+    def test_rejected_retention_change_is_reverted_in_bucket(self):
         until(lambda: f"{self.place}/t/t.metadata.json" in self.store.keys("tables", f"{self.place}/t/"), "the bucket has no document")
         self.proxy.fail("deny", method="PUT", path=r"t\.metadata\.json")
         self.assertEqual(self.api.call("PUT", "/v1/streams/t/retention", {"maxAgeS": 1}).status, 503)
         self.proxy.heal()
         until(lambda: self.document().get("retention") is None, "a restore would cut off every row", 150)
 
-    def test_commands_complete_what_another_could_not_write_to_the_bucket(self):
+    def test_commands_finish_metadata_upload_of_failed_command(self):
         self.broker.stop()
         (self.broker.home / "rows.ndjson").write_text('{"id":1}\n')
         for words, status in (
@@ -454,7 +457,7 @@ class FailingBucket(WithBucket, unittest.TestCase):
                 self.assertFalse(self.document().get("retirement"))
 
     def document(self) -> dict:
-        """The current one of the bucket."""
+        """Returns the current stream metadata in the bucket."""
         def read(name: str) -> bytes:
             return self.store.client().get_object(Bucket="tables", Key=f"{self.place}/t/t.metadata/{name}")["Body"].read()
 
@@ -464,10 +467,10 @@ class FailingBucket(WithBucket, unittest.TestCase):
         return bool(query(self.broker.root / "lake.db", "SELECT * FROM condemned"))
 
 
-class Deleted(Case):
-    def test_no_byte_of_it_is_left_in_the_data_root(self):
+class StreamDeletionTests(AsyncCase):
+    def test_deleted_stream_leaves_no_row_data_in_data_root(self):
         secret = "S" + secrets.token_hex(7) + "x"
-        with Served() as broker, contextlib.closing(Api(broker.port)) as api:
+        with LakeBroker() as broker, contextlib.closing(Api(broker.port)) as api:
             api.insert("t", [{"id": 1, "note": secret}])
             broker.stop()
             broker.config.write_text(broker.config.read_text().split("[[stream]]")[0])
@@ -480,15 +483,15 @@ class Deleted(Case):
             until(lambda: api.get(gone).json["error"]["details"]["state"] == "deleted", "it is not deleted")
             self.assertEqual(holders(secret.encode(), below(broker.root)), [])
 
-    async def test_a_deleted_stream_leaves_the_bucket_and_nothing_else_does(self):
-        """The deletion is cut off by a kill at an arbitrary line, and goes on."""
+    async def test_deletion_removes_only_own_objects_from_bucket(self):
+        """The broker is killed at an arbitrary point of the deletion, which resumes after the restart."""
         await asyncio.to_thread(self.delete)
 
     def delete(self) -> None:
         store = s3.shared()
         head = f'[s3]\nendpoint = "{store.endpoint}"\nregion = "us-east-1"\npath_style = true\n'
         declared = "".join(self.declaration(name) for name in ("gone", "gone-v2"))
-        with Served(lake=EAGER, head=head + declared, env=s3_env()) as broker:
+        with LakeBroker(lake=EAGER, head=head + declared, env=s3_env()) as broker:
             api = Api(broker.port)
             for name in ("gone", "gone-v2"):
                 until(lambda: api.get(f"/v1/streams/{name}").status == 200, "it is not served")
@@ -498,7 +501,7 @@ class Deleted(Case):
                 keys = [f"pre/{name}/{name}/metadata/version-hint.text", f"pre/{name}/{name}.metadata/holes.json"]
                 until(lambda: set(keys) <= set(store.keys("tables", f"pre/{name}/")), "it is not published")
             store.client().put_object(Bucket="tables", Key="pre/gone/other.txt", Body=b"mine")
-            # Out of the configuration it is served as it is recorded, and may be deleted.
+            # A stream removed from the configuration is still served, and can now be deleted.
             api.close()
             broker.stop()
             broker.config.write_text(broker.config.read_text().replace(self.declaration("gone"), ""))

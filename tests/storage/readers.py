@@ -1,4 +1,4 @@
-"""Other programs that read a table: DuckDB by its metadata file and by its directory, and PyIceberg."""
+"""Reads Iceberg tables with DuckDB (by metadata file or by directory) and with PyIceberg."""
 
 import sys
 from pathlib import Path
@@ -9,11 +9,11 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "conformance"))
 
 from harness.lake import with_iceberg  # noqa: E402
 
-# DuckDB's C++ Avro reader ends the whole process on what it does not like, so a failure here may be an abort.
+# DuckDB's Avro reader aborts the process on invalid input, so a failure here may be a crash.
 
 
 def connect(s3: dict | None = None) -> duckdb.DuckDBPyConnection:
-    """A connection that reads tables, in this bucket too."""
+    """Returns a DuckDB connection with the Iceberg extension and, if given, S3 credentials."""
     db = with_iceberg(*(["httpfs"] if s3 else []))
     if s3:
         db.execute(f"""CREATE SECRET (TYPE s3, KEY_ID '{s3["access_key"]}', SECRET '{s3["secret_key"]}',
@@ -23,7 +23,7 @@ def connect(s3: dict | None = None) -> duckdb.DuckDBPyConnection:
 
 
 def canonical(value: dict) -> dict:
-    """A row with maps as dicts, which readers return in several ways."""
+    """Normalizes a row's map column to a dict; each reader represents maps differently."""
     value = dict(value)
     tags = value.get("tags")
     if isinstance(tags, list):

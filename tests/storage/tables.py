@@ -1,4 +1,4 @@
-"""Tables made by examples/lake_table.rs of Parquet files made here, and what readers find in them."""
+"""Generates Parquet files and commits them to Iceberg tables through the `lake_table` example program."""
 
 import json
 import os
@@ -13,7 +13,7 @@ import pyarrow.parquet as pq
 REPOSITORY = Path(__file__).resolve().parents[2]
 STAMP_US = 1_795_979_200_000_000
 
-# litelink_offset, then the declared columns, then streamcast_ts; numbered level by level.
+# litelink_offset, the declared columns, then streamcast_ts. Field ids are assigned breadth first.
 SCHEMA = {
     "type": "struct",
     "schema-id": 0,
@@ -72,7 +72,7 @@ def rows(start: int, end: int) -> list[dict]:
 
 
 def parquet(path: Path, uri: str, values: list[dict]) -> dict:
-    """Writes a file of rows; what the committer is told about it."""
+    """Writes the rows to a Parquet file and returns the file description that the committer expects."""
     path.parent.mkdir(parents=True, exist_ok=True)
     pq.write_table(pa.Table.from_pylist(values, schema=ARROW), path, compression="zstd", row_group_size=50)
     metadata = pq.read_metadata(path)
@@ -104,7 +104,7 @@ LEAVES = {("litelink_offset", "litelink_offset"): 1, ("price", "price"): 2, ("sy
 
 
 class Committer:
-    """The example, which answers each request with a line."""
+    """A `lake_table` subprocess, driven by one JSON line per request and response."""
 
     def __init__(self, environment: dict | None = None) -> None:
         binary = os.environ.get("LAKE_TABLE")

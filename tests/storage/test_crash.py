@@ -1,4 +1,4 @@
-"""The committer is killed at each of its steps; what was asked is asked again, and the table is as if nothing had been."""
+"""Kills the Iceberg committer at each failpoint and checks that retrying the operation gives the same table."""
 
 import shutil
 import tempfile
@@ -12,7 +12,7 @@ NOON_MS = 1_900_000_000_000
 HOUR_MS = 3_600_000
 
 
-class Crash(unittest.TestCase):
+class CommitterCrashTests(unittest.TestCase):
     def setUp(self) -> None:
         self.root = Path(tempfile.mkdtemp(prefix="crash-"))
         self.addCleanup(shutil.rmtree, self.root)
@@ -21,8 +21,8 @@ class Crash(unittest.TestCase):
         name = tables.new_name(kind, start, end)
         return tables.parquet(self.root / log / name, f"file://{self.root}/{log}/{name}", tables.rows(start, end))
 
-    def life(self, log: str) -> list[tuple[str, dict]]:
-        """What happens to a table from its beginning to its end."""
+    def lifecycle_steps(self, log: str) -> list[tuple[str, dict]]:
+        """Returns the operations of a table's lifecycle, from creation to retirement."""
         location = f"file://{self.root}/{log}"
         parts = [self.file(log, start, start + 10) for start in range(1, 41, 10)]
         return [
@@ -37,7 +37,7 @@ class Crash(unittest.TestCase):
         ]
 
     def run_with(self, log: str, steps: list, kill_at: int) -> bool:
-        """Goes through the steps, killed at mark `kill_at`; whether it came that far."""
+        """Runs `steps` with a kill at failpoint `kill_at` and retries the interrupted step. Returns whether the kill happened."""
         environment = {"STREAMCAST_STEPS": str(kill_at)}
         committer, killed = tables.Committer(environment), False
         for op, fields in steps:
@@ -46,7 +46,7 @@ class Crash(unittest.TestCase):
             except (RuntimeError, BrokenPipeError):
                 self.assertEqual(-9, committer.process.wait())
                 committer.close()
-                self.readable(log)
+                self.assert_readable(log)
                 killed = True
                 committer = tables.Committer({"STREAMCAST_STEPS": ""})
                 if op != "create":
@@ -56,22 +56,22 @@ class Crash(unittest.TestCase):
         committer.close()
         return killed
 
-    def readable(self, log: str) -> None:
-        """At every moment there is a state that a reader can read."""
+    def assert_readable(self, log: str) -> None:
+        """Asserts that the table, if it exists, is readable and in one of its committed states."""
         if (self.root / log / "metadata/version-hint.text").exists():
             offsets = [row["litelink_offset"] for row in readers.by_pyiceberg(str(self.root / log))]
             self.assertIn(offsets, [[], list(range(1, 21)), list(range(1, 41)), list(range(31, 41))])
 
-    def test_at_every_step(self) -> None:
+    def test_operations_are_retryable_after_kill_at_each_failpoint(self) -> None:
         for kill_at in range(1, 200):
             log = f"log{kill_at}"
-            killed = self.run_with(log, self.life(log), kill_at)
+            killed = self.run_with(log, self.lifecycle_steps(log), kill_at)
             found = readers.by_pyiceberg(str(self.root / log))
             self.assertEqual([readers.canonical(row) for row in tables.rows(31, 41)], found, kill_at)
             check = tables.Committer({"STREAMCAST_STEPS": ""})
             state = check.do("open", location=f"file://{self.root}/{log}")
             self.assertEqual((10, [31, 41], 40), (state["rows"], state["extent"], state["issued_through"]))
-            # What the killed one left goes with the sweep, and nothing else.
+            # The sweep removes the killed process's orphans and nothing else.
             check.do("sweep", dry_run=False, min_age_s=0)
             self.assertEqual(found, readers.by_pyiceberg(str(self.root / log)))
             data = list((self.root / log).glob("data/**/*.parquet"))
@@ -83,11 +83,11 @@ class Crash(unittest.TestCase):
                 break
         self.assertGreater(kill_at, 15)
 
-    def test_while_it_is_deleted(self) -> None:
+    def test_deletion_is_retryable_after_kill_at_each_failpoint(self) -> None:
         for kill_at in range(1, 20):
             log = f"deleted{kill_at}"
             location = f"file://{self.root}/{log}"
-            self.run_with(log, self.life(log), 0)
+            self.run_with(log, self.lifecycle_steps(log), 0)
             committer = tables.Committer({"STREAMCAST_STEPS": str(kill_at)})
             try:
                 committer.do("delete", location=location, dry_run=False)

@@ -1,4 +1,4 @@
-"""Tables on a local disk, row by row by DuckDB and PyIceberg, after each kind of change."""
+"""Iceberg tables on local disk, compared row by row with DuckDB and PyIceberg after each kind of commit."""
 
 import shutil
 import tempfile
@@ -9,9 +9,9 @@ import readers
 import tables
 
 
-class LocalTable(unittest.TestCase):
+class LocalTableTests(unittest.TestCase):
     def setUp(self) -> None:
-        # A blank and a letter beyond ASCII: paths are written raw.
+        # The path has a space and a non-ASCII letter, because paths are stored without escaping.
         self.root = Path(tempfile.mkdtemp(prefix="täble of "))
         self.addCleanup(shutil.rmtree, self.root)
         self.location = f"file://{self.root}/pub/log"
@@ -28,7 +28,7 @@ class LocalTable(unittest.TestCase):
         return tables.parquet(self.root / "pub/log" / name, f"{self.location}/{name}", tables.rows(start, end))
 
     def check(self, start: int, end: int) -> None:
-        """Every reader finds exactly these rows."""
+        """Asserts that every reader returns exactly the rows with offsets in [start, end)."""
         expected = [readers.canonical(row) for row in tables.rows(start, end)]
         metadata = self.committer.do("state")["metadata"].removeprefix("file://")
         self.assertEqual(expected, readers.by_duckdb(self.db, metadata))
@@ -36,11 +36,11 @@ class LocalTable(unittest.TestCase):
         self.assertEqual(expected, readers.by_pyiceberg(metadata))
         self.assertEqual(expected, readers.by_pyiceberg(str(self.root / "pub/log")))
 
-    def test_an_empty_table(self) -> None:
+    def test_empty_table_is_readable(self) -> None:
         self.create()
         self.check(1, 1)
 
-    def test_every_kind_of_change(self) -> None:
+    def test_readers_agree_after_each_table_operation(self) -> None:
         self.create(sort_by=["symbol", "price"], arrow_schema="ffffffff")
         parts = [self.file(start, start + 60) for start in range(1, 600, 60)]
         self.committer.do("append", files=parts[:4], issued_through=400, writer_epoch=1)
@@ -68,7 +68,7 @@ class LocalTable(unittest.TestCase):
         self.committer.do("truncate", floor=650)
         self.check(1, 1)
 
-    def test_readers_that_have_a_table_open_keep_it(self) -> None:
+    def test_pinned_snapshot_stays_readable_within_retention(self) -> None:
         self.create()
         self.committer.do("append", files=[self.file(1, 50), self.file(50, 100)])
         pinned = self.committer.do("state")["metadata"].removeprefix("file://")
@@ -83,8 +83,8 @@ class LocalTable(unittest.TestCase):
         self.assertEqual(expected, readers.by_pyiceberg(pinned))
         self.check(1, 130)
 
-    def test_what_readers_are_told(self) -> None:
-        """Statistics, numbers and properties as pyiceberg sees them."""
+    def test_pyiceberg_sees_statistics_and_properties(self) -> None:
+        """Checks file statistics, sequence numbers, sort order and table properties."""
         import pyiceberg.table
 
         self.create(sort_by=["symbol"], arrow_schema="00ff")
@@ -113,10 +113,10 @@ class LocalTable(unittest.TestCase):
         self.assertEqual({(0, 1), (1, 2)}, {(entry["status"], entry["sequence_number"]) for entry in entries})
         summary = table.current_snapshot().summary
         self.assertEqual(("10", "129"), (summary["added-records"], summary["total-records"]))
-        # Only rows of the second file are looked for: bounds must not hide them.
+        # The filter matches only rows of the second file; the column bounds must not prune them.
         self.assertEqual(3, len(table.scan(row_filter="price >= 15.875").to_arrow()))
 
-    def test_files_of_a_dropped_log(self) -> None:
+    def test_table_is_deletable_only_after_retirement(self) -> None:
         self.create()
         self.committer.do("append", files=[self.file(1, 20)])
         self.assertIn("litelink.retired", self.committer.ask("delete", location=self.location, dry_run=False)["error"])

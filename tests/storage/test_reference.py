@@ -1,4 +1,4 @@
-"""Tables that the Python package wrote: listed, and carried on by our committer."""
+"""Compatibility of the Iceberg committer with tables written by the Python `litelink` package."""
 
 import json
 import shutil
@@ -21,7 +21,7 @@ def row(number: int) -> dict:
     return {"price": number / 4, "symbol": f"s{number % 3}", "streamcast_ts": number}
 
 
-class Reference(unittest.TestCase):
+class LitelinkCompatibilityTests(unittest.TestCase):
     def setUp(self) -> None:
         self.root = Path(tempfile.mkdtemp(prefix="reference-"))
         self.addCleanup(shutil.rmtree, self.root)
@@ -31,7 +31,7 @@ class Reference(unittest.TestCase):
         self.location = f"file://{self.directory}"
 
     def write(self, rounds: int) -> None:
-        """A published log of the reference: `rounds` publishes of ten rows each."""
+        """Writes a table with litelink, in `rounds` commits of ten rows each."""
         log = litelink.new(str(self.root), "log", schema=SCHEMA, sort_by=["symbol"])
         for turn in range(rounds):
             log.extend([row(number) for number in range(turn * 10 + 1, turn * 10 + 11)])
@@ -47,7 +47,7 @@ class Reference(unittest.TestCase):
         self.assertEqual(by_file, readers.by_pyiceberg(str(self.directory)))
         return by_file
 
-    def test_its_files_are_listed_and_more_are_added(self) -> None:
+    def test_litelink_table_can_be_listed_compacted_and_appended_to(self) -> None:
         self.write(13)
         state = self.committer.do("open", location=self.location)
         self.assertEqual(([1, 131], 130, 130), (state["extent"], state["rows"], state["issued_through"]))
@@ -60,7 +60,7 @@ class Reference(unittest.TestCase):
         for file in files:
             self.assertTrue(Path(file["uri"].removeprefix("file://")).exists(), file["uri"])
             self.assertEqual([file["start"], file["end"] - 1], file["ts_us"])
-        # Files of ours among its own: first merged ones in the place of some, then a new one.
+        # Mix our files with litelink's: replace five with a compacted file, then append one.
         expected = [{"litelink_offset": number} | row(number) for number in range(1, 151)]
         ids = {field["name"]: field["id"] for field in self.schema()["fields"]}
         merged = self.parquet(expected[20:70], ids)

@@ -1,4 +1,4 @@
-"""Tables in a bucket, and what becomes of them when the store fails, throttles, or does not answer."""
+"""Iceberg commits to S3 with concurrent writers, lost responses, delayed requests, throttling and outages."""
 
 import sys
 import tempfile
@@ -22,7 +22,7 @@ def setUpModule() -> None:
     SERVER.__enter__()
 
 
-class Bucket(unittest.TestCase):
+class S3TableTests(unittest.TestCase):
     def setUp(self) -> None:
         self.proxy = s3.FaultProxy(SERVER.endpoint).__enter__()
         self.addCleanup(self.proxy.__exit__)
@@ -61,7 +61,7 @@ class Bucket(unittest.TestCase):
             self.assertEqual(expected, readers.by_duckdb(db, self.location, ", version_name_format = '%s%s.metadata.json'"))
         self.assertEqual(expected, readers.by_pyiceberg(metadata, self.properties))
 
-    def test_every_kind_of_change(self) -> None:
+    def test_readers_agree_after_each_table_operation(self) -> None:
         self.create()
         self.check(1, 1)
         parts = [self.file(start, start + 40) for start in range(1, 241, 40)]
@@ -73,7 +73,7 @@ class Bucket(unittest.TestCase):
         self.committer.do("expire", retention_s=0)
         orphan = self.file(900, 910)
         self.assertEqual([], self.committer.do("sweep", dry_run=True, min_age_s=3600)["orphans"])
-        # The store's clock counts whole seconds.
+        # Object timestamps have one-second resolution, so the orphan may not be old enough yet.
         swept = self.committer.do("sweep", dry_run=False, min_age_s=0)["orphans"]
         self.assertIn(swept, ([orphan["uri"]], []))
         self.check(1, 241)
@@ -82,8 +82,8 @@ class Bucket(unittest.TestCase):
         self.assertGreater(deleted["files"], 5)
         self.assertEqual([], [key for key in SERVER.keys("bucket", self.prefix) if not key.endswith("/")])
 
-    def test_an_answer_that_is_lost(self) -> None:
-        """The write took effect, and nobody said so: it counts once, whichever of the writes it was."""
+    def test_commit_applies_once_when_response_is_lost(self) -> None:
+        """Drops the response to each PUT of a commit in turn, after the write has taken effect."""
         self.create()
         start = 1
         for path in (r"-m0\.avro", r"/snap-", r"\.metadata\.json", r"version-hint"):
@@ -99,8 +99,8 @@ class Bucket(unittest.TestCase):
             self.check(1, start)
         self.assertEqual(4, self.committer.do("state")["snapshots"])
 
-    def test_a_writer_that_never_learned_of_its_commit(self) -> None:
-        """Killed between version and hint; another takes over, finds the version, and repairs the hint."""
+    def test_next_writer_recovers_commit_with_unwritten_hint(self) -> None:
+        """The first writer commits a version but cannot update the hint. The next writer finds the version and repairs the hint."""
         self.create()
         part = self.file(1, 10)
         self.proxy.fail("refuse", method="PUT", path="version-hint")
@@ -114,16 +114,16 @@ class Bucket(unittest.TestCase):
         self.check(1, 20)
 
     def deliver(self) -> None:
-        """Lets the request that was postponed reach the store."""
+        """Delivers the postponed request to the store."""
         self.proxy.heal()
         until = time.monotonic() + 60
         while not self.proxy.late:
             self.assertLess(time.monotonic(), until, "it was not delivered")
             time.sleep(0.02)
 
-    def test_a_hint_that_arrives_after_the_next_one_sets_nothing_back(self) -> None:
+    def test_delayed_hint_write_does_not_roll_table_back(self) -> None:
         self.create()
-        # A gateway that answers so to any write for a while tells nothing about conditions.
+        # A gateway that temporarily rejects all such writes must not make the committer disable conditional PUTs.
         self.proxy.fail("unknown", method="PUT", path="version-hint")
         first = self.file(1, 10)
         self.assertIn("error", self.committer.ask("append", files=[first]))
@@ -136,7 +136,7 @@ class Bucket(unittest.TestCase):
         self.assertEqual([412], self.proxy.late)
         self.check(1, 28)
 
-    def test_a_hint_that_arrives_after_a_deletion_does_not_keep_the_place(self) -> None:
+    def test_delayed_hint_write_after_deletion_does_not_block_recreation(self) -> None:
         self.create()
         self.proxy.fail("postpone", method="PUT", path="version-hint", times=1)
         self.committer.do("append", files=[self.file(1, 10)])
@@ -146,7 +146,7 @@ class Bucket(unittest.TestCase):
         self.create()
         self.check(1, 1)
 
-    def test_a_store_that_does_not_take_if_match_is_written_without(self) -> None:
+    def test_committer_falls_back_when_if_match_is_unsupported(self) -> None:
         self.create()
         for start, kind in ((1, "mismatch"), (19, "unknown")):
             self.proxy.heal()
@@ -160,8 +160,8 @@ class Bucket(unittest.TestCase):
             self.assertEqual([], self.proxy.struck, "it is not asked again")
             self.check(1, start + 18)
 
-    def test_two_writers(self) -> None:
-        """Both start from the same version. One is first, and the other adds only what is missing."""
+    def test_second_writer_appends_only_missing_files(self) -> None:
+        """Both writers start from the same table version."""
         self.create()
         other = self.new_committer()
         other.do("open", location=self.location)
@@ -173,8 +173,8 @@ class Bucket(unittest.TestCase):
         self.assertEqual(0, late["added"])
         self.check(1, 20)
 
-    def test_two_writers_at_the_same_time(self) -> None:
-        """Both publish the same rows again and again; each row is there once, and no version was won twice."""
+    def test_concurrent_writers_commit_each_file_once(self) -> None:
+        """Both writers append the same files. Each row appears once, and no version is committed twice."""
         self.create()
         parts = [self.file(start, start + 5) for start in range(1, 61, 5)]
 
@@ -194,7 +194,7 @@ class Bucket(unittest.TestCase):
         self.assertEqual(sorted(set(won)), sorted(won))
         self.check(1, 61)
 
-    def test_throttling_is_waited_out(self) -> None:
+    def test_throttled_requests_are_retried(self) -> None:
         self.create()
         self.proxy.fail("throttle", times=3)
         part = self.file(1, 10)
@@ -203,7 +203,7 @@ class Bucket(unittest.TestCase):
         self.assertEqual(5, len(self.proxy.struck))
         self.check(1, 10)
 
-    def test_an_outage_ends_and_nothing_is_lost(self) -> None:
+    def test_append_succeeds_after_outage(self) -> None:
         self.create()
         part = self.file(1, 10)
         self.proxy.fail("refuse")
@@ -215,7 +215,7 @@ class Bucket(unittest.TestCase):
         self.committer.do("append", files=[part])
         self.check(1, 10)
 
-    def test_what_is_not_there_and_who_may_not(self) -> None:
+    def test_missing_table_missing_bucket_and_bad_credentials_are_distinguished(self) -> None:
         self.assertIsNone(self.committer.do("open", location=self.location))
         missing = self.committer.ask("open", location="s3://no-such-bucket/log")
         self.assertIn("bucket", missing["error"])
@@ -227,7 +227,7 @@ class Bucket(unittest.TestCase):
         for text in ("wrong-secret", s3.ACCESS_KEY):
             self.assertNotIn(text, refused["error"])
 
-    def test_a_large_file_goes_in_parts(self) -> None:
+    def test_large_file_uses_multipart_upload(self) -> None:
         local, back = Path(self.directory.name) / "large", Path(self.directory.name) / "back"
         with local.open("wb") as out:
             for number in range(30):

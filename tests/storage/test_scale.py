@@ -1,4 +1,4 @@
-"""A table of 10,000 files: how long it takes to open and list, and what that leaves in memory."""
+"""Time and memory needed to open and list an Iceberg table with 10,000 data files."""
 
 import shutil
 import tempfile
@@ -11,8 +11,8 @@ FILES, AT_ONCE = 10_000, 250
 COLUMNS = [1, 2, 3, 7, 8, 9, 10, 11, 12, 13]
 
 
-class Scale(unittest.TestCase):
-    def test_ten_thousand_files(self) -> None:
+class LargeTableTests(unittest.TestCase):
+    def test_opening_table_with_10000_files_uses_bounded_memory(self) -> None:
         root = Path(tempfile.mkdtemp(prefix="scale-"))
         self.addCleanup(shutil.rmtree, root)
         location = f"file://{root}/log"
@@ -38,7 +38,7 @@ class Scale(unittest.TestCase):
             self.assertEqual(FILES, measured["files"])
             times.append(measured)
         print("  ".join(f"{each['elapsed_ms']:.0f} ms, peak {each['after_kib'] >> 10} MiB" for each in times))
-        # Once every thread of the runtime has had its turn, memory does not grow from one opening to the next.
+        # After every runtime thread has warmed up, reopening the table must not grow memory.
         self.assertLess(times[-1]["after_kib"], times[7]["after_kib"] + 8192)
         self.assertLess(times[-1]["after_kib"], 100 << 10)
         manifests = list((root / "log/metadata").glob("*-m*.avro"))
