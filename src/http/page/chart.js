@@ -42,6 +42,9 @@ class Chart {
     const axis = { font: `11px ${themeValue("sans")}`, stroke: () => themeValue("faint"), ticks: { show: false } };
     const timeLabels = (plot, ticks, index, space, step) => ticks.map((at) => formatTime(at * 1000).slice(0, step < 60 ? 8 : 5));
     const valueLabels = (plot, ticks) => ticks.map((value) => (value === null ? null : trimZeros(this.format(value))));
+    // On a logarithmic axis, draw grid lines only at powers of ten.
+    const gridTicks = (plot, ticks) => ticks.map((value) => (!this.logarithmic || Number.isInteger(Math.log10(value)) ? value : null));
+    const grid = { width: 1, stroke: () => themeValue("line"), filter: gridTicks };
     return {
       width: 300, height: CHART_HEIGHT_PX, padding: [10, 24, 0, 0],
       legend: { show: false },
@@ -52,7 +55,7 @@ class Chart {
       },
       axes: [
         { ...axis, size: 22, space: 70, incrs: [15, 30, 60, 120], grid: { show: false }, values: timeLabels },
-        { ...axis, size: 54, space: this.logarithmic ? 16 : 28, grid: { width: 1, stroke: () => themeValue("line") }, values: valueLabels },
+        { ...axis, size: 54, space: this.logarithmic ? 16 : 28, grid, values: valueLabels },
       ],
       series: [{}, {}],
       hooks: { setCursor: [(plot) => { this.cursor = plot.cursor.idx ?? null; this.renderLegend(); }] },

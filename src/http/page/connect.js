@@ -15,7 +15,7 @@ function exampleRow(columns) {
     const type = [column?.type ?? "string"].flat().find((name) => name !== "null");
     if (type === "object") return column.properties ? exampleRow(column.properties) : {};
     if (column?.contentEncoding) {
-      const zeros = new Uint8Array(/^formatBytes(\d{1,3})$/.exec(column.format)?.[1] ?? 1);
+      const zeros = new Uint8Array(/^bytes(\d{1,3})$/.exec(column.format)?.[1] ?? 1);
       return column.contentEncoding === "base16" ? "00".repeat(zeros.length) : btoa(String.fromCharCode(...zeros));
     }
     return { integer: 1, number: 1.5, boolean: true, array: [] }[type] ?? "text";
