@@ -217,6 +217,10 @@ class Console(Page):
             expect(page.locator("#announcer")).to_have_text(re.compile(r"^Rows.*trades \d"))
             page.keyboard.press("Escape")
             expect(page.locator(".chart .legend .time")).to_have_count(0)
+            page.locator(".chart .u-over").first.hover()
+            expect(page.locator(".chart .legend .time")).to_have_count(1)
+            page.mouse.move(0, 0)
+            expect(page.locator(".chart .legend .time")).to_have_count(0)
             expect(charts.nth(2)).to_have_attribute("aria-label", re.compile(r"Commit latency.*p99 [\d.]+ (µs|ms)"))
             # The page's own tail counts as a subscriber.
             expect(charts.nth(4)).to_have_attribute("aria-label", re.compile(r"^Subscribers.*connected [1-9]"))
@@ -225,7 +229,8 @@ class Console(Page):
     def test_charts_load_sample_history_on_open(self):
         def prepare(page):
             deadline = time.monotonic() + WAIT_MS / 1_000
-            while len(samples := page.request.get(f"http://{self.address}/console/history").json()) < 2:
+            # At least three, because the page discards the broker's first sample.
+            while len(samples := page.request.get(f"http://{self.address}/console/history").json()) < 3:
                 self.assertLess(time.monotonic(), deadline, "there is no history")
                 time.sleep(0.2)
             self.assertEqual([s["at"] for s in samples], sorted(s["at"] for s in samples))
