@@ -1,0 +1,62 @@
+//! Development tasks, run as `cargo xtask COMMAND`.
+//!
+//! This crate must not depend on the server crates: it has to compile in seconds on a fresh clone.
+
+mod cargo;
+mod checks;
+mod dist;
+mod job;
+mod pytest;
+mod report;
+mod setup;
+mod test;
+
+use std::process::ExitCode;
+
+use job::{Job, Result, TaskError};
+
+const USAGE: &str = "\
+Usage: cargo xtask COMMAND
+
+  test [--full] [NAME...]   Run the named suites, or lint and all default suites.
+                            --full selects the long versions.
+  test --list               List the suites.
+  lint                      Run rustfmt, clippy, rustdoc and the dependency checks.
+  docs [--check]            Regenerate docs/reference and build the API documentation.
+                            --check fails on an outdated page instead of rewriting it.
+  dist [--profile NAME]     Build a tarball and a .deb in target/dist (default profile: dist).";
+
+fn main() -> ExitCode {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let args: Vec<&str> = args.iter().map(String::as_str).collect();
+    match run(&args) {
+        Ok(code) => code,
+        Err(error) => {
+            eprintln!("error: {error}");
+            ExitCode::from(if matches!(error, TaskError::Interrupted) { 130 } else { 1 })
+        }
+    }
+}
+
+fn run(args: &[&str]) -> Result<ExitCode> {
+    std::env::set_current_dir(setup::repository())?;
+    job::catch_interrupts();
+    match args {
+        ["test", "--list"] => test::list()?,
+        ["test", rest @ ..] => {
+            let names: Vec<&str> = rest.iter().copied().filter(|&arg| arg != "--full").collect();
+            return test::run(&names, rest.contains(&"--full"));
+        }
+        ["lint"] => return test::run(&["lint"], false),
+        ["docs"] => checks::docs(&Job::interactive(), true)?,
+        ["docs", "--check"] => checks::docs(&Job::interactive(), false)?,
+        ["dist"] => dist::run("dist")?,
+        ["dist", "--profile", profile] => dist::run(profile)?,
+        ["help" | "--help" | "-h"] => println!("{USAGE}"),
+        _ => {
+            eprintln!("{USAGE}");
+            return Ok(ExitCode::from(2));
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
