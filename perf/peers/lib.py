@@ -1,4 +1,4 @@
-"""What the peer scripts share: arguments in, one JSON object out."""
+"""Helpers for peer scripts: argument parsing and the JSON description that the load generator reads."""
 
 import argparse
 import json
@@ -8,16 +8,16 @@ import sys
 from pathlib import Path
 
 UNAVAILABLE = 69
-"""Exit status by which a script says that its server is not installed, or cannot do what is asked."""
+"""Exit status for a server that is not installed or does not support the request."""
 
 HOME = Path(__file__).resolve().parents[2]
-"""The project's folder."""
+"""Root directory of the repository."""
 
 
 def arguments(*verbs):
-    """`prepare --root DIR --port N --cores LIST --streams FILE [--host ADDRESS]`; `streams` becomes the list in the file.
+    """Parses `prepare --root DIR --port N --cores LIST --streams FILE [--host ADDRESS]` and loads the streams file.
 
-    `verbs` are commands beside it, on a root that nobody serves: `create`, `flush`, `ingest --source FILE`,
+    `verbs` lists the supported offline commands: `create`, `flush`, `ingest --source FILE`,
     `restore --from DIR`.
     """
     parser = argparse.ArgumentParser()
@@ -37,11 +37,11 @@ def arguments(*verbs):
     return found
 
 
-def program(name, hint, *places):
-    """The path of a program, looked for in `places` and then in PATH."""
-    for place in places:
-        if Path(place).is_file():
-            return str(place)
+def program(name, hint, *candidates):
+    """Returns a program's path, trying `candidates` and then PATH. Exits with UNAVAILABLE if it is not found."""
+    for candidate in candidates:
+        if Path(candidate).is_file():
+            return str(candidate)
     path = shutil.which(name) or shutil.which(name, path="/usr/sbin:/usr/bin")
     if path is None:
         print(f"{name} is not installed: {hint}", file=sys.stderr)
@@ -50,34 +50,34 @@ def program(name, hint, *places):
 
 
 def version(*command):
-    """First line that a program prints about itself."""
+    """Runs a version command and returns the first line of its output."""
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     lines = (done.stdout + done.stderr).strip().splitlines()
     return lines[0] if lines else "unknown"
 
 
 def describe(wire, version, argv, env=None, table=None):
-    """Prints what the load generator reads of a server; `table` is where its Iceberg table will be."""
+    """Prints the server description as JSON; `table` is the directory of its Iceberg table."""
     found = {"wire": wire, "version": version, "argv": [str(word) for word in argv], "env": env or {}}
     json.dump(found | ({"table": str(table)} if table else {}), sys.stdout)
 
 
 def command(version, argv, env=None):
-    """Prints what the load generator reads of a command."""
+    """Prints the description of an offline command as JSON."""
     json.dump({"version": version, "argv": [str(word) for word in argv], "env": env or {}}, sys.stdout)
 
 
-class Variant(dict):
-    """What the script of another peer printed, to be changed."""
+class PeerDescription(dict):
+    """Another peer's server description, which the caller modifies and prints."""
 
     def show(self):
-        """Prints it."""
+        """Prints the description as JSON."""
         json.dump(self, sys.stdout)
 
 
 def variant(of):
-    """Runs the script of the peer `of` with our arguments; ends as it does if that fails."""
+    """Runs the peer script `of` with this script's arguments and returns its description. Exits if it fails."""
     done = subprocess.run([HOME / "perf/peers" / of, *sys.argv[1:]], stdout=subprocess.PIPE, text=True, check=False)
     if done.returncode:
         sys.exit(done.returncode)
-    return Variant(json.loads(done.stdout))
+    return PeerDescription(json.loads(done.stdout))

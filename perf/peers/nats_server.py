@@ -4,7 +4,7 @@ from lib import HOME, arguments, describe, program, version
 
 
 def serve(wire):
-    """Describes a server, with a synced JetStream unless `wire` is core NATS."""
+    """Configures and describes a NATS server. Enables JetStream with an fsync per write unless `wire` is "nats"."""
     args = arguments()
     binary = program("nats-server", "run `perf/peers/install`", HOME / "target/perf/venv/bin/nats-server")
     config = args.root.parent / "nats.conf"

@@ -1,4 +1,4 @@
-"""Serves the streams of a declaration with the Python reference."""
+"""Runs the Python reference server with the streams declared in a JSON file."""
 
 import argparse
 import asyncio

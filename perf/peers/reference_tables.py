@@ -1,5 +1,5 @@
-"""Commands of the Python reference on a root that nobody serves. What is told is the time of the work itself, without
-the start of the interpreter and its imports."""
+"""Offline commands (create, flush, ingest) of the Python reference server. The reported time excludes
+interpreter startup and imports."""
 
 import argparse
 import asyncio
@@ -31,7 +31,7 @@ def flush(root, stream, _source):
 
 
 def ingest(root, stream, source):
-    """In batches as they are in the file, which is what takes the least memory."""
+    """Ingests the file one record batch at a time, to minimize memory use."""
     if source.suffix == ".arrow":
         file = pa.ipc.open_file(pa.memory_map(str(source)))
         schema, batches = file.schema, (file.get_batch(at) for at in range(file.num_record_batches))

@@ -1,14 +1,15 @@
-//! Which cores a thread or a child process may use, and how exactly its timers fire.
+//! CPU affinity, timer slack and file descriptor limits for the generator and its child processes.
 
 use std::io;
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
-/// Restricts the calling thread (and what it starts from now on) to `cores`.
+/// Pins the calling thread, and any thread or process it starts later, to `cores`.
 ///
 /// # Errors
-/// When none of the cores exists or may be used.
-pub fn pin(cores: &[usize]) -> io::Result<()> {
+///
+/// Fails if none of the cores exists or is allowed for this process.
+pub(crate) fn pin(cores: &[usize]) -> io::Result<()> {
     // SAFETY: an all-zero cpu_set_t is the empty set.
     let mut set: libc::cpu_set_t = unsafe { std::mem::zeroed() };
     for &core in cores.iter().filter(|&&core| core < libc::CPU_SETSIZE as usize) {
@@ -20,8 +21,8 @@ pub fn pin(cores: &[usize]) -> io::Result<()> {
     if failed { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// Has a program that is started with `command` begin on `cores`, and end with the thread that starts it, however that ends.
-pub fn pin_child(command: &mut Command, cores: &[usize]) {
+/// Configures `command` so that the child is pinned to `cores` and receives SIGTERM when the spawning thread exits.
+pub(crate) fn pin_child(command: &mut Command, cores: &[usize]) {
     let cores = cores.to_vec();
     let begin = move || {
         // SAFETY: PR_SET_PDEATHSIG takes one integer and touches no memory.
@@ -30,27 +31,20 @@ pub fn pin_child(command: &mut Command, cores: &[usize]) {
         }
         pin(&cores)
     };
-    // SAFETY: between fork and exec only system calls are made, which need no lock and no allocation.
+    // SAFETY: the closure runs between fork and exec and only makes system calls; it neither locks nor allocates.
     unsafe { command.pre_exec(begin) };
 }
 
-/// Lets this thread's timers fire on time rather than up to 50 µs late.
-pub fn exact_timers() {
+/// Sets this thread's timer slack to 1 ns; the default lets timers fire up to 50 µs late.
+pub(crate) fn disable_timer_slack() {
     // SAFETY: PR_SET_TIMERSLACK takes one integer and touches no memory.
     unsafe { libc::prctl(libc::PR_SET_TIMERSLACK, 1 as libc::c_ulong) };
 }
 
-/// Has this thread get its core before all ordinary ones, if this process may ask for that.
-pub fn come_first() {
-    let param = libc::sched_param { sched_priority: 1 };
-    // SAFETY: `param` is a valid sched_param to read; 0 means the calling thread.
-    unsafe { libc::sched_setscheduler(0, libc::SCHED_FIFO, &raw const param) };
-}
-
-/// Raises the limit of open files to the most this process may have.
-pub fn raise_open_files() {
+/// Raises the soft `RLIMIT_NOFILE` limit to the hard limit.
+pub(crate) fn raise_open_files() {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: `limit` is a valid rlimit to fill and then to read.
+    // SAFETY: `limit` is a valid `rlimit` for `getrlimit` to write and `setrlimit` to read.
     unsafe {
         if libc::getrlimit(libc::RLIMIT_NOFILE, &raw mut limit) == 0 {
             limit.rlim_cur = limit.rlim_max;

@@ -1,4 +1,4 @@
-//! `streamcast-perf agent`: what a run does on the server's machine when the generator is on another one.
+//! The `streamcast-perf agent` command: starts and monitors a server for a generator on another machine.
 
 use std::io::{self, BufRead, Write};
 use std::net::IpAddr;
@@ -8,77 +8,88 @@ use serde::Serialize;
 use serde_json::Value;
 
 use crate::affinity;
-use crate::cells::{CellError, synced_writes};
-use crate::host::Host;
-use crate::server::{Question, Refusal, Server, StartRequest, Started, clear_leftovers};
+use crate::cases::{CaseError, measure_fsync};
+use crate::host::HostInfo;
+use crate::server::{
+    AgentFailure, AgentRequest, ServerStartRequest, ServerUnderTest, StartedServer, remove_stale_roots,
+};
 
-/// Where an agent keeps its servers.
+/// Listen address and directories for the server that an agent starts.
 #[derive(Debug, Clone)]
-pub struct Place {
-    /// The address that they listen on, and that the generator connects to.
+pub(crate) struct AgentConfig {
+    /// Address that the server listens on and the generator connects to.
     pub address: IpAddr,
     /// Directory of peer scripts.
     pub scripts: PathBuf,
-    /// Directory for data roots.
+    /// Parent directory of the servers' data roots.
     pub data: PathBuf,
 }
 
-/// Answers every line of `questions`. When they end, the server is stopped and its data are deleted.
+/// Answers each JSON request line. At end of input, stops the server and deletes its data root.
 ///
 /// # Errors
-/// When the directory for data cannot be made, or the other side cannot be read or written to.
-pub fn serve(place: &Place, questions: impl BufRead, mut answers: impl Write) -> io::Result<()> {
-    std::fs::create_dir_all(&place.data)?;
-    clear_leftovers(&place.data);
+///
+/// Fails if the data directory cannot be created, or reading a request or writing a response fails.
+pub(crate) fn serve(config: &AgentConfig, requests: impl BufRead, mut responses: impl Write) -> io::Result<()> {
+    std::fs::create_dir_all(&config.data)?;
+    remove_stale_roots(&config.data);
     affinity::raise_open_files();
     let mut server = None;
-    for line in questions.lines() {
-        let answer = serde_json::from_str(&line?)
-            .map_err(|error| CellError::Failed(format!("its agent is of another build: {error}")))
-            .and_then(|question| answer(place, &mut server, question))
-            .map_err(|error| Refusal { why: error.to_string(), is_unavailable: error.is_unavailable() });
-        writeln!(answers, "{}", serde_json::to_string(&answer)?)?;
-        answers.flush()?;
+    for line in requests.lines() {
+        let respond = serde_json::from_str(&line?)
+            .map_err(|error| {
+                CaseError::Failed(format!("invalid request (agent and generator builds may differ): {error}"))
+            })
+            .and_then(|request| respond(config, &mut server, request))
+            .map_err(|error| AgentFailure { why: error.to_string(), is_unavailable: error.is_unavailable() });
+        writeln!(responses, "{}", serde_json::to_string(&respond)?)?;
+        responses.flush()?;
     }
     Ok(())
 }
 
-fn answer(place: &Place, server: &mut Option<Server>, question: Question) -> Result<Value, CellError> {
-    match (question, server) {
-        (Question::Host { cores }, _) => {
+fn respond(
+    config: &AgentConfig,
+    server: &mut Option<ServerUnderTest>,
+    request: AgentRequest,
+) -> Result<Value, CaseError> {
+    match (request, server) {
+        (AgentRequest::Host { cores }, _) => {
             affinity::pin(&cores)
-                .map_err(|error| CellError::Failed(format!("cannot pin to cores {cores:?}: {error}")))?;
-            told(Host::look(&place.data))
+                .map_err(|error| CaseError::Failed(format!("cannot pin to cores {cores:?}: {error}")))?;
+            to_json(HostInfo::detect(&config.data))
         }
-        (Question::Fsync { case, cores }, _) => told(synced_writes(&case, &place.data, &cores)?),
-        (Question::Start { name, cores, streams, stream, fanout, patience_s }, server @ None) => {
-            let started = server.insert(Server::start(&StartRequest {
-                scripts: &place.scripts,
+        (AgentRequest::Fsync { case, cores }, _) => to_json(measure_fsync(&case, &config.data, &cores)?),
+        (AgentRequest::Start { name, cores, streams, stream, fanout, timeout_s }, server @ None) => {
+            let started = server.insert(ServerUnderTest::start(&ServerStartRequest {
+                scripts: &config.scripts,
                 name: &name,
-                root: &place.data.join(format!("{}-server", std::process::id())),
-                address: place.address,
+                root: &config.data.join(format!("{}-server", std::process::id())),
+                address: config.address,
                 cores: &cores,
                 streams: &streams,
                 stream: &stream,
                 fanout,
-                patience_s,
+                timeout_s,
             })?);
             let certificate = started.peer.tls.as_ref().map(std::fs::read_to_string).transpose();
-            told(Started {
+            to_json(StartedServer {
                 peer: started.peer.clone(),
                 address: started.address,
                 greeting_ms: started.greeting_ms,
-                certificate: certificate.map_err(|error| CellError::Io("cannot read the certificate", error))?,
+                certificate: certificate.map_err(|error| CaseError::Io("cannot read the certificate", error))?,
             })
         }
-        (Question::Usage, Some(server)) => told(server.usage()),
-        (Question::Memory, Some(server)) => told(server.memory()),
-        (Question::IsRunning, Some(server)) => told(server.is_running()),
-        (Question::LogTail, Some(server)) => told(server.log_tail()),
-        _ => Err(CellError::Failed("an agent starts one server, and then tells of it".to_owned())),
+        (AgentRequest::Usage, Some(server)) => to_json(server.usage()),
+        (AgentRequest::Memory, Some(server)) => to_json(server.memory()),
+        (AgentRequest::IsRunning, Some(server)) => to_json(server.is_running()),
+        (AgentRequest::LogTail, Some(server)) => to_json(server.log_tail()),
+        _ => Err(CaseError::Failed(
+            "unexpected request: an agent starts exactly one server before it accepts queries".to_owned(),
+        )),
     }
 }
 
-fn told(answer: impl Serialize) -> Result<Value, CellError> {
-    serde_json::to_value(answer).map_err(|error| CellError::Failed(error.to_string()))
+fn to_json(respond: impl Serialize) -> Result<Value, CaseError> {
+    serde_json::to_value(respond).map_err(|error| CaseError::Failed(error.to_string()))
 }

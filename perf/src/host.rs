@@ -1,27 +1,32 @@
-//! The machine a result belongs to.
+//! Description of the benchmark machine, stored in every result file.
 
 use std::fs;
 
 use serde::{Deserialize, Serialize};
 
-/// Hardware, kernel and settings that matter for the figures.
+/// Hardware, kernel version and kernel settings of a benchmark machine.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Host {
+pub struct HostInfo {
+    /// CPU model name, family and model number.
     pub processor: String,
+    /// Number of logical CPUs.
     pub cores: usize,
+    /// Total memory in GiB.
     pub memory_gib: f64,
+    /// Kernel release.
     pub kernel: String,
+    /// Whether the machine is a virtual machine.
     pub hypervisor: bool,
-    /// Settings by name, such as `net.ipv4.tcp_rmem` or the clock source.
+    /// Kernel settings as name and value, such as `net.ipv4.tcp_rmem` or the clock source.
     pub settings: Vec<(String, String)>,
     /// Filesystem of the data root: device, mount point, type and options.
     pub filesystem: String,
 }
 
-impl Host {
-    /// Looks at this machine; `data` is on the filesystem that is told about.
+impl HostInfo {
+    /// Reads this machine's details from `/proc` and `/sys`; `data` selects the filesystem to describe.
     #[must_use]
-    pub fn look(data: &std::path::Path) -> Self {
+    pub fn detect(data: &std::path::Path) -> Self {
         let processors = read("/proc/cpuinfo");
         let field = |key: &str| {
             let line = processors.lines().find(|line| line.starts_with(key));
@@ -55,15 +60,15 @@ impl Host {
         }
     }
 
-    /// Whether the data root is on no disk.
+    /// Whether the data root is on tmpfs or ramfs, where fsync does nothing.
     #[must_use]
     pub fn has_data_in_memory(&self) -> bool {
         matches!(self.filesystem.split(' ').nth(2), Some("tmpfs" | "ramfs"))
     }
 
-    /// Processor and kernel, for a sentence.
+    /// Returns the processor, core count and kernel version on one line.
     #[must_use]
-    pub fn in_short(&self) -> String {
+    pub fn summary(&self) -> String {
         format!("{}, {} cores, Linux {}", self.processor, self.cores, self.kernel)
     }
 }
@@ -72,11 +77,11 @@ fn read(path: &str) -> String {
     fs::read_to_string(path).unwrap_or_default()
 }
 
-/// The mount that holds `path`: the longest mount point that is a prefix of it.
+/// Returns the `/proc/self/mounts` entry with the longest mount point that contains `path`.
 fn filesystem(path: &std::path::Path) -> String {
-    // It may be still to be made.
+    // The path may not exist yet, so use its nearest existing ancestor.
     let path = std::path::absolute(path).unwrap_or_default();
-    let path = path.ancestors().find_map(|place| place.canonicalize().ok()).unwrap_or_default();
+    let path = path.ancestors().find_map(|ancestor| ancestor.canonicalize().ok()).unwrap_or_default();
     let mounts = read("/proc/self/mounts");
     let of = |line: &str| {
         let words: Vec<&str> = line.split_ascii_whitespace().take(4).collect();
@@ -91,16 +96,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_machine_has_cores_memory_and_a_filesystem() {
-        let host = Host::look(std::path::Path::new("."));
+    fn detects_cores_memory_and_filesystem() {
+        let host = HostInfo::detect(std::path::Path::new("."));
         assert!(host.cores >= 1 && host.memory_gib > 0.1);
         assert!(!host.kernel.is_empty() && !host.filesystem.is_empty());
     }
 
     #[test]
-    fn data_in_memory_is_known_before_its_folder_is_made() {
-        let look = |path: &str| Host::look(std::path::Path::new(path));
-        assert_eq!(look("not/made").filesystem, look(".").filesystem);
-        assert!(look("/dev/shm/not/made").has_data_in_memory() && !look("/proc").has_data_in_memory());
+    fn detects_tmpfs_for_a_path_that_does_not_exist() {
+        let detect = |path: &str| HostInfo::detect(std::path::Path::new(path));
+        assert_eq!(detect("not/made").filesystem, detect(".").filesystem);
+        assert!(detect("/dev/shm/not/made").has_data_in_memory() && !detect("/proc").has_data_in_memory());
     }
 }

@@ -1,24 +1,70 @@
-//! An open-loop load generator for streamcast servers and their peers.
+//! An open-loop load generator for streamcast and comparable servers (Redis, NATS JetStream, Nchan).
 //!
-//! One thread on a core of its own publishes on schedule, reads thousands of subscribers, and counts latency from
-//! the time a row was *due*, so a server that stalls cannot hide it. See `README.md` for scenarios and peers.
+//! One pinned thread publishes rows on a fixed schedule and reads thousands of subscriber connections. Latency is
+//! measured from each row's scheduled send time, which avoids coordinated omission. `perf/README.md` describes the
+//! command line, the scenario files and the peer scripts.
+//!
+//! The library exports:
+//!
+//! - [`run_cli`], the entry point of the `streamcast-perf` binary;
+//! - [`Scenario`] and its case types, which define the keys of a scenario file;
+//! - [`RunResult`] and its parts, which define the result file format;
+//! - [`ServerUnderTest`] and [`AgentClient`], which start and monitor a server on another machine.
+//!
+//! ```
+//! use streamcast_perf::Scenario;
+//!
+//! let text = r#"
+//!     name = "example"
+//!     title = "Ten subscribers"
+//!     peers = ["streamcast-uring"]
+//!
+//!     [[case]]
+//!     kind = "fanout"
+//!     name = "small"
+//!     subscribers = 10
+//!     rate = 100.0
+//! "#;
+//! let scenario = Scenario::parse(text, "example.toml".into())?;
+//! assert_eq!(scenario.cases[0].name(), "small");
+//! # Ok::<(), streamcast_perf::ScenarioError>(())
+//! ```
 
-pub mod affinity;
-pub mod agent;
-pub mod cells;
-pub mod clock;
-pub mod distance;
-pub mod host;
-pub mod load;
-pub mod meanwhile;
-pub mod net;
-pub mod record;
-pub mod report;
-pub mod results;
-pub mod row;
-pub mod run;
-pub mod scenario;
-pub mod schedule;
-pub mod server;
-pub mod strangers;
-pub mod wire;
+#![warn(missing_docs, unreachable_pub)]
+
+mod affinity;
+mod agent;
+mod cases;
+mod cli;
+mod clock;
+mod host;
+mod latency;
+mod load;
+mod net;
+mod report;
+mod results;
+mod row;
+mod run;
+mod scenario;
+mod schedule;
+mod server;
+mod wire;
+
+pub use cli::run_cli;
+pub use host::HostInfo;
+pub use latency::LatencyDistribution;
+pub use net::http::HttpError;
+pub use net::tls::TlsError;
+pub use net::websocket::FrameError;
+pub use results::{CaseOutcome, LadderStep, ResultFileError, RunResult, RunSettings, SkippedCase};
+pub use row::{ColumnSpec, RowError};
+pub use scenario::{
+    BenchmarkCase, DisturbanceCase, FanoutCase, FilterSpec, FsyncCase, IdleCase, IngestCase, LakeOptions,
+    MaintenanceCase, OpenTableCase, OverviewChart, PerformanceTarget, PublishCase, RateLadderCase, ReplayCase,
+    Scenario, ScenarioError, SendBaselineCase, SourceFormat, SteadyStateCase, StreamOptions, TargetBaseline,
+};
+pub use server::{
+    AgentClient, AgentError, AgentFailure, CpuUsage, MemoryUsage, OfflineCommandError, PeerError, ServerError,
+    ServerStartRequest, ServerUnderTest,
+};
+pub use wire::WireError;

@@ -1,149 +1,174 @@
-//! Result files: everything a report needs, as JSON.
+//! The JSON result file format.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::host::Host;
-use crate::record::Distribution;
-use crate::scenario::{Scenario, Work};
+use crate::host::HostInfo;
+use crate::latency::LatencyDistribution;
+use crate::scenario::{BenchmarkCase, Scenario};
 
-/// Version of the result format.
-pub const FORMAT: u32 = 1;
+/// Version of the result file format.
+pub(crate) const FORMAT: u32 = 1;
 
-/// The figure of every outcome that tells how far the cores were from each other: nanoseconds in which a cache line went from
-/// the server's first core to the farthest core in use and back, before or after, or to the generator's in most looks in between,
-/// whichever was longest.
-pub const CORE_ROUND_TRIP: &str = "core_round_trip_ns";
+/// Name of the CPU steal figure: the percentage of a case's duration, setup included, for which the hypervisor withheld
+/// the server's and generator's cores.
+pub(crate) const STOLEN: &str = "stolen_pct";
 
-/// The figure of every outcome that tells for how much of the time the host of a virtual machine did not let its cores work that
-/// were measured: percent, preparations included.
-pub const STOLEN: &str = "stolen_pct";
+/// Minimum fraction of the offered deliveries that must arrive within the window for a rate to count as sustained.
+pub(crate) const MIN_DELIVERED_FRACTION: f64 = 0.97;
 
-/// Share of the offered deliveries that must arrive within a window.
-pub const KEPT_UP: f64 = 0.97;
-
-/// One run of one scenario.
+/// Contents of a result file: one run of one scenario.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Run {
+pub struct RunResult {
+    /// Version of the result file format.
     pub format: u32,
-    /// Seconds since 1970.
+    /// Unix time in seconds at which the result was written.
     pub started_s: u64,
+    /// Command line that produced the result.
     pub command: String,
+    /// Core assignment and generator options.
     pub settings: RunSettings,
-    /// The server's machine.
-    pub host: Host,
-    /// The generator's, if that is another one.
+    /// Machine that ran the server.
+    pub host: HostInfo,
+    /// Machine that ran the generator, if different from the server's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub generator_host: Option<Host>,
+    pub generator_host: Option<HostInfo>,
+    /// The scenario as it was run, including command-line overrides.
     pub scenario: Scenario,
-    pub outcomes: Vec<Outcome>,
-    /// Cases that could not be measured, and why.
-    pub skipped: Vec<Skipped>,
+    /// One entry per measured case, peer and repeat.
+    pub outcomes: Vec<CaseOutcome>,
+    /// Cases that could not be measured, with the reasons.
+    pub skipped: Vec<SkippedCase>,
 }
 
-/// How the machine was shared out.
+/// Core assignment and generator options of a run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct RunSettings {
+    /// Cores that the server is pinned to.
     pub server_cores: Vec<usize>,
+    /// Cores that the generator is pinned to.
     pub generator_cores: Vec<usize>,
-    /// Whether the generator looked at its sockets all the time instead of sleeping between messages.
+    /// Whether the generator busy-polled its sockets instead of blocking.
     pub spin: bool,
+    /// Maximum bytes per socket read.
     pub read_bytes: usize,
-    /// Factor on all times; 1 is as in the scenario.
+    /// Multiplier applied to the scenario's durations.
     pub time_scale: f64,
 }
 
-/// A case that was not measured.
+/// A case that produced no result for a peer, because it is unsupported or failed.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Skipped {
+pub struct SkippedCase {
+    /// Name of the skipped case.
     pub case: String,
+    /// Name of the peer it was skipped for.
     pub peer: String,
+    /// Error message explaining why the case was skipped.
     pub why: String,
 }
 
-/// What one peer did in one case.
+/// Measurements of one repeat of one case on one peer.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
-pub struct Outcome {
+pub struct CaseOutcome {
+    /// Name of the measured case.
     pub case: String,
+    /// Name of the measured peer.
     pub peer: String,
+    /// Server version reported by the peer script.
     pub version: String,
-    /// Which of the repeats this was, from 1.
+    /// Repeat number, starting at 1.
     pub repeat: u32,
-    /// Numbers by name; the unit is the end of the name.
+    /// Measured values by name. The name's suffix is the unit, as in `p99_ms`.
     pub figures: BTreeMap<String, f64>,
+    /// Latency distributions, used for plots.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub distributions: Vec<Distribution>,
+    pub distributions: Vec<LatencyDistribution>,
+    /// The steps of a `ladder` case, in the order they ran.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub steps: Vec<Step>,
-    /// What makes the figures doubtful: messages lost or out of order, connections dropped, frames refused.
+    pub steps: Vec<LadderStep>,
+    /// Problems that make the figures unreliable, such as lost or reordered messages, dropped connections or rejected
+    /// requests.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<String>,
 }
 
-/// One step of a ladder.
+/// Measurements at one offered rate of a `ladder` case.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Step {
+pub struct LadderStep {
+    /// Deliveries per second that the publish rate should produce.
     pub offered_per_s: f64,
+    /// Deliveries per second received within the window.
     pub delivered_per_s: f64,
+    /// Median latency in milliseconds.
     pub p50_ms: f64,
+    /// 99th percentile latency in milliseconds.
     pub p99_ms: f64,
-    /// Older files do not have it.
+    /// 99.9th percentile latency in milliseconds; absent in older result files.
     pub p999_ms: Option<f64>,
+    /// Maximum latency in milliseconds.
     pub max_ms: f64,
+    /// Server CPU time per delivery, in nanoseconds.
     pub cpu_ns_per_frame: f64,
+    /// Server CPU usage in percent of one core.
     pub server_busy_pct: f64,
+    /// Percentage of the window in which the generator had work.
     pub generator_busy_pct: f64,
+    /// Whether all rows arrived at the offered rate and within the p99 limit.
     pub sustained: bool,
-    /// Why it was not sustained.
+    /// Reason why the rate was not sustained.
     pub why: Option<String>,
 }
 
-impl Outcome {
-    /// An empty outcome.
+impl CaseOutcome {
+    /// Creates an outcome without figures for the first repeat.
     #[must_use]
     pub fn new(case: &str, peer: &str) -> Self {
         Self { case: case.to_owned(), peer: peer.to_owned(), repeat: 1, ..Self::default() }
     }
 
-    /// Sets one figure; figures that are no number are left out.
+    /// Sets a figure. NaN and infinite values are ignored.
     pub fn set(&mut self, name: &str, value: f64) {
         if value.is_finite() {
             self.figures.insert(name.to_owned(), value);
         }
     }
 
-    /// Figures that say less of the server than of what was around it.
+    /// Returns warnings for results that were limited by the generator or the machine instead of the server.
     #[must_use]
-    pub fn limits(&self) -> Vec<String> {
+    pub fn bottleneck_warnings(&self) -> Vec<String> {
         const BUSY_PCT: f64 = 95.0;
-        let mut limits = Vec::new();
+        let mut bottleneck_warnings = Vec::new();
         if self.figures.get("connect_generator_busy_pct").is_some_and(|busy| *busy > BUSY_PCT) {
-            limits.push("the generator could make no more connects".to_owned());
+            bottleneck_warnings.push("the connection rate was limited by the generator".to_owned());
         }
         if self.steps.is_empty() && self.figures.get("generator_busy_pct").is_some_and(|busy| *busy > BUSY_PCT) {
-            limits.push("the generator was busy nearly all the time".to_owned());
+            bottleneck_warnings.push("generator utilization was above 95 %".to_owned());
         }
         let sustained = self.steps.iter().filter(|step| step.sustained);
-        let Some(best) = sustained.max_by(|a, b| a.offered_per_s.total_cmp(&b.offered_per_s)) else { return limits };
-        let failed: Vec<&Step> = self.steps.iter().filter(|step| step.offered_per_s > best.offered_per_s).collect();
+        let Some(best) = sustained.max_by(|a, b| a.offered_per_s.total_cmp(&b.offered_per_s)) else {
+            return bottleneck_warnings;
+        };
+        let failed: Vec<&LadderStep> =
+            self.steps.iter().filter(|step| step.offered_per_s > best.offered_per_s).collect();
         if best.generator_busy_pct > BUSY_PCT
             || (!failed.is_empty() && failed.iter().all(|step| step.generator_busy_pct > BUSY_PCT))
         {
-            limits.push("the generator could read no more".to_owned());
+            bottleneck_warnings.push("the delivery rate was limited by the generator".to_owned());
         } else if !failed.is_empty()
             && failed.iter().all(|step| step.server_busy_pct.max(step.generator_busy_pct) < 50.0)
         {
-            limits.push(
-                "neither the server nor the generator was busy where it ended: something else stood still".to_owned(),
+            bottleneck_warnings.push(
+                "server and generator were mostly idle in the failed steps, which indicates an external stall"
+                    .to_owned(),
             );
         }
-        limits
+        bottleneck_warnings
     }
 
-    /// Sets p50, p99, p99.9 and max in milliseconds, each behind `prefix`, and keeps the whole distribution.
-    pub fn set_distribution(&mut self, prefix: &str, distribution: Distribution) {
+    /// Stores the distribution and sets the figures `{prefix}p50_ms`, `p99_ms`, `p999_ms` and `max_ms`.
+    pub fn set_distribution(&mut self, prefix: &str, distribution: LatencyDistribution) {
         if distribution.count > 0 {
             for (name, us) in [
                 ("p50_ms", distribution.p50_us),
@@ -158,88 +183,103 @@ impl Outcome {
     }
 }
 
-/// Why a result file cannot be used.
+/// Error reading or writing a result file.
 #[derive(Debug, thiserror::Error)]
-pub enum ResultError {
+pub enum ResultFileError {
+    /// The file or its directory could not be written.
     #[error("cannot write {0}: {1}")]
     Write(PathBuf, std::io::Error),
+    /// The file or directory could not be read.
     #[error("cannot read {0}: {1}")]
     Read(PathBuf, std::io::Error),
+    /// The file is not valid result JSON.
     #[error("{0} is not a result file: {1}")]
     Parse(PathBuf, serde_json::Error),
+    /// The file has an unsupported format version.
     #[error("{0} has format {1}; this program reads {FORMAT}")]
     Format(PathBuf, u32),
-    #[error("{0} holds no result files")]
+    /// The directory contains no `.json` files.
+    #[error("{0} contains no result files")]
     Empty(PathBuf),
 }
 
-impl Run {
-    /// Writes the run to `folder`, in a file called after the scenario; returns its path.
+impl RunResult {
+    /// Writes the result to `<directory>/<scenario name>.json` and returns that path.
     ///
     /// # Errors
-    /// When the file cannot be written.
-    pub fn save(&self, folder: &Path) -> Result<PathBuf, ResultError> {
-        let path = folder.join(format!("{}.json", self.scenario.name));
-        let fail = |error| ResultError::Write(path.clone(), error);
-        std::fs::create_dir_all(folder).map_err(fail)?;
+    ///
+    /// Fails if the file cannot be written.
+    pub fn save(&self, directory: &Path) -> Result<PathBuf, ResultFileError> {
+        let path = directory.join(format!("{}.json", self.scenario.name));
+        let fail = |error| ResultFileError::Write(path.clone(), error);
+        std::fs::create_dir_all(directory).map_err(fail)?;
         let text = serde_json::to_string_pretty(self).map_err(|error| fail(error.into()))?;
         std::fs::write(&path, text + "\n").map_err(fail)?;
         Ok(path)
     }
 
-    /// Reads one result file.
+    /// Reads a result file.
     ///
     /// # Errors
-    /// When it cannot be read or is not a result file of this format.
-    pub fn load(path: &Path) -> Result<Self, ResultError> {
-        let text = std::fs::read_to_string(path).map_err(|error| ResultError::Read(path.to_owned(), error))?;
-        let run: Self = serde_json::from_str(&text).map_err(|error| ResultError::Parse(path.to_owned(), error))?;
-        if run.format == FORMAT { Ok(run) } else { Err(ResultError::Format(path.to_owned(), run.format)) }
+    ///
+    /// Fails if the file is unreadable, is invalid or has another format version.
+    pub fn load(path: &Path) -> Result<Self, ResultFileError> {
+        let text = std::fs::read_to_string(path).map_err(|error| ResultFileError::Read(path.to_owned(), error))?;
+        let run: Self = serde_json::from_str(&text).map_err(|error| ResultFileError::Parse(path.to_owned(), error))?;
+        if run.format == FORMAT { Ok(run) } else { Err(ResultFileError::Format(path.to_owned(), run.format)) }
     }
 
-    /// Reads every result file of `folder`, in the order of their names.
+    /// Reads all `.json` files in `directory`, sorted by name.
     ///
     /// # Errors
-    /// When there is none, or one cannot be read.
-    pub fn load_folder(folder: &Path) -> Result<Vec<Self>, ResultError> {
-        let entries = std::fs::read_dir(folder).map_err(|error| ResultError::Read(folder.to_owned(), error))?;
+    ///
+    /// Fails if there are none or one cannot be loaded.
+    pub fn load_directory(directory: &Path) -> Result<Vec<Self>, ResultFileError> {
+        let entries =
+            std::fs::read_dir(directory).map_err(|error| ResultFileError::Read(directory.to_owned(), error))?;
         let mut paths: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
         paths.retain(|path| path.extension().is_some_and(|extension| extension == "json"));
         paths.sort();
         if paths.is_empty() {
-            return Err(ResultError::Empty(folder.to_owned()));
+            return Err(ResultFileError::Empty(directory.to_owned()));
         }
         paths.iter().map(|path| Self::load(path)).collect()
     }
 
-    /// The median over repeats of a figure.
+    /// Returns the median of a figure over all repeats.
     #[must_use]
     pub fn figure(&self, case: &str, peer: &str, figure: &str) -> Option<f64> {
-        let of = |outcome: &&Outcome| outcome.case == case && outcome.peer == peer;
+        let of = |outcome: &&CaseOutcome| outcome.case == case && outcome.peer == peer;
         median(self.outcomes.iter().filter(of).filter_map(|outcome| outcome.figures.get(figure).copied()).collect())
     }
 
-    /// What makes the figures of an outcome doubtful.
-    pub fn doubts<'r>(&self, outcome: &'r Outcome) -> impl Iterator<Item = &'r str> {
-        let is_behind = |case: &Work| match (case, outcome.figures.get("deliveries_per_s")) {
-            (Work::Floor(floor), Some(delivered)) if floor.name == outcome.case => {
-                *delivered < KEPT_UP * floor.rate * floor.subscribers as f64 * f64::from(floor.frames_per_send)
+    /// Returns an outcome's problems, plus one if it is a `floor` case that did not sustain its configured rate.
+    pub fn problems_of<'r>(&self, outcome: &'r CaseOutcome) -> impl Iterator<Item = &'r str> {
+        let is_behind = |case: &BenchmarkCase| match (case, outcome.figures.get("deliveries_per_s")) {
+            (BenchmarkCase::Floor(floor), Some(delivered)) if floor.name == outcome.case => {
+                *delivered
+                    < MIN_DELIVERED_FRACTION * floor.rate * floor.subscribers as f64 * f64::from(floor.frames_per_send)
             }
             _ => false,
         };
-        let behind = self.scenario.cases.iter().any(is_behind).then_some("plain sends do not keep up with this rate");
+        let behind = self
+            .scenario
+            .cases
+            .iter()
+            .any(is_behind)
+            .then_some("the send baseline did not sustain the configured rate");
         outcome.problems.iter().map(String::as_str).chain(behind)
     }
 
-    /// Whether there is any in a repeat of a case on a peer, or one of them came to no outcome.
+    /// Whether any repeat of a case on a peer had a problem or was skipped.
     #[must_use]
     pub fn is_in_doubt(&self, case: &str, peer: &str) -> bool {
         let mut outcomes = self.outcomes.iter().filter(|outcome| outcome.case == case && outcome.peer == peer);
-        outcomes.any(|outcome| self.doubts(outcome).next().is_some())
+        outcomes.any(|outcome| self.problems_of(outcome).next().is_some())
             || self.skipped.iter().any(|skipped| skipped.case == case && skipped.peer == peer)
     }
 
-    /// A figure divided by another, each told by its case, peer and name, for every repeat that has both.
+    /// Returns `figure / to` for each repeat that has both. Each is given as (case, peer, figure name).
     #[must_use]
     pub fn ratios(&self, figure: (&str, &str, &str), to: (&str, &str, &str)) -> Vec<f64> {
         let of = |(case, peer, figure): (&str, &str, &str), repeat: u32| {
@@ -251,9 +291,9 @@ impl Run {
     }
 }
 
-/// The middle value, or the mean of the two.
+/// Returns the median, or `None` if `values` is empty.
 #[must_use]
-pub fn median(mut values: Vec<f64>) -> Option<f64> {
+pub(crate) fn median(mut values: Vec<f64>) -> Option<f64> {
     values.sort_by(f64::total_cmp);
     let middle = values.len() / 2;
     match values.len() {
@@ -275,8 +315,8 @@ mod tests {
     }
 
     #[test]
-    fn figures_that_are_no_numbers_are_left_out() {
-        let mut outcome = Outcome::new("c", "p");
+    fn nan_figures_are_ignored() {
+        let mut outcome = CaseOutcome::new("c", "p");
         outcome.set("x", f64::NAN);
         outcome.set("y", 1.0);
         assert_eq!(outcome.figures.len(), 1);

@@ -1,39 +1,64 @@
-//! The rows a load is made of: columns with a way to fill each, written as JSON text.
+//! Generation of synthetic JSON rows from column specifications.
 
 use memchr::memmem::Finder;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
-/// One column of a row.
+/// A column of the generated rows and the rule that fills it (`[[columns]]` in a scenario file).
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "fill", rename_all = "snake_case", deny_unknown_fields)]
-pub enum Column {
-    /// When the row was due, in nanoseconds of `CLOCK_MONOTONIC`: what latency is counted from.
-    Stamp { name: String },
-    /// The row's number within the run.
-    Index { name: String },
-    /// An integer that goes round: `(index * step / every) % of`.
-    Cycle {
+pub enum ColumnSpec {
+    /// The row's scheduled send time in `CLOCK_MONOTONIC` nanoseconds. Latency is measured from this value.
+    Stamp {
+        /// Column name, made of letters, digits and `_`.
         name: String,
+    },
+    /// The row's sequence number within the run.
+    Index {
+        /// Column name, made of letters, digits and `_`.
+        name: String,
+    },
+    /// A cycling integer: `(index * step / every) % of`.
+    Cycle {
+        /// Column name, made of letters, digits and `_`.
+        name: String,
+        /// Number of distinct values.
         of: u64,
+        /// Divisor that slows the cycle. Default 1.
         #[serde(default = "one")]
         every: u64,
+        /// Multiplier applied to the row index. Default 1.
         #[serde(default = "one")]
         step: u64,
     },
-    /// A string that goes round, such as `S007`.
-    Label { name: String, prefix: String, of: u64 },
-    /// A price with two digits after the point, between 50 and 150.
-    Price { name: String },
-    /// A constant string of so many bytes.
-    Text { name: String, bytes: usize },
+    /// A cycling string: `prefix` followed by `index % of`, such as `S007`.
+    Label {
+        /// Column name, made of letters, digits and `_`.
+        name: String,
+        /// Text in front of the zero-padded number.
+        prefix: String,
+        /// Number of distinct values.
+        of: u64,
+    },
+    /// A price between 50 and 150 with two decimal places.
+    Price {
+        /// Column name, made of letters, digits and `_`.
+        name: String,
+    },
+    /// A constant string of length `bytes`.
+    Text {
+        /// Column name, made of letters, digits and `_`.
+        name: String,
+        /// Length of the string in bytes.
+        bytes: usize,
+    },
 }
 
 fn one() -> u64 {
     1
 }
 
-impl Column {
+impl ColumnSpec {
     fn name(&self) -> &str {
         match self {
             Self::Stamp { name }
@@ -54,51 +79,57 @@ impl Column {
     }
 }
 
-/// The default row: a trade whose frame on the wire is about 120 bytes.
+/// Returns the default columns: a trade record of about 120 bytes per WebSocket frame.
 #[must_use]
-pub fn trade() -> Vec<Column> {
+pub(crate) fn trade() -> Vec<ColumnSpec> {
     vec![
-        Column::Stamp { name: "event_ts".into() },
-        Column::Label { name: "symbol".into(), prefix: "S".into(), of: 100 },
-        Column::Label { name: "venue".into(), prefix: "X".into(), of: 4 },
-        Column::Price { name: "price".into() },
-        Column::Cycle { name: "size".into(), of: 1000, every: 1, step: 7 },
-        Column::Index { name: "id".into() },
+        ColumnSpec::Stamp { name: "event_ts".into() },
+        ColumnSpec::Label { name: "symbol".into(), prefix: "S".into(), of: 100 },
+        ColumnSpec::Label { name: "venue".into(), prefix: "X".into(), of: 4 },
+        ColumnSpec::Price { name: "price".into() },
+        ColumnSpec::Cycle { name: "size".into(), of: 1000, every: 1, step: 7 },
+        ColumnSpec::Index { name: "id".into() },
     ]
 }
 
-/// What is wrong with a row's columns.
+/// Error in a scenario's column list.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum RowError {
+    /// The number of `stamp` columns is not one.
     #[error("a row needs exactly one column with fill = \"stamp\", not {0}")]
-    Stamps(usize),
-    #[error("column `{0}` is there twice")]
-    Twice(String),
+    StampCount(usize),
+    /// Two columns have the same name.
+    #[error("duplicate column `{0}`")]
+    DuplicateName(String),
+    /// A column's `of` or `every` is zero.
     #[error("column `{0}`: `of` and `every` must be at least 1")]
     Zero(String),
+    /// A column name is empty or has an invalid character.
     #[error("column name `{0}` must be letters, digits and `_`")]
     Name(String),
+    /// A label prefix has an invalid character.
     #[error("column `{0}`: a prefix must be letters, digits and `_`")]
     Prefix(String),
 }
 
-/// Writes rows. Everything that never changes is prepared text.
+/// Serializes generated rows as JSON, using precomputed text for the constant parts.
 #[derive(Debug, Clone)]
-pub struct RowWriter {
-    parts: Vec<(Vec<u8>, Column)>,
+pub(crate) struct RowWriter {
+    parts: Vec<(Vec<u8>, ColumnSpec)>,
     close: Vec<u8>,
-    stamps: NumberReader,
-    columns: Vec<Column>,
+    stamps: IntegerColumnReader,
+    columns: Vec<ColumnSpec>,
 }
 
 impl RowWriter {
-    /// A writer for rows of `columns`, in this order.
+    /// Creates a writer for rows with the given columns, in order.
     ///
     /// # Errors
-    /// When the columns do not make a row that can carry a load; see [`RowError`].
-    pub fn new(columns: &[Column]) -> Result<Self, RowError> {
-        let stamps: Vec<_> = columns.iter().filter(|column| matches!(column, Column::Stamp { .. })).collect();
-        let [stamp] = stamps[..] else { return Err(RowError::Stamps(stamps.len())) };
+    ///
+    /// Fails if the column list is invalid; see [`RowError`].
+    pub(crate) fn new(columns: &[ColumnSpec]) -> Result<Self, RowError> {
+        let stamps: Vec<_> = columns.iter().filter(|column| matches!(column, ColumnSpec::Stamp { .. })).collect();
+        let [stamp] = stamps[..] else { return Err(RowError::StampCount(stamps.len())) };
         let mut parts = Vec::new();
         let mut text = b"{".to_vec();
         for (at, column) in columns.iter().enumerate() {
@@ -108,7 +139,7 @@ impl RowWriter {
             }
             text.extend_from_slice(format!("\"{}\":", column.name()).as_bytes());
             match column {
-                Column::Text { bytes, .. } => {
+                ColumnSpec::Text { bytes, .. } => {
                     text.push(b'"');
                     text.extend((0..*bytes).map(|at| b'a' + (at % 26) as u8));
                     text.push(b'"');
@@ -117,22 +148,22 @@ impl RowWriter {
             }
         }
         text.push(b'}');
-        Ok(Self { parts, close: text, stamps: NumberReader::of(stamp.name()), columns: columns.to_vec() })
+        Ok(Self { parts, close: text, stamps: IntegerColumnReader::of(stamp.name()), columns: columns.to_vec() })
     }
 
-    /// Appends the row with number `index`, due at `stamp_ns`.
-    pub fn write(&self, out: &mut Vec<u8>, index: u64, stamp_ns: u64) {
+    /// Appends row number `index` with the timestamp `stamp_ns`.
+    pub(crate) fn write(&self, out: &mut Vec<u8>, index: u64, stamp_ns: u64) {
         let mut digits = itoa::Buffer::new();
         for (text, column) in &self.parts {
             out.extend_from_slice(text);
             match column {
-                Column::Stamp { .. } => out.extend_from_slice(digits.format(stamp_ns).as_bytes()),
-                Column::Index { .. } => out.extend_from_slice(digits.format(index).as_bytes()),
-                Column::Cycle { of, every, step, .. } => {
+                ColumnSpec::Stamp { .. } => out.extend_from_slice(digits.format(stamp_ns).as_bytes()),
+                ColumnSpec::Index { .. } => out.extend_from_slice(digits.format(index).as_bytes()),
+                ColumnSpec::Cycle { of, every, step, .. } => {
                     let value = index.wrapping_mul(*step) / every % of;
                     out.extend_from_slice(digits.format(value).as_bytes());
                 }
-                Column::Label { prefix, of, .. } => {
+                ColumnSpec::Label { prefix, of, .. } => {
                     out.push(b'"');
                     out.extend_from_slice(prefix.as_bytes());
                     let value = index % of;
@@ -144,54 +175,54 @@ impl RowWriter {
                     out.extend_from_slice(digits.format(value).as_bytes());
                     out.push(b'"');
                 }
-                Column::Price { .. } => push_price(out, index, &mut digits),
-                Column::Text { .. } => {}
+                ColumnSpec::Price { .. } => push_price(out, index, &mut digits),
+                ColumnSpec::Text { .. } => {}
             }
         }
         out.extend_from_slice(&self.close);
     }
 
-    /// The JSON Schema of a stream of these rows (wire.md section 12).
+    /// Returns the JSON Schema that declares a stream of these rows.
     #[must_use]
-    pub fn schema(&self) -> Value {
+    pub(crate) fn schema(&self) -> Value {
         let properties: Map<String, Value> = self
             .columns
             .iter()
             .map(|column| (column.name().to_owned(), json!({ "type": column.json_type() })))
             .collect();
-        let required: Vec<&str> = self.columns.iter().map(Column::name).collect();
+        let required: Vec<&str> = self.columns.iter().map(ColumnSpec::name).collect();
         json!({ "type": "object", "properties": properties, "required": required })
     }
 
-    /// A reader of the stamps that this writer writes.
+    /// Returns a reader for the timestamp column.
     #[must_use]
-    pub fn stamps(&self) -> NumberReader {
+    pub(crate) fn stamps(&self) -> IntegerColumnReader {
         self.stamps.clone()
     }
 }
 
-fn check(column: &Column, before: &[Column]) -> Result<(), RowError> {
+fn check(column: &ColumnSpec, before: &[ColumnSpec]) -> Result<(), RowError> {
     let plain = |text: &str| text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
     let name = column.name();
     if name.is_empty() || !plain(name) {
         return Err(RowError::Name(name.to_owned()));
     }
     if before.iter().any(|other| other.name() == name) {
-        return Err(RowError::Twice(name.to_owned()));
+        return Err(RowError::DuplicateName(name.to_owned()));
     }
     match column {
-        Column::Cycle { of, every, .. } if *of == 0 || *every == 0 => Err(RowError::Zero(name.to_owned())),
-        Column::Label { of: 0, .. } => Err(RowError::Zero(name.to_owned())),
-        Column::Label { prefix, .. } if !plain(prefix) => Err(RowError::Prefix(name.to_owned())),
+        ColumnSpec::Cycle { of, every, .. } if *of == 0 || *every == 0 => Err(RowError::Zero(name.to_owned())),
+        ColumnSpec::Label { of: 0, .. } => Err(RowError::Zero(name.to_owned())),
+        ColumnSpec::Label { prefix, .. } if !plain(prefix) => Err(RowError::Prefix(name.to_owned())),
         _ => Ok(()),
     }
 }
 
-/// 50.01 to 149.99, never a whole number, so that the text is the same in every JSON dialect.
+/// Appends a price from 50.01 to 149.99. It is never a whole number, so every JSON serializer prints it the same way.
 fn push_price(out: &mut Vec<u8>, index: u64, digits: &mut itoa::Buffer) {
     let cents = 5_000 + index.wrapping_mul(37) % 10_000;
     let tail = cents % 100;
-    // A last digit of zero would be dropped by a server that prints the shortest form.
+    // Avoid a trailing zero, which a server that prints the shortest float form would drop.
     let tail = if tail.is_multiple_of(10) { tail + 1 } else { tail };
     out.extend_from_slice(digits.format(cents / 100).as_bytes());
     out.push(b'.');
@@ -201,30 +232,30 @@ fn push_price(out: &mut Vec<u8>, index: u64, digits: &mut itoa::Buffer) {
     out.extend_from_slice(digits.format(tail).as_bytes());
 }
 
-/// Finds the whole number of one column in any message that holds a row's text.
+/// Extracts an integer column from a serialized row by substring search, without parsing the JSON.
 #[derive(Debug, Clone)]
-pub struct NumberReader {
+pub(crate) struct IntegerColumnReader {
     finder: Finder<'static>,
 }
 
-impl NumberReader {
-    /// A reader of the column with this name.
+impl IntegerColumnReader {
+    /// Creates a reader for the named column.
     #[must_use]
-    pub fn of(column: &str) -> Self {
+    pub(crate) fn of(column: &str) -> Self {
         Self { finder: Finder::new(&format!("\"{column}\":")).into_owned() }
     }
 
-    /// The number in `message`; `None` if there is none.
+    /// Returns the column's value in `message`, or `None` if it is missing or not an unsigned integer.
     #[must_use]
-    pub fn read(&self, message: &[u8]) -> Option<u64> {
+    pub(crate) fn read(&self, message: &[u8]) -> Option<u64> {
         let at = self.finder.find(message)? + self.finder.needle().len();
         leading_number(&message[at..])
     }
 }
 
-/// The decimal number that `text` begins with.
+/// Parses the unsigned decimal number at the start of `text`.
 #[must_use]
-pub fn leading_number(text: &[u8]) -> Option<u64> {
+pub(crate) fn leading_number(text: &[u8]) -> Option<u64> {
     let mut value = 0u64;
     let mut count = 0;
     for digit in text.iter().map(|byte| byte.wrapping_sub(b'0')).take_while(|digit| *digit < 10) {
@@ -272,9 +303,9 @@ mod tests {
     #[test]
     fn cycles_and_text() {
         let columns = [
-            Column::Stamp { name: "t".into() },
-            Column::Cycle { name: "c".into(), of: 10, every: 3, step: 1 },
-            Column::Text { name: "x".into(), bytes: 4 },
+            ColumnSpec::Stamp { name: "t".into() },
+            ColumnSpec::Cycle { name: "c".into(), of: 10, every: 3, step: 1 },
+            ColumnSpec::Text { name: "x".into(), bytes: 4 },
         ];
         let writer = RowWriter::new(&columns).unwrap();
         assert_eq!(text(&writer, 31, 9), r#"{"t":9,"c":0,"x":"abcd"}"#);
@@ -283,14 +314,14 @@ mod tests {
     }
 
     #[test]
-    fn bad_columns_are_refused() {
-        let stamp = Column::Stamp { name: "t".into() };
-        let twice = [stamp.clone(), Column::Price { name: "t".into() }];
-        assert_eq!(RowWriter::new(&[]).unwrap_err(), RowError::Stamps(0));
-        assert_eq!(RowWriter::new(&twice).unwrap_err(), RowError::Twice("t".into()));
-        let zero = [stamp.clone(), Column::Cycle { name: "c".into(), of: 0, every: 1, step: 1 }];
+    fn invalid_columns_are_rejected() {
+        let stamp = ColumnSpec::Stamp { name: "t".into() };
+        let twice = [stamp.clone(), ColumnSpec::Price { name: "t".into() }];
+        assert_eq!(RowWriter::new(&[]).unwrap_err(), RowError::StampCount(0));
+        assert_eq!(RowWriter::new(&twice).unwrap_err(), RowError::DuplicateName("t".into()));
+        let zero = [stamp.clone(), ColumnSpec::Cycle { name: "c".into(), of: 0, every: 1, step: 1 }];
         assert_eq!(RowWriter::new(&zero).unwrap_err(), RowError::Zero("c".into()));
-        let name = [stamp, Column::Price { name: "a b".into() }];
+        let name = [stamp, ColumnSpec::Price { name: "a b".into() }];
         assert_eq!(RowWriter::new(&name).unwrap_err(), RowError::Name("a b".into()));
     }
 }

@@ -1,12 +1,11 @@
-//! The program itself: a run from scenario to report, and peers that are not there.
+//! End-to-end tests of the `streamcast-perf` binary: runs, reports, the remote agent and error messages.
 
 use std::net::{Ipv4Addr, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Output};
 
-use streamcast_perf::results::Run;
-use streamcast_perf::server::{Agent, Server, StartRequest};
+use streamcast_perf::{AgentClient, RunResult, ServerStartRequest, ServerUnderTest};
 
 const SCENARIO: &str = r#"
 name = "small"
@@ -55,21 +54,21 @@ at_most = 1.0
 
 const PROGRAM: &str = env!("CARGO_BIN_EXE_streamcast-perf");
 
-fn perf(folder: &Path, arguments: &[&str]) -> Output {
-    Command::new(PROGRAM).current_dir(folder).args(arguments).output().unwrap()
+fn perf(directory: &Path, arguments: &[&str]) -> Output {
+    Command::new(PROGRAM).current_dir(directory).args(arguments).output().unwrap()
 }
 
-fn script(folder: &Path, name: &str, text: &str) {
-    let path = folder.join("peers").join(name);
-    std::fs::create_dir_all(folder.join("peers")).unwrap();
+fn script(directory: &Path, name: &str, text: &str) {
+    let path = directory.join("peers").join(name);
+    std::fs::create_dir_all(directory.join("peers")).unwrap();
     std::fs::write(&path, text).unwrap();
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).unwrap();
 }
 
 #[test]
-fn a_run_becomes_a_result_file_and_a_report() {
-    let folder = tempfile::tempdir().unwrap();
-    let here = folder.path();
+fn run_writes_a_result_file_and_report_renders_it() {
+    let directory = tempfile::tempdir().unwrap();
+    let here = directory.path();
     std::fs::write(here.join("small.toml"), SCENARIO).unwrap();
     script(here, "absent", "#!/bin/sh\necho 'absent is not installed' >&2\nexit 69\n");
     let run = [
@@ -89,7 +88,8 @@ fn a_run_becomes_a_result_file_and_a_report() {
         "--generator-cores",
         "0",
     ];
-    // Of a run that was interrupted, of one that is under way, and of somebody else.
+    // Three directories: a stale data root, one of a running process, and an unrelated one. Only the first may be
+    // deleted.
     for (left, log) in [("9999999-peer", "server.log"), ("1-peer", "server.log"), ("9999999-notes", "notes")] {
         std::fs::create_dir_all(here.join("data").join(left).join("data")).unwrap();
         ["streams.json", log]
@@ -99,16 +99,17 @@ fn a_run_becomes_a_result_file_and_a_report() {
     let output = perf(here, &run);
     let is_there = ["9999999-peer", "1-peer", "9999999-notes"].map(|left| here.join("data").join(left).exists());
     assert_eq!(is_there, [false, true, true]);
-    let told = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(output.status.success(), "{told}");
-    assert!(told.contains("publish on absent: absent is not installed"), "{told}");
+    let message = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(output.status.success(), "{message}");
+    assert!(message.contains("publish on absent: absent is not installed"), "{message}");
     assert!(
-        told.contains("asks for `p5o_ms` of case `floor`, which gave: ") && told.matches("asks for").count() == 1,
-        "{told}"
+        message.contains("unknown figure `p5o_ms` in a target of case `floor`; available: ")
+            && message.matches("unknown figure").count() == 1,
+        "{message}"
     );
 
-    let result = Run::load(&here.join("out/small.json")).unwrap();
-    assert_eq!(result.outcomes.len(), 3, "what no target names is measured once");
+    let result = RunResult::load(&here.join("out/small.json")).unwrap();
+    assert_eq!(result.outcomes.len(), 3, "peers without a target run once");
     assert_eq!(result.skipped.len(), 2);
     let rate = result.figure("floor", "floor", "deliveries_per_s").unwrap();
     assert!((1_000.0..=4_000.0).contains(&rate), "5 subscribers, 3 frames, 200 rounds: {rate}");
@@ -127,9 +128,9 @@ fn a_run_becomes_a_result_file_and_a_report() {
 }
 
 #[test]
-fn results_become_plots_in_a_page_and_in_pictures() {
-    let folder = tempfile::tempdir().unwrap();
-    let (here, results) = (folder.path(), concat!(env!("CARGO_MANIFEST_DIR"), "/results"));
+fn report_renders_html_and_svg_plots() {
+    let directory = tempfile::tempdir().unwrap();
+    let (here, results) = (directory.path(), concat!(env!("CARGO_MANIFEST_DIR"), "/results"));
     let output =
         perf(here, &["report", results, "--html", "page.html", "--markdown", "tables.md", "--pictures", "plots"]);
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -147,13 +148,13 @@ fn results_become_plots_in_a_page_and_in_pictures() {
     }
 }
 
-/// The command of an agent whose folders are in `there`.
+/// Returns the shell command that starts an agent in the directory `there`.
 fn agent(there: &Path, address: &str) -> String {
     format!("cd '{}' && '{PROGRAM}' agent --address {address} --peers peers --data data", there.display())
 }
 
 #[test]
-fn an_agent_has_the_scripts_and_the_disk_of_a_run() {
+fn agent_run_uses_the_remote_scripts_and_disk() {
     let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (here, there) = (here.path(), there.path());
     std::fs::write(here.join("small.toml"), SCENARIO).unwrap();
@@ -161,7 +162,7 @@ fn an_agent_has_the_scripts_and_the_disk_of_a_run() {
     let output = perf(here, &["run", "small.toml", "--generator-cores", "0", "--agent", &agent(there, "127.0.0.2")]);
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 
-    let result = Run::load(&here.join("perf/results/local/small.json")).unwrap();
+    let result = RunResult::load(&here.join("perf/results/local/small.json")).unwrap();
     assert!(result.figure("disk", "disk", "p50_ms").unwrap() > 0.0);
     let [floor, publish] = &result.skipped[..] else { panic!("{:?}", result.skipped) };
     assert!(floor.why.contains("on one machine"), "{floor:?}");
@@ -174,14 +175,14 @@ fn an_agent_has_the_scripts_and_the_disk_of_a_run() {
 }
 
 #[test]
-fn a_server_of_an_agent_is_watched_and_ends_with_it() {
+fn remote_server_is_monitored_and_stopped_on_drop() {
     let there = tempfile::tempdir().unwrap();
     let argv =
         format!(r#"["{PROGRAM}","floor-sender","--port=$5","--subscribers=9","--frames=1","--bytes=99","--rate=1"]"#);
     let describe =
         format!("#!/bin/sh\ncat <<END\n{{\"wire\":\"streamcast\",\"version\":\"1\",\"argv\":{argv}}}\nEND\n");
     script(there.path(), "sender", &describe);
-    let request = StartRequest {
+    let request = ServerStartRequest {
         scripts: Path::new("unused"),
         name: "sender",
         root: Path::new("unused"),
@@ -190,9 +191,10 @@ fn a_server_of_an_agent_is_watched_and_ends_with_it() {
         streams: &serde_json::Value::Null,
         stream: "trades",
         fanout: true,
-        patience_s: 60.0,
+        timeout_s: 60.0,
     };
-    let mut server = Server::start_by(Agent::run(&agent(there.path(), "127.0.0.1")).unwrap(), &request).unwrap();
+    let mut server =
+        ServerUnderTest::start_remote(AgentClient::run(&agent(there.path(), "127.0.0.1")).unwrap(), &request).unwrap();
     assert!(server.is_running() && server.usage().process_ns > 0 && server.memory().resident_bytes > 0);
     let roots = || std::fs::read_dir(there.path().join("data")).unwrap().count();
     assert_eq!(roots(), 1);
@@ -203,14 +205,14 @@ fn a_server_of_an_agent_is_watched_and_ends_with_it() {
 }
 
 #[test]
-fn mistakes_end_with_a_clear_error() {
-    let folder = tempfile::tempdir().unwrap();
-    let here = folder.path();
+fn invalid_input_exits_with_an_error_message() {
+    let directory = tempfile::tempdir().unwrap();
+    let here = directory.path();
     std::fs::write(here.join("small.toml"), SCENARIO).unwrap();
-    let fails = |arguments: &[&str], told: &str| {
+    let fails = |arguments: &[&str], message: &str| {
         let output = perf(here, arguments);
         let error = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert!(output.status.code() == Some(1) && error.contains(told), "{error} does not tell {told}");
+        assert!(output.status.code() == Some(1) && error.contains(message), "{error} does not contain {message}");
     };
     fails(&["run", "nothing.toml"], "cannot read scenario nothing.toml");
     fails(&["run", "small.toml", "--case", "bogus"], "no case of scenario small is named `bogus`");
@@ -218,8 +220,8 @@ fn mistakes_end_with_a_clear_error() {
     fails(&["run", "small.toml", "--repeats", "0"], "--repeats");
     fails(&["run", "small.toml", "--time-scale", "nan"], "from 0.001 to 1000");
     fails(&["run", "small.toml", "--server-cores", "1000"], "cannot pin to cores [1000]");
-    fails(&["run", "small.toml", "--agent", "true"], "the agent `true` ended without an answer");
-    fails(&["run", "small.toml", "--agent", "echo Welcome"], "said `Welcome`");
+    fails(&["run", "small.toml", "--agent", "true"], "the agent `true` exited without a response");
+    fails(&["run", "small.toml", "--agent", "echo Welcome"], "printed `Welcome`");
     let far = agent(here, "127.0.0.1");
     fails(
         &["run", "small.toml", "--agent", &far, "--server-cores", "1000"],
@@ -236,16 +238,16 @@ fn mistakes_end_with_a_clear_error() {
     fails(&only("silent"), "printed no peer description");
     let short = "#!/bin/sh\necho '{\"wire\":\"streamcast\",\"version\":\"1\",\"argv\":[\"/bin/sh\",\"-c\",\"echo gone; exit 3\"]}'\n";
     script(here, "short", short);
-    fails(&only("short"), "ended at once (exit status: 3); its log ends with: gone");
+    fails(&only("short"), "exited during startup (exit status: 3); log tail: gone");
     for left in ["perf/results/local", "target/perf/data"] {
         assert_eq!(std::fs::read_dir(here.join(left)).unwrap().count(), 0, "{left}");
     }
 }
 
 #[test]
-fn what_cannot_be_compared_is_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let here = folder.path();
+fn compare_rejects_invalid_peers_and_cases() {
+    let directory = tempfile::tempdir().unwrap();
+    let here = directory.path();
     std::fs::write(here.join("small.toml"), SCENARIO).unwrap();
     for (arguments, why) in [
         (&["one", "one"][..], "two different peers"),
@@ -253,7 +255,7 @@ fn what_cannot_be_compared_is_refused() {
         (&["one", "other", "--case", "none"], "is named `none`"),
     ] {
         let done = perf(here, &[&["compare", "small.toml"], arguments].concat());
-        let told = String::from_utf8_lossy(&done.stderr);
-        assert!(done.status.code() == Some(1) && done.stdout.is_empty() && told.contains(why), "{told}");
+        let message = String::from_utf8_lossy(&done.stderr);
+        assert!(done.status.code() == Some(1) && done.stdout.is_empty() && message.contains(why), "{message}");
     }
 }

@@ -1,323 +1,289 @@
-//! A fan-out that is quiet, then disturbed: one subscriber stops reading, another connection replays the log, others read
-//! over HTTP and change streams.
+//! The `disturb` case: compares fan-out latency with and without a stalled subscriber, a concurrent replay, HTTP
+//! readers or stream churn.
 
-use super::bench::{Bench, CellError, OPEN_S, note_if_ended, note_problems, open_subscribers};
-use super::pairs::Pairs;
-use super::replay::{from_the_start, store};
+use super::replay::{replay_plan, store};
+use super::runner::{CONNECT_TIMEOUT_S, CaseError, CaseRunner, check_server_alive, collect_problems, open_subscribers};
+use super::window_pairs::WindowPairs;
 use crate::clock;
-use crate::load::{Beside, Counts, Group, Load, Order, Pace, Plan, Purpose, Script};
-use crate::record::Recorder;
-use crate::results::{Outcome, median};
-use crate::scenario::{Disturb, STREAM};
-use crate::schedule::Schedule;
-use crate::server::{Memory, Server};
-use crate::strangers::Strangers;
-use crate::wire::Ask;
+use crate::latency::LatencyRecorder;
+use crate::load::{
+    BackgroundHttpClients, ConnectionPlan, ConnectionRole, HttpClientCounters, HttpClientScript, LoadDriver,
+    OffsetOrder, PublishPacing, SubscriberGroup,
+};
+use crate::results::{CaseOutcome, median};
+use crate::scenario::{DisturbanceCase, STREAM};
+use crate::schedule::RateSchedule;
+use crate::server::{MemoryUsage, ServerUnderTest};
+use crate::wire::ConnectRequest;
 
-/// Groups of the load: those whose latency counts, the one that stalls, the one that replays.
+/// Subscriber group indexes: measured live subscribers, the stalled subscriber, the replaying subscriber.
 const LIVE: usize = 0;
 const STALLED: usize = 1;
 const REPLAYING: usize = 2;
 
-/// The kinds of window, as figures name them.
+/// Figure name prefixes for the baseline and the disturbed windows.
 const KINDS: [&str; 2] = ["quiet", "disturbed"];
 
-/// Seconds between windows, in which the last one's late messages come in.
+/// Seconds to wait after a window for late messages.
 const GAP_S: f64 = 0.5;
 
-/// Seconds before a window: clients over HTTP connect, and server and generator get over what was before.
+/// Seconds to wait before a window, so that HTTP clients can connect and earlier work can finish.
 const SETTLE_S: f64 = 0.5;
 
-/// Between two looks at who else was on the cores.
-const LOOK_NS: u64 = 50_000_000;
-
-/// Rows that a subscriber which does not read is behind when its window begins.
+/// Backlog in rows that the stalled subscriber has at the start of its window.
 const STALLED_ROWS: u64 = 100_000;
 
-/// Seconds in which a replay must be through.
-const PATIENCE_S: f64 = 120.0;
+/// Timeout in seconds for a replay or a backlog to be delivered.
+const TIMEOUT_S: f64 = 120.0;
 
-/// Alternates quiet and disturbed windows under one schedule, which begins anew behind rows that a stalled subscriber misses.
-pub(super) fn measure(bench: &Bench<'_>, case: &Disturb, peer: &str) -> Result<Outcome, CellError> {
-    let mut server = bench.start(peer, true)?;
-    let mut load = bench.load(&server)?;
-    bench.open_publishers(&mut load, STREAM, 1)?;
+/// Alternates quiet and disturbed windows on one server at a constant publish rate.
+pub(super) fn measure(runner: &CaseRunner<'_>, case: &DisturbanceCase, peer: &str) -> Result<CaseOutcome, CaseError> {
+    let mut server = runner.start(peer, true)?;
+    let mut load = runner.load(&server)?;
+    runner.open_publishers(&mut load, STREAM, 1)?;
     if case.replay {
         if !server.wire().replays() {
-            return Err(CellError::Unable(format!("{peer} has no replay that this client speaks")));
+            return Err(CaseError::Unsupported(format!("the generator does not support replay for {peer}")));
         }
         store(&mut load, case.stored_rows)?;
     }
-    // Of the length of all others, whichever window they come before.
-    let schedule_of = |at| Schedule::new(at, case.rate).ok_or_else(|| CellError::Failed("no rate".into()));
+    // Creates the publish schedule. It is restarted after each backlog burst.
+    let schedule_of = |at| RateSchedule::new(at, case.rate).ok_or_else(|| CaseError::Failed("invalid rate".into()));
     open_subscribers(&mut load, STREAM, case.subscribers, 1)?;
-    load.groups.push(Group::new(1_000_003, Order::Dense));
-    load.groups.push(Group::new(1_000_003, Order::Dense));
+    load.groups.push(SubscriberGroup::new(1_000_003, OffsetOrder::Contiguous));
+    load.groups.push(SubscriberGroup::new(1_000_003, OffsetOrder::Contiguous));
     let begin = clock::now_ns() + 20_000_000;
-    load.set_pace(Pace::Rate(schedule_of(begin)?))?;
+    load.set_pace(PublishPacing::Rate(schedule_of(begin)?))?;
     load.run_until(begin + clock::seconds_ns(1.0), |_| false)?;
 
-    let (mut pairs, mut clear) = (Pairs::default(), Pairs::default());
-    let mut windows = Windows::new(bench, case, &server, &mut load);
-    let mut replays = Replays { rows: case.stored_rows, ..Replays::default() };
-    let mut http = Http::default();
+    let mut pairs = WindowPairs::default();
+    let window_ns = clock::seconds_ns(runner.seconds(case.window_s));
+    let mut replays = BackgroundReplays { rows: case.stored_rows, ..BackgroundReplays::default() };
+    let mut http = HttpLoadTotals::default();
     let mut replayed = 0;
     for _ in 0..case.pairs {
         if case.stall {
-            // The same as before a disturbed window: what the server still has to do with these rows disturbs too.
-            flood(&mut load, case.subscribers, schedule_of)?;
+            // Publish the burst before quiet windows too, since the server's follow-up work on it affects latency.
+            publish_backlog(&mut load, case.subscribers, schedule_of)?;
         }
-        let before = windows.measure(&mut load, None)?;
-        let stalled = case.stall.then(|| Stalled::begin(&mut load)).transpose()?;
+        let quiet = measure_window(&mut load, window_ns, None)?;
+        let stalled = case.stall.then(|| StalledSubscriber::begin(&mut load)).transpose()?;
         if case.stall {
-            flood(&mut load, case.subscribers, schedule_of)?;
+            publish_backlog(&mut load, case.subscribers, schedule_of)?;
         }
-        http.start(bench, case, &server, &mut load)?;
-        let meanwhile = windows.measure(&mut load, case.replay.then_some(&mut replays))?;
-        pairs.push(before.latency, meanwhile.latency);
-        if let (Some(before), Some(meanwhile)) = (before.clear, meanwhile.clear) {
-            clear.push(before, meanwhile);
-        }
+        http.start(runner, case, &server, &mut load)?;
+        let disturbed = measure_window(&mut load, window_ns, case.replay.then_some(&mut replays))?;
+        pairs.push(quiet, disturbed);
         http.stop(&mut load);
         replayed += load.groups[REPLAYING].messages_in_window;
         replays.end(&mut load)?;
         stalled.map_or(Ok(()), |stalled| stalled.end(&mut load))?;
     }
-    load.publishing.pace = Pace::Stopped;
+    load.publishing.pace = PublishPacing::Stopped;
 
-    let mut outcome = Outcome::new(&case.name, peer);
+    let mut outcome = CaseOutcome::new(&case.name, peer);
     outcome.version.clone_from(&server.peer.version);
     let sums = pairs.report(KINDS, &mut outcome);
-    clear.report_clear(&sums, KINDS, &mut outcome);
-    outcome.set("memory_mib", Memory::mib(server.memory().resident_bytes));
+    outcome.set("memory_mib", MemoryUsage::mib(server.memory().resident_bytes));
     http.report(&mut outcome);
     outcome.set("replay_s", median(replays.seconds).unwrap_or(f64::NAN));
-    let seconds = bench.seconds(case.window_s) * f64::from(case.pairs);
+    let seconds = runner.seconds(case.window_s) * f64::from(case.pairs);
     if case.replay {
         let rows_per_s = replayed as f64 / seconds;
         outcome.set("replayed_rows_per_s", rows_per_s);
-        // One that is not served disturbs nobody.
+        // A replay that the server starves causes no load, which would make the comparison meaningless.
         if rows_per_s <= case.rate {
-            outcome.problems.push(format!("replays got {rows_per_s:.0} rows a second, and would never catch up"));
+            outcome.problems.push(format!("replays received {rows_per_s:.0} rows/s, no more than the publish rate"));
         }
     }
-    let wanted = case.rate * seconds * case.subscribers as f64;
+    let expected = case.rate * seconds * case.subscribers as f64;
     for (name, recorder) in KINDS.iter().zip(&sums) {
-        let late = 1.0 - recorder.count() as f64 / wanted;
-        // They are the tail that is judged. The edges of a window may cost it one row.
-        if late > (0.001 + 1.0 / (case.rate * bench.seconds(case.window_s))).min(0.01) {
+        let late = 1.0 - recorder.count() as f64 / expected;
+        // Missing samples are the latency tail under test, so tolerate only 0.1 % plus one row per window, and at most
+        // 1 %.
+        if late > (0.001 + 1.0 / (case.rate * runner.seconds(case.window_s))).min(0.01) {
             outcome.problems.push(format!("{:.1} % of the {name} messages were over {GAP_S} s late", late * 100.0));
         }
     }
-    note_problems(&load, &mut outcome.problems);
-    note_if_ended(&mut server, &mut outcome);
+    collect_problems(&load, &mut outcome.problems);
+    check_server_alive(&mut server, &mut outcome);
     Ok(outcome)
 }
 
-/// What the live subscribers saw in one window.
-struct Seen {
-    latency: Recorder,
-    /// That of the rows that no stranger had to do with, if that is known.
-    clear: Option<Recorder>,
-}
-
-/// Windows of both kinds, and who else was on the cores meanwhile.
-struct Windows {
+/// Measures the latency of the live subscribers for one window, running `replays` concurrently if given.
+fn measure_window(
+    load: &mut LoadDriver,
     length_ns: u64,
-    /// Where the kernel tells of strangers, and the processes that are none.
-    watch: Option<(Strangers, Vec<u32>)>,
+    mut replays: Option<&mut BackgroundReplays>,
+) -> Result<LatencyRecorder, CaseError> {
+    load.run_until(clock::now_ns() + clock::seconds_ns(SETTLE_S), |_| false)?;
+    let start = clock::now_ns();
+    let end = start + length_ns;
+    load.open_window(start..end);
+    for (until, start_more) in [(end, true), (end + clock::seconds_ns(GAP_S), false)] {
+        match &mut replays {
+            Some(replays) => replays.until(until, start_more, load)?,
+            None => drop(load.run_until(until, |_| false)?),
+        }
+    }
+    Ok(load.groups[LIVE].latency.clone())
 }
 
-impl Windows {
-    fn new(bench: &Bench<'_>, case: &Disturb, server: &Server, load: &mut Load) -> Self {
-        let length_s = bench.seconds(case.window_s);
-        let run = &bench.options.run;
-        let cores = run.server_cores.iter().chain(&run.generator_cores).copied();
-        // A generator that sleeps is not held up by who has the core meanwhile, and another machine's cores are not seen.
-        let watch = Strangers::watch(cores).ok().filter(|_| run.spin && bench.options.agent.is_none());
-        if watch.is_some() {
-            let expected = case.rate * length_s * case.subscribers as f64 * 1.1;
-            load.groups[LIVE].latency.keep_events(expected as usize);
-        }
-        let mut ours = server.processes();
-        ours.push(std::process::id());
-        Self { length_ns: clock::seconds_ns(length_s), watch: watch.map(|strangers| (strangers, ours)) }
-    }
-
-    /// Latencies of the live subscribers in one window, beside `replays` if there are any.
-    fn measure(&mut self, load: &mut Load, mut replays: Option<&mut Replays>) -> Result<Seen, CellError> {
-        // Nobody is served while a window is gone through, and what was disturbed before the next one counts for neither.
-        load.run_until(clock::now_ns() + clock::seconds_ns(SETTLE_S), |_| false)?;
-        let start = clock::now_ns();
-        let end = start + self.length_ns;
-        load.open_window(start..end);
-        if let Some((strangers, ours)) = &mut self.watch {
-            strangers.look(ours);
-            strangers.forget(start.saturating_sub(clock::seconds_ns(GAP_S)));
-        }
-        let (mut at, until) = (start, end + clock::seconds_ns(GAP_S));
-        while at < until {
-            at = (at + LOOK_NS).min(until);
-            match &mut replays {
-                Some(replays) => replays.until(at, at < end, load)?,
-                None => drop(load.run_until(at, |_| false)?),
-            }
-            if let Some((strangers, ours)) = &mut self.watch {
-                strangers.look(ours);
-            }
-        }
-        let seen = &load.groups[LIVE].latency;
-        let clear = self.watch.as_ref().map(|(strangers, _)| seen.outside(&strangers.spans()));
-        Ok(Seen { latency: seen.without_events(), clear })
-    }
-}
-
-/// Replays of all stored rows, one after the other.
+/// Runs back-to-back replays of the stored rows as background load.
 #[derive(Default)]
-struct Replays {
-    /// The stored rows.
+struct BackgroundReplays {
+    /// Number of rows in each replay.
     rows: u64,
-    /// The seconds that each took.
+    /// Duration of each completed replay, in seconds.
     seconds: Vec<f64>,
-    /// When the one that is under way began, and messages of its group at its end.
-    under_way: Option<(u64, u64)>,
+    /// Start time of the running replay, and the group's message count at which it is complete.
+    in_progress: Option<(u64, u64)>,
 }
 
-impl Replays {
-    /// Lets replays go on until `until_ns`; when there is none, or one ends before, the next begins if `more` are wanted.
-    fn until(&mut self, until_ns: u64, more: bool, load: &mut Load) -> Result<(), CellError> {
+impl BackgroundReplays {
+    /// Drives the load until `until_ns`. If `more` is set, starts a new replay whenever none is running.
+    fn until(&mut self, until_ns: u64, more: bool, load: &mut LoadDriver) -> Result<(), CaseError> {
         loop {
-            if self.under_way.is_none() {
+            if self.in_progress.is_none() {
                 if !more {
                     load.run_until(until_ns, |_| false)?;
                     return Ok(());
                 }
-                self.under_way = Some((clock::now_ns(), load.groups[REPLAYING].messages + self.rows));
-                load.start_opening(from_the_start(REPLAYING));
+                self.in_progress = Some((clock::now_ns(), load.groups[REPLAYING].messages + self.rows));
+                load.start_opening(replay_plan(REPLAYING));
             }
-            if !self.goes_on(until_ns, load)? {
+            if !self.wait_for_completion(until_ns, load)? {
                 return Ok(());
             }
         }
     }
 
-    /// Lets the replay that is under way come to its end.
-    fn end(&mut self, load: &mut Load) -> Result<(), CellError> {
-        let Some((_, wanted)) = self.under_way else { return Ok(()) };
-        if self.goes_on(clock::now_ns() + clock::seconds_ns(PATIENCE_S), load)? {
+    /// Waits for the running replay, if any, to finish.
+    fn end(&mut self, load: &mut LoadDriver) -> Result<(), CaseError> {
+        let Some((_, expected)) = self.in_progress else { return Ok(()) };
+        if self.wait_for_completion(clock::now_ns() + clock::seconds_ns(TIMEOUT_S), load)? {
             return Ok(());
         }
-        let left = wanted - load.groups[REPLAYING].messages;
-        Err(CellError::Failed(format!("a replay had {left} rows left {PATIENCE_S} s after a window")))
+        let left = expected - load.groups[REPLAYING].messages;
+        Err(CaseError::Failed(format!("a replay had {left} rows left {TIMEOUT_S} s after a window")))
     }
 
-    /// Whether the replay that is under way ends before `until_ns`.
-    fn goes_on(&mut self, until_ns: u64, load: &mut Load) -> Result<bool, CellError> {
-        let Some((begun_ns, wanted)) = self.under_way else { return Ok(false) };
-        if !load.run_until(until_ns, |load| load.groups[REPLAYING].messages >= wanted)? {
+    /// Drives the load until the running replay completes (`true`) or `until_ns` is reached (`false`).
+    fn wait_for_completion(&mut self, until_ns: u64, load: &mut LoadDriver) -> Result<bool, CaseError> {
+        let Some((begun_ns, expected)) = self.in_progress else { return Ok(false) };
+        if !load.run_until(until_ns, |load| load.groups[REPLAYING].messages >= expected)? {
             return Ok(false);
         }
         self.seconds.push(load.groups[REPLAYING].last_message_ns.saturating_sub(begun_ns) as f64 / 1e9);
-        self.under_way = None;
+        self.in_progress = None;
         load.close_group(REPLAYING);
         Ok(true)
     }
 }
 
-/// Publishes more rows than the socket of a subscriber takes that does not read, so that the server has them on its hands from
-/// then on. When the `live` others have them behind them, the schedule begins anew.
-fn flood(
-    load: &mut Load,
+/// Publishes more rows than a stalled subscriber's socket can buffer, so that the server must hold the backlog.
+/// Restarts the schedule once the `live` subscribers have received them.
+fn publish_backlog(
+    load: &mut LoadDriver,
     live: usize,
-    schedule_of: impl Fn(u64) -> Result<Schedule, CellError>,
-) -> Result<(), CellError> {
+    schedule_of: impl Fn(u64) -> Result<RateSchedule, CaseError>,
+) -> Result<(), CaseError> {
     let seen = load.groups[LIVE].messages + STALLED_ROWS * live as u64;
     store(load, STALLED_ROWS)?;
-    let until = clock::now_ns() + clock::seconds_ns(PATIENCE_S);
+    let until = clock::now_ns() + clock::seconds_ns(TIMEOUT_S);
     if !load.run_until(until, |load| load.groups[LIVE].messages >= seen)? {
-        return Err(CellError::Failed(format!("rows were not delivered within {PATIENCE_S} s")));
+        return Err(CaseError::Failed(format!("rows were not delivered within {TIMEOUT_S} s")));
     }
-    load.set_pace(Pace::Rate(schedule_of(clock::now_ns())?))?;
+    load.set_pace(PublishPacing::Rate(schedule_of(clock::now_ns())?))?;
     Ok(())
 }
 
-/// A subscriber that does not read.
-struct Stalled {
-    /// Messages of its group, and rows that were published, when it stopped.
+/// A subscriber that has stopped reading from its socket.
+struct StalledSubscriber {
+    /// The group's message count when the subscriber stalled; `rows` is the number of rows published by then.
     messages: u64,
     rows: u64,
 }
 
-impl Stalled {
-    fn begin(load: &mut Load) -> Result<Self, CellError> {
+impl StalledSubscriber {
+    fn begin(load: &mut LoadDriver) -> Result<Self, CaseError> {
         let messages = load.groups[STALLED].messages;
-        let ask = Ask::Subscribe { stream: STREAM.to_owned(), offset: None, filter: None };
-        load.open([Plan { ask, purpose: Purpose::Subscribe(STALLED) }], OPEN_S)?;
+        let request = ConnectRequest::Subscribe { stream: STREAM.to_owned(), offset: None, filter: None };
+        load.open([ConnectionPlan { request, role: ConnectionRole::Subscribe(STALLED) }], CONNECT_TIMEOUT_S)?;
         load.set_stalled(STALLED, true)?;
         Ok(Self { messages, rows: load.publishing.next_index })
     }
 
-    /// Has it read what it has missed, which shows that the server has kept it: a close would wait behind what its socket holds.
-    fn end(self, load: &mut Load) -> Result<(), CellError> {
-        let wanted = self.messages + load.publishing.acked_rows.saturating_sub(self.rows);
+    /// Resumes reading and waits for the backlog. Only this reveals whether the server dropped the subscriber, because
+    /// a close frame queues behind the unread data.
+    fn end(self, load: &mut LoadDriver) -> Result<(), CaseError> {
+        let expected = self.messages + load.publishing.acked_rows.saturating_sub(self.rows);
         load.set_stalled(STALLED, false)?;
-        let is_over = |load: &Load| load.groups[STALLED].messages >= wanted || load.groups[STALLED].open == 0;
-        if !load.run_until(clock::now_ns() + clock::seconds_ns(PATIENCE_S), is_over)? {
-            return Err(CellError::Failed(format!("a stalled subscriber did not get its rows within {PATIENCE_S} s")));
+        let is_over = |load: &LoadDriver| load.groups[STALLED].messages >= expected || load.groups[STALLED].open == 0;
+        if !load.run_until(clock::now_ns() + clock::seconds_ns(TIMEOUT_S), is_over)? {
+            return Err(CaseError::Failed(format!(
+                "a stalled subscriber did not receive its backlog within {TIMEOUT_S} s"
+            )));
         }
         load.close_group(STALLED);
         Ok(())
     }
 }
 
-/// What the clients over HTTP did in all disturbed windows.
+/// Counters of the background HTTP clients, summed over all disturbed windows.
 #[derive(Default)]
-struct Http {
+struct HttpLoadTotals {
     windows: usize,
     began_ns: u64,
     seconds: f64,
-    counts: Counts,
+    counts: HttpClientCounters,
     failed: usize,
     first_fault: Option<String>,
 }
 
-impl Http {
-    fn start(&mut self, bench: &Bench<'_>, case: &Disturb, server: &Server, load: &mut Load) -> Result<(), CellError> {
+impl HttpLoadTotals {
+    fn start(
+        &mut self,
+        runner: &CaseRunner<'_>,
+        case: &DisturbanceCase,
+        server: &ServerUnderTest,
+        load: &mut LoadDriver,
+    ) -> Result<(), CaseError> {
         if case.http_readers + case.storms == 0 {
             return Ok(());
         }
         let host = || server.address.to_string();
         let reader = |number: usize| match number % 2 {
-            0 => Script::Events { host: host(), stream: STREAM.to_owned() },
-            _ => Script::Pages { host: host(), stream: STREAM.to_owned(), after: "head".to_owned() },
+            0 => HttpClientScript::Events { host: host(), stream: STREAM.to_owned() },
+            _ => HttpClientScript::Pages { host: host(), stream: STREAM.to_owned(), after: "head".to_owned() },
         };
-        // Names must differ from those of the windows before.
+        // Number the churn clients across windows so that their stream names stay unique.
         let first = self.windows * case.storms;
         self.windows += 1;
-        let storm = |number: usize| Script::storm(host(), first + number, bench.writer.schema());
-        let scripts = (0..case.http_readers).map(reader).chain((0..case.storms).map(storm));
-        let beside = Beside::start(server.address, scripts);
-        load.set_beside(Some(beside.map_err(|error| CellError::Io("cannot connect over http", error))?));
+        let churn = |number: usize| HttpClientScript::churn(host(), first + number, runner.writer.schema());
+        let scripts = (0..case.http_readers).map(reader).chain((0..case.storms).map(churn));
+        let clients = BackgroundHttpClients::start(server.address, scripts);
+        load.set_http_clients(Some(clients.map_err(|error| CaseError::Io("cannot connect over http", error))?));
         self.began_ns = clock::now_ns();
         Ok(())
     }
 
-    fn stop(&mut self, load: &mut Load) {
-        let Some(beside) = load.set_beside(None) else { return };
+    fn stop(&mut self, load: &mut LoadDriver) {
+        let Some(clients) = load.set_http_clients(None) else { return };
         self.seconds += (clock::now_ns() - self.began_ns) as f64 / 1e9;
-        let (sum, found) = (&mut self.counts, beside.counts);
+        let (sum, found) = (&mut self.counts, clients.counts);
         sum.pages += found.pages;
         sum.events += found.events;
         sum.changes += found.changes;
         sum.rounds += found.rounds;
         sum.received_bytes += found.received_bytes;
-        self.failed += beside.failed();
+        self.failed += clients.failed();
         if self.first_fault.is_none() {
-            self.first_fault.clone_from(&beside.first_fault);
+            self.first_fault.clone_from(&clients.first_fault);
         }
     }
 
-    fn report(&self, outcome: &mut Outcome) {
+    fn report(&self, outcome: &mut CaseOutcome) {
         if self.windows == 0 {
             return;
         }
@@ -331,7 +297,7 @@ impl Http {
         }
         outcome.set("http_mb_per_s", self.counts.received_bytes as f64 / 1e6 / self.seconds);
         if let Some(first) = &self.first_fault {
-            outcome.problems.push(format!("{} http clients failed; the first: {first}", self.failed));
+            outcome.problems.push(format!("{} http clients failed; first: {first}", self.failed));
         }
     }
 }

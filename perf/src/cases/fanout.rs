@@ -1,142 +1,150 @@
-//! Rows at a fixed rate to many subscribers: latency from due to received, and what a delivery costs the server.
+//! The `fanout` case: publishes at a fixed rate to many subscribers and measures delivery latency and server CPU per
+//! delivery.
 
-use super::bench::{Bench, CellError, OPEN_S, note_if_ended, note_problems, open_subscribers};
-use super::window::{Observed, observe};
+use super::runner::{CONNECT_TIMEOUT_S, CaseError, CaseRunner, check_server_alive, collect_problems, open_subscribers};
+use super::window::{WindowUsage, observe};
 use crate::clock;
-use crate::load::{Group, Load, Order, Pace, Plan, Predicate, Purpose};
-use crate::results::Outcome;
-use crate::row::{Column, NumberReader};
-use crate::scenario::{Fanout, Filter, STREAM};
-use crate::schedule::Schedule;
-use crate::server::{Memory, Server, Usage};
-use crate::wire::Ask;
+use crate::load::{
+    ConnectionPlan, ConnectionRole, LoadDriver, OffsetOrder, PublishPacing, RowPredicate, SubscriberGroup,
+};
+use crate::results::CaseOutcome;
+use crate::row::{ColumnSpec, IntegerColumnReader};
+use crate::scenario::{FanoutCase, FilterSpec, STREAM};
+use crate::schedule::RateSchedule;
+use crate::server::{CpuUsage, MemoryUsage, ServerUnderTest};
+use crate::wire::ConnectRequest;
 
-/// Measures one fan-out.
-pub(super) fn measure(bench: &Bench<'_>, case: &Fanout, peer: &str) -> Result<Outcome, CellError> {
-    let (mut server, mut load) = connect(bench, case, peer)?;
-    let times_s = (bench.seconds(case.warm_s), bench.seconds(case.measure_s));
-    let measured = run_case(bench, case, &server, &mut load, times_s)?;
+/// Runs a `fanout` case on a fresh server.
+pub(super) fn measure(runner: &CaseRunner<'_>, case: &FanoutCase, peer: &str) -> Result<CaseOutcome, CaseError> {
+    let (mut server, mut load) = connect(runner, case, peer)?;
+    let times_s = (runner.seconds(case.warm_s), runner.seconds(case.measure_s));
+    let measured = run_case(runner, case, &server, &mut load, times_s)?;
 
-    let mut outcome = Outcome::new(&case.name, peer);
+    let mut outcome = CaseOutcome::new(&case.name, peer);
     outcome.version.clone_from(&server.peer.version);
     measured.report(&load, &mut outcome);
     let memory = server.memory();
-    outcome.set("memory_mib", Memory::mib(memory.resident_bytes));
-    outcome.set("peak_mib", Memory::mib(memory.peak_bytes));
-    note_problems(&load, &mut outcome.problems);
-    note_if_ended(&mut server, &mut outcome);
+    outcome.set("memory_mib", MemoryUsage::mib(memory.resident_bytes));
+    outcome.set("peak_mib", MemoryUsage::mib(memory.peak_bytes));
+    collect_problems(&load, &mut outcome.problems);
+    check_server_alive(&mut server, &mut outcome);
     Ok(outcome)
 }
 
-/// A fresh server with the subscribers and publishers of a case.
-pub(super) fn connect(bench: &Bench<'_>, case: &Fanout, peer: &str) -> Result<(Server, Load), CellError> {
-    let server = bench.start_moving(peer, true, case.lake.as_ref())?;
+/// Starts a server and opens the case's subscribers and publishers.
+pub(super) fn connect(
+    runner: &CaseRunner<'_>,
+    case: &FanoutCase,
+    peer: &str,
+) -> Result<(ServerUnderTest, LoadDriver), CaseError> {
+    let server = runner.start_with_lake(peer, true, case.lake.as_ref())?;
     if case.filter.is_some() && !server.wire().filters() {
-        return Err(CellError::Unable(format!("{peer} has no filters")));
+        return Err(CaseError::Unsupported(format!("{peer} does not support filters")));
     }
-    let mut load = bench.load(&server)?;
+    let mut load = runner.load(&server)?;
     match &case.filter {
         None => {
             open_subscribers(&mut load, STREAM, case.subscribers, case.sample_every)?;
         }
         Some(filter) => open_filtered(&mut load, case, filter)?,
     }
-    bench.open_publishers(&mut load, STREAM, case.publishers)?;
+    runner.open_publishers(&mut load, STREAM, case.publishers)?;
     Ok((server, load))
 }
 
-/// [`run`] with the rows of a case, behind those that were published before.
+/// Calls [`run`] with the case's rate and expected message count, accounting for rows published earlier.
 pub(super) fn run_case(
-    bench: &Bench<'_>,
-    case: &Fanout,
-    server: &Server,
-    load: &mut Load,
+    runner: &CaseRunner<'_>,
+    case: &FanoutCase,
+    server: &ServerUnderTest,
+    load: &mut LoadDriver,
     (warm_s, measure_s): (f64, f64),
-) -> Result<Measured, CellError> {
-    let timing = Timing { rate: case.rate, batch: case.batch, group: 0, warm_s, measure_s, drain_s: case.drain_s };
+) -> Result<FanoutMeasurement, CaseError> {
+    let timing =
+        PublishTiming { rate: case.rate, batch: case.batch, group: 0, warm_s, measure_s, drain_s: case.drain_s };
     let of_first = |rows: u64| match &case.filter {
         None => rows * case.subscribers as u64,
-        Some(filter) => matching(filter, &bench.scenario.columns, case.subscribers as u64, rows),
+        Some(filter) => matching(filter, &runner.scenario.columns, case.subscribers as u64, rows),
     };
     let rows_before = load.publishing.next_index;
     let before = of_first(rows_before);
     run(load, &timing, || server.usage(), |rows| of_first(rows_before + rows) - before)
 }
 
-/// One stretch of publishing.
+/// Rate and durations of one publishing phase: warm-up, measurement window and drain.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Timing {
-    /// Frames a second, and rows a frame.
+pub(super) struct PublishTiming {
+    /// Publish frames per second; each frame has `batch` rows.
     pub rate: f64,
     pub batch: u32,
-    /// Subscribers that get the rows.
+    /// Index of the subscriber group that receives the rows.
     pub group: usize,
     pub warm_s: f64,
     pub measure_s: f64,
     pub drain_s: f64,
 }
 
-/// What a stretch showed.
+/// Delivery counts and resource usage of one publishing phase.
 #[derive(Debug)]
-pub(super) struct Measured {
+pub(super) struct FanoutMeasurement {
     group: usize,
-    pub observed: Observed,
+    pub observed: WindowUsage,
     pub delivered: u64,
     pub missing: u64,
-    /// Messages that came without having been published: once too often, that is.
+    /// Messages received beyond the expected number, such as duplicates.
     pub surplus: u64,
     pub in_window: u64,
 }
 
-/// Publishes on schedule through warm-up and window, waits for what is on its way, and counts. Ends early when the
-/// server drops somebody.
+/// Publishes on schedule through the warm-up and the window, then drains and counts deliveries. Stops early if the
+/// server drops a connection.
 pub(super) fn run(
-    load: &mut Load,
-    timing: &Timing,
-    usage: impl Fn() -> Usage,
+    load: &mut LoadDriver,
+    timing: &PublishTiming,
+    usage: impl Fn() -> CpuUsage,
     expected: impl Fn(u64) -> u64,
-) -> Result<Measured, CellError> {
+) -> Result<FanoutMeasurement, CaseError> {
     let begin = clock::now_ns() + 20_000_000;
     let start = begin + clock::seconds_ns(timing.warm_s);
     let end = start + clock::seconds_ns(timing.measure_s);
-    let mut schedule =
-        Schedule::new(begin, timing.rate).ok_or_else(|| CellError::Failed(format!("no rate: {}", timing.rate)))?;
+    let mut schedule = RateSchedule::new(begin, timing.rate)
+        .ok_or_else(|| CaseError::Failed(format!("invalid rate: {}", timing.rate)))?;
     schedule.end_at(end);
     let group = timing.group;
     let (messages, index) = (load.groups[group].messages, load.publishing.next_index);
     load.publishing.batch = timing.batch;
     load.open_window(start..end);
-    load.set_pace(Pace::Rate(schedule))?;
+    load.set_pace(PublishPacing::Rate(schedule))?;
 
-    let observed = observe(load, usage, (start, end), Load::is_broken)?;
-    let all = |load: &Load| {
-        let wanted = expected(load.publishing.next_index - index);
-        let caught_up = load.groups[group].messages - messages >= wanted && load.publishing.in_flight() == 0;
+    let observed = observe(load, usage, (start, end), LoadDriver::is_broken)?;
+    let all = |load: &LoadDriver| {
+        let expected_messages = expected(load.publishing.next_index - index);
+        let caught_up = load.groups[group].messages - messages >= expected_messages && load.publishing.in_flight() == 0;
         (caught_up && load.now_ns >= end) || load.is_broken()
     };
     load.run_until(end + clock::seconds_ns(timing.drain_s), all)?;
-    load.publishing.pace = Pace::Stopped;
-    load.publishing.record_unanswered();
+    load.publishing.pace = PublishPacing::Stopped;
+    load.publishing.record_unacknowledged();
 
-    let wanted = expected(load.publishing.next_index - index);
+    let expected_messages = expected(load.publishing.next_index - index);
     let group_of = &mut load.groups[group];
     let delivered = group_of.messages - messages;
-    let missing = wanted.saturating_sub(delivered);
-    // What has not come by now is later than everything that has.
+    let missing = expected_messages.saturating_sub(delivered);
+    // Count undelivered messages with the maximum latency, so that losses cannot improve the quantiles.
     group_of.record_lost(missing);
-    Ok(Measured {
+    Ok(FanoutMeasurement {
         group,
         observed,
         delivered,
         missing,
-        surplus: delivered.saturating_sub(wanted),
+        surplus: delivered.saturating_sub(expected_messages),
         in_window: group_of.messages_in_window,
     })
 }
 
-impl Measured {
-    /// Writes the figures.
-    pub fn report(&self, load: &Load, outcome: &mut Outcome) {
+impl FanoutMeasurement {
+    /// Adds the throughput, CPU and latency figures to `outcome`.
+    pub(crate) fn report(&self, load: &LoadDriver, outcome: &mut CaseOutcome) {
         let observed = &self.observed;
         let group = &load.groups[self.group];
         let acked = load.publishing.acked_rows_in_window;
@@ -154,13 +162,13 @@ impl Measured {
         distribution.max_us = group.max_us();
         outcome.set_distribution("", distribution);
         outcome.set_distribution("ack_", load.publishing.acks.distribution("ack"));
-        self.note_problems(&mut outcome.problems);
+        self.collect_problems(&mut outcome.problems);
     }
 
-    /// Notes frames too many or too few.
-    pub fn note_problems(&self, problems: &mut Vec<String>) {
+    /// Appends a problem for surplus or missing messages.
+    pub(crate) fn collect_problems(&self, problems: &mut Vec<String>) {
         if self.surplus > 0 {
-            problems.push(format!("{} frames arrived that nobody published", self.surplus));
+            problems.push(format!("{} frames arrived that were never published", self.surplus));
         }
         if self.missing > 0 {
             problems.push(format!("{} of {} frames did not arrive", self.missing, self.missing + self.delivered));
@@ -168,26 +176,30 @@ impl Measured {
     }
 }
 
-/// Opens subscribers whose predicates go round.
-fn open_filtered(load: &mut Load, case: &Fanout, filter: &Filter) -> Result<(), CellError> {
+/// Opens the subscribers, assigning the filter's predicates round-robin.
+fn open_filtered(load: &mut LoadDriver, case: &FanoutCase, filter: &FilterSpec) -> Result<(), CaseError> {
     let distinct = filter.distinct().min(case.subscribers as u64);
     let predicate = |number| {
-        let (column, values) = filter.of_subscriber(number);
-        Predicate { column: NumberReader::of(column), values }
+        let (column, values) = filter.subscriber_predicate(number);
+        RowPredicate { column: IntegerColumnReader::of(column), values }
     };
-    let mut group = Group::new(case.sample_every, Order::Rising);
+    let mut group = SubscriberGroup::new(case.sample_every, OffsetOrder::Increasing);
     group.predicates = (0..distinct).map(predicate).collect();
     load.groups.push(group);
-    let plan = |number: usize| Plan {
-        ask: Ask::Subscribe { stream: STREAM.to_owned(), offset: None, filter: Some(filter.json(number as u64)) },
-        purpose: Purpose::Filter { group: 0, predicate: number % distinct as usize },
+    let plan = |number: usize| ConnectionPlan {
+        request: ConnectRequest::Subscribe {
+            stream: STREAM.to_owned(),
+            offset: None,
+            filter: Some(filter.json(number as u64)),
+        },
+        role: ConnectionRole::Filter { group: 0, predicate: number % distinct as usize },
     };
-    Ok(load.open((0..case.subscribers).map(plan), OPEN_S)?)
+    Ok(load.open((0..case.subscribers).map(plan), CONNECT_TIMEOUT_S)?)
 }
 
-/// How many messages `subscribers` must get of the first `rows` rows.
-fn matching(filter: &Filter, columns: &[Column], subscribers: u64, rows: u64) -> u64 {
-    // How often each value of each column comes up, then what each predicate takes of it.
+/// Returns the total number of deliveries expected when the first `rows` rows go to `subscribers` filtered subscribers.
+fn matching(filter: &FilterSpec, columns: &[ColumnSpec], subscribers: u64, rows: u64) -> u64 {
+    // Count the occurrences of each value per column, then sum the values that each predicate matches.
     let counts: Vec<Vec<u64>> =
         filter.columns.iter().map(|name| value_counts(name, filter.of, columns, rows)).collect();
     (0..subscribers)
@@ -199,10 +211,10 @@ fn matching(filter: &Filter, columns: &[Column], subscribers: u64, rows: u64) ->
         .sum()
 }
 
-fn value_counts(name: &str, of: u64, columns: &[Column], rows: u64) -> Vec<u64> {
+fn value_counts(name: &str, of: u64, columns: &[ColumnSpec], rows: u64) -> Vec<u64> {
     let mut counts = vec![0; of as usize];
     let found = columns.iter().find_map(|column| match column {
-        Column::Cycle { name: other, of, every, step } if other == name => Some((*of, *every, *step)),
+        ColumnSpec::Cycle { name: other, of, every, step } if other == name => Some((*of, *every, *step)),
         _ => None,
     });
     if let Some((values, every, step)) = found {
@@ -222,10 +234,10 @@ mod tests {
 
     #[test]
     fn matches_are_counted_exactly() {
-        let columns = [Column::Cycle { name: "b".into(), of: 100, every: 1, step: 1 }];
-        let filter = Filter { columns: vec!["b".into()], of: 100, members: 10 };
+        let columns = [ColumnSpec::Cycle { name: "b".into(), of: 100, every: 1, step: 1 }];
+        let filter = FilterSpec { columns: vec!["b".into()], of: 100, members: 10 };
         assert_eq!(matching(&filter, &columns, 1000, 1000), 100_000);
-        // Row 0 has value 0, which predicates 91 to 99 and 0 take.
+        // Row 0 has the value 0, which matches predicate 0 and predicates 91 to 99.
         assert_eq!(matching(&filter, &columns, 100, 1), 10);
         assert_eq!(matching(&filter, &columns, 1, 1), 1);
     }

@@ -1,4 +1,5 @@
-//! The kernel's floor: a process that does nothing but send prebuilt frames to sockets, measured like a server.
+//! The `floor` case: measures the kernel's cost of a send, using a minimal process that only writes prebuilt frames to
+//! sockets.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -6,18 +7,18 @@ use std::net::{Ipv4Addr, TcpListener, TcpStream};
 
 use socket2::SockRef;
 
-use super::bench::{Bench, CellError, open_subscribers};
+use super::runner::{CaseError, CaseRunner, open_subscribers};
 use super::window::observe;
 use crate::clock;
-use crate::load::Load;
-use crate::results::Outcome;
-use crate::scenario::{Floor, STREAM};
-use crate::server::{Peer, Server};
-use crate::wire::Kind;
+use crate::load::LoadDriver;
+use crate::results::CaseOutcome;
+use crate::scenario::{STREAM, SendBaselineCase};
+use crate::server::{PeerDescription, ServerUnderTest};
+use crate::wire::ProtocolKind;
 
-/// What the sending process is started with.
+/// Command-line arguments of the `floor` sender process.
 #[derive(Debug, Clone, clap::Args)]
-pub struct SenderArguments {
+pub(crate) struct FloorSenderArguments {
     #[arg(long)]
     pub port: u16,
     #[arg(long)]
@@ -32,9 +33,10 @@ pub struct SenderArguments {
     pub congestion: Option<String>,
 }
 
-/// Measures the sender.
-pub(super) fn measure(bench: &Bench<'_>, case: &Floor, peer: &str) -> Result<Outcome, CellError> {
-    let program = std::env::current_exe().map_err(|error| CellError::Io("cannot find this program", error))?;
+/// Starts the sender process and measures it like a server.
+pub(super) fn measure(runner: &CaseRunner<'_>, case: &SendBaselineCase, peer: &str) -> Result<CaseOutcome, CaseError> {
+    let program =
+        std::env::current_exe().map_err(|error| CaseError::Io("cannot locate the current executable", error))?;
     let argv = |port: u16| {
         let mut argv = vec![program.display().to_string(), "floor-sender".to_owned()];
         for (key, value) in [
@@ -51,25 +53,25 @@ pub(super) fn measure(bench: &Bench<'_>, case: &Floor, peer: &str) -> Result<Out
         }
         argv
     };
-    let root = bench.options.data.join(format!("{}-floor", std::process::id()));
-    let describe = |port| Peer {
-        wire: Kind::Streamcast,
+    let root = runner.options.data.join(format!("{}-floor", std::process::id()));
+    let describe = |port| PeerDescription {
+        wire: ProtocolKind::Streamcast,
         version: "send()".into(),
         argv: argv(port),
         env: BTreeMap::new(),
         tls: None,
         table: None,
     };
-    let server = Server::start_builtin("floor", &root, &bench.options.run.server_cores, STREAM, describe)?;
-    let mut load = bench.load(&server)?;
+    let server = ServerUnderTest::start_builtin("floor", &root, &runner.options.run.server_cores, STREAM, describe)?;
+    let mut load = runner.load(&server)?;
     open_subscribers(&mut load, STREAM, case.subscribers, case.sample_every)?;
-    let start = clock::now_ns() + clock::seconds_ns(bench.seconds(case.warm_s));
-    let end = start + clock::seconds_ns(bench.seconds(case.measure_s));
+    let start = clock::now_ns() + clock::seconds_ns(runner.seconds(case.warm_s));
+    let end = start + clock::seconds_ns(runner.seconds(case.measure_s));
     load.open_window(start..end);
-    let observed = observe(&mut load, || server.usage(), (start, end), Load::is_broken)?;
+    let observed = observe(&mut load, || server.usage(), (start, end), LoadDriver::is_broken)?;
     load.run_until(end + clock::seconds_ns(0.5), |_| false)?;
 
-    let mut outcome = Outcome::new(&case.name, peer);
+    let mut outcome = CaseOutcome::new(&case.name, peer);
     outcome.version.clone_from(&server.peer.version);
     let group = &load.groups[0];
     let frames = group.messages_in_window;
@@ -84,33 +86,34 @@ pub(super) fn measure(bench: &Bench<'_>, case: &Floor, peer: &str) -> Result<Out
     let mut distribution = group.latency.distribution("latency");
     distribution.max_us = group.max_us();
     outcome.set_distribution("", distribution);
-    super::bench::note_problems(&load, &mut outcome.problems);
+    super::runner::collect_problems(&load, &mut outcome.problems);
     Ok(outcome)
 }
 
-/// The sending process: takes the subscribers in, then sends every round to each of them, for ever.
+/// Runs the sender: accepts all subscribers, then writes one batch of frames to each on every tick.
 ///
 /// # Errors
-/// When a socket breaks, as at the end of a measurement.
-pub fn run_sender(arguments: &SenderArguments) -> io::Result<()> {
-    crate::affinity::exact_timers();
+///
+/// Returns when a socket fails, which is how a measurement normally ends.
+pub(crate) fn run_sender(arguments: &FloorSenderArguments) -> io::Result<()> {
+    crate::affinity::disable_timer_slack();
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, arguments.port))?;
     if let Some(congestion) = &arguments.congestion {
-        // Connections inherit it.
+        // Accepted sockets inherit the listener's congestion control algorithm.
         SockRef::from(&listener).set_tcp_congestion(congestion.as_bytes())?;
     }
     let mut sockets: Vec<TcpStream> = Vec::new();
     while sockets.len() < arguments.subscribers {
         let mut socket = listener.accept()?.0;
-        if take_in(&mut socket).is_ok() {
+        if accept_subscriber(&mut socket).is_ok() {
             sockets.push(socket);
         }
         if sockets.len() == arguments.subscribers {
-            // A probe comes and goes before the subscribers do.
+            // Discard the readiness probe's connection, which has closed by now.
             sockets.retain(is_open);
         }
     }
-    let mut schedule = crate::schedule::Schedule::new(clock::now_ns() + 50_000_000, arguments.rate)
+    let mut schedule = crate::schedule::RateSchedule::new(clock::now_ns() + 50_000_000, arguments.rate)
         .ok_or_else(|| io::Error::other("the rate must be from 0.001 to 1e9"))?;
     let mut round = Vec::new();
     let mut offset = 1;
@@ -129,8 +132,8 @@ pub fn run_sender(arguments: &SenderArguments) -> io::Result<()> {
     Ok(())
 }
 
-/// Answers an upgrade and greets.
-fn take_in(socket: &mut TcpStream) -> io::Result<()> {
+/// Completes the WebSocket upgrade and sends a greeting.
+fn accept_subscriber(socket: &mut TcpStream) -> io::Result<()> {
     socket.set_nodelay(true)?;
     let mut received = Vec::new();
     while !received.ends_with(b"\r\n\r\n") {
@@ -141,10 +144,11 @@ fn take_in(socket: &mut TcpStream) -> io::Result<()> {
         }
     }
     let greeting = br#"{"streamcast":4,"stream":"trades","end_offset":1,"replay":null}"#;
-    let mut answer = b"HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\r\n".to_vec();
-    answer.extend([0x81, greeting.len() as u8]);
-    answer.extend(greeting);
-    socket.write_all(&answer)
+    let mut response =
+        b"HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\r\n".to_vec();
+    response.extend([0x81, greeting.len() as u8]);
+    response.extend(greeting);
+    socket.write_all(&response)
 }
 
 fn is_open(socket: &TcpStream) -> bool {
@@ -157,10 +161,10 @@ fn is_open(socket: &TcpStream) -> bool {
     open && socket.set_nonblocking(false).is_ok()
 }
 
-/// Appends a row frame of `bytes` in all.
+/// Appends a WebSocket frame with one row, padded to `bytes` including the header.
 fn push_frame(out: &mut Vec<u8>, bytes: usize, offset: u64, stamp_ns: u64) {
     let start = out.len();
-    // Two sizes have no header of their own; the long one serves them, and the reader does not mind.
+    // Totals of 128 and 129 bytes have no minimal length encoding; the generator accepts the 16-bit form for them.
     if bytes <= 127 {
         out.extend([0x81, bytes.saturating_sub(2) as u8]);
     } else {
@@ -181,7 +185,7 @@ mod tests {
     use crate::net::websocket;
 
     #[test]
-    fn frames_have_the_size_asked_for() {
+    fn frames_have_the_requested_size() {
         for bytes in [64usize, 120, 127, 128, 129, 130, 300] {
             let mut out = Vec::new();
             push_frame(&mut out, bytes, 12_345, 1_234_567_890_123);

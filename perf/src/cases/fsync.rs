@@ -1,40 +1,41 @@
-//! The yardstick of durability: what one synced write costs on the filesystem of the data root.
+//! The `fsync` case: measures the latency of a write plus fdatasync on the data root's filesystem.
 
 use std::fs::{self, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use super::bench::{Bench, CellError};
-use crate::record::Recorder;
-use crate::results::Outcome;
-use crate::scenario::Fsync;
-use crate::server::{Agent, Question};
+use super::runner::{CaseError, CaseRunner};
+use crate::latency::LatencyRecorder;
+use crate::results::CaseOutcome;
+use crate::scenario::FsyncCase;
+use crate::server::{AgentClient, AgentRequest};
 use crate::{affinity, clock};
 
-/// Bytes that overwriting goes round in.
+/// Size of the file region that overwrite mode cycles through.
 const RING_BYTES: u64 = 4 << 20;
 
-/// Measures the disk of the server's machine.
-pub(super) fn measure(bench: &Bench<'_>, case: &Fsync, peer: &str) -> Result<Outcome, CellError> {
-    let case = Fsync { measure_s: bench.seconds(case.measure_s), ..case.clone() };
-    let cores = bench.options.run.server_cores.clone();
-    let outcome = match &bench.options.agent {
-        None => synced_writes(&case, &bench.options.data, &cores)?,
-        Some(command) => Agent::run(command)?.ask(&Question::Fsync { case, cores })?,
+/// Runs the case on the server's machine, through the agent if there is one.
+pub(super) fn measure(runner: &CaseRunner<'_>, case: &FsyncCase, peer: &str) -> Result<CaseOutcome, CaseError> {
+    let case = FsyncCase { measure_s: runner.seconds(case.measure_s), ..case.clone() };
+    let cores = runner.options.run.server_cores.clone();
+    let outcome = match &runner.options.agent {
+        None => measure_fsync(&case, &runner.options.data, &cores)?,
+        Some(command) => AgentClient::run(command)?.send_request(&AgentRequest::Fsync { case, cores })?,
     };
-    Ok(Outcome { peer: peer.to_owned(), ..outcome })
+    Ok(CaseOutcome { peer: peer.to_owned(), ..outcome })
 }
 
-/// Writes and syncs in `data` as fast as the disk lets, on `cores`.
+/// Repeats write and fdatasync on a temporary file in `data`, on a thread pinned to `cores`.
 ///
 /// # Errors
-/// When it cannot be written to.
-pub fn synced_writes(case: &Fsync, data: &Path, cores: &[usize]) -> Result<Outcome, CellError> {
+///
+/// Fails if pinning fails or the file cannot be written.
+pub(crate) fn measure_fsync(case: &FsyncCase, data: &Path, cores: &[usize]) -> Result<CaseOutcome, CaseError> {
     let path = data.join(format!("{}-fdatasync", std::process::id()));
     let length_ns = clock::seconds_ns(case.measure_s);
-    fs::create_dir_all(data).map_err(|error| CellError::Io("cannot create the data folder", error))?;
-    // A thread of its own, so that this one stays on the generator's cores.
-    let job = || -> std::io::Result<(Recorder, f64)> {
+    fs::create_dir_all(data).map_err(|error| CaseError::Io("cannot create the data directory", error))?;
+    // Use a separate thread so that the caller stays pinned to the generator's cores.
+    let job = || -> std::io::Result<(LatencyRecorder, f64)> {
         affinity::pin(cores)?;
         let file = OpenOptions::new().create(true).truncate(true).write(true).open(&path)?;
         let block = vec![0x5a; case.bytes as usize];
@@ -42,7 +43,7 @@ pub fn synced_writes(case: &Fsync, data: &Path, cores: &[usize]) -> Result<Outco
             file.write_all_at(&vec![0; RING_BYTES as usize + block.len()], 0)?;
             file.sync_all()?;
         }
-        let mut recorder = Recorder::default();
+        let mut recorder = LatencyRecorder::default();
         recorder.open(0..u64::MAX);
         let begin = clock::now_ns();
         let mut at = 0;
@@ -62,9 +63,9 @@ pub fn synced_writes(case: &Fsync, data: &Path, cores: &[usize]) -> Result<Outco
     };
     let result = std::thread::scope(|scope| scope.spawn(job).join());
     let _ = fs::remove_file(&path);
-    let result = result.map_err(|_| CellError::Failed("the writing thread ended early".into()))?;
-    let (recorder, seconds) = result.map_err(|error| CellError::Io("cannot write to the data folder", error))?;
-    let mut outcome = Outcome::new(&case.name, "");
+    let result = result.map_err(|_| CaseError::Failed("the fsync thread panicked".into()))?;
+    let (recorder, seconds) = result.map_err(|error| CaseError::Io("cannot write to the data directory", error))?;
+    let mut outcome = CaseOutcome::new(&case.name, "");
     outcome.set("syncs_per_s", recorder.count() as f64 / seconds);
     outcome.set_distribution("", recorder.distribution("fdatasync"));
     Ok(outcome)

@@ -1,90 +1,103 @@
-//! Two servers that take short turns at a case. A machine changes by tens of percent within the seconds between two
-//! runs, and by little within a turn.
+//! The `compare` command: measures two servers in alternating time slices.
+//!
+//! A shared machine's speed can drift by tens of percent between consecutive runs, but changes little between adjacent
+//! slices.
 
-use super::bench::{Bench, CellError, note_problems};
-use super::resample::{Resampled, median_of};
+use super::runner::{CaseError, CaseRunner, collect_problems};
 use super::{fanout, publish};
 use crate::clock;
-use crate::load::{Load, Pace};
-use crate::record::Recorder;
+use crate::latency::LatencyRecorder;
+use crate::load::{LoadDriver, PublishPacing};
 use crate::results::median;
-use crate::scenario::{Fanout, Publish, Work};
-use crate::server::{Paused, Server};
+use crate::scenario::{BenchmarkCase, FanoutCase, PublishCase};
+use crate::server::{PausedProcesses, ServerUnderTest};
 
-/// One period of a host's budget of processor time. Turns are whole periods, so that all meet as many of the pauses that enforce it.
-const PERIOD_S: f64 = 0.1;
+/// Length of a publish time slice in seconds. It equals a typical CPU quota period (100 ms), so that throttling affects
+/// all slices equally.
+const SLICE_S: f64 = 0.1;
 
-/// What is measured of a turn of fan-out. A period goes before it, in which the server's queues fill as they do in a long run.
-const FANOUT_S: f64 = 4.0 * PERIOD_S;
+/// Measured length of a fan-out time slice in seconds. An unmeasured warm-up of `SLICE_S` precedes it to fill the
+/// server's queues.
+const FANOUT_SLICE_S: f64 = 4.0 * SLICE_S;
 
-/// One figure of two peers.
+/// One figure compared between a baseline peer and another peer.
 #[derive(Debug, Clone, Copy)]
-pub struct Comparison {
-    /// Its name in result files.
+pub(crate) struct FigureComparison {
+    /// Name of the figure, as used in result files.
     pub figure: &'static str,
-    /// Of each, as the median of the repeats.
+    /// Median over the repeats, for the baseline and for the other peer.
     pub values: [f64; 2],
-    /// The second to the first, as the median of the repeats.
-    pub ratio: Resampled,
+    /// Median over the repeats of the other peer's value divided by the baseline's.
+    pub ratio: f64,
+    /// Smallest ratio of any repeat.
+    pub min_ratio: f64,
+    /// Largest ratio of any repeat.
+    pub max_ratio: f64,
 }
 
-/// A case that can be measured in turns.
+/// A case kind that `compare` supports.
 #[derive(Debug, Clone, Copy)]
-pub enum Comparable<'c> {
-    Publish(&'c Publish),
-    Fanout(&'c Fanout),
+pub(crate) enum ComparableCase<'c> {
+    Publish(&'c PublishCase),
+    Fanout(&'c FanoutCase),
 }
 
-/// The name of a figure, and how it follows from a peer's turns.
-type Figure = (&'static str, fn(&Sums) -> f64);
+/// A figure's name and the function that computes it from a peer's totals.
+type FigureExtractor = (&'static str, fn(&TimeSliceTotals) -> f64);
 
-/// What the turns of a peer add up to.
+/// Totals over all time slices of one peer.
 #[derive(Default)]
-struct Sums {
-    /// Rows that were stored, and the time up to their last answer.
+struct TimeSliceTotals {
+    /// Rows acknowledged; `took_ns` is the time taken, including the wait for the last acknowledgement.
     rows: u64,
     took_ns: u64,
-    /// Frames that were delivered, and the server's processor time meanwhile.
+    /// Frames delivered; `cpu_ns` is the server's CPU time for them.
     frames: u64,
     cpu_ns: u64,
-    latency: Recorder,
+    latency: LatencyRecorder,
 }
 
-impl<'c> Comparable<'c> {
-    /// The case, if it is of such a kind.
+impl<'c> ComparableCase<'c> {
+    /// Returns the case if it is a `publish` or `fanout` case.
     #[must_use]
-    pub fn of(work: &'c Work) -> Option<Self> {
-        match work {
-            Work::Publish(case) => Some(Self::Publish(case)),
-            Work::Fanout(case) => Some(Self::Fanout(case)),
+    pub(crate) fn of(case_spec: &'c BenchmarkCase) -> Option<Self> {
+        match case_spec {
+            BenchmarkCase::Publish(case) => Some(Self::Publish(case)),
+            BenchmarkCase::Fanout(case) => Some(Self::Fanout(case)),
             _ => None,
         }
     }
 
-    /// Measures it on two different peers, with fresh servers for each of the `repeats`.
+    /// Measures the case on two peers, starting fresh servers for each repeat.
     ///
     /// # Errors
-    /// When a server does not start, or does not store and deliver every row.
-    pub fn compare(self, bench: &Bench<'_>, peers: [&str; 2], repeats: u32) -> Result<Vec<Comparison>, CellError> {
-        let (warm_s, measure_s, turn_s) = match self {
-            Self::Publish(case) => (case.warm_s, case.measure_s, PERIOD_S),
-            Self::Fanout(case) => (case.warm_s, case.measure_s, FANOUT_S),
+    ///
+    /// Fails if a server does not start, or does not acknowledge and deliver every row.
+    pub(crate) fn compare(
+        self,
+        runner: &CaseRunner<'_>,
+        peers: [&str; 2],
+        repeats: u32,
+    ) -> Result<Vec<FigureComparison>, CaseError> {
+        let (warm_s, measure_s, slice_s) = match self {
+            Self::Publish(case) => (case.warm_s, case.measure_s, SLICE_S),
+            Self::Fanout(case) => (case.warm_s, case.measure_s, FANOUT_SLICE_S),
         };
-        let turns = |seconds: f64| (bench.seconds(seconds) / 2.0 / turn_s).ceil() as u64;
+        let slices = |seconds: f64| (runner.seconds(seconds) / 2.0 / slice_s).ceil() as u64;
         let mut pairs = Vec::new();
         for repeat in 0..repeats as usize {
-            // Neither is always the one that begins.
+            // Alternate which peer goes first, to avoid order bias.
             let first = repeat % 2;
-            let mut sides = [self.start(bench, peers[first])?, self.start(bench, peers[1 - first])?];
-            self.take_turns(bench, &mut sides, turns(warm_s))?;
-            let mut pair = self.take_turns(bench, &mut sides, turns(measure_s))?;
+            let mut sides = [self.start(runner, peers[first])?, self.start(runner, peers[1 - first])?];
+            self.run_slices(runner, &mut sides, slices(warm_s))?;
+            let mut pair = self.run_slices(runner, &mut sides, slices(measure_s))?;
             pair.rotate_left(first);
             pairs.push(pair);
         }
-        Ok(self.figures().iter().map(|figure| compared(*figure, &pairs)).collect())
+        Ok(self.figures().iter().map(|figure| compare_figure(*figure, &pairs)).collect())
     }
 
-    fn figures(self) -> &'static [Figure] {
+    fn figures(self) -> &'static [FigureExtractor] {
         match self {
             Self::Publish(_) => &[("rows_per_s", |sums| sums.rows as f64 * 1e9 / sums.took_ns as f64)],
             Self::Fanout(_) => &[
@@ -95,69 +108,84 @@ impl<'c> Comparable<'c> {
         }
     }
 
-    fn start(self, bench: &Bench<'_>, peer: &str) -> Result<Side, CellError> {
+    fn start(self, runner: &CaseRunner<'_>, peer: &str) -> Result<PausedServer, CaseError> {
         let (server, load) = match self {
-            Self::Publish(case) => publish::connect(bench, case, peer)?,
-            Self::Fanout(case) => fanout::connect(bench, case, peer)?,
+            Self::Publish(case) => publish::connect(runner, case, peer)?,
+            Self::Fanout(case) => fanout::connect(runner, case, peer)?,
         };
-        let paused = Paused::new(server.processes()).map_err(|error| CellError::Io("pausing a server", error))?;
-        Ok(Side { paused, load, server })
+        let paused = PausedProcesses::new(server.processes())
+            .map_err(|error| CaseError::Io("cannot pause the server", error))?;
+        Ok(PausedServer { paused, load, server })
     }
 
-    /// Gives each side so many `turns`.
-    fn take_turns(self, bench: &Bench<'_>, sides: &mut [Side; 2], turns: u64) -> Result<[Sums; 2], CellError> {
-        let mut pair = <[Sums; 2]>::default();
-        for _ in 0..turns {
-            for (Side { paused, load, server }, sums) in sides.iter_mut().zip(&mut pair) {
-                let problems = paused.let_run(|| self.turn(bench, server, load, sums))?;
+    /// Runs the given number of time slices on each server, alternating between them.
+    fn run_slices(
+        self,
+        runner: &CaseRunner<'_>,
+        sides: &mut [PausedServer; 2],
+        slices: u64,
+    ) -> Result<[TimeSliceTotals; 2], CaseError> {
+        let mut pair = <[TimeSliceTotals; 2]>::default();
+        for _ in 0..slices {
+            for (PausedServer { paused, load, server }, sums) in sides.iter_mut().zip(&mut pair) {
+                let problems = paused.resume_during(|| self.run_slice(runner, server, load, sums))?;
                 if !problems.is_empty() {
-                    return Err(CellError::Failed(format!("{}: {}", server.name(), problems.join("; "))));
+                    return Err(CaseError::Failed(format!("{}: {}", server.name(), problems.join("; "))));
                 }
             }
         }
         Ok(pair)
     }
 
-    /// Adds one turn to `sums`; returns what has gone wrong in it.
-    fn turn(
+    /// Runs one time slice, adds its measurements to `sums` and returns any problems.
+    fn run_slice(
         self,
-        bench: &Bench<'_>,
-        server: &Server,
-        load: &mut Load,
-        sums: &mut Sums,
-    ) -> Result<Vec<String>, CellError> {
+        runner: &CaseRunner<'_>,
+        server: &ServerUnderTest,
+        load: &mut LoadDriver,
+        sums: &mut TimeSliceTotals,
+    ) -> Result<Vec<String>, CaseError> {
         let mut problems = Vec::new();
         match self {
             Self::Publish(case) => {
                 let (before, begun) = (load.publishing.acked_rows, clock::now_ns());
-                load.set_pace(Pace::Window(case.window))?;
-                load.run_until(begun + clock::seconds_ns(PERIOD_S), Load::is_broken)?;
+                load.set_pace(PublishPacing::Window(case.window))?;
+                load.run_until(begun + clock::seconds_ns(SLICE_S), LoadDriver::is_broken)?;
                 publish::drain(load, &mut problems)?;
                 sums.took_ns += clock::now_ns() - begun;
                 sums.rows += load.publishing.acked_rows - before;
             }
             Self::Fanout(case) => {
-                let measured = fanout::run_case(bench, case, server, load, (PERIOD_S, FANOUT_S))?;
+                let measured = fanout::run_case(runner, case, server, load, (SLICE_S, FANOUT_SLICE_S))?;
                 sums.frames += measured.in_window;
                 sums.cpu_ns += measured.observed.usage.process_ns;
                 sums.latency.merge(&load.groups[0].latency);
-                measured.note_problems(&mut problems);
-                note_problems(load, &mut problems);
+                measured.collect_problems(&mut problems);
+                collect_problems(load, &mut problems);
             }
         }
         Ok(problems)
     }
 }
 
-/// A server and its clients, dropped in this order: it has to run in order to end.
-struct Side {
-    paused: Paused,
-    load: Load,
-    server: Server,
+/// A paused server and its load driver. Field order matters: the server must be resumed before it can handle SIGTERM on
+/// drop.
+struct PausedServer {
+    paused: PausedProcesses,
+    load: LoadDriver,
+    server: ServerUnderTest,
 }
 
-fn compared((figure, of): Figure, pairs: &[[Sums; 2]]) -> Comparison {
+fn compare_figure((figure, of): FigureExtractor, pairs: &[[TimeSliceTotals; 2]]) -> FigureComparison {
     let of_side = |side: usize| median(pairs.iter().map(|pair| of(&pair[side])).collect()).unwrap_or(f64::NAN);
     let ratios: Vec<f64> = pairs.iter().map(|[base, peer]| of(peer) / of(base)).collect();
-    Comparison { figure, values: [0, 1].map(of_side), ratio: median_of(&ratios) }
+    let min_ratio = ratios.iter().copied().fold(f64::NAN, f64::min);
+    let max_ratio = ratios.iter().copied().fold(f64::NAN, f64::max);
+    FigureComparison {
+        figure,
+        values: [0, 1].map(of_side),
+        ratio: median(ratios).unwrap_or(f64::NAN),
+        min_ratio,
+        max_ratio,
+    }
 }

@@ -1,26 +1,26 @@
-//! Rising rates: the most deliveries a second that are sustained within a bound on p99.
+//! The `ladder` case: searches for the highest delivery rate that is sustained within a p99 latency limit.
 
-use super::bench::{Bench, CellError, note_if_ended, note_problems, open_subscribers};
-use super::fanout::{self, Timing};
-use crate::load::Load;
-use crate::results::{KEPT_UP, Outcome, Step};
-use crate::scenario::{Ladder, STREAM};
-use crate::server::Server;
+use super::fanout::{self, PublishTiming};
+use super::runner::{CaseError, CaseRunner, check_server_alive, collect_problems, open_subscribers};
+use crate::load::LoadDriver;
+use crate::results::{CaseOutcome, LadderStep, MIN_DELIVERED_FRACTION};
+use crate::scenario::{RateLadderCase, STREAM};
+use crate::server::ServerUnderTest;
 
-/// Publish frames a second below which a step is too short to tell anything.
-const LEAST_REQUESTS_PER_S: f64 = 10.0;
+/// Minimum publish frames per second; a slower step has too few samples.
+const MIN_REQUESTS_PER_S: f64 = 10.0;
 
-/// Climbs until a step fails, then narrows the gap between the last good and the first bad one.
-pub(super) fn measure(bench: &Bench<'_>, case: &Ladder, peer: &str) -> Result<Outcome, CellError> {
-    let mut server = bench.start(peer, true)?;
-    let mut outcome = Outcome::new(&case.name, peer);
+/// Raises the rate until a step fails, then bisects between the last sustained and the first failed rate.
+pub(super) fn measure(runner: &CaseRunner<'_>, case: &RateLadderCase, peer: &str) -> Result<CaseOutcome, CaseError> {
+    let mut server = runner.start(peer, true)?;
+    let mut outcome = CaseOutcome::new(&case.name, peer);
     outcome.version.clone_from(&server.peer.version);
     let mut load = None;
-    let mut search = Search::new(case);
+    let mut search = RateSearch::new(case);
     let mut next = Some(search.from);
     while let Some(offered) = next {
-        let step = climb(bench, case, &server, &mut load, offered, &mut outcome)?;
-        // Where nobody was busy something else stood still.
+        let step = measure_step(runner, case, &server, &mut load, offered, &mut outcome)?;
+        // A failure while both server and generator were mostly idle points to an external stall.
         let is_idle = !step.sustained && step.server_busy_pct < IDLE_PCT && step.generator_busy_pct < IDLE_PCT;
         next = search.next(offered, step.sustained, is_idle);
         outcome.steps.push(step);
@@ -40,37 +40,38 @@ pub(super) fn measure(bench: &Bench<'_>, case: &Ladder, peer: &str) -> Result<Ou
         }
         None => outcome.problems.push("no step was sustained".into()),
     }
-    note_if_ended(&mut server, &mut outcome);
+    check_server_alive(&mut server, &mut outcome);
     Ok(outcome)
 }
 
-/// Below this share of its core somebody is not what sets the limit.
+/// CPU utilization in percent below which the server or generator is not considered the bottleneck.
 const IDLE_PCT: f64 = 50.0;
 
-/// Steps of a ladder that may fail without load and are made again.
+/// Maximum number of extra retries, per ladder, for steps that fail while server and generator are mostly idle.
 const MAX_IDLE_FAILURES: u32 = 6;
 
-/// Which rates to try.
-struct Search {
+/// Search state that chooses the next rate of a `ladder` case.
+struct RateSearch {
     from: f64,
     to: f64,
     growth: f64,
-    /// The least rate at which a step tells something.
+    /// Lowest rate that still yields enough samples.
     floor: f64,
     refinements: u32,
-    /// The last good and the first bad rate.
+    /// Last sustained rate; `bad` is the last failed rate.
     good: Option<f64>,
     bad: Option<f64>,
-    /// A higher rate to try before nothing is said to hold: a batch may take about as long as is allowed at any rate.
-    last_chance: Option<f64>,
-    /// How often the last rate has failed, and how many failures without load are left.
+    /// A higher rate to try if no lower one is sustained, since one batch can take close to the latency limit at any
+    /// rate.
+    fallback_rate: Option<f64>,
+    /// Consecutive failures at the current rate; `idle_failures` is the remaining retry budget for idle failures.
     failures: u32,
     idle_failures: u32,
 }
 
-impl Search {
-    fn new(case: &Ladder) -> Self {
-        let floor = LEAST_REQUESTS_PER_S * case.subscribers as f64 * f64::from(case.batch);
+impl RateSearch {
+    fn new(case: &RateLadderCase) -> Self {
+        let floor = MIN_REQUESTS_PER_S * case.subscribers as f64 * f64::from(case.batch);
         let from = case.from.max(floor).min(case.to);
         Self {
             from,
@@ -80,15 +81,15 @@ impl Search {
             refinements: case.refinements,
             good: None,
             bad: None,
-            last_chance: Some(from * case.growth).filter(|higher| *higher <= case.to),
+            fallback_rate: Some(from * case.growth).filter(|higher| *higher <= case.to),
             failures: 0,
             idle_failures: MAX_IDLE_FAILURES,
         }
     }
 
-    /// The rate after one that was sustained or not, by a server that was idle maybe; `None` at the end.
+    /// Returns the next rate to try given the result at `offered`, or `None` when the search is finished.
     fn next(&mut self, offered: f64, sustained: bool, is_idle: bool) -> Option<f64> {
-        // A pause of the machine takes as long as the steps before the limit do: it must not decide alone.
+        // Retry a failed rate once, because a single machine stall can exceed the latency limit.
         self.failures = if sustained { 0 } else { self.failures + 1 };
         if is_idle && self.idle_failures > 0 {
             self.idle_failures -= 1;
@@ -108,47 +109,47 @@ impl Search {
             (Some(good), None) if good < self.to => Some((good * self.growth).min(self.to)),
             (Some(good), Some(bad)) if self.refinements > 0 => {
                 self.refinements -= 1;
-                // The middle of two rates is their geometric mean.
+                // Bisect on a logarithmic scale (geometric mean).
                 Some((good * bad).sqrt())
             }
-            // Even the first step was too much: go down until something holds.
+            // No rate has been sustained yet, so try a lower one.
             (None, Some(bad)) if bad < self.from * self.growth && bad / self.growth >= self.floor => {
                 Some(bad / self.growth)
             }
             (None, Some(_)) => {
                 self.bad = None;
-                self.last_chance.take()
+                self.fallback_rate.take()
             }
             _ => None,
         }
     }
 }
 
-/// One step, on the connections of the step before unless that one broke them.
-fn climb(
-    bench: &Bench<'_>,
-    case: &Ladder,
-    server: &Server,
-    kept: &mut Option<Load>,
+/// Measures one rate. Reuses the previous step's connections if that step was sustained.
+fn measure_step(
+    runner: &CaseRunner<'_>,
+    case: &RateLadderCase,
+    server: &ServerUnderTest,
+    reusable_load: &mut Option<LoadDriver>,
     offered: f64,
-    outcome: &mut Outcome,
-) -> Result<Step, CellError> {
-    let mut load = match kept.take() {
+    outcome: &mut CaseOutcome,
+) -> Result<LadderStep, CaseError> {
+    let mut load = match reusable_load.take() {
         Some(load) => load,
         None => {
-            let mut load = bench.load(server)?;
+            let mut load = runner.load(server)?;
             open_subscribers(&mut load, STREAM, case.subscribers, case.sample_every)?;
-            bench.open_publishers(&mut load, STREAM, 1)?;
+            runner.open_publishers(&mut load, STREAM, 1)?;
             load
         }
     };
     let frames_per_request = case.subscribers as f64 * f64::from(case.batch);
-    let timing = Timing {
+    let timing = PublishTiming {
         rate: offered / frames_per_request,
         batch: case.batch,
         group: 0,
-        warm_s: bench.seconds(case.warm_s),
-        measure_s: bench.seconds(case.measure_s),
+        warm_s: runner.seconds(case.warm_s),
+        measure_s: runner.seconds(case.measure_s),
         drain_s: case.drain_s,
     };
     let subscribers = case.subscribers as u64;
@@ -158,27 +159,28 @@ fn climb(
     let delivered = measured.in_window as f64 / measured.observed.seconds;
     let p99_ms = group.latency.quantile_us(0.99) / 1e3;
     let mut why = Vec::new();
-    note_problems(&load, &mut why);
+    collect_problems(&load, &mut why);
     if measured.missing > 0 {
         why.push(format!("{} frames did not arrive", measured.missing));
     }
     if measured.surplus > 0 {
-        why.push(format!("{} frames arrived that nobody published", measured.surplus));
+        why.push(format!("{} frames arrived that were never published", measured.surplus));
     }
     if p99_ms > case.p99_limit_ms {
         why.push(format!("p99 {p99_ms:.1} ms"));
     }
-    // A request or two may fall just outside of the window.
+    // Allow for two publish requests falling just outside the window.
     let slack = 2.0 * frames_per_request / measured.observed.seconds;
-    if delivered + slack < offered * KEPT_UP {
+    if delivered + slack < offered * MIN_DELIVERED_FRACTION {
         why.push(format!("{delivered:.0} deliveries/s of {offered:.0}"));
     }
-    // Too much load explains none of these. But the last rows of a step that failed may come to the subscribers of the next.
+    // Overload does not explain invalid messages, rejections or duplicates. Surplus rows after a failed step may be
+    // left over from that step.
     let has_surplus = measured.surplus > 0 && outcome.steps.last().is_none_or(|before| before.sustained);
     if group.faults > 0 || load.publishing.refused > 0 || has_surplus {
         outcome.problems.push(format!("at {offered:.0} deliveries/s: {}", why.join("; ")));
     }
-    let step = Step {
+    let step = LadderStep {
         offered_per_s: offered,
         delivered_per_s: delivered,
         p50_ms: group.latency.quantile_us(0.5) / 1e3,
@@ -192,7 +194,7 @@ fn climb(
         why: (!why.is_empty()).then(|| why.join("; ")),
     };
     if step.sustained {
-        *kept = Some(load);
+        *reusable_load = Some(load);
     }
     Ok(step)
 }
@@ -201,8 +203,8 @@ fn climb(
 mod tests {
     use super::*;
 
-    fn search(refinements: u32) -> Search {
-        Search {
+    fn search(refinements: u32) -> RateSearch {
+        RateSearch {
             from: 1.0,
             to: 8.0,
             growth: 2.0,
@@ -210,14 +212,14 @@ mod tests {
             refinements,
             good: None,
             bad: None,
-            last_chance: Some(2.0),
+            fallback_rate: Some(2.0),
             failures: 0,
             idle_failures: 2,
         }
     }
 
-    /// The rates that are tried when `holds` says which are sustained, from 1 on.
-    fn tried(mut search: Search, mut holds: impl FnMut(f64) -> bool) -> Vec<f64> {
+    /// Returns the rates that the search tries, starting at 1, when `holds` decides which are sustained.
+    fn tried(mut search: RateSearch, mut holds: impl FnMut(f64) -> bool) -> Vec<f64> {
         let (mut tried, mut next) = (Vec::new(), Some(1.0));
         while let Some(offered) = next {
             tried.push(offered);
@@ -237,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn rates_fall_where_even_the_first_is_too_much() {
+    fn rates_fall_when_the_first_step_fails() {
         assert_eq!(tried(search(0), |rate| rate < 1.0), [1.0, 1.0, 0.5]);
         assert_eq!(tried(search(9), |_| false), [1.0, 1.0, 0.5, 0.5, 2.0, 2.0]);
         assert_eq!(tried(search(0), |rate| rate > 1.0), [1.0, 1.0, 0.5, 0.5, 2.0, 4.0, 8.0]);

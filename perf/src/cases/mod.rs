@@ -1,25 +1,23 @@
-//! The kinds of case, one file each.
+//! Implementations of the benchmark case kinds.
 
-mod bench;
 mod disturb;
 mod fanout;
 mod floor;
 mod fsync;
 mod idle;
 mod ingest;
+mod interleaved;
 mod ladder;
-mod moving;
+mod maintenance;
 mod open;
-mod pairs;
 mod publish;
 mod replay;
-mod resample;
+mod runner;
 mod steady;
-mod turns;
 mod window;
+mod window_pairs;
 
-pub use bench::{Bench, CellError, Options};
-pub use floor::{SenderArguments, run_sender};
-pub use fsync::synced_writes;
-pub use resample::Resampled;
-pub use turns::{Comparable, Comparison};
+pub(crate) use floor::{FloorSenderArguments, run_sender};
+pub(crate) use fsync::measure_fsync;
+pub(crate) use interleaved::{ComparableCase, FigureComparison};
+pub(crate) use runner::{CaseError, CaseRunner, RunnerOptions};

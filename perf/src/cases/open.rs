@@ -1,29 +1,29 @@
-//! A table of very many files: starting on it, replaying it, restoring it on an empty root.
+//! The `open` case: measures startup, replay and restore of a table with many files.
 
-use super::bench::{Bench, CellError, OPEN_S, note_if_ended, note_problems};
-use super::replay::{PATIENCE_S, from_the_start, store};
+use super::replay::{TIMEOUT_S, replay_plan, store};
+use super::runner::{CONNECT_TIMEOUT_S, CaseError, CaseRunner, check_server_alive, collect_problems};
 use crate::clock;
-use crate::load::{Group, Load, Order};
-use crate::results::{Outcome, median};
-use crate::scenario::{Open, STREAM};
-use crate::server::{Memory, Server, TableState, Task, TaskRoot};
+use crate::load::{LoadDriver, OffsetOrder, SubscriberGroup};
+use crate::results::{CaseOutcome, median};
+use crate::scenario::{OpenTableCase, STREAM};
+use crate::server::{IcebergTableState, MemoryUsage, OfflineCommand, ServerUnderTest, TempDataRoot};
 
-/// Makes the files, then starts, replays and restores.
-pub(super) fn measure(bench: &Bench<'_>, case: &Open, peer: &str) -> Result<Outcome, CellError> {
+/// Creates the files, then measures restarts, replays and restores.
+pub(super) fn measure(runner: &CaseRunner<'_>, case: &OpenTableCase, peer: &str) -> Result<CaseOutcome, CaseError> {
     let lake = Some(&case.lake);
-    let server = bench.start_moving(peer, false, lake)?;
+    let server = runner.start_with_lake(peer, false, lake)?;
     if !server.wire().replays() {
-        return Err(CellError::Failed(format!("{peer} has no replay that this client speaks")));
+        return Err(CaseError::Failed(format!("the generator does not support replay for {peer}")));
     }
-    let mut load = bench.load(&server)?;
-    bench.open_publishers(&mut load, STREAM, 1)?;
+    let mut load = runner.load(&server)?;
+    runner.open_publishers(&mut load, STREAM, 1)?;
     store(&mut load, case.rows)?;
     drop(load);
-    let mut server = bench.start_flushed(server, lake)?;
+    let mut server = runner.restart_flushed(server, lake)?;
 
-    let mut outcome = Outcome::new(&case.name, peer);
+    let mut outcome = CaseOutcome::new(&case.name, peer);
     outcome.version.clone_from(&server.peer.version);
-    let files = server.peer.table.as_deref().and_then(TableState::read).map_or(0, |table| table.files);
+    let files = server.peer.table.as_deref().and_then(IcebergTableState::read).map_or(0, |table| table.files);
     outcome.set("files", files as f64);
     if files < case.files {
         outcome.problems.push(format!("the table has {files} files instead of {}", case.files));
@@ -31,78 +31,81 @@ pub(super) fn measure(bench: &Bench<'_>, case: &Open, peer: &str) -> Result<Outc
     let (mut greetings, mut firsts, mut rates, mut resident) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     for round in 0..case.rounds {
         if round > 0 {
-            server = bench.start_same(server, lake)?;
+            server = runner.restart(server, lake)?;
         }
         greetings.push(server.greeting_ms);
-        resident.push(Memory::mib(server.memory().resident_bytes));
-        let mut load = bench.load(&server)?;
+        resident.push(MemoryUsage::mib(server.memory().resident_bytes));
+        let mut load = runner.load(&server)?;
         let (first_ms, rows_per_s) = replay(&mut load, case.rows)?;
         firsts.push(first_ms);
         rates.push(rows_per_s);
-        note_problems(&load, &mut outcome.problems);
+        collect_problems(&load, &mut outcome.problems);
     }
-    outcome.set("memory_grown_mib", growth(bench, &server, case)?);
+    outcome.set("memory_grown_mib", growth(runner, &server, case)?);
     outcome.set("greeting_ms", median(greetings).unwrap_or(f64::NAN));
     outcome.set("first_row_ms", median(firsts).unwrap_or(f64::NAN));
     outcome.set("rows_per_s", median(rates).unwrap_or(f64::NAN));
     outcome.set("memory_mib", median(resident).unwrap_or(f64::NAN));
-    note_if_ended(&mut server, &mut outcome);
-    // Tables are not taken from a broker that runs.
+    check_server_alive(&mut server, &mut outcome);
+    // Restore refuses a table whose broker is still running.
     server.stop();
-    restore(bench, case, &server, peer, &mut outcome)?;
+    restore(runner, case, &server, peer, &mut outcome)?;
     Ok(outcome)
 }
 
-/// Reads everything once: milliseconds to the first row, and rows a second.
-fn replay(load: &mut Load, rows: u64) -> Result<(f64, f64), CellError> {
-    load.groups.push(Group::new(1_000_003, Order::Dense));
+/// Replays all rows once. Returns the milliseconds to the first row and the rows per second.
+fn replay(load: &mut LoadDriver, rows: u64) -> Result<(f64, f64), CaseError> {
+    load.groups.push(SubscriberGroup::new(1_000_003, OffsetOrder::Contiguous));
     let group = load.groups.len() - 1;
     let begin = clock::now_ns();
-    let until = begin + clock::seconds_ns(PATIENCE_S);
-    load.open([from_the_start(group)], OPEN_S)?;
+    let until = begin + clock::seconds_ns(TIMEOUT_S);
+    load.open([replay_plan(group)], CONNECT_TIMEOUT_S)?;
     load.run_until(until, |load| load.groups[group].messages > 0 || load.is_broken())?;
     let first_ns = clock::now_ns();
     load.run_until(until, |load| load.groups[group].messages >= rows || load.is_broken())?;
     let read = load.groups[group].messages;
     if read != rows {
         let mut why = vec![format!("{read} of {rows} rows were read")];
-        note_problems(load, &mut why);
-        return Err(CellError::Failed(why.join("; ")));
+        collect_problems(load, &mut why);
+        return Err(CaseError::Failed(why.join("; ")));
     }
     let seconds = (load.groups[group].last_message_ns - begin) as f64 / 1e9;
     load.close_group(group);
     Ok(((first_ns - begin) as f64 / 1e6, rows as f64 / seconds))
 }
 
-/// How much further replays on a server that has had one leave in its memory.
-fn growth(bench: &Bench<'_>, server: &Server, case: &Open) -> Result<f64, CellError> {
-    let mut load = bench.load(server)?;
-    let before = Memory::mib(server.memory().resident_bytes);
+/// Returns the growth of resident memory in MiB over further replays on a server that has already served one.
+fn growth(runner: &CaseRunner<'_>, server: &ServerUnderTest, case: &OpenTableCase) -> Result<f64, CaseError> {
+    let mut load = runner.load(server)?;
+    let before = MemoryUsage::mib(server.memory().resident_bytes);
     for _ in 0..case.rounds {
         replay(&mut load, case.rows)?;
     }
-    Ok(Memory::mib(server.memory().resident_bytes) - before)
+    Ok(MemoryUsage::mib(server.memory().resident_bytes) - before)
 }
 
 fn restore(
-    bench: &Bench<'_>,
-    case: &Open,
-    server: &Server,
+    runner: &CaseRunner<'_>,
+    case: &OpenTableCase,
+    server: &ServerUnderTest,
     peer: &str,
-    outcome: &mut Outcome,
-) -> Result<(), CellError> {
-    let data =
-        server.root().join("data").canonicalize().map_err(|error| CellError::Io("cannot find the data", error))?;
+    outcome: &mut CaseOutcome,
+) -> Result<(), CaseError> {
+    let data = server
+        .root()
+        .join("data")
+        .canonicalize()
+        .map_err(|error| CaseError::Io("cannot resolve the data root", error))?;
     let (mut times, mut peak) = (Vec::new(), 0);
     for _ in 0..case.rounds {
-        let root = TaskRoot::empty(bench.root(&format!("{peer}-restored")), &bench.streams(Some(&case.lake)))?;
-        let (scripts, cores) = (&bench.options.scripts, &bench.options.run.server_cores);
-        let task = Task { scripts, name: peer, root: root.path(), cores, patience_s: PATIENCE_S };
-        let used = task.run("restore", &[("from", &data)])?;
+        let root = TempDataRoot::empty(runner.root(&format!("{peer}-restored")), &runner.streams(Some(&case.lake)))?;
+        let (scripts, cores) = (&runner.options.scripts, &runner.options.run.server_cores);
+        let command = OfflineCommand { scripts, name: peer, root: root.path(), cores, timeout_s: TIMEOUT_S };
+        let used = command.run("restore", &[("from", &data)])?;
         times.push(used.seconds * 1e3);
         peak = peak.max(used.peak_bytes);
     }
     outcome.set("restore_ms", median(times).unwrap_or(f64::NAN));
-    outcome.set("restore_peak_mib", Memory::mib(peak));
+    outcome.set("restore_peak_mib", MemoryUsage::mib(peak));
     Ok(())
 }

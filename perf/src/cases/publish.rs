@@ -1,23 +1,23 @@
-//! Publishing without subscribers: how fast rows become durable, and how long an acknowledgement takes.
+//! The `publish` case: measures durable publish throughput and acknowledgement latency without subscribers.
 
-use super::bench::{Bench, CellError, note_if_ended, note_problems};
+use super::runner::{CaseError, CaseRunner, check_server_alive, collect_problems};
 use super::window::observe;
 use crate::clock;
-use crate::load::{Load, LoadError, Pace};
-use crate::results::Outcome;
-use crate::scenario::{Publish, STREAM};
-use crate::server::Server;
+use crate::load::{LoadDriver, LoadError, PublishPacing};
+use crate::results::CaseOutcome;
+use crate::scenario::{PublishCase, STREAM};
+use crate::server::ServerUnderTest;
 
-/// Keeps every publisher's window full.
-pub(super) fn measure(bench: &Bench<'_>, case: &Publish, peer: &str) -> Result<Outcome, CellError> {
-    let (mut server, mut load) = connect(bench, case, peer)?;
-    let start = clock::now_ns() + clock::seconds_ns(bench.seconds(case.warm_s));
-    let end = start + clock::seconds_ns(bench.seconds(case.measure_s));
+/// Runs a closed loop in which each publisher keeps `window` frames in flight.
+pub(super) fn measure(runner: &CaseRunner<'_>, case: &PublishCase, peer: &str) -> Result<CaseOutcome, CaseError> {
+    let (mut server, mut load) = connect(runner, case, peer)?;
+    let start = clock::now_ns() + clock::seconds_ns(runner.seconds(case.warm_s));
+    let end = start + clock::seconds_ns(runner.seconds(case.measure_s));
     load.open_window(start..end);
-    load.set_pace(Pace::Window(case.window))?;
-    let observed = observe(&mut load, || server.usage(), (start, end), Load::is_broken)?;
+    load.set_pace(PublishPacing::Window(case.window))?;
+    let observed = observe(&mut load, || server.usage(), (start, end), LoadDriver::is_broken)?;
 
-    let mut outcome = Outcome::new(&case.name, peer);
+    let mut outcome = CaseOutcome::new(&case.name, peer);
     drain(&mut load, &mut outcome.problems)?;
     outcome.version.clone_from(&server.peer.version);
     let rows = load.publishing.acked_rows_in_window;
@@ -27,27 +27,31 @@ pub(super) fn measure(bench: &Bench<'_>, case: &Publish, peer: &str) -> Result<O
     outcome.set("server_busy_pct", observed.server_busy() * 100.0);
     outcome.set("generator_busy_pct", observed.generator_busy * 100.0);
     outcome.set_distribution("ack_", load.publishing.acks.distribution("ack"));
-    note_if_ended(&mut server, &mut outcome);
+    check_server_alive(&mut server, &mut outcome);
     Ok(outcome)
 }
 
-/// A fresh server with the publishers of a case.
-pub(super) fn connect(bench: &Bench<'_>, case: &Publish, peer: &str) -> Result<(Server, Load), CellError> {
-    let server = bench.start(peer, false)?;
-    let mut load = bench.load(&server)?;
-    bench.open_publishers(&mut load, STREAM, case.publishers)?;
+/// Starts a server and opens the case's publishers.
+pub(super) fn connect(
+    runner: &CaseRunner<'_>,
+    case: &PublishCase,
+    peer: &str,
+) -> Result<(ServerUnderTest, LoadDriver), CaseError> {
+    let server = runner.start(peer, false)?;
+    let mut load = runner.load(&server)?;
+    runner.open_publishers(&mut load, STREAM, case.publishers)?;
     load.publishing.batch = case.batch;
     Ok((server, load))
 }
 
-/// Sends no more, waits for the answers that are owed, and notes what has gone wrong.
-pub(super) fn drain(load: &mut Load, problems: &mut Vec<String>) -> Result<(), LoadError> {
-    load.publishing.pace = Pace::Stopped;
+/// Stops publishing, waits up to 5 s for outstanding acknowledgements and appends any problems.
+pub(super) fn drain(load: &mut LoadDriver, problems: &mut Vec<String>) -> Result<(), LoadError> {
+    load.publishing.pace = PublishPacing::Stopped;
     let until = clock::now_ns() + clock::seconds_ns(5.0);
     load.run_until(until, |load| load.publishing.in_flight() == 0 || load.is_broken())?;
     if load.publishing.in_flight() > 0 {
-        problems.push(format!("{} frames were never answered", load.publishing.in_flight()));
+        problems.push(format!("{} frames were never acknowledged", load.publishing.in_flight()));
     }
-    note_problems(load, problems);
+    collect_problems(load, problems);
     Ok(())
 }

@@ -1,37 +1,40 @@
-//! What every case needs: options, servers, loads; and the choice of the case.
+//! Case dispatch, and helpers shared by all case kinds for starting servers and opening connections.
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
 
-use super::{disturb, fanout, floor, fsync, idle, ingest, ladder, moving, open, publish, replay, steady};
-use crate::load::{Group, Load, LoadError, LoadSettings, Order, Plan, Purpose};
-use crate::results::{Outcome, RunSettings};
+use super::{disturb, fanout, floor, fsync, idle, ingest, ladder, maintenance, open, publish, replay, steady};
+use crate::load::{ConnectionPlan, ConnectionRole, LoadDriver, LoadError, LoadSettings, OffsetOrder, SubscriberGroup};
+use crate::results::{CaseOutcome, RunSettings};
 use crate::row::RowWriter;
-use crate::scenario::{LakeOptions, STREAM, Scenario, Work};
-use crate::server::{Agent, AgentError, MetricsError, PeerError, Server, ServerError, StartRequest, Task, TaskError};
-use crate::wire::{Ask, WireError};
+use crate::scenario::{BenchmarkCase, LakeOptions, STREAM, Scenario};
+use crate::server::{
+    AgentClient, AgentError, MetricsError, OfflineCommand, OfflineCommandError, PeerError, ServerError,
+    ServerStartRequest, ServerUnderTest,
+};
+use crate::wire::{ConnectRequest, WireError};
 
-/// Where things are and how the machine is shared out.
+/// Directories, remote agent and core assignment used to run cases.
 #[derive(Debug, Clone)]
-pub struct Options {
+pub(crate) struct RunnerOptions {
     /// Directory of peer scripts.
     pub scripts: PathBuf,
-    /// Directory for data roots, on the filesystem that is to be measured.
+    /// Parent directory of the data roots, on the filesystem under test.
     pub data: PathBuf,
-    /// The shell command that runs an agent, if servers are to run on its machine.
+    /// Shell command that starts a remote agent; servers run locally if `None`.
     pub agent: Option<String>,
     pub run: RunSettings,
 }
 
-/// Why a case was not measured.
+/// Error that prevented a case from being measured.
 #[derive(Debug, thiserror::Error)]
-pub enum CellError {
+pub(crate) enum CaseError {
     #[error(transparent)]
     Server(#[from] ServerError),
     #[error(transparent)]
-    Task(#[from] TaskError),
+    OfflineCommand(#[from] OfflineCommandError),
     #[error(transparent)]
     Load(#[from] LoadError),
     #[error(transparent)]
@@ -40,110 +43,112 @@ pub enum CellError {
     Metrics(#[from] MetricsError),
     #[error(transparent)]
     Agent(#[from] AgentError),
-    /// The peer has nothing of the kind.
+    /// The peer or the setup does not support this case.
     #[error("{0}")]
-    Unable(String),
+    Unsupported(String),
     #[error("{0}")]
     Failed(String),
     #[error("{0}: {1}")]
     Io(&'static str, std::io::Error),
 }
 
-impl CellError {
-    /// Whether the peer simply is not there or cannot do this, rather than having failed at it.
+impl CaseError {
+    /// Whether the peer is not installed or does not support the case, as opposed to having failed.
     #[must_use]
-    pub fn is_unavailable(&self) -> bool {
+    pub(crate) fn is_unavailable(&self) -> bool {
         if let Self::Server(ServerError::Agent(AgentError::Refused(refusal))) = self {
             return refusal.is_unavailable;
         }
         matches!(
             self,
-            Self::Unable(_)
+            Self::Unsupported(_)
                 | Self::Server(
                     ServerError::Peer(PeerError::Unavailable(_))
-                        | ServerError::Task(TaskError::Peer(PeerError::Unavailable(_)))
+                        | ServerError::OfflineCommand(OfflineCommandError::Peer(PeerError::Unavailable(_)))
                 )
-                | Self::Task(TaskError::Peer(PeerError::Unavailable(_)))
+                | Self::OfflineCommand(OfflineCommandError::Peer(PeerError::Unavailable(_)))
         )
     }
 }
 
-/// One scenario on one machine.
-pub struct Bench<'b> {
+/// Runs the cases of one scenario.
+pub(crate) struct CaseRunner<'b> {
     pub scenario: &'b Scenario,
-    pub options: &'b Options,
+    pub options: &'b RunnerOptions,
     pub(super) writer: RowWriter,
 }
 
-/// The second stream of cases about idle subscribers.
-pub(super) const QUIET: &str = "quiet";
+/// Name of the stream that the idle subscribers of an `idle` case connect to. It receives no rows.
+pub(super) const IDLE_STREAM: &str = "quiet";
 
-/// The second stream of cases about rows that move: its own rows do not.
-pub(super) const STILL: &str = "still";
+/// Name of the control stream of a `moving` case, which has maintenance disabled.
+pub(super) const UNMAINTAINED_STREAM: &str = "still";
 
-/// Seconds in which a batch of connections must be open.
-pub(super) const OPEN_S: f64 = 60.0;
+/// Timeout for opening a batch of connections, in seconds.
+pub(super) const CONNECT_TIMEOUT_S: f64 = 60.0;
 
-/// Seconds in which a server must greet after its start.
-const START_S: f64 = 60.0;
+/// Timeout from starting a server to its first greeting, in seconds.
+const START_TIMEOUT_S: f64 = 60.0;
 
-impl<'b> Bench<'b> {
-    /// A bench for a scenario that was checked when it was read.
+impl<'b> CaseRunner<'b> {
+    /// Creates a runner for a validated scenario.
     ///
     /// # Errors
-    /// When the scenario's columns make no row.
-    pub fn new(scenario: &'b Scenario, options: &'b Options) -> Result<Self, CellError> {
-        let writer = RowWriter::new(&scenario.columns).map_err(|error| CellError::Failed(error.to_string()))?;
+    ///
+    /// Fails if the scenario's columns are invalid.
+    pub(crate) fn new(scenario: &'b Scenario, options: &'b RunnerOptions) -> Result<Self, CaseError> {
+        let writer = RowWriter::new(&scenario.columns).map_err(|error| CaseError::Failed(error.to_string()))?;
         Ok(Self { scenario, options, writer })
     }
 
     /// Measures one case on one peer.
     ///
     /// # Errors
-    /// When it cannot be measured at all; doubts are in the outcome's `problems`.
-    pub fn measure(&self, work: &Work, peer: &str) -> Result<Outcome, CellError> {
-        if self.options.agent.is_some() && needs_one_machine(work) {
-            return Err(CellError::Unable("this case needs server and generator on one machine".to_owned()));
+    ///
+    /// Fails if no measurement was possible. Non-fatal issues are returned in the outcome's `problems`.
+    pub(crate) fn measure(&self, case_spec: &BenchmarkCase, peer: &str) -> Result<CaseOutcome, CaseError> {
+        if self.options.agent.is_some() && needs_one_machine(case_spec) {
+            return Err(CaseError::Unsupported("this case needs server and generator on one machine".to_owned()));
         }
-        match work {
-            Work::Fanout(case) => fanout::measure(self, case, peer),
-            Work::Ladder(case) => ladder::measure(self, case, peer),
-            Work::Publish(case) => publish::measure(self, case, peer),
-            Work::Replay(case) => replay::measure(self, case, peer),
-            Work::Idle(case) => idle::measure(self, case, peer),
-            Work::Disturb(case) => disturb::measure(self, case, peer),
-            Work::Moving(case) => moving::measure(self, case, peer),
-            Work::Floor(case) => floor::measure(self, case, peer),
-            Work::Fsync(case) => fsync::measure(self, case, peer),
-            Work::Ingest(case) => ingest::measure(self, case, peer),
-            Work::Steady(case) => steady::measure(self, case, peer),
-            Work::Open(case) => open::measure(self, case, peer),
+        match case_spec {
+            BenchmarkCase::Fanout(case) => fanout::measure(self, case, peer),
+            BenchmarkCase::Ladder(case) => ladder::measure(self, case, peer),
+            BenchmarkCase::Publish(case) => publish::measure(self, case, peer),
+            BenchmarkCase::Replay(case) => replay::measure(self, case, peer),
+            BenchmarkCase::Idle(case) => idle::measure(self, case, peer),
+            BenchmarkCase::Disturb(case) => disturb::measure(self, case, peer),
+            BenchmarkCase::Moving(case) => maintenance::measure(self, case, peer),
+            BenchmarkCase::Floor(case) => floor::measure(self, case, peer),
+            BenchmarkCase::Fsync(case) => fsync::measure(self, case, peer),
+            BenchmarkCase::Ingest(case) => ingest::measure(self, case, peer),
+            BenchmarkCase::Steady(case) => steady::measure(self, case, peer),
+            BenchmarkCase::Open(case) => open::measure(self, case, peer),
         }
     }
 
-    /// A time of the scenario in seconds, scaled.
+    /// Applies `--time-scale` to a duration in seconds.
     pub(super) fn seconds(&self, seconds: f64) -> f64 {
         seconds * self.options.run.time_scale
     }
 
-    /// The directory of a peer's server.
+    /// Returns the working directory for a peer's server, prefixed with this process's id.
     pub(super) fn root(&self, peer: &str) -> PathBuf {
         self.options.data.join(format!("{}-{peer}", std::process::id()))
     }
 
-    /// What the peer's script is told of the streams.
+    /// Builds the stream declarations (`streams.json`) passed to peer scripts.
     pub(super) fn streams(&self, lake: Option<&LakeOptions>) -> Value {
         let mut streams = self.scenario.stream_file(&self.writer.schema(), lake);
-        let has = |kind: fn(&Work) -> bool| self.scenario.cases.iter().any(kind);
+        let has = |kind: fn(&BenchmarkCase) -> bool| self.scenario.cases.iter().any(kind);
         if let Some(list) = streams["streams"].as_array_mut() {
-            if has(|case| matches!(case, Work::Idle(_))) {
+            if has(|case| matches!(case, BenchmarkCase::Idle(_))) {
                 let mut quiet = list[0].clone();
-                quiet["name"] = QUIET.into();
+                quiet["name"] = IDLE_STREAM.into();
                 list.push(quiet);
             }
-            if has(|case| matches!(case, Work::Moving(_))) {
+            if has(|case| matches!(case, BenchmarkCase::Moving(_))) {
                 let mut still = list[0].clone();
-                still["name"] = STILL.into();
+                still["name"] = UNMAINTAINED_STREAM.into();
                 still["lake"] = json!({ "maintain": false });
                 list.push(still);
             }
@@ -151,8 +156,14 @@ impl<'b> Bench<'b> {
         streams
     }
 
-    fn request<'r>(&'r self, peer: &'r str, fanout: bool, root: &'r Path, streams: &'r Value) -> StartRequest<'r> {
-        StartRequest {
+    fn request<'r>(
+        &'r self,
+        peer: &'r str,
+        fanout: bool,
+        root: &'r Path,
+        streams: &'r Value,
+    ) -> ServerStartRequest<'r> {
+        ServerStartRequest {
             scripts: &self.options.scripts,
             name: peer,
             root,
@@ -161,122 +172,141 @@ impl<'b> Bench<'b> {
             streams,
             stream: STREAM,
             fanout,
-            patience_s: START_S,
+            timeout_s: START_TIMEOUT_S,
         }
     }
 
-    /// Starts a peer on an empty root.
-    pub(super) fn start(&self, peer: &str, fanout: bool) -> Result<Server, CellError> {
-        self.start_moving(peer, fanout, None)
+    /// Starts a peer's server on an empty data root.
+    pub(super) fn start(&self, peer: &str, fanout: bool) -> Result<ServerUnderTest, CaseError> {
+        self.start_with_lake(peer, fanout, None)
     }
 
-    /// As [`Bench::start`], with rows moving into files as `lake` says.
-    pub(super) fn start_moving(
+    /// Like [`CaseRunner::start`], but overrides the stream's maintenance settings with `lake`.
+    pub(super) fn start_with_lake(
         &self,
         peer: &str,
         fanout: bool,
         lake: Option<&LakeOptions>,
-    ) -> Result<Server, CellError> {
+    ) -> Result<ServerUnderTest, CaseError> {
         let (root, streams) = (self.root(peer), self.streams(lake));
         let request = self.request(peer, fanout, &root, &streams);
         Ok(match &self.options.agent {
-            None => Server::start(&request)?,
-            Some(command) => Server::start_by(Agent::run(command)?, &request)?,
+            None => ServerUnderTest::start(&request)?,
+            Some(command) => ServerUnderTest::start_remote(AgentClient::run(command)?, &request)?,
         })
     }
 
-    /// Stops a server, moves all its rows into files, and starts it again on the same root.
-    pub(super) fn start_flushed(&self, server: Server, lake: Option<&LakeOptions>) -> Result<Server, CellError> {
-        self.again(server, lake, |task| task.run("flush", &[]).map(drop))
-    }
-
-    /// Stops a server and starts it again on the same root.
-    pub(super) fn start_same(&self, server: Server, lake: Option<&LakeOptions>) -> Result<Server, CellError> {
-        self.again(server, lake, |_| Ok(()))
-    }
-
-    fn again(
+    /// Stops a server, flushes its journal to Parquet files and restarts it on the same data root.
+    pub(super) fn restart_flushed(
         &self,
-        server: Server,
+        server: ServerUnderTest,
         lake: Option<&LakeOptions>,
-        between: impl FnOnce(&Task<'_>) -> Result<(), TaskError>,
-    ) -> Result<Server, CellError> {
-        let (name, root, streams) = (server.name().to_owned(), server.root().to_owned(), self.streams(lake));
-        Ok(server.again(&self.request(&name, false, &root, &streams), between)?)
+    ) -> Result<ServerUnderTest, CaseError> {
+        self.restart_with(server, lake, |command| command.run("flush", &[]).map(drop))
     }
 
-    /// A load on `server` without connections.
-    pub(super) fn load(&self, server: &Server) -> Result<Load, CellError> {
+    /// Restarts a server on the same data root.
+    pub(super) fn restart(
+        &self,
+        server: ServerUnderTest,
+        lake: Option<&LakeOptions>,
+    ) -> Result<ServerUnderTest, CaseError> {
+        self.restart_with(server, lake, |_| Ok(()))
+    }
+
+    fn restart_with(
+        &self,
+        server: ServerUnderTest,
+        lake: Option<&LakeOptions>,
+        between: impl FnOnce(&OfflineCommand<'_>) -> Result<(), OfflineCommandError>,
+    ) -> Result<ServerUnderTest, CaseError> {
+        let (name, root, streams) = (server.name().to_owned(), server.root().to_owned(), self.streams(lake));
+        Ok(server.restart_with(&self.request(&name, false, &root, &streams), between)?)
+    }
+
+    /// Creates a load driver for `server`, with no connections yet.
+    pub(super) fn load(&self, server: &ServerUnderTest) -> Result<LoadDriver, CaseError> {
         let settings = LoadSettings {
             address: server.address,
             spin: self.options.run.spin,
             read_bytes: self.options.run.read_bytes,
             parallel: 64,
         };
-        let mut load = Load::new(server.wire(), settings, self.writer.clone())?;
+        let mut load = LoadDriver::new(server.wire(), settings, self.writer.clone())?;
         load.set_tls(server.tls());
         Ok(load)
     }
 
-    /// Opens `count` publishers of `stream`.
-    pub(super) fn open_publishers(&self, load: &mut Load, stream: &str, count: usize) -> Result<(), CellError> {
-        let plan = |number: usize| Plan {
-            ask: Ask::Publish {
+    /// Opens `count` publisher connections to `stream`.
+    pub(super) fn open_publishers(&self, load: &mut LoadDriver, stream: &str, count: usize) -> Result<(), CaseError> {
+        let plan = |number: usize| ConnectionPlan {
+            request: ConnectRequest::Publish {
                 stream: stream.to_owned(),
                 publisher: self.scenario.stream.exactly_once.then(|| format!("perf-{number}")),
             },
-            purpose: Purpose::Publish,
+            role: ConnectionRole::Publish,
         };
-        Ok(load.open((0..count).map(plan), OPEN_S)?)
+        Ok(load.open((0..count).map(plan), CONNECT_TIMEOUT_S)?)
     }
 }
 
-/// Whether a case looks into the server's files or, as the floor does, takes its times from the server's clock.
-fn needs_one_machine(work: &Work) -> bool {
-    match work {
-        Work::Fanout(_) | Work::Ladder(_) | Work::Publish(_) | Work::Idle(_) | Work::Disturb(_) | Work::Fsync(_) => {
-            false
-        }
-        Work::Replay(case) => case.sealed,
-        Work::Moving(_) | Work::Floor(_) | Work::Ingest(_) | Work::Steady(_) | Work::Open(_) => true,
+/// Whether a case needs a local server, because it accesses the server's files or shares its clock.
+fn needs_one_machine(case_spec: &BenchmarkCase) -> bool {
+    match case_spec {
+        BenchmarkCase::Fanout(_)
+        | BenchmarkCase::Ladder(_)
+        | BenchmarkCase::Publish(_)
+        | BenchmarkCase::Idle(_)
+        | BenchmarkCase::Disturb(_)
+        | BenchmarkCase::Fsync(_) => false,
+        BenchmarkCase::Replay(case) => case.sealed,
+        BenchmarkCase::Moving(_)
+        | BenchmarkCase::Floor(_)
+        | BenchmarkCase::Ingest(_)
+        | BenchmarkCase::Steady(_)
+        | BenchmarkCase::Open(_) => true,
     }
 }
 
-/// Adds a group of `count` live subscribers to `stream` and opens them.
+/// Opens `count` live subscribers to `stream` as a new group and returns the group's index.
 pub(super) fn open_subscribers(
-    load: &mut Load,
+    load: &mut LoadDriver,
     stream: &str,
     count: usize,
     sample_every: u64,
-) -> Result<usize, CellError> {
+) -> Result<usize, CaseError> {
     let group = load.groups.len();
-    load.groups.push(Group::new(sample_every, Order::Dense));
-    let ask = Ask::Subscribe { stream: stream.to_owned(), offset: None, filter: None };
-    load.open(std::iter::repeat_n(Plan { ask, purpose: Purpose::Subscribe(group) }, count), OPEN_S)?;
+    load.groups.push(SubscriberGroup::new(sample_every, OffsetOrder::Contiguous));
+    let request = ConnectRequest::Subscribe { stream: stream.to_owned(), offset: None, filter: None };
+    load.open(
+        std::iter::repeat_n(ConnectionPlan { request, role: ConnectionRole::Subscribe(group) }, count),
+        CONNECT_TIMEOUT_S,
+    )?;
     Ok(group)
 }
 
-/// Says so if the server is gone.
-pub(super) fn note_if_ended(server: &mut Server, outcome: &mut Outcome) {
+/// Adds a problem to `outcome` if the server process has exited.
+pub(super) fn check_server_alive(server: &mut ServerUnderTest, outcome: &mut CaseOutcome) {
     if !server.is_running() {
-        outcome.problems.push(format!("the server ended; its log ends with: {}", server.log_tail()));
+        outcome.problems.push(format!("the server ended unexpectedly; log tail: {}", server.log_tail()));
     }
 }
 
-/// Notes everything that makes a load's figures doubtful.
-pub(super) fn note_problems(load: &Load, problems: &mut Vec<String>) {
+/// Appends the driver's dropped connections, invalid messages, rejected requests and send buffer overflow to
+/// `problems`.
+pub(super) fn collect_problems(load: &LoadDriver, problems: &mut Vec<String>) {
     if let (dropped @ 1.., why) = load.drops() {
-        problems.push(format!("the server ended {dropped} connections; the first: {}", why.unwrap_or("")));
+        problems.push(format!("the server ended {dropped} connections; first: {}", why.unwrap_or("")));
     }
     let faults: u64 = load.groups.iter().map(|group| group.faults).sum();
     if let Some(first) = load.groups.iter().find_map(|group| group.first_fault.as_ref()) {
-        problems.push(format!("{faults} reads had wrong messages; the first: {first}"));
+        problems.push(format!("{faults} reads had invalid messages; first: {first}"));
     }
     let publishing = &load.publishing;
-    if let Some(first) = &publishing.first_refusal {
-        problems.push(format!("{} answers were refusals; the first: {first}", publishing.refused));
+    if let Some(first) = &publishing.first_rejection {
+        problems.push(format!("{} publish requests were rejected; first: {first}", publishing.refused));
     }
-    if publishing.choked {
-        problems.push("the server read so slowly that publishing was given up".into());
+    if publishing.send_buffer_overflowed {
+        problems.push("publishing stopped: the send buffer overflowed because the server read too slowly".into());
     }
 }

@@ -1,105 +1,108 @@
-//! A fixed rate for long: what lies on the disk, what is in memory, and how far the table trails.
+//! The `steady` case: publishes at a fixed rate for a long time and samples disk usage, memory and table lag.
 
-use super::bench::{Bench, CellError, note_if_ended, note_problems};
+use super::runner::{CaseError, CaseRunner, check_server_alive, collect_problems};
 use crate::clock;
-use crate::load::{Load, Pace};
-use crate::results::{Outcome, median};
-use crate::scenario::{STREAM, Steady};
-use crate::schedule::Schedule;
-use crate::server::{Disk, Memory, Server, TableState};
+use crate::load::{LoadDriver, PublishPacing};
+use crate::results::{CaseOutcome, median};
+use crate::scenario::{STREAM, SteadyStateCase};
+use crate::schedule::RateSchedule;
+use crate::server::{DiskUsage, IcebergTableState, MemoryUsage, ServerUnderTest};
 
-/// Seconds after the last row in which everything must be acknowledged.
+/// Timeout in seconds for the remaining acknowledgements after the last row.
 const DRAIN_S: f64 = 10.0;
 
-/// What was seen at one moment.
+/// One sample of the server's disk usage, memory and table lag.
 #[derive(Debug, Clone, Copy)]
-struct Look {
-    disk: Disk,
-    /// Files of the table as a reader finds it.
+struct SteadySample {
+    disk: DiskUsage,
+    /// Number of data files in the table's current snapshot.
     live_files: u64,
     resident_bytes: u64,
-    /// Seconds since the oldest row was due that the table does not have.
-    trail_s: f64,
+    /// Table lag: seconds since the oldest row missing from the table was scheduled.
+    lag_s: f64,
 }
 
-/// Publishes on schedule and looks at the server's root every so often.
-pub(super) fn measure(bench: &Bench<'_>, case: &Steady, peer: &str) -> Result<Outcome, CellError> {
-    let mut server = bench.start_moving(peer, false, case.lake.as_ref())?;
-    let mut load = bench.load(&server)?;
-    bench.open_publishers(&mut load, STREAM, 1)?;
+/// Publishes on schedule and samples the data root every `look_every_s` seconds.
+pub(super) fn measure(runner: &CaseRunner<'_>, case: &SteadyStateCase, peer: &str) -> Result<CaseOutcome, CaseError> {
+    let mut server = runner.start_with_lake(peer, false, case.lake.as_ref())?;
+    let mut load = runner.load(&server)?;
+    runner.open_publishers(&mut load, STREAM, 1)?;
     let begin = clock::now_ns() + 20_000_000;
-    let end = begin + clock::seconds_ns(bench.seconds(case.measure_s));
+    let end = begin + clock::seconds_ns(runner.seconds(case.measure_s));
     let mut schedule =
-        Schedule::new(begin, case.rate).ok_or_else(|| CellError::Failed(format!("no rate: {}", case.rate)))?;
+        RateSchedule::new(begin, case.rate).ok_or_else(|| CaseError::Failed(format!("invalid rate: {}", case.rate)))?;
     schedule.end_at(end);
     load.publishing.batch = case.batch;
     load.open_window(begin..end);
     let before = server.usage();
-    load.set_pace(Pace::Rate(schedule))?;
-    let mut looks = Vec::new();
+    load.set_pace(PublishPacing::Rate(schedule))?;
+    let mut samples = Vec::new();
     let mut next = begin;
     while next < end && !load.is_broken() {
         next = end.min(next + clock::seconds_ns(case.look_every_s));
-        load.run_until(next, Load::is_broken)?;
-        looks.push(look(&server, case, begin, next));
+        load.run_until(next, LoadDriver::is_broken)?;
+        samples.push(sample(&server, case, begin, next));
     }
     let (used, seconds) = (server.usage().since(before), (clock::now_ns() - begin) as f64 / 1e9);
     load.run_until(clock::now_ns() + clock::seconds_ns(DRAIN_S), |load| {
         load.publishing.in_flight() == 0 || load.is_broken()
     })?;
-    load.publishing.pace = Pace::Stopped;
+    load.publishing.pace = PublishPacing::Stopped;
 
-    let mut outcome = Outcome::new(&case.name, peer);
+    let mut outcome = CaseOutcome::new(&case.name, peer);
     outcome.version.clone_from(&server.peer.version);
     outcome.set("rows_per_s", load.publishing.acked_rows_in_window as f64 / seconds);
     outcome.set("seconds", seconds);
     outcome.set("server_busy_pct", used.process_ns as f64 / 1e9 / seconds * 100.0);
     outcome.set_distribution("ack_", load.publishing.acks.distribution("ack"));
-    outcome.set("peak_mib", Memory::mib(server.memory().peak_bytes));
-    tell(&looks, &mut outcome);
-    let unanswered = load.publishing.next_index - load.publishing.acked_rows;
-    if unanswered > 0 {
-        outcome.problems.push(format!("{unanswered} rows were not acknowledged"));
+    outcome.set("peak_mib", MemoryUsage::mib(server.memory().peak_bytes));
+    report(&samples, &mut outcome);
+    let unacknowledged = load.publishing.next_index - load.publishing.acked_rows;
+    if unacknowledged > 0 {
+        outcome.problems.push(format!("{unacknowledged} rows were not acknowledged"));
     }
     if server.peer.table.is_none() {
-        outcome.problems.push("the peer does not say where its table is".into());
+        outcome.problems.push("the peer reports no table location".into());
     }
-    note_problems(&load, &mut outcome.problems);
-    note_if_ended(&mut server, &mut outcome);
+    collect_problems(&load, &mut outcome.problems);
+    check_server_alive(&mut server, &mut outcome);
     Ok(outcome)
 }
 
-fn look(server: &Server, case: &Steady, begin_ns: u64, now_ns: u64) -> Look {
-    let table = server.peer.table.as_deref().and_then(TableState::read).unwrap_or_default();
+fn sample(server: &ServerUnderTest, case: &SteadyStateCase, begin_ns: u64, now_ns: u64) -> SteadySample {
+    let table = server.peer.table.as_deref().and_then(IcebergTableState::read).unwrap_or_default();
     let due_s = (table.rows / u64::from(case.batch)) as f64 / case.rate;
-    Look {
+    SteadySample {
         live_files: table.files,
         disk: server.disk(),
         resident_bytes: server.memory().resident_bytes,
-        trail_s: ((now_ns - begin_ns) as f64 / 1e9 - due_s).max(0.0),
+        lag_s: ((now_ns - begin_ns) as f64 / 1e9 - due_s).max(0.0),
     }
 }
 
-fn tell(looks: &[Look], outcome: &mut Outcome) {
-    let most = |of: fn(&Look) -> u64| looks.iter().map(of).max().unwrap_or(0);
-    outcome.set("trail_max_s", looks.iter().map(|look| look.trail_s).fold(0.0, f64::max));
-    outcome.set("trail_p50_s", median(looks.iter().map(|look| look.trail_s).collect()).unwrap_or(f64::NAN));
-    outcome.set("journal_max_mib", Memory::mib(most(|look| look.disk.journal_bytes)));
-    outcome.set("live_files_max", most(|look| look.live_files) as f64);
-    outcome.set("waiting_files_max", most(|look| look.disk.data_files.saturating_sub(look.live_files)) as f64);
-    outcome.set("data_files_max", most(|look| look.disk.data_files) as f64);
-    outcome.set("metadata_files_max", most(|look| look.disk.metadata_files) as f64);
-    outcome.set("metadata_max_mib", Memory::mib(most(|look| look.disk.metadata_bytes)));
-    outcome.set("data_mib", looks.last().map_or(f64::NAN, |look| Memory::mib(look.disk.data_bytes)));
-    let growth = [late_growth(looks, |look| look.disk.journal_bytes), late_growth(looks, |look| look.resident_bytes)];
+fn report(samples: &[SteadySample], outcome: &mut CaseOutcome) {
+    let max_of = |of: fn(&SteadySample) -> u64| samples.iter().map(of).max().unwrap_or(0);
+    outcome.set("trail_max_s", samples.iter().map(|sample| sample.lag_s).fold(0.0, f64::max));
+    outcome.set("trail_p50_s", median(samples.iter().map(|sample| sample.lag_s).collect()).unwrap_or(f64::NAN));
+    outcome.set("journal_max_mib", MemoryUsage::mib(max_of(|sample| sample.disk.journal_bytes)));
+    outcome.set("live_files_max", max_of(|sample| sample.live_files) as f64);
+    outcome.set("waiting_files_max", max_of(|sample| sample.disk.data_files.saturating_sub(sample.live_files)) as f64);
+    outcome.set("data_files_max", max_of(|sample| sample.disk.data_files) as f64);
+    outcome.set("metadata_files_max", max_of(|sample| sample.disk.metadata_files) as f64);
+    outcome.set("metadata_max_mib", MemoryUsage::mib(max_of(|sample| sample.disk.metadata_bytes)));
+    outcome.set("data_mib", samples.last().map_or(f64::NAN, |sample| MemoryUsage::mib(sample.disk.data_bytes)));
+    let growth = [
+        late_growth(samples, |sample| sample.disk.journal_bytes),
+        late_growth(samples, |sample| sample.resident_bytes),
+    ];
     outcome.set("late_growth", growth.into_iter().fold(0.0, f64::max));
 }
 
-/// The most of the second half of the time as a multiple of the most of the first half: 1 where nothing grows.
-fn late_growth(looks: &[Look], of: fn(&Look) -> u64) -> f64 {
-    let (first, second) = looks.split_at(looks.len() / 2);
-    let most = |looks: &[Look]| looks.iter().map(of).max().unwrap_or(0) as f64;
-    most(second) / most(first)
+/// Ratio of the maximum in the second half of the samples to the maximum in the first half; 1 means no growth.
+fn late_growth(samples: &[SteadySample], of: fn(&SteadySample) -> u64) -> f64 {
+    let (first, second) = samples.split_at(samples.len() / 2);
+    let max_of = |samples: &[SteadySample]| samples.iter().map(of).max().unwrap_or(0) as f64;
+    max_of(second) / max_of(first)
 }
 
 #[cfg(test)]
@@ -107,17 +110,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn growth_is_that_of_the_second_half() {
-        let at = |journal_bytes| Look {
-            disk: Disk { journal_bytes, data_files: journal_bytes, ..Disk::default() },
+    fn late_growth_compares_the_second_half_with_the_first() {
+        let at = |journal_bytes| SteadySample {
+            disk: DiskUsage { journal_bytes, data_files: journal_bytes, ..DiskUsage::default() },
             live_files: 8,
             resident_bytes: 9,
-            trail_s: 0.5,
+            lag_s: 0.5,
         };
-        let looks = [at(10), at(40), at(20), at(60)];
-        assert!((late_growth(&looks, |look| look.disk.journal_bytes) - 1.5).abs() < 1e-9);
-        let mut outcome = Outcome::new("c", "p");
-        tell(&looks, &mut outcome);
+        let samples = [at(10), at(40), at(20), at(60)];
+        assert!((late_growth(&samples, |sample| sample.disk.journal_bytes) - 1.5).abs() < 1e-9);
+        let mut outcome = CaseOutcome::new("c", "p");
+        report(&samples, &mut outcome);
         assert!((outcome.figures["late_growth"] - 1.5).abs() < 1e-9);
         assert!((outcome.figures["trail_max_s"] - 0.5).abs() < 1e-9);
         assert!((outcome.figures["live_files_max"] - 8.0).abs() < 1e-9);

@@ -1,96 +1,96 @@
-//! One connection from connect to close.
+//! Per-connection state of the load driver.
 
 use std::io;
 use std::os::fd::OwnedFd;
 
 use crate::net::socket;
-use crate::net::tls::{Channel, Handshake, TlsError};
-use crate::wire::Ask;
+use crate::net::tls::{TlsError, TlsHandshake, TlsRecordLayer};
+use crate::wire::ConnectRequest;
 
-/// A connection that is to be opened.
+/// The request and role of a connection to be opened.
 #[derive(Debug, Clone)]
-pub struct Plan {
-    pub ask: Ask,
-    pub purpose: Purpose,
+pub(crate) struct ConnectionPlan {
+    pub request: ConnectRequest,
+    pub role: ConnectionRole,
 }
 
-/// What becomes of a connection once it is open.
+/// The role a connection takes after its handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Purpose {
-    /// A subscriber that is counted in this group.
+pub(crate) enum ConnectionRole {
+    /// A subscriber in the group with this index.
     Subscribe(usize),
-    /// The same, which is to get only the rows of one of that group's predicates.
+    /// A filtered subscriber, with the indexes of its group and of its predicate within that group.
     Filter { group: usize, predicate: usize },
-    /// A publisher.
+    /// A publisher in the driver's publisher pool.
     Publish,
-    /// Nothing: it is closed at once, and another takes its place while there is time.
-    Knock,
+    /// Closed right after the handshake and replaced by a new connection, to measure the connection rate.
+    ConnectOnly,
 }
 
-/// Where a connection is in its life.
-pub(super) enum Phase {
-    Connecting(Plan),
-    Securing {
-        plan: Plan,
-        handshake: Box<Handshake>,
+/// Lifecycle state of a connection, from TCP connect to subscriber or publisher.
+pub(super) enum ConnectionState {
+    Connecting(ConnectionPlan),
+    TlsHandshake {
+        plan: ConnectionPlan,
+        handshake: Box<TlsHandshake>,
     },
     Opening {
-        plan: Plan,
+        plan: ConnectionPlan,
         step: u32,
     },
-    Subscriber(Reader),
+    Subscriber(SubscriberState),
     Publisher(usize),
-    /// Between two of the others.
-    Changing,
+    /// Placeholder while the previous state is moved out.
+    Transitioning,
 }
 
-/// A subscriber's own numbers.
+/// Per-connection state of a subscriber.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Reader {
+pub(super) struct SubscriberState {
     pub group: usize,
-    /// Offset the next message must have, or be above, once known.
+    /// Expected offset of the next message (a lower bound for filtered subscribers), if known.
     pub next_offset: Option<u64>,
-    /// Which of its group's predicates it has.
+    /// Index into the group's predicates, for a filtered subscriber.
     pub predicate: Option<usize>,
 }
 
-pub(super) struct Connection {
+pub(super) struct LoadConnection {
     pub socket: OwnedFd,
     pub number: u64,
-    pub phase: Phase,
-    /// How it is encrypted, if it is.
-    pub channel: Option<Box<Channel>>,
-    /// The start of a message that was cut off.
+    pub state: ConnectionState,
+    /// TLS record layer, if the connection is encrypted.
+    pub channel: Option<Box<TlsRecordLayer>>,
+    /// Incomplete message left over from the previous read.
     pub carry: Vec<u8>,
 }
 
-impl Connection {
-    /// Whether it is a subscriber of `group`.
-    pub fn is_in(&self, group: usize) -> bool {
-        matches!(&self.phase, Phase::Subscriber(reader) if reader.group == group)
+impl LoadConnection {
+    /// Whether this connection is a subscriber in `group`.
+    pub(crate) fn is_in(&self, group: usize) -> bool {
+        matches!(&self.state, ConnectionState::Subscriber(reader) if reader.group == group)
     }
 }
 
-/// Bytes that wait for room in a socket.
+/// Outgoing bytes that the socket has not accepted yet.
 #[derive(Debug, Default)]
-pub(super) struct Outbox {
+pub(super) struct SendBuffer {
     pub bytes: Vec<u8>,
     sent: usize,
-    /// How many of the bytes are sealed, on an encrypted connection.
-    sealed: usize,
+    /// Length of the prefix of `bytes` that is already TLS-encrypted.
+    encrypted: usize,
 }
 
-impl Outbox {
-    /// Seals what was added since the last time.
-    pub fn seal(&mut self, channel: &mut Channel) -> Result<(), TlsError> {
-        let plain = self.bytes.split_off(self.sealed);
-        channel.seal(&plain, &mut self.bytes)?;
-        self.sealed = self.bytes.len();
+impl SendBuffer {
+    /// Encrypts the bytes appended since the previous call.
+    pub(crate) fn encrypt(&mut self, channel: &mut TlsRecordLayer) -> Result<(), TlsError> {
+        let plain = self.bytes.split_off(self.encrypted);
+        channel.encrypt(&plain, &mut self.bytes)?;
+        self.encrypted = self.bytes.len();
         Ok(())
     }
 
-    /// Sends what the socket takes; true when nothing is left.
-    pub fn flush(&mut self, to: &OwnedFd) -> io::Result<bool> {
+    /// Writes as much as the socket accepts. Returns `true` if the buffer is now empty.
+    pub(crate) fn flush(&mut self, to: &OwnedFd) -> io::Result<bool> {
         while self.sent < self.bytes.len() {
             match socket::send(to, &self.bytes[self.sent..])? {
                 0 => {
@@ -102,18 +102,18 @@ impl Outbox {
         }
         self.bytes.clear();
         self.sent = 0;
-        self.sealed = 0;
+        self.encrypted = 0;
         Ok(true)
     }
 
-    pub fn waiting_bytes(&self) -> usize {
+    pub(crate) fn waiting_bytes(&self) -> usize {
         self.bytes.len() - self.sent
     }
 
     fn compact(&mut self) {
         if self.sent > self.bytes.len() / 2 {
             self.bytes.drain(..self.sent);
-            self.sealed = self.sealed.saturating_sub(self.sent);
+            self.encrypted = self.encrypted.saturating_sub(self.sent);
             self.sent = 0;
         }
     }

@@ -1,4 +1,4 @@
-//! The event loop.
+//! The load generator's single-threaded epoll event loop.
 
 use std::collections::VecDeque;
 use std::io;
@@ -10,121 +10,135 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use rustls::ClientConfig;
 
-use super::beside::Beside;
-use super::connection::{Connection, Phase, Plan, Purpose, Reader};
-use super::publisher::{Pace, Publishing};
-use super::subscriber::Group;
+use super::connection::{ConnectionPlan, ConnectionRole, ConnectionState, LoadConnection, SubscriberState};
+use super::http_clients::BackgroundHttpClients;
+use super::publisher::{PublishPacing, PublisherPool};
+use super::subscriber::SubscriberGroup;
 use crate::clock;
 use crate::net::buffer::{self, ReadBuffer};
-use crate::net::poll::{Interest, Poll};
+use crate::net::poll::{Epoll, EpollInterest};
 use crate::net::socket;
-use crate::net::tls::{Channel, Handshake};
-use crate::row::{NumberReader, RowWriter};
-use crate::wire::{Ask, Opened, Opening, Wire, WireError};
+use crate::net::tls::{TlsHandshake, TlsRecordLayer};
+use crate::row::{IntegerColumnReader, RowWriter};
+use crate::wire::{ConnectRequest, HandshakeInfo, HandshakeStep, WireError, WireProtocol};
 
-/// How a load runs.
+/// Server address and I/O settings of a load driver.
 #[derive(Debug, Clone)]
-pub struct LoadSettings {
+pub(crate) struct LoadSettings {
     pub address: SocketAddr,
-    /// Look at the sockets again at once instead of sleeping until one is ready.
+    /// Busy-poll the sockets instead of blocking in epoll.
     pub spin: bool,
-    /// Bytes one read may bring.
+    /// Maximum bytes per socket read.
     pub read_bytes: usize,
-    /// Connections that may be opening at once.
+    /// Maximum number of concurrent connection handshakes.
     pub parallel: usize,
 }
 
-/// Why a load ended.
+/// Error from opening connections or running the event loop.
 #[derive(Debug, thiserror::Error)]
-pub enum LoadError {
-    #[error("{failed} of {wanted} connections did not open; the first: {first}")]
+pub(crate) enum LoadError {
+    #[error("{failed} of {wanted} connections did not open; first: {first}")]
     Open { failed: usize, wanted: usize, first: String },
     #[error("{waiting} of {wanted} connections did not open within {seconds} s")]
-    Slow { waiting: usize, wanted: usize, seconds: f64 },
+    Timeout { waiting: usize, wanted: usize, seconds: f64 },
     #[error("the event loop failed: {0}")]
-    Loop(#[from] io::Error),
+    EventLoop(#[from] io::Error),
 }
 
-/// Connections, their groups, and the loop that serves them.
-pub struct Load {
-    wire: Box<dyn Wire>,
+/// Event loop that owns all publisher and subscriber connections to one server.
+pub(crate) struct LoadDriver {
+    wire: Box<dyn WireProtocol>,
     settings: LoadSettings,
-    /// How connections are encrypted, if they are.
+    /// TLS configuration for new connections; plaintext if `None`.
     tls: Option<Arc<ClientConfig>>,
-    /// Clients of another kind that share the thread.
-    beside: Option<Beside>,
-    stamps: NumberReader,
-    poll: Poll,
+    /// Background HTTP clients polled on the same thread.
+    http_clients: Option<BackgroundHttpClients>,
+    stamps: IntegerColumnReader,
+    poll: Epoll,
     buffer: ReadBuffer,
-    slots: Vec<Option<Connection>>,
+    slots: Vec<Option<LoadConnection>>,
     free: Vec<usize>,
-    waiting: VecDeque<Plan>,
+    waiting: VecDeque<ConnectionPlan>,
     opening: usize,
     failures: Vec<String>,
-    /// Knocks answered, and until when new ones follow.
-    knocks: u64,
-    knock_until_ns: u64,
-    pub groups: Vec<Group>,
-    pub publishing: Publishing,
-    /// The last look at the clock.
+    /// Connections completed by [`LoadDriver::connect_repeatedly`], which opens new ones until `connect_until_ns`.
+    connects: u64,
+    connect_until_ns: u64,
+    pub groups: Vec<SubscriberGroup>,
+    pub publishing: PublisherPool,
+    /// Cached time of the most recent clock read.
     pub now_ns: u64,
-    /// Time in which there was nothing to do.
+    /// Total nanoseconds spent waiting or polling without finding an event.
     pub idle_ns: u64,
-    answer: Vec<u8>,
+    control_reply: Vec<u8>,
     touched: Vec<usize>,
 }
 
-/// Numbers for connections, over all loads of this process: servers keep things by them that outlast a load.
-static NUMBERS: AtomicU64 = AtomicU64::new(1);
+/// Next connection id. Ids are unique within the process, because server-side state named after them, such as NATS
+/// subjects, outlives a driver.
+static NEXT_CONNECTION_ID: AtomicU64 = AtomicU64::new(1);
 
-/// Sockets one wait may report.
+/// Maximum events per epoll wait.
 const EVENTS: usize = 1024;
 
-impl Load {
-    /// A load without connections.
+impl LoadDriver {
+    /// Creates a driver with no connections.
     ///
     /// # Errors
-    /// When the kernel gives no epoll set.
-    pub fn new(wire: Box<dyn Wire>, settings: LoadSettings, writer: RowWriter) -> Result<Self, LoadError> {
+    ///
+    /// Fails if the epoll instance cannot be created.
+    pub(crate) fn new(
+        wire: Box<dyn WireProtocol>,
+        settings: LoadSettings,
+        writer: RowWriter,
+    ) -> Result<Self, LoadError> {
         Ok(Self {
             stamps: writer.stamps(),
-            poll: Poll::new(EVENTS)?,
+            poll: Epoll::new(EVENTS)?,
             buffer: ReadBuffer::new(settings.read_bytes),
             slots: Vec::new(),
             free: Vec::new(),
             waiting: VecDeque::new(),
             opening: 0,
             failures: Vec::new(),
-            knocks: 0,
-            knock_until_ns: 0,
+            connects: 0,
+            connect_until_ns: 0,
             groups: Vec::new(),
-            publishing: Publishing::new(writer),
+            publishing: PublisherPool::new(writer),
             now_ns: clock::now_ns(),
             idle_ns: 0,
-            answer: Vec::new(),
+            control_reply: Vec::new(),
             touched: Vec::new(),
             wire,
             settings,
             tls: None,
-            beside: None,
+            http_clients: None,
         })
     }
 
-    /// Encrypts the connections that are opened from now on.
-    pub fn set_tls(&mut self, tls: Option<Arc<ClientConfig>>) {
+    /// Sets the TLS configuration for connections opened after this call.
+    pub(crate) fn set_tls(&mut self, tls: Option<Arc<ClientConfig>>) {
         self.tls = tls;
     }
 
-    /// Lets other clients have a share of this thread, or takes it from them; returns those that had it.
-    pub fn set_beside(&mut self, beside: Option<Beside>) -> Option<Beside> {
-        std::mem::replace(&mut self.beside, beside)
+    /// Replaces the background HTTP clients and returns the previous ones.
+    pub(crate) fn set_http_clients(
+        &mut self,
+        http_clients: Option<BackgroundHttpClients>,
+    ) -> Option<BackgroundHttpClients> {
+        std::mem::replace(&mut self.http_clients, http_clients)
     }
 
-    /// Opens connections, serving those that are open meanwhile.
+    /// Opens the planned connections while continuing to serve the existing ones.
     ///
     /// # Errors
-    /// When one of them fails or they take longer than `seconds`.
-    pub fn open(&mut self, plans: impl IntoIterator<Item = Plan>, seconds: f64) -> Result<(), LoadError> {
+    ///
+    /// Fails if any connection fails or they are not all open within `seconds`.
+    pub(crate) fn open(
+        &mut self,
+        plans: impl IntoIterator<Item = ConnectionPlan>,
+        seconds: f64,
+    ) -> Result<(), LoadError> {
         self.waiting.extend(plans);
         let wanted = self.waiting.len();
         self.failures.clear();
@@ -134,53 +148,56 @@ impl Load {
             return Err(LoadError::Open { failed: self.failures.len(), wanted, first });
         }
         if !done {
-            return Err(LoadError::Slow { waiting: self.waiting.len() + self.opening, wanted, seconds });
+            return Err(LoadError::Timeout { waiting: self.waiting.len() + self.opening, wanted, seconds });
         }
         Ok(())
     }
 
-    /// Opens and closes connections for `seconds`, as many at once as the settings allow; returns how many opened.
+    /// Opens and closes connections for `seconds`, up to `parallel` at a time. Returns the number of completed
+    /// handshakes.
     ///
     /// # Errors
-    /// When the first failures show that the server cannot keep up at all.
-    pub fn knock(&mut self, ask: &Ask, seconds: f64) -> Result<u64, LoadError> {
-        self.knocks = 0;
+    ///
+    /// Fails if there were connection errors and no handshake completed.
+    pub(crate) fn connect_repeatedly(&mut self, request: &ConnectRequest, seconds: f64) -> Result<u64, LoadError> {
+        self.connects = 0;
         self.failures.clear();
-        self.knock_until_ns = clock::now_ns() + clock::seconds_ns(seconds);
-        let plan = Plan { ask: ask.clone(), purpose: Purpose::Knock };
+        self.connect_until_ns = clock::now_ns() + clock::seconds_ns(seconds);
+        let plan = ConnectionPlan { request: request.clone(), role: ConnectionRole::ConnectOnly };
         self.waiting.extend(std::iter::repeat_n(plan, self.settings.parallel));
-        let until = self.knock_until_ns;
+        let until = self.connect_until_ns;
         self.run_until(until, |_| false)?;
-        let knocks = self.knocks;
+        let connects = self.connects;
         self.waiting.clear();
         self.run_until(until + 1_000_000_000, |load| load.opening == 0)?;
         match self.failures.first().cloned() {
-            Some(first) if knocks == 0 => {
+            Some(first) if connects == 0 => {
                 Err(LoadError::Open { failed: self.failures.len(), wanted: self.settings.parallel, first })
             }
-            _ => Ok(knocks),
+            _ => Ok(connects),
         }
     }
 
-    /// Why connections did not open since the last [`Load::open`] or [`Load::knock`] began.
+    /// Connection errors since the last call to [`LoadDriver::open`] or [`LoadDriver::connect_repeatedly`].
     #[must_use]
-    pub fn failures(&self) -> &[String] {
+    pub(crate) fn failures(&self) -> &[String] {
         &self.failures
     }
 
-    /// Begins a measured window for every group and the publishers.
-    pub fn open_window(&mut self, window: Range<u64>) {
+    /// Starts a measurement window for all subscriber groups and publishers.
+    pub(crate) fn open_window(&mut self, window: Range<u64>) {
         for group in &mut self.groups {
             group.open_window(window.clone());
         }
         self.publishing.open_window(window);
     }
 
-    /// Sets when frames go out; a window is filled at once.
+    /// Changes the publish pacing. In closed-loop mode, fills each publisher's window immediately.
     ///
     /// # Errors
-    /// When the event loop fails.
-    pub fn set_pace(&mut self, pace: Pace) -> Result<(), LoadError> {
+    ///
+    /// Fails if an epoll call fails.
+    pub(crate) fn set_pace(&mut self, pace: PublishPacing) -> Result<(), LoadError> {
         self.publishing.set_pace(pace);
         for member in 0..self.publishing.members.len() {
             if self.publishing.refill(&*self.wire, member) {
@@ -190,12 +207,13 @@ impl Load {
         Ok(())
     }
 
-    /// Stops reading the subscribers of `group`, or goes on with it.
+    /// Stops or resumes reading from the subscribers in `group`.
     ///
     /// # Errors
-    /// When the event loop fails.
-    pub fn set_stalled(&mut self, group: usize, is_stalled: bool) -> Result<(), LoadError> {
-        let interest = if is_stalled { Interest::NONE } else { Interest::READ };
+    ///
+    /// Fails if an epoll call fails.
+    pub(crate) fn set_stalled(&mut self, group: usize, is_stalled: bool) -> Result<(), LoadError> {
+        let interest = if is_stalled { EpollInterest::NONE } else { EpollInterest::READ };
         for (slot, connection) in self.slots.iter().enumerate() {
             if let Some(connection) = connection.as_ref().filter(|connection| connection.is_in(group)) {
                 self.poll.change(connection.socket.as_raw_fd(), slot as u64, interest)?;
@@ -204,18 +222,18 @@ impl Load {
         Ok(())
     }
 
-    /// Starts to open a connection without waiting for it.
-    pub fn start_opening(&mut self, plan: Plan) {
+    /// Queues a connection to be opened by the event loop, without waiting for it.
+    pub(crate) fn start_opening(&mut self, plan: ConnectionPlan) {
         self.waiting.push_back(plan);
     }
 
-    /// Sets how many connections may be opening at once.
-    pub fn set_parallel(&mut self, parallel: usize) {
+    /// Sets the maximum number of concurrent connection handshakes.
+    pub(crate) fn set_parallel(&mut self, parallel: usize) {
         self.settings.parallel = parallel.max(1);
     }
 
     /// Closes every subscriber of `group`.
-    pub fn close_group(&mut self, group: usize) {
+    pub(crate) fn close_group(&mut self, group: usize) {
         for slot in 0..self.slots.len() {
             if self.slots[slot].as_ref().is_some_and(|connection| connection.is_in(group)) {
                 self.remove(slot);
@@ -224,25 +242,26 @@ impl Load {
         }
     }
 
-    /// Connections that the server ended, and why the first one was.
+    /// Returns the number of connections that the server closed, and the reason for the first.
     #[must_use]
-    pub fn drops(&self) -> (usize, Option<&str>) {
+    pub(crate) fn drops(&self) -> (usize, Option<&str>) {
         let groups = self.groups.iter().map(|group| (group.dropped, group.first_drop.as_deref()));
         let publishers = (self.publishing.dropped, self.publishing.first_drop.as_deref());
         groups.chain([publishers]).fold((0, None), |(sum, first), (count, why)| (sum + count, first.or(why)))
     }
 
-    /// Whether there is no use in going on: the server has ended a connection, or publishing was given up.
+    /// Whether the measurement should stop because the server closed a connection or a send buffer overflowed.
     #[must_use]
-    pub fn is_broken(&self) -> bool {
-        self.drops().0 > 0 || self.publishing.choked
+    pub(crate) fn is_broken(&self) -> bool {
+        self.drops().0 > 0 || self.publishing.send_buffer_overflowed
     }
 
-    /// Runs until `stop` holds (true) or `until_ns` is reached (false).
+    /// Runs the event loop until `stop` returns true (`Ok(true)`) or `until_ns` is reached (`Ok(false)`).
     ///
     /// # Errors
-    /// When the event loop fails.
-    pub fn run_until(&mut self, until_ns: u64, stop: impl Fn(&Self) -> bool) -> Result<bool, LoadError> {
+    ///
+    /// Fails if an epoll call fails.
+    pub(crate) fn run_until(&mut self, until_ns: u64, stop: impl Fn(&Self) -> bool) -> Result<bool, LoadError> {
         loop {
             if stop(self) {
                 return Ok(true);
@@ -251,18 +270,18 @@ impl Load {
             if self.now_ns >= until_ns {
                 return Ok(false);
             }
-            self.turn(until_ns)?;
+            self.poll_once(until_ns)?;
         }
     }
 
-    fn turn(&mut self, until_ns: u64) -> Result<(), LoadError> {
+    fn poll_once(&mut self, until_ns: u64) -> Result<(), LoadError> {
         self.start_waiting()?;
         self.publish_due()?;
-        if self.publishing.write_ahead(&*self.wire, self.now_ns) {
+        if self.publishing.prebuild_frames(&*self.wire, self.now_ns) {
             self.now_ns = clock::now_ns();
         }
         let before = self.now_ns;
-        let wait = match self.settings.spin || self.beside.is_some() || self.publishing.is_short() {
+        let wait = match self.settings.spin || self.http_clients.is_some() || self.publishing.needs_prebuild() {
             true => 0,
             false => self.publishing.next_due_ns().min(until_ns).saturating_sub(before),
         };
@@ -276,8 +295,8 @@ impl Load {
             self.serve(event.token as usize, event.readable, event.writable)?;
             self.publish_due()?;
         }
-        if let Some(beside) = &mut self.beside {
-            beside.turn()?;
+        if let Some(http_clients) = &mut self.http_clients {
+            http_clients.poll_once()?;
         }
         Ok(())
     }
@@ -299,7 +318,7 @@ impl Load {
         while self.opening < self.settings.parallel
             && let Some(plan) = self.waiting.pop_front()
         {
-            let number = NUMBERS.fetch_add(1, Ordering::Relaxed);
+            let number = NEXT_CONNECTION_ID.fetch_add(1, Ordering::Relaxed);
             let socket = match socket::connect(self.settings.address, number) {
                 Ok(socket) => socket,
                 Err(error) => {
@@ -311,25 +330,29 @@ impl Load {
                 self.slots.push(None);
                 self.slots.len() - 1
             });
-            // On one host a connection mostly stands by now.
-            let stands = socket::stands(&socket);
-            self.poll.add(socket.as_raw_fd(), slot as u64, if stands { Interest::READ } else { Interest::BOTH })?;
-            let phase = Phase::Connecting(plan);
-            self.slots[slot] = Some(Connection { socket, number, phase, channel: None, carry: Vec::new() });
+            // A loopback connect has usually completed already, which saves waiting for writability.
+            let is_connected = socket::is_connected(&socket);
+            self.poll.add(
+                socket.as_raw_fd(),
+                slot as u64,
+                if is_connected { EpollInterest::READ } else { EpollInterest::BOTH },
+            )?;
+            let state = ConnectionState::Connecting(plan);
+            self.slots[slot] = Some(LoadConnection { socket, number, state, channel: None, carry: Vec::new() });
             self.opening += 1;
-            if stands && let Err(error) = self.begin(slot) {
-                self.ended(slot, &error);
+            if is_connected && let Err(error) = self.begin(slot) {
+                self.handle_disconnect(slot, &error);
             }
         }
         Ok(())
     }
 
     fn serve(&mut self, slot: usize, readable: bool, writable: bool) -> Result<(), LoadError> {
-        let result = match self.slots.get(slot).and_then(Option::as_ref).map(|connection| &connection.phase) {
+        let result = match self.slots.get(slot).and_then(Option::as_ref).map(|connection| &connection.state) {
             None => Ok(()),
-            Some(Phase::Connecting(_)) => self.connected(slot),
-            Some(Phase::Changing) => Err(WireError::Ended),
-            Some(&Phase::Publisher(member)) if writable => {
+            Some(ConnectionState::Connecting(_)) => self.connected(slot),
+            Some(ConnectionState::Transitioning) => Err(WireError::Ended),
+            Some(&ConnectionState::Publisher(member)) if writable => {
                 self.flush(member)?;
                 if readable { self.receive(slot) } else { Ok(()) }
             }
@@ -337,7 +360,7 @@ impl Load {
             Some(_) => Ok(()),
         };
         if let Err(error) = result {
-            self.ended(slot, &error);
+            self.handle_disconnect(slot, &error);
         }
         Ok(())
     }
@@ -345,30 +368,34 @@ impl Load {
     fn connected(&mut self, slot: usize) -> Result<(), WireError> {
         let Some(connection) = &mut self.slots[slot] else { return Ok(()) };
         socket::connected(&connection.socket)?;
-        self.poll.change(connection.socket.as_raw_fd(), slot as u64, Interest::READ)?;
+        self.poll.change(connection.socket.as_raw_fd(), slot as u64, EpollInterest::READ)?;
         self.begin(slot)
     }
 
-    /// Begins with what a connection that stands is for.
+    /// Starts the TLS or protocol handshake on an established TCP connection.
     fn begin(&mut self, slot: usize) -> Result<(), WireError> {
         let Some(connection) = &mut self.slots[slot] else { return Ok(()) };
-        let Phase::Connecting(plan) = std::mem::replace(&mut connection.phase, Phase::Changing) else { return Ok(()) };
+        let ConnectionState::Connecting(plan) =
+            std::mem::replace(&mut connection.state, ConnectionState::Transitioning)
+        else {
+            return Ok(());
+        };
         match &self.tls {
             None => {
-                connection.phase = Phase::Opening { plan, step: 0 };
+                connection.state = ConnectionState::Opening { plan, step: 0 };
                 self.receive_bytes(slot, 0)
             }
             Some(tls) => {
-                connection.phase = Phase::Securing { plan, handshake: Box::new(Handshake::new(tls)?) };
-                self.secure(slot, 0)
+                connection.state = ConnectionState::TlsHandshake { plan, handshake: Box::new(TlsHandshake::new(tls)?) };
+                self.advance_tls(slot, 0)
             }
         }
     }
 
-    /// Goes on with a handshake, with `count` bytes just received.
-    fn secure(&mut self, slot: usize, count: usize) -> Result<(), WireError> {
+    /// Advances the TLS handshake with the `count` bytes just read.
+    fn advance_tls(&mut self, slot: usize, count: usize) -> Result<(), WireError> {
         let Some(connection) = &mut self.slots[slot] else { return Ok(()) };
-        let Phase::Securing { handshake, .. } = &mut connection.phase else { return Ok(()) };
+        let ConnectionState::TlsHandshake { handshake, .. } = &mut connection.state else { return Ok(()) };
         let mut send = Vec::new();
         handshake.take(self.buffer.joined(&[], count), &mut send)?;
         let done = handshake.is_done();
@@ -376,9 +403,11 @@ impl Load {
         if !done {
             return Ok(());
         }
-        if let Phase::Securing { plan, handshake } = std::mem::replace(&mut connection.phase, Phase::Changing) {
+        if let ConnectionState::TlsHandshake { plan, handshake } =
+            std::mem::replace(&mut connection.state, ConnectionState::Transitioning)
+        {
             connection.channel = Some(Box::new(handshake.finish()?));
-            connection.phase = Phase::Opening { plan, step: 0 };
+            connection.state = ConnectionState::Opening { plan, step: 0 };
         }
         self.receive_bytes(slot, 0)
     }
@@ -389,8 +418,8 @@ impl Load {
             Ok(0) => Err(WireError::Ended),
             Ok(count) => {
                 self.now_ns = clock::now_ns();
-                match connection.phase {
-                    Phase::Securing { .. } => self.secure(slot, count),
+                match connection.state {
+                    ConnectionState::TlsHandshake { .. } => self.advance_tls(slot, count),
                     _ => self.receive_bytes(slot, count),
                 }
             }
@@ -399,47 +428,55 @@ impl Load {
         }
     }
 
-    /// Deals with a leftover and `count` bytes just received.
+    /// Processes the connection's leftover bytes followed by the `count` bytes just read.
     fn receive_bytes(&mut self, slot: usize, count: usize) -> Result<(), WireError> {
         let Some(connection) = &mut self.slots[slot] else { return Ok(()) };
         let bytes = match &mut connection.channel {
             None => self.buffer.joined(&connection.carry, count),
-            Some(channel) => self.buffer.opened(channel, &connection.carry, count)?,
+            Some(channel) => self.buffer.decrypted(channel, &connection.carry, count)?,
         };
         let mut used = 0;
         let mut done = None;
-        while let Phase::Opening { plan, step } = &mut connection.phase {
-            let next = match self.wire.opening(&plan.ask, connection.number, *step, &bytes[used..])? {
-                Opening::Wait => break,
-                Opening::Next { used: more, send } => {
+        while let ConnectionState::Opening { plan, step } = &mut connection.state {
+            let next = match self.wire.opening(&plan.request, connection.number, *step, &bytes[used..])? {
+                HandshakeStep::Wait => break,
+                HandshakeStep::Next { used: more, send } => {
                     *step += 1;
                     used += more;
-                    send_sealed(&connection.socket, connection.channel.as_deref_mut(), &send)?;
+                    send_encrypted(&connection.socket, connection.channel.as_deref_mut(), &send)?;
                     continue;
                 }
-                Opening::Ready { used: more, opened } => {
+                HandshakeStep::Ready { used: more, opened } => {
                     used += more;
                     opened
                 }
             };
-            done = Some(plan.ask.clone());
+            done = Some(plan.request.clone());
             self.opening -= 1;
-            match plan.purpose {
-                Purpose::Subscribe(group) | Purpose::Filter { group, .. } => {
+            match plan.role {
+                ConnectionRole::Subscribe(group) | ConnectionRole::Filter { group, .. } => {
                     self.groups[group].open += 1;
                     let predicate =
-                        if let Purpose::Filter { predicate, .. } = plan.purpose { Some(predicate) } else { None };
-                    connection.phase = Phase::Subscriber(Reader { group, next_offset: next.first_offset, predicate });
+                        if let ConnectionRole::Filter { predicate, .. } = plan.role { Some(predicate) } else { None };
+                    connection.state = ConnectionState::Subscriber(SubscriberState {
+                        group,
+                        next_offset: next.first_offset,
+                        predicate,
+                    });
                 }
-                Purpose::Publish => {
-                    let seq = exactly_once_seq(&plan.ask, &next);
-                    connection.phase =
-                        Phase::Publisher(self.publishing.join(slot, connection.number, plan.ask.stream(), seq));
+                ConnectionRole::Publish => {
+                    let seq = exactly_once_seq(&plan.request, &next);
+                    connection.state = ConnectionState::Publisher(self.publishing.join(
+                        slot,
+                        connection.number,
+                        plan.request.stream(),
+                        seq,
+                    ));
                 }
-                Purpose::Knock => {
-                    self.knocks += 1;
+                ConnectionRole::ConnectOnly => {
+                    self.connects += 1;
                     let plan = plan.clone();
-                    if self.now_ns < self.knock_until_ns {
+                    if self.now_ns < self.connect_until_ns {
                         self.waiting.push_back(plan);
                     }
                     self.remove(slot);
@@ -449,13 +486,13 @@ impl Load {
         }
         let (wire, now) = (&*self.wire, self.now_ns);
         let mut refill = None;
-        match &mut connection.phase {
-            Phase::Subscriber(reader) => {
+        match &mut connection.state {
+            ConnectionState::Subscriber(reader) => {
                 let group = &mut self.groups[reader.group];
-                used += group.take(wire, reader, &bytes[used..], now, &self.stamps, &mut self.answer)?;
+                used += group.take(wire, reader, &bytes[used..], now, &self.stamps, &mut self.control_reply)?;
             }
-            Phase::Publisher(member) => {
-                used += self.publishing.take(wire, *member, &bytes[used..], now, &mut self.answer)?;
+            ConnectionState::Publisher(member) => {
+                used += self.publishing.take(wire, *member, &bytes[used..], now, &mut self.control_reply)?;
                 refill = Some(*member);
             }
             _ => {}
@@ -463,9 +500,9 @@ impl Load {
         if !buffer::keep(&mut connection.carry, &bytes[used..]) {
             return Err(WireError::TooLong(buffer::MAX_CARRY_BYTES));
         }
-        if !self.answer.is_empty() {
-            let answer = std::mem::take(&mut self.answer);
-            send_sealed(&connection.socket, connection.channel.as_deref_mut(), &answer)?;
+        if !self.control_reply.is_empty() {
+            let control_reply = std::mem::take(&mut self.control_reply);
+            send_encrypted(&connection.socket, connection.channel.as_deref_mut(), &control_reply)?;
         }
         if let (Some(member), None) = (refill, done)
             && self.publishing.refill(wire, member)
@@ -475,21 +512,21 @@ impl Load {
         Ok(())
     }
 
-    /// Sends what a publisher has to send and asks to be told when there is room for the rest.
+    /// Writes a publisher's send buffer and registers for writability if data remains.
     fn flush(&mut self, member: usize) -> io::Result<()> {
         let slot = self.publishing.members[member].slot;
         let Some(connection) = &mut self.slots[slot] else { return Ok(()) };
         let publisher = &mut self.publishing.members[member];
-        let sealed = connection.channel.as_mut().map_or(Ok(()), |channel| publisher.out.seal(channel));
-        let flushed = sealed.map_err(WireError::from).and_then(|()| Ok(publisher.out.flush(&connection.socket)?));
+        let encrypted = connection.channel.as_mut().map_or(Ok(()), |channel| publisher.out.encrypt(channel));
+        let flushed = encrypted.map_err(WireError::from).and_then(|()| Ok(publisher.out.flush(&connection.socket)?));
         let all = match flushed {
             Ok(all) => all,
             Err(error) => {
-                self.ended(slot, &error);
+                self.handle_disconnect(slot, &error);
                 return Ok(());
             }
         };
-        let interest = if all { Interest::READ } else { Interest::BOTH };
+        let interest = if all { EpollInterest::READ } else { EpollInterest::BOTH };
         if publisher.interest != interest {
             publisher.interest = interest;
             self.poll.change(connection.socket.as_raw_fd(), slot as u64, interest)?;
@@ -499,30 +536,30 @@ impl Load {
 
     fn remove(&mut self, slot: usize) {
         if let Some(connection) = self.slots[slot].take() {
-            socket::close_hard(&connection.socket);
+            socket::reset_on_close(&connection.socket);
             self.free.push(slot);
         }
     }
 
-    fn ended(&mut self, slot: usize, error: &WireError) {
+    fn handle_disconnect(&mut self, slot: usize, error: &WireError) {
         let Some(connection) = &self.slots[slot] else { return };
-        match &connection.phase {
-            Phase::Connecting(_) | Phase::Securing { .. } | Phase::Opening { .. } => {
+        match &connection.state {
+            ConnectionState::Connecting(_) | ConnectionState::TlsHandshake { .. } | ConnectionState::Opening { .. } => {
                 self.opening -= 1;
                 self.failures.push(error.to_string());
             }
-            Phase::Subscriber(reader) => {
+            ConnectionState::Subscriber(reader) => {
                 let group = &mut self.groups[reader.group];
                 group.open -= 1;
                 group.dropped += 1;
                 group.first_drop.get_or_insert_with(|| error.to_string());
             }
-            Phase::Publisher(member) => {
+            ConnectionState::Publisher(member) => {
                 self.publishing.members[*member].open = false;
                 self.publishing.dropped += 1;
                 self.publishing.first_drop.get_or_insert_with(|| error.to_string());
             }
-            Phase::Changing => {}
+            ConnectionState::Transitioning => {}
         }
         self.remove(slot);
     }
@@ -530,22 +567,22 @@ impl Load {
 
 fn send_now(socket: &OwnedFd, bytes: &[u8]) -> Result<(), WireError> {
     if !bytes.is_empty() && socket::send(socket, bytes)? < bytes.len() {
-        return Err(WireError::Protocol("no room for a few bytes".into()));
+        return Err(WireError::Protocol("send buffer full while writing a control message".into()));
     }
     Ok(())
 }
 
-/// As [`send_now`], encrypted where `channel` says how.
-fn send_sealed(socket: &OwnedFd, channel: Option<&mut Channel>, bytes: &[u8]) -> Result<(), WireError> {
+/// Like [`send_now`], but encrypts the bytes first if the connection uses TLS.
+fn send_encrypted(socket: &OwnedFd, channel: Option<&mut TlsRecordLayer>, bytes: &[u8]) -> Result<(), WireError> {
     let Some(channel) = channel else { return send_now(socket, bytes) };
-    let mut sealed = Vec::new();
-    channel.seal(bytes, &mut sealed)?;
-    send_now(socket, &sealed)
+    let mut encrypted = Vec::new();
+    channel.encrypt(bytes, &mut encrypted)?;
+    send_now(socket, &encrypted)
 }
 
-fn exactly_once_seq(ask: &Ask, opened: &Opened) -> Option<u64> {
-    match ask {
-        Ask::Publish { publisher: Some(_), .. } => Some(opened.last_seq + 1),
+fn exactly_once_seq(request: &ConnectRequest, opened: &HandshakeInfo) -> Option<u64> {
+    match request {
+        ConnectRequest::Publish { publisher: Some(_), .. } => Some(opened.last_seq + 1),
         _ => None,
     }
 }

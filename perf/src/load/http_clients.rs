@@ -1,99 +1,103 @@
-//! HTTP clients that keep a server busy beside a load: readers of the batch API, and a storm of changes on the control API.
-//! They share the load's thread, a few events at a turn, so that what is measured waits for the server and not for them.
+//! Background HTTP load: batch API readers, and clients that create and delete streams.
+//!
+//! The clients run on the load driver's thread and handle only a few events per iteration, so that they add little
+//! delay to the measured subscribers.
 
 use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, OwnedFd};
 
-use super::script::{Next, Script};
+use super::http_script::{HttpClientScript, NextRequestTime};
 use crate::clock;
 use crate::net::buffer::ReadBuffer;
-use crate::net::poll::{Interest, Poll};
+use crate::net::poll::{Epoll, EpollInterest};
 use crate::net::{http, socket};
 
-/// Events served in one turn.
-const TURN_EVENTS: usize = 4;
+/// Maximum epoll events handled per event loop iteration.
+const EVENTS_PER_POLL: usize = 4;
 
-/// Bytes one read may bring.
+/// Maximum bytes per socket read.
 const READ_BYTES: usize = 64 << 10;
 
-/// Bytes an answer may have: a page of 8 MiB and what is around it.
-const MAX_ANSWER_BYTES: usize = 16 << 20;
+/// Maximum size of an HTTP response; leaves headroom above an 8 MiB page.
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
-/// What the clients did.
+/// Counters of the work completed by the background HTTP clients.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Counts {
-    /// Pages that were answered, and events that came on their own.
+pub(crate) struct HttpClientCounters {
+    /// Long-poll pages received; `events` counts server-sent events.
     pub pages: u64,
     pub events: u64,
-    /// Changes of streams that were accepted, and rounds from declaring a stream to deleting it.
+    /// Stream changes accepted; `rounds` counts complete cycles from declaration to deletion.
     pub changes: u64,
     pub rounds: u64,
     pub received_bytes: u64,
 }
 
-/// The clients.
-pub struct Beside {
-    poll: Poll,
+/// A set of non-blocking HTTP clients that generate background load.
+pub(crate) struct BackgroundHttpClients {
+    poll: Epoll,
     buffer: ReadBuffer,
-    clients: Vec<Client>,
-    /// Clients that go on at a time.
-    resting: BTreeSet<(u64, usize)>,
-    pub counts: Counts,
-    /// How the first client failed.
+    clients: Vec<HttpClient>,
+    /// Clients waiting to send their next request, as (wake-up time in nanoseconds, client index).
+    delayed: BTreeSet<(u64, usize)>,
+    pub counts: HttpClientCounters,
+    /// Error message of the first client that failed.
     pub first_fault: Option<String>,
 }
 
-struct Client {
+struct HttpClient {
     socket: OwnedFd,
-    script: Script,
+    script: HttpClientScript,
     received: Vec<u8>,
     open: bool,
-    /// Whether the head of an endless answer was read, and the last byte of it so far.
-    follows: Option<u8>,
+    /// Last byte received of a server-sent event stream; `None` until the response head has been parsed.
+    stream_last_byte: Option<u8>,
 }
 
-impl Beside {
-    /// Connects a client for each script, without waiting.
+impl BackgroundHttpClients {
+    /// Starts a non-blocking connection for each script.
     ///
     /// # Errors
-    /// When there are no descriptors.
-    pub fn start(address: SocketAddr, scripts: impl IntoIterator<Item = Script>) -> io::Result<Self> {
-        let poll = Poll::new(TURN_EVENTS)?;
+    ///
+    /// Fails if a socket or the epoll instance cannot be created.
+    pub(crate) fn start(address: SocketAddr, scripts: impl IntoIterator<Item = HttpClientScript>) -> io::Result<Self> {
+        let poll = Epoll::new(EVENTS_PER_POLL)?;
         let mut clients = Vec::new();
         for script in scripts {
             let socket = socket::connect(address, clients.len() as u64)?;
-            poll.add(socket.as_raw_fd(), clients.len() as u64, Interest::BOTH)?;
-            clients.push(Client { socket, script, received: Vec::new(), open: false, follows: None });
+            poll.add(socket.as_raw_fd(), clients.len() as u64, EpollInterest::BOTH)?;
+            clients.push(HttpClient { socket, script, received: Vec::new(), open: false, stream_last_byte: None });
         }
         Ok(Self {
             poll,
             buffer: ReadBuffer::new(READ_BYTES),
             clients,
-            resting: BTreeSet::new(),
-            counts: Counts::default(),
+            delayed: BTreeSet::new(),
+            counts: HttpClientCounters::default(),
             first_fault: None,
         })
     }
 
-    /// Clients that have failed.
+    /// Number of clients that have failed.
     #[must_use]
-    pub fn failed(&self) -> usize {
-        self.clients.iter().filter(|client| matches!(client.script, Script::Failed)).count()
+    pub(crate) fn failed(&self) -> usize {
+        self.clients.iter().filter(|client| matches!(client.script, HttpClientScript::Failed)).count()
     }
 
-    /// Serves a few events.
+    /// Sends the delayed requests that are due and handles up to `EVENTS_PER_POLL` socket events, without blocking.
     ///
     /// # Errors
-    /// When the event loop fails.
-    pub fn turn(&mut self) -> io::Result<()> {
+    ///
+    /// Fails if an epoll call fails.
+    pub(crate) fn poll_once(&mut self) -> io::Result<()> {
         let now = clock::now_ns();
-        while let Some(&(due, number)) = self.resting.first()
+        while let Some(&(due, number)) = self.delayed.first()
             && due <= now
         {
-            self.resting.pop_first();
-            self.ask(number);
+            self.delayed.pop_first();
+            self.send_request(number);
         }
         let ready = self.poll.wait(0)?;
         for at in 0..ready {
@@ -110,20 +114,20 @@ impl Beside {
     fn connected(&mut self, number: usize) -> io::Result<()> {
         let client = &mut self.clients[number];
         client.open = true;
-        self.poll.change(client.socket.as_raw_fd(), number as u64, Interest::READ)?;
+        self.poll.change(client.socket.as_raw_fd(), number as u64, EpollInterest::READ)?;
         match socket::connected(&self.clients[number].socket) {
-            Ok(()) => self.ask(number),
+            Ok(()) => self.send_request(number),
             Err(error) => self.fail(number, error.to_string()),
         }
         Ok(())
     }
 
-    fn ask(&mut self, number: usize) {
+    fn send_request(&mut self, number: usize) {
         let client = &mut self.clients[number];
         let Some(request) = client.script.request() else { return };
         match socket::send(&client.socket, &request) {
             Ok(sent) if sent == request.len() => {}
-            Ok(_) => self.fail(number, "no room for a request".into()),
+            Ok(_) => self.fail(number, "send buffer full while writing a request".into()),
             Err(error) => self.fail(number, error.to_string()),
         }
     }
@@ -138,32 +142,34 @@ impl Beside {
         };
         self.counts.received_bytes += count as u64;
         let bytes = self.buffer.joined(&[], count);
-        if let Some(last) = &mut client.follows {
-            self.counts.events += events(bytes, last);
+        if let Some(last) = &mut client.stream_last_byte {
+            self.counts.events += count_events(bytes, last);
             return Ok(());
         }
         client.received.extend_from_slice(bytes);
-        if client.received.len() > MAX_ANSWER_BYTES {
-            return Err(format!("an answer of over {MAX_ANSWER_BYTES} bytes"));
+        if client.received.len() > MAX_RESPONSE_BYTES {
+            return Err(format!("response exceeds {MAX_RESPONSE_BYTES} bytes"));
         }
-        if client.script.is_endless() {
+        if client.script.is_streaming() {
             let Some(head) = http::head(&client.received).map_err(|error| error.to_string())? else { return Ok(()) };
             if head.status != 200 {
-                return Err(format!("the answer to a reader was {}", head.status));
+                return Err(format!("event stream request returned status {}", head.status));
             }
             let mut last = 0;
-            self.counts.events += events(&client.received[head.size..], &mut last);
-            client.follows = Some(last);
+            self.counts.events += count_events(&client.received[head.size..], &mut last);
+            client.stream_last_byte = Some(last);
             client.received = Vec::new();
             return Ok(());
         }
-        let Some(answer) = http::answer(&client.received).map_err(|error| error.to_string())? else { return Ok(()) };
-        let next = client.script.answered(&answer, &mut self.counts)?;
+        let Some(response) = http::response(&client.received).map_err(|error| error.to_string())? else {
+            return Ok(());
+        };
+        let next = client.script.handle_response(&response, &mut self.counts)?;
         client.received.clear();
         match next {
-            Next::Now => self.ask(number),
-            Next::After(wait_ns) => {
-                self.resting.insert((clock::now_ns() + wait_ns, number));
+            NextRequestTime::Now => self.send_request(number),
+            NextRequestTime::After(wait_ns) => {
+                self.delayed.insert((clock::now_ns() + wait_ns, number));
             }
         }
         Ok(())
@@ -172,22 +178,22 @@ impl Beside {
     fn fail(&mut self, number: usize, why: String) {
         let client = &mut self.clients[number];
         self.first_fault.get_or_insert_with(|| format!("{}: {why}", client.script));
-        client.script = Script::Failed;
-        // Nothing more of it is looked at. That cannot fail in a way that matters: the set goes with us.
-        let _ = self.poll.change(client.socket.as_raw_fd(), number as u64, Interest::NONE);
+        client.script = HttpClientScript::Failed;
+        // Stop polling the failed client. An error here is harmless, so it is ignored.
+        let _ = self.poll.change(client.socket.as_raw_fd(), number as u64, EpollInterest::NONE);
     }
 }
 
-impl Drop for Beside {
+impl Drop for BackgroundHttpClients {
     fn drop(&mut self) {
         for client in &self.clients {
-            socket::close_hard(&client.socket);
+            socket::reset_on_close(&client.socket);
         }
     }
 }
 
-/// Ends of events in `bytes`, which follow the byte `last`.
-fn events(bytes: &[u8], last: &mut u8) -> u64 {
+/// Counts the server-sent event terminators (blank lines) in `bytes`. `last` carries the previous read's final byte.
+fn count_events(bytes: &[u8], last: &mut u8) -> u64 {
     let mut found = 0;
     for at in memchr::memchr_iter(b'\n', bytes) {
         let before = if at == 0 { *last } else { bytes[at - 1] };
@@ -202,11 +208,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn events_are_counted_however_they_are_cut() {
+    fn events_are_counted_across_read_boundaries() {
         let text = b"id: 1\ndata: {}\n\n\r\n1f\r\nid: 2\ndata: {}\n\n: still here\n\n";
         for cut in 0..text.len() {
             let mut last = 0;
-            assert_eq!(events(&text[..cut], &mut last) + events(&text[cut..], &mut last), 3, "{cut}");
+            assert_eq!(count_events(&text[..cut], &mut last) + count_events(&text[cut..], &mut last), 3, "{cut}");
         }
     }
 }

@@ -1,41 +1,41 @@
-//! A toy server that speaks enough of the protocol: it numbers rows, keeps them, fans them out, and can misbehave.
+//! Mock streamcast server for tests. It assigns offsets, stores and broadcasts rows, and can inject faults.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread;
 
+use crate::net::mask;
 use serde_json::Value;
-use streamcast_perf::net::mask;
 
-/// What the toy does wrong.
+/// A fault that the mock server injects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fault {
+pub(super) enum InjectedFault {
     None,
-    /// The row with this offset reaches nobody.
+    /// The row with this offset is not delivered to live subscribers.
     Lose(u64),
-    /// After this row everybody is closed with 4429.
+    /// All subscribers are closed with code 4429 after the row with this offset.
     DropAfter(u64),
-    /// Every frame is refused.
+    /// Every publish frame is rejected.
     Refuse,
 }
 
 #[derive(Default)]
-struct State {
+struct MockServerState {
     rows: Vec<Vec<u8>>,
     subscribers: Vec<TcpStream>,
 }
 
-/// Starts a toy on a free port; it lives as long as the test process.
-pub fn start(fault: Fault) -> SocketAddr {
+/// Starts a mock server on a free loopback port. It runs until the test process exits.
+pub(super) fn start(fault: InjectedFault) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
-    let state = Arc::new(Mutex::new(State::default()));
+    let state = Arc::new(Mutex::new(MockServerState::default()));
     thread::spawn(move || {
         for socket in listener.incoming().flatten() {
             let state = Arc::clone(&state);
             thread::spawn(move || {
-                // A broken connection ends its thread and nothing else.
+                // A connection error only ends that connection's thread.
                 let _ = serve(socket, &state, fault);
             });
         }
@@ -43,11 +43,11 @@ pub fn start(fault: Fault) -> SocketAddr {
     address
 }
 
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
+fn lock(state: &Mutex<MockServerState>) -> MutexGuard<'_, MockServerState> {
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn serve(mut socket: TcpStream, state: &Mutex<State>, fault: Fault) -> io::Result<()> {
+fn serve(mut socket: TcpStream, state: &Mutex<MockServerState>, fault: InjectedFault) -> io::Result<()> {
     socket.set_nodelay(true)?;
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
@@ -74,12 +74,12 @@ fn serve(mut socket: TcpStream, state: &Mutex<State>, fault: Fault) -> io::Resul
     Ok(())
 }
 
-fn publisher(mut socket: TcpStream, state: &Mutex<State>, fault: Fault) -> io::Result<()> {
+fn publisher(mut socket: TcpStream, state: &Mutex<MockServerState>, fault: InjectedFault) -> io::Result<()> {
     socket.write_all(&frame(0x81, b"{\"streamcast\":4,\"end_offset\":1,\"publisher\":{\"last_seq\":41}}"))?;
     loop {
         let payload = receive(&mut socket)?;
-        if fault == Fault::Refuse {
-            socket.write_all(&frame(0x81, b"{\"error\":\"rejected\",\"detail\":\"toy\"}"))?;
+        if fault == InjectedFault::Refuse {
+            socket.write_all(&frame(0x81, b"{\"error\":\"rejected\",\"detail\":\"mock\"}"))?;
             continue;
         }
         let rows = match serde_json::from_slice(&payload)? {
@@ -93,11 +93,11 @@ fn publisher(mut socket: TcpStream, state: &Mutex<State>, fault: Fault) -> io::R
             offsets.push(offset.to_string());
             let row = frame(0x81, format!("[{offset},1,{row}]").as_bytes());
             state.rows.push(row.clone());
-            if fault == Fault::Lose(offset) {
+            if fault == InjectedFault::Lose(offset) {
                 continue;
             }
             state.subscribers.retain_mut(|subscriber| subscriber.write_all(&row).is_ok());
-            if fault == Fault::DropAfter(offset) {
+            if fault == InjectedFault::DropAfter(offset) {
                 let close = frame(0x88, b"\x11\x4d{\"error\":\"too_slow\"}");
                 state.subscribers.drain(..).for_each(|mut subscriber| {
                     let _ = subscriber.write_all(&close);
@@ -109,7 +109,7 @@ fn publisher(mut socket: TcpStream, state: &Mutex<State>, fault: Fault) -> io::R
     }
 }
 
-/// One masked frame's payload.
+/// Reads one masked frame and returns its unmasked payload.
 fn receive(socket: &mut TcpStream) -> io::Result<Vec<u8>> {
     let mut head = [0; 2];
     socket.read_exact(&mut head)?;
@@ -119,7 +119,7 @@ fn receive(socket: &mut TcpStream) -> io::Result<Vec<u8>> {
             socket.read_exact(&mut wide)?;
             usize::from(u16::from_be_bytes(wide))
         }
-        127 => return Err(io::Error::other("the toy takes no long frames")),
+        127 => return Err(io::Error::other("the mock server does not support 64-bit frame lengths")),
         short => usize::from(short),
     };
     let mut key = [0; 4];

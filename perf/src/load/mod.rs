@@ -1,16 +1,20 @@
-//! The load itself: one thread, one epoll set, any number of subscribers and publishers.
+//! Load generation: one thread and one epoll instance drive all subscribers and publishers.
 
-mod ahead;
-mod beside;
 mod connection;
 mod driver;
+mod http_clients;
+mod http_script;
+#[cfg(test)]
+mod mock_server;
+mod prebuilt_frames;
 mod publisher;
-mod script;
 mod subscriber;
+#[cfg(test)]
+mod tests;
 
-pub use beside::{Beside, Counts};
-pub use connection::{Plan, Purpose};
-pub use driver::{Load, LoadError, LoadSettings};
-pub use publisher::{Pace, Publishing};
-pub use script::{Next, Script};
-pub use subscriber::{Group, Order, Predicate};
+pub(crate) use connection::{ConnectionPlan, ConnectionRole};
+pub(crate) use driver::{LoadDriver, LoadError, LoadSettings};
+pub(crate) use http_clients::{BackgroundHttpClients, HttpClientCounters};
+pub(crate) use http_script::HttpClientScript;
+pub(crate) use publisher::PublishPacing;
+pub(crate) use subscriber::{OffsetOrder, RowPredicate, SubscriberGroup};

@@ -1,35 +1,34 @@
-//! Frames of a publisher that are written while it waits for answers.
+//! Publish frames that are serialized in advance, while the publisher waits for acknowledgements.
 //!
-//! In a closed loop the time to write a frame would be part of each round. A publisher that has its rows does not make them
-//! once it is answered, so they are ready by then.
+//! In a closed loop, serializing on demand would add the generator's time to every round trip.
 
 use std::collections::VecDeque;
 
-/// Finished frames of one publisher, the next one first.
+/// FIFO queue of serialized frames for one publisher.
 #[derive(Debug, Default)]
-pub(super) struct Ahead {
-    /// Bytes of a frame, and its rows.
+pub(super) struct PrebuiltFrames {
+    /// Serialized frames with their row counts.
     frames: VecDeque<(Vec<u8>, u32)>,
-    /// Memory of frames that are gone.
+    /// Buffers of sent frames, kept for reuse.
     spare: Vec<Vec<u8>>,
 }
 
-impl Ahead {
+impl PrebuiltFrames {
     pub(super) fn len(&self) -> usize {
         self.frames.len()
     }
 
-    /// Memory to write a frame to.
-    pub(super) fn memory(&mut self) -> Vec<u8> {
+    /// Returns an empty buffer, reusing a spare one if possible.
+    pub(super) fn take_buffer(&mut self) -> Vec<u8> {
         self.spare.pop().unwrap_or_default()
     }
 
-    /// Adds a frame of `rows` rows.
+    /// Queues a serialized frame that contains `rows` rows.
     pub(super) fn add(&mut self, frame: Vec<u8>, rows: u32) {
         self.frames.push_back((frame, rows));
     }
 
-    /// Appends the next frame to `out`; returns its rows.
+    /// Moves the oldest queued frame to the end of `out` and returns its row count.
     pub(super) fn take(&mut self, out: &mut Vec<u8>) -> Option<u32> {
         let (mut bytes, rows) = self.frames.pop_front()?;
         out.extend_from_slice(&bytes);

@@ -1,187 +1,188 @@
-//! Publishers: frames on schedule or as answers allow, and their acknowledgements.
+//! Publishers: open-loop and closed-loop pacing, and acknowledgement tracking.
 
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use super::ahead::Ahead;
-use super::connection::Outbox;
+use super::connection::SendBuffer;
+use super::prebuilt_frames::PrebuiltFrames;
 use crate::clock;
-use crate::net::mask::MaskKeys;
-use crate::net::poll::Interest;
-use crate::record::Recorder;
+use crate::latency::LatencyRecorder;
+use crate::net::mask::MaskKeyGenerator;
+use crate::net::poll::EpollInterest;
 use crate::row::RowWriter;
-use crate::schedule::Schedule;
-use crate::wire::{Reply, Request, Wire, WireError};
+use crate::schedule::RateSchedule;
+use crate::wire::{PublishReply, PublishRequest, WireError, WireProtocol};
 
-/// Bytes a publisher may have waiting for its socket before the load counts as not taken.
+/// Send buffer limit per publisher. Exceeding it stops publishing, because the server is not keeping up.
 const MAX_WAITING_BYTES: usize = 64 << 20;
 
-/// Bytes written between two looks at the sockets.
-const TURN_BYTES: usize = 256 << 10;
+/// Maximum bytes of scheduled frames serialized before returning to the event loop.
+const BYTES_PER_ITERATION: usize = 256 << 10;
 
-/// Rows written ahead between two looks at the sockets.
-const AHEAD_ROWS: u32 = 32;
+/// Number of rows after which prebuilding returns to the event loop.
+const PREBUILT_ROWS_PER_ITERATION: u32 = 32;
 
-/// When frames go out.
+/// Determines when publishers send frames.
 #[derive(Debug)]
-pub enum Pace {
-    /// Not at all.
+pub(crate) enum PublishPacing {
+    /// No frames are sent.
     Stopped,
-    /// When they are due, over all publishers in turn, whatever the server does: an open loop.
-    Rate(Schedule),
-    /// When an answer makes room: so many frames unanswered a publisher, a closed loop.
+    /// Open loop: frames are sent at their scheduled times, round-robin over the publishers.
+    Rate(RateSchedule),
+    /// Closed loop: each publisher keeps this many unacknowledged frames in flight.
     Window(usize),
 }
 
-/// All publishers of a load.
-pub struct Publishing {
-    pub(super) members: Vec<Member>,
-    pub pace: Pace,
-    /// Rows a frame.
+/// All publishers of a load driver, with their shared pacing and counters.
+pub(crate) struct PublisherPool {
+    pub(super) members: Vec<PublisherState>,
+    pub pace: PublishPacing,
+    /// Rows per frame.
     pub batch: u32,
-    /// No more rows than this are sent.
+    /// Maximum total number of rows to send.
     pub row_limit: u64,
-    /// From when a frame was due to when its answer was read.
-    pub acks: Recorder,
+    /// Acknowledgement latency, measured from each frame's scheduled time.
+    pub acks: LatencyRecorder,
     window: Range<u64>,
-    /// Number of the next row.
+    /// Index of the next row to generate.
     pub next_index: u64,
     pub acked_rows: u64,
     pub acked_rows_in_window: u64,
-    /// Frames that were refused, and how the first one was.
+    /// Number of error replies; `first_rejection` holds the text of the first.
     pub refused: u64,
-    pub first_refusal: Option<String>,
-    /// Publishers that the server ended, and why the first one was.
+    pub first_rejection: Option<String>,
+    /// Number of publishers that the server disconnected; `first_drop` holds the first reason.
     pub dropped: usize,
     pub first_drop: Option<String>,
-    /// Whether a socket took so little that the load was given up.
-    pub choked: bool,
-    /// The stream whose publishers have their turn; all when absent.
-    only: Option<String>,
-    /// Members that have their turn, by place.
-    turn: Vec<usize>,
-    /// Members that may have fewer frames written ahead than their window holds.
-    short: VecDeque<usize>,
+    /// Whether publishing stopped because a send buffer exceeded `MAX_WAITING_BYTES`.
+    pub send_buffer_overflowed: bool,
+    /// If set, only the publishers of this stream send.
+    selected_stream: Option<String>,
+    /// Indexes into `members` of the publishers that currently send.
+    selected: Vec<usize>,
+    /// Publishers that may have fewer prebuilt frames than their window size.
+    prebuild_queue: VecDeque<usize>,
     pub(super) writer: RowWriter,
-    pub(super) keys: MaskKeys,
-    replies: Vec<Reply>,
+    pub(super) keys: MaskKeyGenerator,
+    replies: Vec<PublishReply>,
 }
 
-pub(super) struct Member {
+pub(super) struct PublisherState {
     pub slot: usize,
     pub connection: u64,
     stream: String,
-    pub out: Outbox,
+    pub out: SendBuffer,
     /// Next sequence number of an exactly-once publisher.
     pub seq: Option<u64>,
     pub open: bool,
-    pub interest: Interest,
-    ahead: Ahead,
-    is_short: bool,
-    flights: VecDeque<Flight>,
+    pub interest: EpollInterest,
+    prebuilt: PrebuiltFrames,
+    needs_prebuild: bool,
+    pending: VecDeque<InFlightRequest>,
 }
 
-struct Flight {
+struct InFlightRequest {
     due_ns: u64,
     rows: u32,
     replies_left: u32,
 }
 
-impl Publishing {
+impl PublisherPool {
     pub(super) fn new(writer: RowWriter) -> Self {
         Self {
             members: Vec::new(),
-            pace: Pace::Stopped,
+            pace: PublishPacing::Stopped,
             batch: 1,
             row_limit: u64::MAX,
-            acks: Recorder::default(),
+            acks: LatencyRecorder::default(),
             window: 0..0,
             next_index: 0,
             acked_rows: 0,
             acked_rows_in_window: 0,
             refused: 0,
-            first_refusal: None,
+            first_rejection: None,
             dropped: 0,
             first_drop: None,
-            choked: false,
-            only: None,
-            turn: Vec::new(),
-            short: VecDeque::new(),
+            send_buffer_overflowed: false,
+            selected_stream: None,
+            selected: Vec::new(),
+            prebuild_queue: VecDeque::new(),
             writer,
-            keys: MaskKeys::new(clock::now_ns()),
+            keys: MaskKeyGenerator::new(clock::now_ns()),
             replies: Vec::new(),
         }
     }
 
-    /// Begins a measured window.
-    pub fn open_window(&mut self, window: Range<u64>) {
+    /// Starts a measurement window for acknowledgements.
+    pub(crate) fn open_window(&mut self, window: Range<u64>) {
         self.acks.open(window.clone());
         self.window = window;
         self.acked_rows_in_window = 0;
     }
 
-    /// Counts the frames of the window that have no answer by now as later than all that have.
-    pub fn record_unanswered(&mut self) {
-        for flight in self.members.iter().flat_map(|member| &member.flights) {
-            self.acks.record(flight.due_ns, u64::MAX);
+    /// Records the window's still unacknowledged frames with the maximum latency.
+    pub(crate) fn record_unacknowledged(&mut self) {
+        for oldest in self.members.iter().flat_map(|member| &member.pending) {
+            self.acks.record(oldest.due_ns, u64::MAX);
         }
     }
 
-    /// Frames sent and not answered yet.
+    /// Number of frames sent but not yet acknowledged.
     #[must_use]
-    pub fn in_flight(&self) -> usize {
-        self.members.iter().map(|member| member.flights.len()).sum()
+    pub(crate) fn in_flight(&self) -> usize {
+        self.members.iter().map(|member| member.pending.len()).sum()
     }
 
-    /// Has frames go to one stream from now on, or in turn to all that there are publishers for.
-    pub fn publish_to(&mut self, stream: Option<&str>) {
-        self.only = stream.map(str::to_owned);
-        self.turn = (0..self.members.len()).filter(|&place| self.has_turn(&self.members[place].stream)).collect();
+    /// Restricts publishing to the publishers of `stream`, or lifts the restriction if `None`.
+    pub(crate) fn publish_to(&mut self, stream: Option<&str>) {
+        self.selected_stream = stream.map(str::to_owned);
+        self.selected =
+            (0..self.members.len()).filter(|&index| self.is_selected(&self.members[index].stream)).collect();
     }
 
-    /// Whether publishers of this stream have their turn.
-    fn has_turn(&self, stream: &str) -> bool {
-        self.only.as_ref().is_none_or(|only| only == stream)
+    /// Whether the publishers of `stream` are currently allowed to send.
+    fn is_selected(&self, stream: &str) -> bool {
+        self.selected_stream.as_ref().is_none_or(|selected_stream| selected_stream == stream)
     }
 
     pub(super) fn join(&mut self, slot: usize, connection: u64, stream: &str, seq: Option<u64>) -> usize {
-        if self.has_turn(stream) {
-            self.turn.push(self.members.len());
+        if self.is_selected(stream) {
+            self.selected.push(self.members.len());
         }
-        let flights = VecDeque::new();
-        self.members.push(Member {
+        let pending = VecDeque::new();
+        self.members.push(PublisherState {
             slot,
             connection,
             stream: stream.to_owned(),
-            out: Outbox::default(),
+            out: SendBuffer::default(),
             seq,
             open: true,
-            interest: Interest::READ,
-            ahead: Ahead::default(),
-            is_short: false,
-            flights,
+            interest: EpollInterest::READ,
+            prebuilt: PrebuiltFrames::default(),
+            needs_prebuild: false,
+            pending,
         });
         self.members.len() - 1
     }
 
-    /// When the next frame is due; `u64::MAX` when that depends on answers or there is none.
+    /// Scheduled time of the next frame, or `u64::MAX` if none is scheduled, as in closed-loop mode.
     pub(super) fn next_due_ns(&self) -> u64 {
         match &self.pace {
-            Pace::Rate(schedule) if !self.turn.is_empty() => schedule.next_due_ns().unwrap_or(u64::MAX),
+            PublishPacing::Rate(schedule) if !self.selected.is_empty() => schedule.next_due_ns().unwrap_or(u64::MAX),
             _ => u64::MAX,
         }
     }
 
-    /// Writes the frames that are due; members with something to send are added to `touched`.
-    pub(super) fn write_due(&mut self, wire: &dyn Wire, now_ns: u64, touched: &mut Vec<usize>) {
+    /// Serializes the frames that are due and appends the indexes of the publishers to flush to `touched`.
+    pub(super) fn write_due(&mut self, wire: &dyn WireProtocol, now_ns: u64, touched: &mut Vec<usize>) {
         let mut written = 0;
-        while written < TURN_BYTES {
-            let Pace::Rate(schedule) = &mut self.pace else { return };
-            if self.turn.is_empty() {
+        while written < BYTES_PER_ITERATION {
+            let PublishPacing::Rate(schedule) = &mut self.pace else { return };
+            if self.selected.is_empty() {
                 return;
             }
             let Some((due_ns, index)) = schedule.take_due(now_ns) else { return };
-            let member = self.turn[(index % self.turn.len() as u64) as usize];
+            let member = self.selected[(index % self.selected.len() as u64) as usize];
             written += self.write(wire, member, due_ns);
             if touched.last() != Some(&member) {
                 touched.push(member);
@@ -189,69 +190,68 @@ impl Publishing {
         }
     }
 
-    /// Changes when frames go out. What was written ahead is not sent any more.
-    pub(super) fn set_pace(&mut self, pace: Pace) {
+    /// Changes the pacing and discards all prebuilt frames.
+    pub(super) fn set_pace(&mut self, pace: PublishPacing) {
         self.pace = pace;
         for member in &mut self.members {
-            member.ahead.clear();
+            member.prebuilt.clear();
         }
     }
 
-    /// Fills a member's window; true if anything was written.
-    pub(super) fn refill(&mut self, wire: &dyn Wire, number: usize) -> bool {
-        let Pace::Window(window) = self.pace else { return false };
-        if !self.has_turn(&self.members[number].stream) {
+    /// Fills a publisher's in-flight window in closed-loop mode. Returns `true` if it queued any frame.
+    pub(super) fn refill(&mut self, wire: &dyn WireProtocol, number: usize) -> bool {
+        let PublishPacing::Window(window) = self.pace else { return false };
+        if !self.is_selected(&self.members[number].stream) {
             return false;
         }
         let mut written = false;
-        while self.members[number].flights.len() < window && self.write(wire, number, clock::now_ns()) > 0 {
+        while self.members[number].pending.len() < window && self.write(wire, number, clock::now_ns()) > 0 {
             written = true;
         }
         let member = &mut self.members[number];
-        if written && !member.is_short {
-            member.is_short = true;
-            self.short.push_back(number);
+        if written && !member.needs_prebuild {
+            member.needs_prebuild = true;
+            self.prebuild_queue.push_back(number);
         }
         written
     }
 
-    /// Writes some frames ahead for publishers that have their window full; true if it wrote any.
-    ///
-    /// Not for exactly-once publishers, whose rows are numbered as they go out.
-    pub(super) fn write_ahead(&mut self, wire: &dyn Wire, now_ns: u64) -> bool {
-        let Pace::Window(window) = self.pace else { return false };
+    /// Prebuilds a few frames for closed-loop publishers and returns whether it built any. Skips exactly-once
+    /// publishers, whose sequence numbers are assigned at send time.
+    pub(super) fn prebuild_frames(&mut self, wire: &dyn WireProtocol, now_ns: u64) -> bool {
+        let PublishPacing::Window(window) = self.pace else { return false };
         let mut written = 0;
-        while written < AHEAD_ROWS
-            && let Some(&number) = self.short.front()
+        while written < PREBUILT_ROWS_PER_ITERATION
+            && let Some(&number) = self.prebuild_queue.front()
         {
             let member = &mut self.members[number];
-            let has_room = member.open && member.seq.is_none() && member.ahead.len() < window;
-            if !has_room || self.next_index >= self.row_limit {
-                member.is_short = false;
-                self.short.pop_front();
+            let has_capacity = member.open && member.seq.is_none() && member.prebuilt.len() < window;
+            if !has_capacity || self.next_index >= self.row_limit {
+                member.needs_prebuild = false;
+                self.prebuild_queue.pop_front();
                 continue;
             }
-            let mut frame = member.ahead.memory();
+            let mut frame = member.prebuilt.take_buffer();
             let rows = self.compose(wire, number, now_ns, &mut frame);
-            self.members[number].ahead.add(frame, rows);
+            self.members[number].prebuilt.add(frame, rows);
             written += rows;
         }
         written > 0
     }
 
-    /// Whether more frames are to be written ahead.
-    pub(super) fn is_short(&self) -> bool {
-        matches!(self.pace, Pace::Window(_)) && !self.short.is_empty()
+    /// Whether any publisher is waiting for frames to be prebuilt.
+    pub(super) fn needs_prebuild(&self) -> bool {
+        matches!(self.pace, PublishPacing::Window(_)) && !self.prebuild_queue.is_empty()
     }
 
-    /// Appends a member's next frame to `out`; returns its rows, 0 when there have been enough.
-    fn compose(&mut self, wire: &dyn Wire, number: usize, due_ns: u64, out: &mut Vec<u8>) -> u32 {
+    /// Serializes a publisher's next frame into `out`. Returns its row count, or 0 once `row_limit` is reached.
+    fn compose(&mut self, wire: &dyn WireProtocol, number: usize, due_ns: u64, out: &mut Vec<u8>) -> u32 {
         let rows = u64::from(self.batch).min(self.row_limit.saturating_sub(self.next_index)) as u32;
         if rows == 0 {
             return 0;
         }
         let member = &mut self.members[number];
-        let request = Request {
+        let request = PublishRequest {
             stream: &member.stream,
             writer: &self.writer,
             first_index: self.next_index,
@@ -266,52 +266,52 @@ impl Publishing {
         rows
     }
 
-    /// Gives a member the next frame to send; returns its bytes, 0 if there is none.
-    fn write(&mut self, wire: &dyn Wire, number: usize, due_ns: u64) -> usize {
+    /// Appends the next frame to a publisher's send buffer. Returns its size in bytes, or 0 if there is none.
+    fn write(&mut self, wire: &dyn WireProtocol, number: usize, due_ns: u64) -> usize {
         let member = &mut self.members[number];
-        if !member.open || self.choked {
+        if !member.open || self.send_buffer_overflowed {
             return 0;
         }
         let mut out = std::mem::take(&mut member.out.bytes);
         let before = out.len();
-        let ready = member.ahead.take(&mut out);
+        let ready = member.prebuilt.take(&mut out);
         let rows = ready.unwrap_or_else(|| self.compose(wire, number, due_ns, &mut out));
         let member = &mut self.members[number];
         member.out.bytes = out;
         if rows == 0 {
             return 0;
         }
-        member.flights.push_back(Flight { due_ns, rows, replies_left: wire.replies_per_request(rows) });
-        self.choked |= member.out.waiting_bytes() > MAX_WAITING_BYTES;
+        member.pending.push_back(InFlightRequest { due_ns, rows, replies_left: wire.replies_per_request(rows) });
+        self.send_buffer_overflowed |= member.out.waiting_bytes() > MAX_WAITING_BYTES;
         member.out.bytes.len() - before
     }
 
-    /// Takes a member's answers; returns the bytes used.
+    /// Parses a publisher's replies and matches them to its in-flight requests. Returns the bytes consumed.
     pub(super) fn take(
         &mut self,
-        wire: &dyn Wire,
+        wire: &dyn WireProtocol,
         number: usize,
         bytes: &[u8],
         now_ns: u64,
-        answer: &mut Vec<u8>,
+        control_reply: &mut Vec<u8>,
     ) -> Result<usize, WireError> {
         let mut replies = std::mem::take(&mut self.replies);
-        let used = wire.replies(bytes, &mut replies, answer)?;
+        let used = wire.replies(bytes, &mut replies, control_reply)?;
         for reply in replies.drain(..) {
             let member = &mut self.members[number];
-            let Some(flight) = member.flights.front_mut() else {
-                return Err(WireError::Protocol("an answer to nothing".into()));
+            let Some(oldest) = member.pending.front_mut() else {
+                return Err(WireError::Protocol("response without a pending request".into()));
             };
-            flight.replies_left -= 1;
-            if let Reply::Refused(text) = reply {
+            oldest.replies_left -= 1;
+            if let PublishReply::Refused(text) = reply {
                 self.refused += 1;
-                self.first_refusal.get_or_insert(text);
+                self.first_rejection.get_or_insert(text);
             }
-            if flight.replies_left > 0 {
+            if oldest.replies_left > 0 {
                 continue;
             }
-            let (due_ns, rows) = (flight.due_ns, u64::from(flight.rows));
-            member.flights.pop_front();
+            let (due_ns, rows) = (oldest.due_ns, u64::from(oldest.rows));
+            member.pending.pop_front();
             self.acks.record(due_ns, now_ns);
             self.acked_rows += rows;
             if self.window.contains(&now_ns) {
@@ -329,81 +329,85 @@ mod tests {
 
     use super::*;
     use crate::row::trade;
-    use crate::wire::{self, Kind};
+    use crate::wire::{self, ProtocolKind};
 
     #[test]
-    fn frames_go_to_the_stream_that_has_its_turn() {
+    fn frames_go_to_the_selected_stream() {
         let address: SocketAddr = "127.0.0.1:1".parse().unwrap();
-        let wire = wire::of(Kind::StreamcastHttp, address, true);
-        let mut publishing = Publishing::new(RowWriter::new(&trade()).unwrap());
+        let wire = wire::protocol_for(ProtocolKind::StreamcastHttp, address, true);
+        let mut publishing = PublisherPool::new(RowWriter::new(&trade()).unwrap());
         for (slot, stream) in ["a", "b", "b"].into_iter().enumerate() {
             publishing.join(slot, slot as u64, stream, None);
         }
-        let due = |publishing: &mut Publishing, frames: u64| {
-            let mut schedule = Schedule::new(0, 1e9).unwrap();
+        let due = |publishing: &mut PublisherPool, frames: u64| {
+            let mut schedule = RateSchedule::new(0, 1e9).unwrap();
             schedule.end_at(frames);
-            publishing.pace = Pace::Rate(schedule);
+            publishing.pace = PublishPacing::Rate(schedule);
             let mut touched = Vec::new();
             publishing.write_due(&*wire, frames, &mut touched);
             touched
         };
-        assert_eq!(due(&mut publishing, 4), [0, 1, 2, 0], "all in turn");
+        assert_eq!(due(&mut publishing, 4), [0, 1, 2, 0], "round-robin over all publishers");
         publishing.publish_to(Some("b"));
         assert_eq!(due(&mut publishing, 3), [1, 2, 1]);
         publishing.join(3, 3, "b", None);
         publishing.join(4, 4, "a", None);
-        assert_eq!(due(&mut publishing, 3), [1, 2, 3], "who comes later is of a stream, too");
+        assert_eq!(due(&mut publishing, 3), [1, 2, 3], "publishers added later follow the stream selection");
         publishing.publish_to(Some("a"));
         assert_eq!(due(&mut publishing, 2), [0, 4]);
         publishing.publish_to(Some("c"));
-        assert_eq!((due(&mut publishing, 5), publishing.next_due_ns()), (vec![], u64::MAX), "nobody is there for it");
+        assert_eq!(
+            (due(&mut publishing, 5), publishing.next_due_ns()),
+            (vec![], u64::MAX),
+            "the stream has no publishers"
+        );
         publishing.publish_to(None);
         assert_eq!(due(&mut publishing, 5), [0, 1, 2, 3, 4]);
         let text = String::from_utf8_lossy(&publishing.members[4].out.bytes).into_owned();
         assert!(text.contains("/a/") && !text.contains("/b/"), "a request names the stream of its publisher: {text}");
 
         publishing.publish_to(Some("a"));
-        publishing.pace = Pace::Window(publishing.in_flight() + 1);
+        publishing.pace = PublishPacing::Window(publishing.in_flight() + 1);
         assert!(publishing.refill(&*wire, 0));
-        assert!(!publishing.refill(&*wire, 1), "it does not have its turn");
+        assert!(!publishing.refill(&*wire, 1), "its stream is not selected");
     }
 
     #[test]
-    fn a_window_is_refilled_with_frames_written_ahead() {
+    fn window_is_refilled_from_prebuilt_frames() {
         let address: SocketAddr = "127.0.0.1:1".parse().unwrap();
-        let wire = wire::of(Kind::Streamcast, address, true);
-        let mut publishing = Publishing::new(RowWriter::new(&trade()).unwrap());
+        let wire = wire::protocol_for(ProtocolKind::Streamcast, address, true);
+        let mut publishing = PublisherPool::new(RowWriter::new(&trade()).unwrap());
         publishing.join(0, 0, "t", None);
         publishing.join(1, 1, "t", Some(1));
         (publishing.batch, publishing.row_limit) = (20, 130);
-        publishing.set_pace(Pace::Window(3));
+        publishing.set_pace(PublishPacing::Window(3));
         assert!(publishing.refill(&*wire, 0));
-        assert_eq!((publishing.next_index, publishing.is_short()), (60, true));
-        assert!(publishing.write_ahead(&*wire, 5), "not all at once");
-        assert_eq!((publishing.next_index, publishing.is_short()), (100, true));
-        assert!(publishing.write_ahead(&*wire, 5));
-        assert!(!publishing.write_ahead(&*wire, 5) && !publishing.is_short());
+        assert_eq!((publishing.next_index, publishing.needs_prebuild()), (60, true));
+        assert!(publishing.prebuild_frames(&*wire, 5), "prebuilding is incremental");
+        assert_eq!((publishing.next_index, publishing.needs_prebuild()), (100, true));
+        assert!(publishing.prebuild_frames(&*wire, 5));
+        assert!(!publishing.prebuild_frames(&*wire, 5) && !publishing.needs_prebuild());
         assert_eq!(publishing.next_index, 120);
 
         let sent = publishing.members[0].out.bytes.len();
         assert!(!publishing.refill(&*wire, 0), "the window is full");
         publishing.acks.open(0..u64::MAX);
-        publishing.record_unanswered();
+        publishing.record_unacknowledged();
         assert!(publishing.acks.count() == 3 && publishing.acks.quantile_us(0.0) > 1e8);
-        publishing.members[0].flights.drain(..2);
+        publishing.members[0].pending.drain(..2);
         assert!(publishing.refill(&*wire, 0));
-        assert_eq!((publishing.next_index, publishing.in_flight()), (120, 3), "these were there");
+        assert_eq!((publishing.next_index, publishing.in_flight()), (120, 3), "prebuilt frames were used");
         assert!(publishing.members[0].out.bytes.len() > sent);
-        assert!(publishing.write_ahead(&*wire, 6));
+        assert!(publishing.prebuild_frames(&*wire, 6));
         assert_eq!(publishing.next_index, 130, "the last frame is a short one");
-        publishing.members[0].flights.clear();
+        publishing.members[0].pending.clear();
         assert!(publishing.refill(&*wire, 0));
         assert_eq!(publishing.in_flight(), 2);
-        assert_eq!(publishing.members[0].flights.iter().map(|flight| flight.rows).sum::<u32>(), 30);
+        assert_eq!(publishing.members[0].pending.iter().map(|oldest| oldest.rows).sum::<u32>(), 30);
 
         publishing.row_limit = u64::MAX;
         assert!(publishing.refill(&*wire, 1) && publishing.next_index == 190);
         publishing.members[0].open = false;
-        assert!(!publishing.write_ahead(&*wire, 7), "sequence numbers are given as rows go out");
+        assert!(!publishing.prebuild_frames(&*wire, 7), "exactly-once frames are not prebuilt");
     }
 }

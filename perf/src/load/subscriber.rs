@@ -1,75 +1,75 @@
-//! Subscribers that are counted together.
+//! Subscriber groups: message counts, latency sampling and offset checks.
 
 use std::ops::Range;
 
-use super::connection::Reader;
-use crate::record::Recorder;
-use crate::row::NumberReader;
-use crate::wire::{Sink, Wire, WireError};
+use super::connection::SubscriberState;
+use crate::latency::LatencyRecorder;
+use crate::row::IntegerColumnReader;
+use crate::wire::{MessageSink, WireError, WireProtocol};
 
-/// Bytes of a wrong message that are quoted.
+/// Maximum bytes of an invalid message quoted in a problem report.
 const SHOWN_BYTES: usize = 200;
 
-/// What offsets of one connection must do.
+/// The ordering that offsets must follow on each connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Order {
-    /// Each is one above the one before: nothing lost, nothing doubled.
-    Dense,
-    /// Each is above the one before.
-    Rising,
+pub(crate) enum OffsetOrder {
+    /// Offsets increase by exactly one: no gaps and no duplicates.
+    Contiguous,
+    /// Offsets increase strictly; gaps are allowed, as with a filter.
+    Increasing,
 }
 
-/// The rows that a subscriber has asked for: those with one of these values in a column.
+/// Client-side copy of a subscriber's filter: a row matches if `column` has one of `values`.
 #[derive(Debug)]
-pub struct Predicate {
-    pub column: NumberReader,
+pub(crate) struct RowPredicate {
+    pub column: IntegerColumnReader,
     pub values: Vec<u64>,
 }
 
-/// Subscribers that are counted together, and what they saw.
+/// A set of subscribers whose message counts and latencies are aggregated.
 #[derive(Debug)]
-pub struct Group {
-    pub order: Order,
-    /// Those of its members that have one. The first message of every read is held against it.
-    pub predicates: Vec<Predicate>,
-    /// Latency of every n-th message: an unbiased sample.
-    pub latency: Recorder,
-    /// Latency of the first message of every read, the oldest in it: holds the true maximum.
-    pub oldest: Recorder,
+pub(crate) struct SubscriberGroup {
+    pub order: OffsetOrder,
+    /// Filters of the group's subscribers. The first message of each read is checked against the subscriber's filter.
+    pub predicates: Vec<RowPredicate>,
+    /// Latency of every n-th message; quantiles are computed from this sample.
+    pub latency: LatencyRecorder,
+    /// Latency of the first, and therefore oldest, message of each read; gives the exact maximum.
+    pub oldest: LatencyRecorder,
     every: u64,
     left: u64,
     window: Range<u64>,
-    /// Messages since the group began, and within the window.
+    /// Total messages received since the group was created.
     pub messages: u64,
     pub messages_in_window: u64,
     pub bytes_in_window: u64,
     pub reads_in_window: u64,
-    /// Connections that are open.
+    /// Number of open connections.
     pub open: usize,
-    /// Connections that the server ended, and why the first one was.
+    /// Number of connections that the server closed; `first_drop` holds the first reason.
     pub dropped: usize,
     pub first_drop: Option<String>,
-    /// Reads whose offsets broke the order, or that had something else than a row that was asked for; and what the first one had.
+    /// Number of failed offset, row or filter checks; `first_fault` describes the first.
     pub faults: u64,
     pub first_fault: Option<String>,
-    /// When the last message came.
+    /// Arrival time of the most recent message.
     pub last_message_ns: u64,
 }
 
-impl Group {
-    /// `count` messages of the window never came.
-    pub fn record_lost(&mut self, count: u64) {
+impl SubscriberGroup {
+    /// Records `count` lost messages, scaled down by the sampling interval.
+    pub(crate) fn record_lost(&mut self, count: u64) {
         self.latency.record_lost(count.div_ceil(self.every));
     }
 
-    /// A group whose latency is taken from every `every`-th message.
+    /// Creates a group that samples the latency of one in `every` messages.
     #[must_use]
-    pub fn new(every: u64, order: Order) -> Self {
+    pub(crate) fn new(every: u64, order: OffsetOrder) -> Self {
         Self {
             order,
             predicates: Vec::new(),
-            latency: Recorder::default(),
-            oldest: Recorder::default(),
+            latency: LatencyRecorder::default(),
+            oldest: LatencyRecorder::default(),
             every: every.max(1),
             left: every.max(1),
             window: 0..0,
@@ -86,8 +86,8 @@ impl Group {
         }
     }
 
-    /// Begins a measured window.
-    pub fn open_window(&mut self, window: Range<u64>) {
+    /// Starts a measurement window and resets the per-window counters.
+    pub(crate) fn open_window(&mut self, window: Range<u64>) {
         self.latency.open(window.clone());
         self.oldest.open(window.clone());
         self.window = window;
@@ -96,15 +96,15 @@ impl Group {
         self.reads_in_window = 0;
     }
 
-    /// Takes what one read brought; returns the bytes used.
+    /// Counts, samples and checks the messages from one read. Returns the bytes consumed.
     pub(super) fn take(
         &mut self,
-        wire: &dyn Wire,
-        reader: &mut Reader,
+        wire: &dyn WireProtocol,
+        reader: &mut SubscriberState,
         bytes: &[u8],
         now_ns: u64,
-        stamps: &NumberReader,
-        answer: &mut Vec<u8>,
+        stamps: &IntegerColumnReader,
+        response: &mut Vec<u8>,
     ) -> Result<usize, WireError> {
         let latency = &mut self.latency;
         let mut sampled = |message: &[u8]| {
@@ -112,7 +112,7 @@ impl Group {
                 latency.record(stamp, now_ns);
             }
         };
-        let mut sink = Sink { left: &mut self.left, every: self.every, sampled: &mut sampled, answer };
+        let mut sink = MessageSink { left: &mut self.left, every: self.every, sampled: &mut sampled, response };
         let found = wire.messages(bytes, &mut sink)?;
         if found.messages == 0 {
             return Ok(found.used);
@@ -124,7 +124,7 @@ impl Group {
             self.bytes_in_window += found.used as u64;
             self.reads_in_window += 1;
         }
-        // A wire that counts some messages without looking into them names none.
+        // `first` is empty when the protocol counted messages without decoding them (compressed frames).
         if !found.first.is_empty() {
             self.check_first(reader, found.first, stamps, now_ns);
         }
@@ -136,24 +136,24 @@ impl Group {
         Ok(found.used)
     }
 
-    /// The true maximum of the window, in microseconds.
+    /// Maximum latency in the window, in microseconds, including messages that were not sampled.
     #[must_use]
-    pub fn max_us(&self) -> f64 {
+    pub(crate) fn max_us(&self) -> f64 {
         self.latency.quantile_us(1.0).max(self.oldest.quantile_us(1.0))
     }
 
-    fn check_first(&mut self, reader: &Reader, message: &[u8], stamps: &NumberReader, now_ns: u64) {
+    fn check_first(&mut self, reader: &SubscriberState, message: &[u8], stamps: &IntegerColumnReader, now_ns: u64) {
         let shown = || String::from_utf8_lossy(&message[..message.len().min(SHOWN_BYTES)]);
         let Some(stamp) = stamps.read(message) else {
-            return self.fault(|| format!("a message that is no row of this load: {}", shown()));
+            return self.fault(|| format!("message without a timestamp column: {}", shown()));
         };
         if self.every > 1 {
             self.oldest.record(stamp, now_ns);
         }
-        if let Some(Predicate { column, values }) = reader.predicate.map(|number| &self.predicates[number])
+        if let Some(RowPredicate { column, values }) = reader.predicate.map(|number| &self.predicates[number])
             && !column.read(message).is_some_and(|value| values.contains(&value))
         {
-            self.fault(|| format!("a row that its subscriber's filter does not let through: {}", shown()));
+            self.fault(|| format!("row does not match the subscriber's filter: {}", shown()));
         }
     }
 
@@ -162,14 +162,18 @@ impl Group {
         self.first_fault.get_or_insert_with(what);
     }
 
-    fn check_order(&mut self, reader: &mut Reader, first: u64, last: u64, messages: u64) {
+    fn check_order(&mut self, reader: &mut SubscriberState, first: u64, last: u64, messages: u64) {
         let expected = reader.next_offset;
-        let sound = match self.order {
-            Order::Dense => expected.is_none_or(|next| first == next) && last.wrapping_sub(first) == messages - 1,
-            Order::Rising => expected.is_none_or(|next| first >= next) && last.wrapping_sub(first) >= messages - 1,
+        let is_valid = match self.order {
+            OffsetOrder::Contiguous => {
+                expected.is_none_or(|next| first == next) && last.wrapping_sub(first) == messages - 1
+            }
+            OffsetOrder::Increasing => {
+                expected.is_none_or(|next| first >= next) && last.wrapping_sub(first) >= messages - 1
+            }
         };
         reader.next_offset = Some(last.wrapping_add(1));
-        if !sound {
+        if !is_valid {
             self.fault(|| format!("{messages} messages from offset {first} to {last}, expected from {expected:?}"));
         }
     }
@@ -181,7 +185,7 @@ mod tests {
 
     use super::*;
     use crate::row::{RowWriter, trade};
-    use crate::wire::{self, Kind};
+    use crate::wire::{self, ProtocolKind};
 
     fn frames(offsets: &[u64], stamp: u64) -> Vec<u8> {
         let mut out = Vec::new();
@@ -193,17 +197,17 @@ mod tests {
         out
     }
 
-    fn take(group: &mut Group, reader: &mut Reader, bytes: &[u8], now: u64) -> usize {
+    fn take(group: &mut SubscriberGroup, reader: &mut SubscriberState, bytes: &[u8], now: u64) -> usize {
         let address: SocketAddr = "127.0.0.1:1".parse().unwrap();
-        let wire = wire::of(Kind::Streamcast, address, true);
+        let wire = wire::protocol_for(ProtocolKind::Streamcast, address, true);
         let stamps = RowWriter::new(&trade()).unwrap().stamps();
         group.take(&*wire, reader, bytes, now, &stamps, &mut Vec::new()).unwrap()
     }
 
     #[test]
     fn counts_and_times_messages_of_the_window() {
-        let mut group = Group::new(2, Order::Dense);
-        let mut reader = Reader { group: 0, next_offset: Some(1), predicate: None };
+        let mut group = SubscriberGroup::new(2, OffsetOrder::Contiguous);
+        let mut reader = SubscriberState { group: 0, next_offset: Some(1), predicate: None };
         group.open_window(100..200);
         let bytes = frames(&[1, 2, 3], 150);
         assert_eq!(take(&mut group, &mut reader, &bytes, 190), bytes.len());
@@ -218,36 +222,36 @@ mod tests {
 
     #[test]
     fn rows_without_a_stamp_or_of_another_filter_are_faults() {
-        for (row, told) in [
+        for (row, message) in [
             (r#"{"event_ts":1,"c":4}"#, None),
-            (r#"{"event_ts":1,"c":41}"#, Some("does not let through")),
-            (r#"{"event_ts":1}"#, Some("does not let through")),
-            (r#"{"c":4}"#, Some("no row of this load")),
+            (r#"{"event_ts":1,"c":41}"#, Some("does not match")),
+            (r#"{"event_ts":1}"#, Some("does not match")),
+            (r#"{"c":4}"#, Some("without a timestamp column")),
         ] {
-            let mut group = Group::new(1_000, Order::Rising);
+            let mut group = SubscriberGroup::new(1_000, OffsetOrder::Increasing);
             group.predicates =
-                [1, 3].map(|c| Predicate { column: NumberReader::of("c"), values: vec![c, c + 1] }).into();
+                [1, 3].map(|c| RowPredicate { column: IntegerColumnReader::of("c"), values: vec![c, c + 1] }).into();
             let text = format!("[1,1,{row}]");
-            let mut reader = Reader { group: 0, next_offset: None, predicate: Some(1) };
+            let mut reader = SubscriberState { group: 0, next_offset: None, predicate: Some(1) };
             take(&mut group, &mut reader, &[&[0x81, text.len() as u8], text.as_bytes()].concat(), 1);
-            assert_eq!(group.faults, u64::from(told.is_some()), "{row}");
-            assert!(group.first_fault.unwrap_or_default().contains(told.unwrap_or_default()), "{row}");
+            assert_eq!(group.faults, u64::from(message.is_some()), "{row}");
+            assert!(group.first_fault.unwrap_or_default().contains(message.unwrap_or_default()), "{row}");
         }
     }
 
     #[test]
-    fn gaps_and_doubles_are_faults() {
+    fn gaps_and_duplicates_are_faults() {
         for (reads, order, faults) in [
-            (vec![vec![1, 2], vec![3]], Order::Dense, 0),
-            (vec![vec![1, 2], vec![4]], Order::Dense, 1),
-            (vec![vec![1, 3]], Order::Dense, 1),
-            (vec![vec![1, 2], vec![2]], Order::Dense, 1),
-            (vec![vec![2]], Order::Dense, 1),
-            (vec![vec![1, 30], vec![40]], Order::Rising, 0),
-            (vec![vec![1, 30], vec![30]], Order::Rising, 1),
+            (vec![vec![1, 2], vec![3]], OffsetOrder::Contiguous, 0),
+            (vec![vec![1, 2], vec![4]], OffsetOrder::Contiguous, 1),
+            (vec![vec![1, 3]], OffsetOrder::Contiguous, 1),
+            (vec![vec![1, 2], vec![2]], OffsetOrder::Contiguous, 1),
+            (vec![vec![2]], OffsetOrder::Contiguous, 1),
+            (vec![vec![1, 30], vec![40]], OffsetOrder::Increasing, 0),
+            (vec![vec![1, 30], vec![30]], OffsetOrder::Increasing, 1),
         ] {
-            let mut group = Group::new(1, order);
-            let mut reader = Reader { group: 0, next_offset: Some(1), predicate: None };
+            let mut group = SubscriberGroup::new(1, order);
+            let mut reader = SubscriberState { group: 0, next_offset: Some(1), predicate: None };
             for read in &reads {
                 take(&mut group, &mut reader, &frames(read, 1), 1);
             }

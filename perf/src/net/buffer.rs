@@ -1,65 +1,73 @@
-//! One receive buffer for all connections, with room in front for what a connection had left over.
+//! A receive buffer shared by all connections, with headroom for a connection's incomplete message.
 
 use std::io;
 use std::os::fd::RawFd;
 
-use super::tls::{Channel, TlsError};
+use super::tls::{TlsError, TlsRecordLayer};
 
-/// Bytes a message may have left over between two reads; a longer message ends its connection.
-pub const MAX_CARRY_BYTES: usize = 1 << 20;
+/// Maximum size of an incomplete message carried between reads. Exceeding it closes the connection.
+pub(crate) const MAX_CARRY_BYTES: usize = 1 << 20;
 
-/// The shared buffer. A connection's leftover (a cut message, so a few bytes as a rule) is copied to just before the
-/// place that reads go to, so messages are always whole and always parsed in place.
-pub struct ReadBuffer {
+/// Receive buffer shared by all connections. A connection's incomplete message is copied directly in front of the newly
+/// read bytes, so that messages are contiguous and can be parsed in place.
+pub(crate) struct ReadBuffer {
     bytes: Box<[u8]>,
 }
 
 impl ReadBuffer {
-    /// A buffer that takes up to `read_bytes` with one call.
+    /// Creates a buffer that reads up to `read_bytes` (at least 4096) per call.
     #[must_use]
-    pub fn new(read_bytes: usize) -> Self {
+    pub(crate) fn new(read_bytes: usize) -> Self {
         Self { bytes: vec![0; MAX_CARRY_BYTES + read_bytes.max(4096)].into_boxed_slice() }
     }
 
-    /// Receives once from `fd` without waiting and returns how many bytes came; 0 is the end of the stream.
+    /// Does one non-blocking `recv` on `fd` and returns the byte count; 0 means end of stream.
     ///
     /// # Errors
-    /// `WouldBlock` when there is nothing; otherwise what broke the connection.
-    pub fn receive(&mut self, fd: RawFd) -> io::Result<usize> {
+    ///
+    /// Returns `WouldBlock` if no data is available, or the socket's error.
+    pub(crate) fn receive(&mut self, fd: RawFd) -> io::Result<usize> {
         let space = &mut self.bytes[MAX_CARRY_BYTES..];
         // SAFETY: the pointer and length describe `space`, which outlives the call.
         let count = unsafe { libc::recv(fd, space.as_mut_ptr().cast(), space.len(), libc::MSG_DONTWAIT) };
         usize::try_from(count).map_err(|_| io::Error::last_os_error())
     }
 
-    /// What a connection left over, followed by the `received` bytes of the last call.
+    /// Returns `carry` followed by the `received` bytes of the last read, as one slice.
     ///
     /// # Panics
-    /// When `carry` is longer than [`MAX_CARRY_BYTES`]: a fault of this program.
-    pub fn joined(&mut self, carry: &[u8], received: usize) -> &[u8] {
+    ///
+    /// Panics if `carry` is longer than [`MAX_CARRY_BYTES`].
+    pub(crate) fn joined(&mut self, carry: &[u8], received: usize) -> &[u8] {
         let start = MAX_CARRY_BYTES - carry.len();
         self.bytes[start..MAX_CARRY_BYTES].copy_from_slice(carry);
         &self.bytes[start..MAX_CARRY_BYTES + received]
     }
 
-    /// As [`ReadBuffer::joined`], for bytes of an encrypted connection, which are opened in place.
+    /// Like [`ReadBuffer::joined`], but first decrypts the received TLS records in place.
     ///
     /// # Errors
-    /// When they cannot be opened, or what was left over is too long.
-    pub fn opened(&mut self, channel: &mut Channel, carry: &[u8], received: usize) -> Result<&[u8], TlsError> {
-        let begin = MAX_CARRY_BYTES.checked_sub(channel.cut().len()).filter(|begin| *begin >= carry.len());
-        let begin = begin.ok_or_else(|| TlsError::Protocol("a message that is too long".into()))?;
-        self.bytes[begin..MAX_CARRY_BYTES].copy_from_slice(channel.cut());
-        let plain = channel.open(&mut self.bytes[begin..MAX_CARRY_BYTES + received])?;
+    ///
+    /// Fails if decryption fails or the leftover bytes exceed the headroom.
+    pub(crate) fn decrypted(
+        &mut self,
+        channel: &mut TlsRecordLayer,
+        carry: &[u8],
+        received: usize,
+    ) -> Result<&[u8], TlsError> {
+        let begin = MAX_CARRY_BYTES.checked_sub(channel.partial_record().len()).filter(|begin| *begin >= carry.len());
+        let begin = begin.ok_or_else(|| TlsError::Protocol("message too long".into()))?;
+        self.bytes[begin..MAX_CARRY_BYTES].copy_from_slice(channel.partial_record());
+        let plain = channel.decrypt(&mut self.bytes[begin..MAX_CARRY_BYTES + received])?;
         let start = begin - carry.len();
         self.bytes[start..begin].copy_from_slice(carry);
         Ok(&self.bytes[start..begin + plain])
     }
 }
 
-/// Keeps the unread end of `bytes` for the next read; false if it is too long to be a message.
+/// Saves the unparsed `rest` in `carry` for the next read. Returns `false` if it exceeds [`MAX_CARRY_BYTES`].
 #[must_use]
-pub fn keep(carry: &mut Vec<u8>, rest: &[u8]) -> bool {
+pub(crate) fn keep(carry: &mut Vec<u8>, rest: &[u8]) -> bool {
     carry.clear();
     if rest.len() > MAX_CARRY_BYTES {
         return false;
@@ -77,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn leftovers_come_before_what_is_read() {
+    fn carried_bytes_precede_new_bytes() {
         let (mut near, far) = UnixStream::pair().unwrap();
         let mut buffer = ReadBuffer::new(8192);
         let kind = buffer.receive(far.as_raw_fd()).unwrap_err().kind();

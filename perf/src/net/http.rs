@@ -1,33 +1,36 @@
-//! Answers of an HTTP server, read where they were received.
+//! Minimal zero-copy parser for HTTP/1.1 responses.
 
-/// Why something is no answer.
+/// Error parsing an HTTP response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum HttpError {
-    #[error("the server sent something that is not HTTP/1.1")]
+    /// The status line is not valid HTTP/1.1.
+    #[error("response is not HTTP/1.1")]
     NotHttp,
-    #[error("the server sent a head of over {MAX_HEAD_BYTES} bytes")]
-    LongHead,
-    #[error("the server sent an answer that does not begin with its length")]
-    NoLength,
+    /// The status line and headers exceed 16 KiB.
+    #[error("response head exceeds {MAX_HEAD_BYTES} bytes")]
+    HeadTooLarge,
+    /// `Content-Length` is malformed, or the body uses a transfer encoding.
+    #[error("response has no valid Content-Length")]
+    MissingLength,
 }
 
-/// Bytes that a head may have.
+/// Maximum size of the status line and headers.
 const MAX_HEAD_BYTES: usize = 16 << 10;
 
-/// The head of an answer.
+/// Status line and headers of an HTTP response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Head<'b> {
+pub(crate) struct HttpResponseHead<'b> {
     pub status: u16,
-    /// All of it, as text.
+    /// Raw bytes of the status line and headers.
     fields: &'b [u8],
-    /// Bytes of the head: the body follows.
+    /// Size of the head in bytes, which is the offset of the body.
     pub size: usize,
 }
 
-impl<'b> Head<'b> {
-    /// The value of a field; `name` in lower case.
+impl<'b> HttpResponseHead<'b> {
+    /// Returns the value of the header `name`, compared case-insensitively.
     #[must_use]
-    pub fn field(&self, name: &str) -> Option<&'b str> {
+    pub(crate) fn field(&self, name: &str) -> Option<&'b str> {
         self.fields.split(|&byte| byte == b'\n').skip(1).find_map(|line| {
             let colon = memchr::memchr(b':', line)?;
             let found = line[..colon].eq_ignore_ascii_case(name.as_bytes());
@@ -36,41 +39,43 @@ impl<'b> Head<'b> {
     }
 }
 
-/// The head at the start of `bytes`, or `None` while it is cut off.
+/// Parses the response head at the start of `bytes`; `None` if it is incomplete.
 ///
 /// # Errors
-/// When it is none.
-pub fn head(bytes: &[u8]) -> Result<Option<Head<'_>>, HttpError> {
+///
+/// Fails if the head is not HTTP/1.1 or is too large.
+pub(crate) fn head(bytes: &[u8]) -> Result<Option<HttpResponseHead<'_>>, HttpError> {
     let Some(end) = memchr::memmem::find(&bytes[..bytes.len().min(MAX_HEAD_BYTES)], b"\r\n\r\n") else {
-        return if bytes.len() < MAX_HEAD_BYTES { Ok(None) } else { Err(HttpError::LongHead) };
+        return if bytes.len() < MAX_HEAD_BYTES { Ok(None) } else { Err(HttpError::HeadTooLarge) };
     };
     let status = bytes.strip_prefix(b"HTTP/1.1 ").and_then(|rest| rest.get(..3));
     let status = status.and_then(|digits| std::str::from_utf8(digits).ok()?.parse().ok());
-    Ok(Some(Head { status: status.ok_or(HttpError::NotHttp)?, fields: &bytes[..end], size: end + 4 }))
+    Ok(Some(HttpResponseHead { status: status.ok_or(HttpError::NotHttp)?, fields: &bytes[..end], size: end + 4 }))
 }
 
-/// A whole answer.
+/// A complete HTTP response, borrowed from the receive buffer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Answer<'b> {
-    pub head: Head<'b>,
+pub(crate) struct HttpResponse<'b> {
+    pub head: HttpResponseHead<'b>,
     pub body: &'b [u8],
-    /// Bytes of head and body.
+    /// Total size of head and body in bytes.
     pub size: usize,
 }
 
-/// The answer at the start of `bytes`, or `None` while it is cut off.
+/// Parses the response at the start of `bytes`; `None` if it is incomplete.
 ///
 /// # Errors
-/// When it is none, or does not say how long it is.
-pub fn answer(bytes: &[u8]) -> Result<Option<Answer<'_>>, HttpError> {
+///
+/// Fails if the head is invalid, `Content-Length` is malformed, or the body uses a transfer encoding.
+pub(crate) fn response(bytes: &[u8]) -> Result<Option<HttpResponse<'_>>, HttpError> {
     let Some(head) = head(bytes)? else { return Ok(None) };
     let length = match head.field("content-length").map(str::parse::<usize>) {
         Some(Ok(length)) => length,
         None if head.field("transfer-encoding").is_none() => 0,
-        _ => return Err(HttpError::NoLength),
+        _ => return Err(HttpError::MissingLength),
     };
     let size = head.size.saturating_add(length);
-    Ok(bytes.get(head.size..size).map(|body| Answer { head, body, size }))
+    Ok(bytes.get(head.size..size).map(|body| HttpResponse { head, body, size }))
 }
 
 #[cfg(test)]
@@ -83,29 +88,29 @@ mod tests {
         b"HTTP/1.1 202 Accepted\r\nETag: \"7\"\r\nContent-Length: 2\r\n\r\n{}HTTP/1.1 204 N\r\na: b\r\n\r\n";
 
     #[test]
-    fn answers_follow_one_another() {
-        let first = answer(TWO).unwrap().unwrap();
+    fn parses_pipelined_responses() {
+        let first = response(TWO).unwrap().unwrap();
         assert_eq!((first.head.status, first.body, first.head.field("etag")), (202, &b"{}"[..], Some("\"7\"")));
-        let second = answer(&TWO[first.size..]).unwrap().unwrap();
+        let second = response(&TWO[first.size..]).unwrap().unwrap();
         assert_eq!((second.head.status, second.body, second.size), (204, &b""[..], TWO.len() - first.size));
         for cut in 0..first.size {
-            assert_eq!(answer(&TWO[..cut]), Ok(None));
+            assert_eq!(response(&TWO[..cut]), Ok(None));
         }
     }
 
     #[test]
-    fn what_is_no_answer_is_told() {
-        assert_eq!(answer(b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n"), Err(HttpError::NoLength));
-        assert_eq!(answer(b"HTTP/1.1 200 OK\r\ncontent-length: -1\r\n\r\n"), Err(HttpError::NoLength));
-        assert_eq!(answer(b"SMTP\r\n\r\n"), Err(HttpError::NotHttp));
-        assert_eq!(head(&vec![b'x'; MAX_HEAD_BYTES]), Err(HttpError::LongHead));
+    fn invalid_responses_are_errors() {
+        assert_eq!(response(b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n"), Err(HttpError::MissingLength));
+        assert_eq!(response(b"HTTP/1.1 200 OK\r\ncontent-length: -1\r\n\r\n"), Err(HttpError::MissingLength));
+        assert_eq!(response(b"SMTP\r\n\r\n"), Err(HttpError::NotHttp));
+        assert_eq!(head(&vec![b'x'; MAX_HEAD_BYTES]), Err(HttpError::HeadTooLarge));
     }
 
     proptest! {
         #[test]
-        fn any_bytes_are_survived(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
-            let _ = answer(&bytes);
-            let _ = answer(&[b"HTTP/1.1 200 OK\r\n", &bytes[..], b"\r\n\r\n"].concat());
+        fn arbitrary_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+            let _ = response(&bytes);
+            let _ = response(&[b"HTTP/1.1 200 OK\r\n", &bytes[..], b"\r\n\r\n"].concat());
         }
     }
 }

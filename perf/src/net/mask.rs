@@ -1,13 +1,14 @@
-//! A client's WebSocket frames: header, random mask, masked payload (RFC 6455 sections 5.2 and 5.3).
+//! Encoding and masking of client-to-server WebSocket frames (RFC 6455 sections 5.2 and 5.3).
 
-/// A cheap source of mask keys. Masks protect intermediaries, not secrets, so any unpredictable-enough key will do.
+/// Xorshift generator for WebSocket masking keys. Not cryptographically secure, which is acceptable for a benchmark
+/// client.
 #[derive(Debug, Clone)]
-pub struct MaskKeys(u64);
+pub(crate) struct MaskKeyGenerator(u64);
 
-impl MaskKeys {
-    /// Keys that depend on `seed` alone.
+impl MaskKeyGenerator {
+    /// Creates a deterministic generator from `seed`.
     #[must_use]
-    pub fn new(seed: u64) -> Self {
+    pub(crate) fn new(seed: u64) -> Self {
         Self(seed | 1)
     }
 
@@ -19,11 +20,11 @@ impl MaskKeys {
     }
 }
 
-/// Bytes kept free for the longest header: 2, an 8-byte length, the key.
+/// Size of the longest client frame header: 2 bytes, an 8-byte length and a 4-byte masking key.
 const MAX_HEADER_BYTES: usize = 14;
 
-/// Appends one masked frame whose payload is what `fill` appends.
-pub fn push_frame(out: &mut Vec<u8>, opcode: u8, keys: &mut MaskKeys, fill: impl FnOnce(&mut Vec<u8>)) {
+/// Appends a masked frame to `out`; `fill` appends the payload.
+pub(crate) fn push_frame(out: &mut Vec<u8>, opcode: u8, keys: &mut MaskKeyGenerator, fill: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     out.extend_from_slice(&[0; MAX_HEADER_BYTES]);
     fill(out);
@@ -57,8 +58,8 @@ pub fn push_frame(out: &mut Vec<u8>, opcode: u8, keys: &mut MaskKeys, fill: impl
     out.truncate(start + used + length);
 }
 
-/// Masks (or unmasks) `bytes` with `key`, eight bytes a step.
-pub fn apply(bytes: &mut [u8], key: [u8; 4]) {
+/// XORs `bytes` with the masking key, eight bytes at a time. Applying it twice restores the input.
+pub(crate) fn apply(bytes: &mut [u8], key: [u8; 4]) {
     let [a, b, c, d] = key;
     let wide = u64::from_ne_bytes([a, b, c, d, a, b, c, d]);
     let mut chunks = bytes.chunks_exact_mut(8);
@@ -78,7 +79,7 @@ mod tests {
 
     #[test]
     fn frames_of_every_length_class_unmask_to_their_payload() {
-        let mut keys = MaskKeys::new(99);
+        let mut keys = MaskKeyGenerator::new(99);
         for length in [0usize, 1, 7, 125, 126, 127, 65_535, 65_536, 70_001] {
             let payload: Vec<u8> = (0..length).map(|at| at as u8).collect();
             let mut out = b"before".to_vec();
@@ -100,7 +101,7 @@ mod tests {
 
     #[test]
     fn keys_differ() {
-        let mut keys = MaskKeys::new(0);
+        let mut keys = MaskKeyGenerator::new(0);
         let seen: std::collections::HashSet<_> = (0..1_000).map(|_| keys.next()).collect();
         assert_eq!(seen.len(), 1_000);
     }

@@ -1,9 +1,9 @@
-//! Sockets and bytes: an epoll set, one shared receive buffer, and WebSocket, HTTP and TLS from a client's side.
+//! Low-level client networking: sockets, epoll, the receive buffer, and WebSocket, HTTP and TLS framing.
 
-pub mod buffer;
-pub mod http;
-pub mod mask;
-pub mod poll;
-pub mod socket;
-pub mod tls;
-pub mod websocket;
+pub(crate) mod buffer;
+pub(crate) mod http;
+pub(crate) mod mask;
+pub(crate) mod poll;
+pub(crate) mod socket;
+pub(crate) mod tls;
+pub(crate) mod websocket;

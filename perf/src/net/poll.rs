@@ -1,78 +1,82 @@
-//! A level-triggered epoll set whose wait ends at a given nanosecond.
+//! Level-triggered epoll wrapper with nanosecond timeouts (`epoll_pwait2`).
 
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 
-/// What a socket is watched for.
+/// The epoll event mask that a socket is registered with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Interest(u32);
+pub(crate) struct EpollInterest(u32);
 
-impl Interest {
-    pub const NONE: Self = Self(0);
-    pub const READ: Self = Self(libc::EPOLLIN as u32 | libc::EPOLLRDHUP as u32);
-    pub const WRITE: Self = Self(libc::EPOLLOUT as u32);
-    pub const BOTH: Self = Self(Self::READ.0 | Self::WRITE.0);
+impl EpollInterest {
+    pub(crate) const NONE: Self = Self(0);
+    pub(crate) const READ: Self = Self(libc::EPOLLIN as u32 | libc::EPOLLRDHUP as u32);
+    const WRITE: Self = Self(libc::EPOLLOUT as u32);
+    pub(crate) const BOTH: Self = Self(Self::READ.0 | Self::WRITE.0);
 }
 
-/// What happened to the socket that was registered with `token`.
+/// Readiness of the socket registered with `token`.
 #[derive(Debug, Clone, Copy)]
-pub struct Event {
+pub(crate) struct EpollEvent {
     pub token: u64,
     pub readable: bool,
     pub writable: bool,
 }
 
-/// An epoll instance with room for the events of one wait.
-pub struct Poll {
+/// An epoll instance and its event buffer.
+pub(crate) struct Epoll {
     epoll: OwnedFd,
     events: Vec<libc::epoll_event>,
     ready: usize,
 }
 
-impl Poll {
-    /// A set that reports at most `capacity` sockets a wait.
+impl Epoll {
+    /// Creates an epoll instance that returns at most `capacity` events per wait.
     ///
     /// # Errors
-    /// When the kernel has no descriptor left.
-    pub fn new(capacity: usize) -> io::Result<Self> {
+    ///
+    /// Fails if `epoll_create1` fails, for example at the file descriptor limit.
+    pub(crate) fn new(capacity: usize) -> io::Result<Self> {
         // SAFETY: epoll_create1 takes flags and touches no memory.
         let fd = unsafe { libc::epoll_create1(libc::EPOLL_CLOEXEC) };
         if fd < 0 {
             return Err(io::Error::last_os_error());
         }
-        // SAFETY: `fd` was just opened and nobody else owns it.
+        // SAFETY: `fd` was just created and has no other owner.
         let epoll = unsafe { OwnedFd::from_raw_fd(fd) };
         Ok(Self { epoll, events: vec![libc::epoll_event { events: 0, u64: 0 }; capacity.max(1)], ready: 0 })
     }
 
-    /// Starts to watch `fd`; its events carry `token`.
+    /// Registers `fd`; its events carry `token`.
     ///
     /// # Errors
-    /// When the kernel refuses, for example at `fs.epoll.max_user_watches`.
-    pub fn add(&self, fd: RawFd, token: u64, interest: Interest) -> io::Result<()> {
+    ///
+    /// Fails if `epoll_ctl` fails, for example at the `fs.epoll.max_user_watches` limit.
+    pub(crate) fn add(&self, fd: RawFd, token: u64, interest: EpollInterest) -> io::Result<()> {
         self.control(libc::EPOLL_CTL_ADD, fd, token, interest)
     }
 
-    /// Watches `fd` for something else.
+    /// Changes the event mask of `fd`.
     ///
     /// # Errors
-    /// When `fd` is not in the set.
-    pub fn change(&self, fd: RawFd, token: u64, interest: Interest) -> io::Result<()> {
+    ///
+    /// Fails if `fd` is not registered.
+    pub(crate) fn change(&self, fd: RawFd, token: u64, interest: EpollInterest) -> io::Result<()> {
         self.control(libc::EPOLL_CTL_MOD, fd, token, interest)
     }
 
-    fn control(&self, operation: libc::c_int, fd: RawFd, token: u64, interest: Interest) -> io::Result<()> {
+    fn control(&self, operation: libc::c_int, fd: RawFd, token: u64, interest: EpollInterest) -> io::Result<()> {
         let mut event = libc::epoll_event { events: interest.0, u64: token };
         // SAFETY: `event` is valid for the call; bad descriptors are reported as errors.
         let failed = unsafe { libc::epoll_ctl(self.epoll.as_raw_fd(), operation, fd, &raw mut event) } != 0;
         if failed { Err(io::Error::last_os_error()) } else { Ok(()) }
     }
 
-    /// Waits until something is ready or `timeout_ns` have passed (0: do not wait) and returns how many are ready.
+    /// Waits up to `timeout_ns` (0 polls) and returns the number of ready events. An interrupted wait returns 0.
     ///
     /// # Errors
-    /// When the kernel fails other than by a signal, which counts as nothing ready.
-    pub fn wait(&mut self, timeout_ns: u64) -> io::Result<usize> {
+    ///
+    /// Returns any error of `epoll_pwait2` other than `EINTR`.
+    pub(crate) fn wait(&mut self, timeout_ns: u64) -> io::Result<usize> {
         let timeout = libc::timespec {
             tv_sec: (timeout_ns / 1_000_000_000) as i64,
             tv_nsec: (timeout_ns % 1_000_000_000) as i64,
@@ -99,13 +103,13 @@ impl Poll {
         Ok(self.ready)
     }
 
-    /// The `at`-th event of the last wait.
+    /// Returns the event at index `at` from the last wait.
     #[must_use]
-    pub fn event(&self, at: usize) -> Event {
+    pub(crate) fn event(&self, at: usize) -> EpollEvent {
         let event = self.events[..self.ready][at];
         let flags = event.events;
         let broken = (libc::EPOLLERR | libc::EPOLLHUP) as u32;
-        Event {
+        EpollEvent {
             token: event.u64,
             readable: flags & (libc::EPOLLIN as u32 | libc::EPOLLRDHUP as u32 | broken) != 0,
             writable: flags & (libc::EPOLLOUT as u32 | broken) != 0,
@@ -121,16 +125,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reports_what_became_ready() {
+    fn reports_ready_sockets() {
         let (mut near, far) = UnixStream::pair().unwrap();
-        let mut poll = Poll::new(4).unwrap();
-        poll.add(far.as_raw_fd(), 7, Interest::READ).unwrap();
+        let mut poll = Epoll::new(4).unwrap();
+        poll.add(far.as_raw_fd(), 7, EpollInterest::READ).unwrap();
         assert_eq!(poll.wait(0).unwrap(), 0);
         near.write_all(b"x").unwrap();
         assert_eq!(poll.wait(1_000_000_000).unwrap(), 1);
         let event = poll.event(0);
         assert_eq!((event.token, event.readable, event.writable), (7, true, false));
-        poll.change(far.as_raw_fd(), 7, Interest::NONE).unwrap();
+        poll.change(far.as_raw_fd(), 7, EpollInterest::NONE).unwrap();
         assert_eq!(poll.wait(1_000).unwrap(), 0);
     }
 }

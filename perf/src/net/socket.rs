@@ -1,4 +1,4 @@
-//! Client sockets: non-blocking connects from rotating loopback addresses, sends, and hard closes.
+//! Non-blocking TCP client sockets.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -7,14 +7,15 @@ use std::time::Duration;
 
 use socket2::{Domain, Protocol, Socket, Type};
 
-/// Source addresses that connections rotate over, so that thousands a second do not run out of ports.
+/// Number of loopback source addresses to rotate through, to avoid exhausting ephemeral ports.
 const SOURCES: u32 = 16;
 
-/// Starts to connect to `address` without waiting; the socket is writable when it is done.
+/// Starts a non-blocking connect to `address`. The socket becomes writable when the connect completes.
 ///
 /// # Errors
-/// When there is no descriptor or the connection is refused at once.
-pub fn connect(address: SocketAddr, number: u64) -> io::Result<OwnedFd> {
+///
+/// Fails if the socket cannot be created or the connect fails immediately.
+pub(crate) fn connect(address: SocketAddr, number: u64) -> io::Result<OwnedFd> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM.nonblocking().cloexec(), Some(Protocol::TCP))?;
     socket.set_tcp_nodelay(true)?;
     if address.ip() == IpAddr::V4(Ipv4Addr::LOCALHOST) {
@@ -28,7 +29,8 @@ pub fn connect(address: SocketAddr, number: u64) -> io::Result<OwnedFd> {
     Ok(socket.into())
 }
 
-/// Ports are chosen at connect, per destination, which is what makes many connections from one address possible.
+/// Binds to one of the loopback source addresses. `IP_BIND_ADDRESS_NO_PORT` defers the port choice to `connect`, so
+/// that ports only need to be unique per destination.
 fn bind_to_source(socket: &Socket, number: u64) -> io::Result<()> {
     let late: libc::c_int = 1;
     // SAFETY: the option takes one int, and the pointer and size describe `late`.
@@ -48,27 +50,29 @@ fn bind_to_source(socket: &Socket, number: u64) -> io::Result<()> {
     socket.bind(&SocketAddr::new(source.into(), 0).into())
 }
 
-/// Whether a connection that was just started stands already.
-pub fn stands(socket: &OwnedFd) -> bool {
+/// Whether a non-blocking connect has already completed.
+pub(crate) fn is_connected(socket: &OwnedFd) -> bool {
     socket2::SockRef::from(socket).peer_addr().is_ok()
 }
 
-/// Whether a started connection stands, now that the socket is writable.
+/// Checks the result of a non-blocking connect once the socket is writable.
 ///
 /// # Errors
-/// What made the connection fail.
-pub fn connected(socket: &OwnedFd) -> io::Result<()> {
+///
+/// Returns the socket's pending error (`SO_ERROR`).
+pub(crate) fn connected(socket: &OwnedFd) -> io::Result<()> {
     match socket2::SockRef::from(socket).take_error()? {
         None => Ok(()),
         Some(error) => Err(error),
     }
 }
 
-/// Sends what the socket takes now and returns how much that was; 0 when it is full.
+/// Does one non-blocking send and returns the bytes written; 0 if the socket buffer is full.
 ///
 /// # Errors
-/// When the connection is broken.
-pub fn send(socket: &OwnedFd, bytes: &[u8]) -> io::Result<usize> {
+///
+/// Fails if the connection is broken.
+pub(crate) fn send(socket: &OwnedFd, bytes: &[u8]) -> io::Result<usize> {
     let flags = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
     // SAFETY: pointer and length describe `bytes`, which outlives the call.
     let count = unsafe { libc::send(socket.as_raw_fd(), bytes.as_ptr().cast(), bytes.len(), flags) };
@@ -81,7 +85,7 @@ pub fn send(socket: &OwnedFd, bytes: &[u8]) -> io::Result<usize> {
     }
 }
 
-/// Makes the coming close a reset, which leaves no connection in TIME_WAIT. Best effort.
-pub fn close_hard(socket: &OwnedFd) {
+/// Sets `SO_LINGER` to zero so that closing sends a reset and avoids TIME_WAIT. Errors are ignored.
+pub(crate) fn reset_on_close(socket: &OwnedFd) {
     let _ = socket2::SockRef::from(socket).set_linger(Some(Duration::ZERO));
 }

@@ -1,5 +1,5 @@
-//! The client's side of TLS 1.3 for somebody who reads much: rustls makes the handshake, then records are opened where
-//! they were received, so that reading costs the decryption and no copies.
+//! TLS 1.3 client optimized for receiving. rustls performs the handshake; records are then decrypted in place in the
+//! receive buffer.
 
 use std::fmt::Display;
 use std::path::Path;
@@ -10,15 +10,15 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{CipherSuite, ClientConfig, ClientConnection, ConnectionTrafficSecrets, RootCertStore};
 
-/// Bytes of a record's header, and of the tag behind what it encrypts.
+/// Sizes of the TLS record header and the AEAD tag.
 const HEADER_BYTES: usize = 5;
 const TAG_BYTES: usize = 16;
 
-/// Bytes of plain text in a record that is sent.
+/// Maximum plaintext bytes per outgoing record.
 const RECORD_BYTES: usize = 16 * 1024;
 
-/// Bytes that a record may have behind its header (RFC 8446 section 5.2).
-const MAX_SEALED_BYTES: usize = RECORD_BYTES + 256;
+/// Maximum ciphertext length of a record (RFC 8446 section 5.2).
+const MAX_CIPHERTEXT_BYTES: usize = RECORD_BYTES + 256;
 
 /// Content types of RFC 8446 section 5.1.
 const CHANGE_CIPHER_SPEC: u8 = 20;
@@ -26,14 +26,16 @@ const ALERT: u8 = 21;
 const HANDSHAKE: u8 = 22;
 const DATA: u8 = 23;
 
-/// A handshake message that says nothing to us: a ticket for another connection.
+/// Handshake message type of session tickets, which this client ignores.
 const NEW_SESSION_TICKET: u8 = 4;
 
-/// What went wrong under encryption.
+/// Error in the TLS setup, handshake or record layer.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
+    /// The certificate file could not be loaded. Holds its path and the cause.
     #[error("certificate {0}: {1}")]
     Certificate(String, String),
+    /// The handshake or a record failed.
     #[error("tls: {0}")]
     Protocol(String),
 }
@@ -42,23 +44,25 @@ fn protocol(what: impl Display) -> TlsError {
     TlsError::Protocol(what.to_string())
 }
 
-/// How connections of a load are encrypted: TLS 1.3 with AES-128-GCM, to a server that shows the certificate in a file.
+/// Builds a client configuration for TLS 1.3 with AES-128-GCM that trusts only the given PEM certificate file.
 ///
 /// # Errors
-/// When there is no certificate in it.
-pub fn client(certificate: &Path) -> Result<Arc<ClientConfig>, TlsError> {
+///
+/// Fails if the file is unreadable or contains no valid certificate.
+pub(crate) fn client(certificate: &Path) -> Result<Arc<ClientConfig>, TlsError> {
     let pem = std::fs::read(certificate);
-    client_of(
+    client_from_pem(
         certificate,
         &pem.map_err(|error| TlsError::Certificate(certificate.display().to_string(), error.to_string()))?,
     )
 }
 
-/// As [`client`], with what was read of the file.
+/// Like [`client`], with the file's contents already in `pem`.
 ///
 /// # Errors
-/// As [`client`].
-pub fn client_of(certificate: &Path, pem: &[u8]) -> Result<Arc<ClientConfig>, TlsError> {
+///
+/// Fails if `pem` contains no valid certificate.
+pub(crate) fn client_from_pem(certificate: &Path, pem: &[u8]) -> Result<Arc<ClientConfig>, TlsError> {
     let wrong = |error: &dyn Display| TlsError::Certificate(certificate.display().to_string(), error.to_string());
     let mut roots = RootCertStore::empty();
     let found = CertificateDer::from_pem_slice(pem).map_err(|error| wrong(&error))?;
@@ -73,33 +77,36 @@ pub fn client_of(certificate: &Path, pem: &[u8]) -> Result<Arc<ClientConfig>, Tl
     Ok(Arc::new(config))
 }
 
-/// A connection in the hands of rustls.
+/// Creates a rustls client connection for the server name `localhost`.
 ///
 /// # Errors
-/// When the configuration cannot be used.
-pub fn connection(config: &Arc<ClientConfig>) -> Result<ClientConnection, TlsError> {
+///
+/// Fails if rustls rejects the configuration.
+pub(crate) fn connection(config: &Arc<ClientConfig>) -> Result<ClientConnection, TlsError> {
     let name = ServerName::try_from("localhost").map_err(protocol)?;
     ClientConnection::new(Arc::clone(config), name).map_err(protocol)
 }
 
-/// A connection before its keys.
+/// A TLS handshake in progress.
 #[derive(Debug)]
-pub struct Handshake(ClientConnection);
+pub(crate) struct TlsHandshake(ClientConnection);
 
-impl Handshake {
-    /// Begins one.
+impl TlsHandshake {
+    /// Starts a handshake.
     ///
     /// # Errors
-    /// When the configuration cannot be used.
-    pub fn new(config: &Arc<ClientConfig>) -> Result<Self, TlsError> {
+    ///
+    /// Fails if rustls rejects the configuration.
+    pub(crate) fn new(config: &Arc<ClientConfig>) -> Result<Self, TlsError> {
         connection(config).map(Self)
     }
 
-    /// Takes what was received and appends to `send` what is to be said.
+    /// Processes `received` and appends the handshake bytes to transmit to `send`.
     ///
     /// # Errors
-    /// When the server is not the one that was expected, or breaks the protocol.
-    pub fn take(&mut self, mut received: &[u8], send: &mut Vec<u8>) -> Result<(), TlsError> {
+    ///
+    /// Fails on an untrusted certificate or a protocol violation.
+    pub(crate) fn take(&mut self, mut received: &[u8], send: &mut Vec<u8>) -> Result<(), TlsError> {
         while !received.is_empty() {
             self.0.read_tls(&mut received).map_err(protocol)?;
             self.0.process_new_packets().map_err(protocol)?;
@@ -110,40 +117,45 @@ impl Handshake {
         Ok(())
     }
 
-    /// Whether there are keys.
+    /// Whether the handshake has completed.
     #[must_use]
-    pub fn is_done(&self) -> bool {
+    pub(crate) fn is_done(&self) -> bool {
         !self.0.is_handshaking()
     }
 
-    /// The connection's keys, once [`Handshake::is_done`].
+    /// Extracts the traffic keys of a completed handshake into a record layer.
     ///
     /// # Errors
-    /// When rustls does not give them away.
-    pub fn finish(self) -> Result<Channel, TlsError> {
+    ///
+    /// Fails if rustls cannot export the keys or the cipher is not AES-128-GCM.
+    pub(crate) fn finish(self) -> Result<TlsRecordLayer, TlsError> {
         let secrets = self.0.dangerous_extract_secrets().map_err(protocol)?;
-        Ok(Channel { opening: Direction::new(secrets.rx)?, sealing: Direction::new(secrets.tx)?, cut: Vec::new() })
+        Ok(TlsRecordLayer {
+            receive_keys: TlsTrafficKeys::new(secrets.rx)?,
+            send_keys: TlsTrafficKeys::new(secrets.tx)?,
+            partial_record: Vec::new(),
+        })
     }
 }
 
-/// The keys of one direction and the number of its next record.
-struct Direction {
+/// AEAD key, IV and record sequence number for one direction of a TLS connection.
+struct TlsTrafficKeys {
     key: LessSafeKey,
     iv: [u8; 12],
     sequence: u64,
 }
 
-impl Direction {
+impl TlsTrafficKeys {
     fn new((sequence, secrets): (u64, ConnectionTrafficSecrets)) -> Result<Self, TlsError> {
         let ConnectionTrafficSecrets::Aes128Gcm { key, iv } = secrets else {
-            return Err(protocol("another cipher than was asked for"));
+            return Err(protocol("unexpected cipher suite"));
         };
         let key = UnboundKey::new(&AES_128_GCM, key.as_ref()).map_err(protocol)?;
         let iv = iv.as_ref().try_into().map_err(protocol)?;
         Ok(Self { key: LessSafeKey::new(key), iv, sequence })
     }
 
-    /// RFC 8446 section 5.3.
+    /// Returns the next per-record nonce (RFC 8446 section 5.3) and increments the sequence number.
     fn nonce(&mut self) -> Nonce {
         let mut nonce = self.iv;
         for (byte, number) in nonce[4..].iter_mut().zip(self.sequence.to_be_bytes()) {
@@ -154,79 +166,83 @@ impl Direction {
     }
 }
 
-/// An encrypted connection.
-pub struct Channel {
-    opening: Direction,
-    sealing: Direction,
-    /// The start of a record that was cut off.
-    cut: Vec<u8>,
+/// Encrypts and decrypts the records of an established TLS 1.3 connection.
+pub(crate) struct TlsRecordLayer {
+    receive_keys: TlsTrafficKeys,
+    send_keys: TlsTrafficKeys,
+    /// Incomplete TLS record left over from the previous read.
+    partial_record: Vec<u8>,
 }
 
-impl Channel {
-    /// What the last read left over: it belongs in front of what comes next.
+impl TlsRecordLayer {
+    /// Returns the incomplete record that must be prepended to the next bytes received.
     #[must_use]
-    pub fn cut(&self) -> &[u8] {
-        &self.cut
+    pub(crate) fn partial_record(&self) -> &[u8] {
+        &self.partial_record
     }
 
-    /// Opens the whole records of `bytes` ([`Channel::cut`] and what was received) in place; returns how many bytes of plain
-    /// text are at its start now.
+    /// Decrypts the complete records in `bytes` in place and moves the plaintext to the front. Returns the plaintext
+    /// length. `bytes` must start with [`TlsRecordLayer::partial_record`].
     ///
     /// # Errors
-    /// When a record cannot be opened, or the server ends the connection or changes its keys.
-    pub fn open(&mut self, bytes: &mut [u8]) -> Result<usize, TlsError> {
+    ///
+    /// Fails on an invalid record, an alert or a key update.
+    pub(crate) fn decrypt(&mut self, bytes: &mut [u8]) -> Result<usize, TlsError> {
         let (mut at, mut plain) = (0, 0);
         while let Some(&[kind, _, _, high, low]) = bytes.get(at..).and_then(<[u8]>::first_chunk::<HEADER_BYTES>) {
             let (start, length) = (at + HEADER_BYTES, usize::from(u16::from_be_bytes([high, low])));
-            if length > MAX_SEALED_BYTES {
-                return Err(protocol("a record that is too long"));
+            if length > MAX_CIPHERTEXT_BYTES {
+                return Err(protocol("record too long"));
             }
             let Some(record) = bytes.get_mut(at..start + length) else { break };
             at = start + length;
             match kind {
                 CHANGE_CIPHER_SPEC => continue,
                 DATA => {}
-                other => return Err(protocol(format_args!("a record of type {other}"))),
+                other => return Err(protocol(format_args!("unexpected record type {other}"))),
             }
-            let (header, sealed) = record.split_at_mut(HEADER_BYTES);
-            let nonce = self.opening.nonce();
-            let opened = self.opening.key.open_in_place(nonce, Aad::from(&*header), sealed);
-            let opened = opened.map_err(|_| protocol("a record that cannot be opened"))?;
-            // The type is behind the text, and zeros may be behind it.
-            let Some(end) = opened.iter().rposition(|&byte| byte != 0) else {
-                return Err(protocol("a record without a type"));
+            let (header, ciphertext) = record.split_at_mut(HEADER_BYTES);
+            let nonce = self.receive_keys.nonce();
+            let plaintext = self.receive_keys.key.open_in_place(nonce, Aad::from(&*header), ciphertext);
+            let plaintext = plaintext.map_err(|_| protocol("record decryption failed"))?;
+            // The inner content type is the last non-zero byte; zero padding may follow it (RFC 8446 section 5.2).
+            let Some(end) = plaintext.iter().rposition(|&byte| byte != 0) else {
+                return Err(protocol("record has no content type"));
             };
-            match (opened[end], opened[0]) {
+            match (plaintext[end], plaintext[0]) {
                 (DATA, _) => {
                     bytes.copy_within(start..start + end, plain);
                     plain += end;
                 }
                 (HANDSHAKE, NEW_SESSION_TICKET) => {}
                 (ALERT, _) => return Err(protocol("the server ended the connection")),
-                (other, _) => return Err(protocol(format_args!("a message of type {other} in the middle"))),
+                (other, _) => {
+                    return Err(protocol(format_args!("unexpected content type {other} after the handshake")));
+                }
             }
         }
-        self.cut.clear();
-        self.cut.extend_from_slice(&bytes[at..]);
+        self.partial_record.clear();
+        self.partial_record.extend_from_slice(&bytes[at..]);
         Ok(plain)
     }
 
-    /// Appends to `sealed` what says `plain`.
+    /// Encrypts `plain` as application data records and appends them to `ciphertext`.
     ///
     /// # Errors
-    /// When it cannot be sealed.
-    pub fn seal(&mut self, plain: &[u8], sealed: &mut Vec<u8>) -> Result<(), TlsError> {
+    ///
+    /// Fails if the AEAD operation fails.
+    pub(crate) fn encrypt(&mut self, plain: &[u8], ciphertext: &mut Vec<u8>) -> Result<(), TlsError> {
         for text in plain.chunks(RECORD_BYTES) {
             let length = (text.len() + 1 + TAG_BYTES) as u16;
             let [high, low] = length.to_be_bytes();
             let header = [DATA, 3, 3, high, low];
-            sealed.extend_from_slice(&header);
-            let start = sealed.len();
-            sealed.extend_from_slice(text);
-            sealed.push(DATA);
-            let nonce = self.sealing.nonce();
-            let tag = self.sealing.key.seal_in_place_separate_tag(nonce, Aad::from(header), &mut sealed[start..]);
-            sealed.extend_from_slice(tag.map_err(protocol)?.as_ref());
+            ciphertext.extend_from_slice(&header);
+            let start = ciphertext.len();
+            ciphertext.extend_from_slice(text);
+            ciphertext.push(DATA);
+            let nonce = self.send_keys.nonce();
+            let tag = self.send_keys.key.seal_in_place_separate_tag(nonce, Aad::from(header), &mut ciphertext[start..]);
+            ciphertext.extend_from_slice(tag.map_err(protocol)?.as_ref());
         }
         Ok(())
     }
@@ -243,8 +259,8 @@ pub(crate) mod tests {
 
     const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../src/tls/testdata");
 
-    /// A server of rustls and a client whose handshake is over.
-    fn connected() -> (ServerConnection, Channel) {
+    /// Returns a rustls server and a client record layer after an in-memory handshake.
+    fn connected() -> (ServerConnection, TlsRecordLayer) {
         let config = client(Path::new(&format!("{FILES}/cert.pem"))).unwrap();
         let cert = CertificateDer::from_pem_file(format!("{FILES}/cert.pem")).unwrap();
         let key = PrivateKeyDer::from_pem_file(format!("{FILES}/key.pem")).unwrap();
@@ -253,7 +269,7 @@ pub(crate) mod tests {
         let server = builder.with_no_client_auth().with_single_cert(vec![cert], key).unwrap();
         let mut server = ServerConnection::new(Arc::new(server)).unwrap();
         server.set_buffer_limit(None);
-        let mut handshake = Handshake::new(&config).unwrap();
+        let mut handshake = TlsHandshake::new(&config).unwrap();
         let mut down = Vec::new();
         while !handshake.is_done() || server.is_handshaking() {
             let mut up = Vec::new();
@@ -265,7 +281,7 @@ pub(crate) mod tests {
                 }
             }
         }
-        // The server's tickets are still to come.
+        // The server has not sent its session tickets yet, so the record layer will have to skip them.
         assert!(server.wants_write());
         (server, handshake.finish().unwrap())
     }
@@ -277,66 +293,66 @@ pub(crate) mod tests {
         }
     }
 
-    fn open_in_pieces(channel: &mut Channel, bytes: &[u8], piece: usize) -> Result<Vec<u8>, TlsError> {
+    fn decrypt_in_chunks(channel: &mut TlsRecordLayer, bytes: &[u8], piece: usize) -> Result<Vec<u8>, TlsError> {
         let mut plain = Vec::new();
         for bytes in bytes.chunks(piece) {
-            let mut joined = [channel.cut(), bytes].concat();
-            let count = channel.open(&mut joined)?;
+            let mut joined = [channel.partial_record(), bytes].concat();
+            let count = channel.decrypt(&mut joined)?;
             plain.extend_from_slice(&joined[..count]);
         }
         Ok(plain)
     }
 
     #[test]
-    fn what_a_server_seals_is_opened_however_it_is_cut() {
+    fn decrypts_server_records_split_at_any_size() {
         for piece in [1, 7, 1000, 20_000, usize::MAX] {
             let (mut server, mut channel) = connected();
-            let said: Vec<u8> = (0..70_000u32).map(|number| (number % 251) as u8).collect();
-            server.writer().write_all(&said).unwrap();
+            let sent: Vec<u8> = (0..70_000u32).map(|number| (number % 251) as u8).collect();
+            server.writer().write_all(&sent).unwrap();
             server.writer().write_all(b"end").unwrap();
-            let mut sealed = Vec::new();
+            let mut ciphertext = Vec::new();
             while server.wants_write() {
-                server.write_tls(&mut sealed).unwrap();
+                server.write_tls(&mut ciphertext).unwrap();
             }
-            assert_eq!(open_in_pieces(&mut channel, &sealed, piece).unwrap(), [&said[..], b"end"].concat());
+            assert_eq!(decrypt_in_chunks(&mut channel, &ciphertext, piece).unwrap(), [&sent[..], b"end"].concat());
         }
     }
 
     #[test]
-    fn what_is_sealed_is_opened_by_a_server() {
+    fn server_decrypts_client_records() {
         let (mut server, mut channel) = connected();
-        let said = vec![b'x'; 3 * RECORD_BYTES + 5];
-        let mut sealed = Vec::new();
-        channel.seal(b"first", &mut sealed).unwrap();
-        channel.seal(&said, &mut sealed).unwrap();
-        let mut heard = Vec::new();
-        for bytes in sealed.chunks(10_000) {
+        let sent = vec![b'x'; 3 * RECORD_BYTES + 5];
+        let mut ciphertext = Vec::new();
+        channel.encrypt(b"first", &mut ciphertext).unwrap();
+        channel.encrypt(&sent, &mut ciphertext).unwrap();
+        let mut received = Vec::new();
+        for bytes in ciphertext.chunks(10_000) {
             feed(&mut server, bytes);
-            // Ends with "nothing more yet".
-            let _ = server.reader().read_to_end(&mut heard);
+            // Returns `WouldBlock` once the available plaintext has been read.
+            let _ = server.reader().read_to_end(&mut received);
         }
-        assert_eq!(heard, [b"first", &said[..]].concat());
+        assert_eq!(received, [b"first", &sent[..]].concat());
     }
 
     #[test]
-    fn what_was_changed_or_ended_is_an_error() {
+    fn corrupt_records_and_alerts_are_errors() {
         let (mut server, mut channel) = connected();
         server.send_close_notify();
-        let mut sealed = Vec::new();
+        let mut ciphertext = Vec::new();
         while server.wants_write() {
-            server.write_tls(&mut sealed).unwrap();
+            server.write_tls(&mut ciphertext).unwrap();
         }
-        let mut changed = sealed.clone();
+        let mut changed = ciphertext.clone();
         changed[9] ^= 1;
-        let error = open_in_pieces(&mut channel, &changed, usize::MAX).unwrap_err();
-        assert!(error.to_string().contains("cannot be opened"), "{error}");
+        let error = decrypt_in_chunks(&mut channel, &changed, usize::MAX).unwrap_err();
+        assert!(error.to_string().contains("decryption failed"), "{error}");
         let (mut server, mut channel) = connected();
         server.send_close_notify();
-        sealed.clear();
+        ciphertext.clear();
         while server.wants_write() {
-            server.write_tls(&mut sealed).unwrap();
+            server.write_tls(&mut ciphertext).unwrap();
         }
-        let error = open_in_pieces(&mut channel, &sealed, usize::MAX).unwrap_err();
+        let error = decrypt_in_chunks(&mut channel, &ciphertext, usize::MAX).unwrap_err();
         assert!(error.to_string().contains("ended"), "{error}");
     }
 }

@@ -1,37 +1,40 @@
-//! The receiving side of a WebSocket: the upgrade's answer, and a walk over frames in place.
+//! Client-side WebSocket parsing: the upgrade response and zero-copy frame scanning.
 
-/// Opcodes of RFC 6455 section 5.2 that a client meets.
-pub mod opcode {
-    pub const TEXT: u8 = 1;
-    pub const CLOSE: u8 = 8;
-    pub const PING: u8 = 9;
-    pub const PONG: u8 = 10;
+/// WebSocket opcodes used by this client (RFC 6455 section 5.2).
+pub(crate) mod opcode {
+    pub(crate) const TEXT: u8 = 1;
+    pub(crate) const CLOSE: u8 = 8;
+    pub(crate) const PING: u8 = 9;
+    pub(crate) const PONG: u8 = 10;
 }
 
-/// One frame found in received bytes.
+/// A parsed WebSocket frame, borrowed from the receive buffer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Frame<'b> {
+pub(crate) struct WebSocketFrame<'b> {
     pub opcode: u8,
     pub finished: bool,
     pub payload: &'b [u8],
-    /// Bytes of the whole frame.
+    /// Size of the frame in bytes, including the header.
     pub size: usize,
 }
 
-/// What a server did that no WebSocket server may do.
+/// A server frame header that violates RFC 6455.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
+    /// The server sent a masked frame.
     #[error("the server masked a frame")]
     Masked,
-    #[error("a frame has reserved bits set: no extension was agreed on")]
+    /// A reserved bit is set although no extension was negotiated.
+    #[error("a frame has reserved bits set: no extension was negotiated")]
     Reserved,
 }
 
-/// The first frame of `bytes`, or `None` while it is cut off.
+/// Parses the first frame in `bytes`; `None` if it is incomplete.
 ///
 /// # Errors
-/// When the header breaks RFC 6455.
-pub fn first(bytes: &[u8]) -> Result<Option<Frame<'_>>, FrameError> {
+///
+/// Fails if the frame is masked or has reserved bits set.
+pub(crate) fn first(bytes: &[u8]) -> Result<Option<WebSocketFrame<'_>>, FrameError> {
     let [head, length, ..] = *bytes else { return Ok(None) };
     if length & 0x80 != 0 {
         return Err(FrameError::Masked);
@@ -51,17 +54,28 @@ pub fn first(bytes: &[u8]) -> Result<Option<Frame<'_>>, FrameError> {
         short => (2, usize::from(short)),
     };
     let size = header.saturating_add(length);
-    Ok(bytes.get(header..size).map(|payload| Frame { opcode: head & 15, finished: head & 0x80 != 0, payload, size }))
+    Ok(bytes.get(header..size).map(|payload| WebSocketFrame {
+        opcode: head & 15,
+        finished: head & 0x80 != 0,
+        payload,
+        size,
+    }))
 }
 
-/// Walks whole, unfragmented data frames with short headers (up to 65,535 bytes) from the start of `bytes`, which is
-/// nearly all a subscriber ever gets. Calls `sampled` with the payload of every frame at which `left`, counting down
-/// from `every`, reaches zero. Stops at anything else; [`first`] says what that is.
-pub fn walk<'b>(bytes: &'b [u8], left: &mut u64, every: u64, mut sampled: impl FnMut(&'b [u8])) -> Walked<'b> {
-    let mut walked = Walked { size: 0, frames: 0, first: &[], last: &[] };
+/// Fast path: scans complete, unfragmented text frames of up to 65,535 bytes from the start of `bytes`.
+///
+/// Decrements `left` per frame. When it reaches zero, calls `sampled` with the payload and resets it to `every`. Stops
+/// at any other kind of frame, which the caller parses with [`first`].
+pub(crate) fn scan<'b>(
+    bytes: &'b [u8],
+    left: &mut u64,
+    every: u64,
+    mut sampled: impl FnMut(&'b [u8]),
+) -> ScannedFrames<'b> {
+    let mut scanned = ScannedFrames { size: 0, frames: 0, first: &[], last: &[] };
     let mut at = 0;
     let mut countdown = *left;
-    // Fragments and control frames differ in the first byte, so one comparison rules them out.
+    // Fragments and control frames have a different first byte, so one comparison excludes both.
     while let Some(&[head, length]) = bytes.get(at..at + 2).and_then(|two| <&[u8; 2]>::try_from(two).ok()) {
         if head != 0x80 | opcode::TEXT {
             break;
@@ -74,11 +88,11 @@ pub fn walk<'b>(bytes: &'b [u8], left: &mut u64, every: u64, mut sampled: impl F
             break;
         };
         let Some(payload) = bytes.get(start..start + length) else { break };
-        if walked.frames == 0 {
-            walked.first = payload;
+        if scanned.frames == 0 {
+            scanned.first = payload;
         }
-        walked.frames += 1;
-        walked.last = payload;
+        scanned.frames += 1;
+        scanned.last = payload;
         countdown -= 1;
         if countdown == 0 {
             countdown = every;
@@ -87,24 +101,24 @@ pub fn walk<'b>(bytes: &'b [u8], left: &mut u64, every: u64, mut sampled: impl F
         at = start + length;
     }
     *left = countdown;
-    walked.size = at;
-    walked
+    scanned.size = at;
+    scanned
 }
 
-/// Result of [`walk`].
+/// Summary of the frames consumed by [`scan`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Walked<'b> {
-    /// Bytes walked over.
+pub(crate) struct ScannedFrames<'b> {
+    /// Bytes consumed.
     pub size: usize,
     pub frames: u64,
-    /// Payload of the first and of the last frame; empty when there was none.
+    /// Payload of the first frame; `first` and `last` are empty if no frame was consumed.
     pub first: &'b [u8],
     pub last: &'b [u8],
 }
 
-/// The request that upgrades a connection, for `target` on `host`.
+/// Builds a WebSocket upgrade request for `target` on `host`.
 #[must_use]
-pub fn upgrade_request(host: &str, target: &str) -> Vec<u8> {
+pub(crate) fn upgrade_request(host: &str, target: &str) -> Vec<u8> {
     format!(
         "GET {target} HTTP/1.1\r\nHost: {host}\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
          Sec-WebSocket-Key: c3RyZWFtY2FzdC1wZXJmIQ==\r\nSec-WebSocket-Version: 13\r\n\r\n"
@@ -112,25 +126,25 @@ pub fn upgrade_request(host: &str, target: &str) -> Vec<u8> {
     .into_bytes()
 }
 
-/// What the server answered to an upgrade.
+/// Result of parsing the server's response to a WebSocket upgrade.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Upgrade<'b> {
-    /// The answer is not complete.
+pub(crate) enum UpgradeResponse<'b> {
+    /// The response head is incomplete.
     Waiting,
-    /// Upgraded; frames begin after so many bytes.
+    /// The upgrade succeeded; frames start at this byte offset.
     Done(usize),
-    /// Refused, with the status line.
+    /// The upgrade was rejected; holds the status line.
     Refused(&'b [u8]),
 }
 
-/// Reads the head of an HTTP answer.
+/// Parses the response to a WebSocket upgrade request.
 #[must_use]
-pub fn upgrade_answer(bytes: &[u8]) -> Upgrade<'_> {
-    let Some(end) = memchr::memmem::find(bytes, b"\r\n\r\n") else { return Upgrade::Waiting };
+pub(crate) fn parse_upgrade_response(bytes: &[u8]) -> UpgradeResponse<'_> {
+    let Some(end) = memchr::memmem::find(bytes, b"\r\n\r\n") else { return UpgradeResponse::Waiting };
     if bytes.starts_with(b"HTTP/1.1 101 ") {
-        return Upgrade::Done(end + 4);
+        return UpgradeResponse::Done(end + 4);
     }
-    Upgrade::Refused(&bytes[..memchr::memchr(b'\r', bytes).unwrap_or(end)])
+    UpgradeResponse::Refused(&bytes[..memchr::memchr(b'\r', bytes).unwrap_or(end)])
 }
 
 #[cfg(test)]
@@ -155,8 +169,8 @@ mod tests {
         out.extend_from_slice(payload);
     }
 
-    /// The obvious way: frame by frame through `first`.
-    fn slowly(bytes: &[u8]) -> Vec<Vec<u8>> {
+    /// Reference implementation of `scan` that parses one frame at a time with `first`.
+    fn reference_scan(bytes: &[u8]) -> Vec<Vec<u8>> {
         let mut at = 0;
         let mut found = Vec::new();
         while let Ok(Some(frame)) = first(&bytes[at..]) {
@@ -170,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn walks_short_and_medium_frames_and_stops_at_the_cut() {
+    fn scan_stops_at_an_incomplete_frame() {
         let mut bytes = Vec::new();
         for length in [0, 1, 125, 126, 300] {
             server_frame(&mut bytes, 0x81, &vec![length as u8; length]);
@@ -180,11 +194,11 @@ mod tests {
         bytes.truncate(whole + 5);
         let mut left = 2;
         let mut sampled = Vec::new();
-        let walked = walk(&bytes, &mut left, 2, |payload| sampled.push(payload.len()));
-        assert_eq!((walked.size, walked.frames), (whole, 5));
-        assert_eq!((walked.first.len(), walked.last.len()), (0, 300));
+        let scanned = scan(&bytes, &mut left, 2, |payload| sampled.push(payload.len()));
+        assert_eq!((scanned.size, scanned.frames), (whole, 5));
+        assert_eq!((scanned.first.len(), scanned.last.len()), (0, 300));
         assert_eq!(sampled, [1, 126]);
-        assert_eq!(left, 1, "the countdown goes on with the next read");
+        assert_eq!(left, 1, "the sampling countdown carries over to the next read");
     }
 
     #[test]
@@ -194,8 +208,8 @@ mod tests {
             server_frame(&mut bytes, 0x81, b"data");
             let before = bytes.len();
             server_frame(&mut bytes, head, &vec![b'x'; length]);
-            let walked = walk(&bytes, &mut 100, 100, |_| {});
-            assert_eq!((walked.size, walked.frames), (before, 1), "{head:#x}");
+            let scanned = scan(&bytes, &mut 100, 100, |_| {});
+            assert_eq!((scanned.size, scanned.frames), (before, 1), "{head:#x}");
             let frame = first(&bytes[before..]).unwrap().unwrap();
             assert_eq!((frame.opcode, frame.payload.len()), (head & 15, length));
         }
@@ -211,15 +225,18 @@ mod tests {
     }
 
     #[test]
-    fn answers_to_an_upgrade() {
-        assert_eq!(upgrade_answer(b"HTTP/1.1 101 Switching"), Upgrade::Waiting);
-        assert_eq!(upgrade_answer(b"HTTP/1.1 101 S\r\nA: b\r\n\r\n\x81\x00"), Upgrade::Done(24));
-        assert_eq!(upgrade_answer(b"HTTP/1.1 503 Busy\r\n\r\n"), Upgrade::Refused(b"HTTP/1.1 503 Busy"));
+    fn parses_upgrade_responses() {
+        assert_eq!(parse_upgrade_response(b"HTTP/1.1 101 Switching"), UpgradeResponse::Waiting);
+        assert_eq!(parse_upgrade_response(b"HTTP/1.1 101 S\r\nA: b\r\n\r\n\x81\x00"), UpgradeResponse::Done(24));
+        assert_eq!(
+            parse_upgrade_response(b"HTTP/1.1 503 Busy\r\n\r\n"),
+            UpgradeResponse::Refused(b"HTTP/1.1 503 Busy")
+        );
     }
 
     proptest! {
         #[test]
-        fn the_walk_finds_what_the_slow_way_finds(
+        fn scan_matches_the_reference_implementation(
             lengths in prop::collection::vec(0usize..400, 0..20), cut in 0usize..200, every in 1u64..5,
         ) {
             let mut bytes = Vec::new();
@@ -227,21 +244,21 @@ mod tests {
                 server_frame(&mut bytes, 0x81, &vec![*length as u8; *length]);
             }
             bytes.truncate(bytes.len().saturating_sub(cut));
-            let expected = slowly(&bytes);
+            let expected = reference_scan(&bytes);
             let mut left = every;
             let mut sampled = Vec::new();
-            let walked = walk(&bytes, &mut left, every, |payload| sampled.push(payload.to_vec()));
-            prop_assert_eq!(walked.frames as usize, expected.len());
+            let scanned = scan(&bytes, &mut left, every, |payload| sampled.push(payload.to_vec()));
+            prop_assert_eq!(scanned.frames as usize, expected.len());
             let wanted: Vec<_> = expected.iter().skip(every as usize - 1).step_by(every as usize).cloned().collect();
             prop_assert_eq!(sampled, wanted);
-            prop_assert_eq!(walked.last, expected.last().map_or(&[][..], |payload| &payload[..]));
+            prop_assert_eq!(scanned.last, expected.last().map_or(&[][..], |payload| &payload[..]));
         }
 
         #[test]
-        fn any_bytes_are_survived(bytes in prop::collection::vec(any::<u8>(), 0..600)) {
-            let walked = walk(&bytes, &mut 1, 1, |_| {});
-            prop_assert!(walked.size <= bytes.len());
-            let _ = first(&bytes[walked.size..]);
+        fn arbitrary_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..600)) {
+            let scanned = scan(&bytes, &mut 1, 1, |_| {});
+            prop_assert!(scanned.size <= bytes.len());
+            let _ = first(&bytes[scanned.size..]);
         }
     }
 }

@@ -1,8 +1,8 @@
-//! Numbers as people read them.
+//! Number formatting for reports.
 
-/// A number with three significant digits, thousands as `k` and millions as `M`.
+/// Formats a number with about three significant digits, using the suffix `k` from 10,000 and `M` from a million.
 #[must_use]
-pub fn number(value: f64) -> String {
+pub(crate) fn number(value: f64) -> String {
     let size = value.abs();
     match size {
         _ if !value.is_finite() => "–".to_owned(),

@@ -1,15 +1,15 @@
-//! One self-contained page: the tables, and a plot beside each.
+//! Self-contained HTML report with tables and inline SVG plots.
 
 use std::fmt::Write;
 
-use super::figures::{label, shown};
+use super::figures::{label, labels_for};
 use super::format::number;
-use super::markdown::{peers_of, remarks};
+use super::markdown::{peers_for, remarks};
 use super::plots;
 use super::svg::{colour, escape};
-use super::targets::{Standing, verdicts};
-use crate::results::Run;
-use crate::scenario::Work;
+use super::targets::{TargetStatus, verdicts};
+use crate::results::RunResult;
+use crate::scenario::BenchmarkCase;
 
 const STYLE: &str = "
 :root{color-scheme:light dark;--line:#8884}
@@ -25,12 +25,12 @@ svg .grid{stroke:var(--line)}
 code{font-size:13px}
 ";
 
-/// All runs as one page.
+/// Renders all runs as one HTML page.
 #[must_use]
-pub fn page(runs: &[Run]) -> String {
+pub(crate) fn page(runs: &[RunResult]) -> String {
     let mut out = format!(
         "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\"><meta name=\"viewport\" content=\"width=device-width\">\
-         <title>Measured</title><style>{STYLE}</style><h1>Measured</h1>"
+         <title>Benchmark results</title><style>{STYLE}</style><h1>Benchmark results</h1>"
     );
     if let Some(run) = runs.first() {
         let host = &run.host;
@@ -54,7 +54,7 @@ pub fn page(runs: &[Run]) -> String {
     out
 }
 
-fn scenario(out: &mut String, run: &Run) {
+fn scenario(out: &mut String, run: &RunResult) {
     let _ = write!(
         out,
         "<h2 id=\"{0}\">{0}: {1}</h2><p><code>{2}</code></p>",
@@ -63,10 +63,10 @@ fn scenario(out: &mut String, run: &Run) {
         escape(&run.command)
     );
     if let Some(host) = &run.generator_host {
-        let _ = write!(out, "<p>Over a network, from {}.</p>", escape(&host.in_short()));
+        let _ = write!(out, "<p>Over a network, from {}.</p>", escape(&host.summary()));
     }
-    for work in &run.scenario.cases {
-        case(out, run, work);
+    for case_spec in &run.scenario.cases {
+        case(out, run, case_spec);
     }
     targets(out, run);
     let remarks: Vec<String> = remarks(run).iter().map(|text| format!("<li>{}</li>", escape(text))).collect();
@@ -75,18 +75,18 @@ fn scenario(out: &mut String, run: &Run) {
     }
 }
 
-fn case(out: &mut String, run: &Run, work: &Work) {
-    let peers = peers_of(run, work.name());
+fn case(out: &mut String, run: &RunResult, case_spec: &BenchmarkCase) {
+    let peers = peers_for(run, case_spec.name());
     if peers.is_empty() {
         return;
     }
-    let _ = write!(out, "<h3>{}</h3><table><tr><th></th>", escape(work.name()));
+    let _ = write!(out, "<h3>{}</h3><table><tr><th></th>", escape(case_spec.name()));
     for (at, peer) in peers.iter().enumerate() {
         let _ = write!(out, "<th style=\"border-bottom:3px solid {}\">{}</th>", colour(peer, at), escape(peer));
     }
     out.push_str("</tr>");
-    for (figure, label) in shown(work) {
-        let values: Vec<Option<f64>> = peers.iter().map(|peer| run.figure(work.name(), peer, figure)).collect();
+    for (figure, label) in labels_for(case_spec) {
+        let values: Vec<Option<f64>> = peers.iter().map(|peer| run.figure(case_spec.name(), peer, figure)).collect();
         if values.iter().all(Option::is_none) {
             continue;
         }
@@ -96,21 +96,21 @@ fn case(out: &mut String, run: &Run, work: &Work) {
         }
         out.push_str("</tr>");
     }
-    let plots: String = plots::of_case(run, work).iter().map(|plot| plot.element("")).collect();
+    let plots: String = plots::case_plots(run, case_spec).iter().map(|plot| plot.element("")).collect();
     let _ = write!(out, "</table><div class=\"plots\">{plots}</div>");
 }
 
-fn targets(out: &mut String, run: &Run) {
+fn targets(out: &mut String, run: &RunResult) {
     let verdicts = verdicts(run);
     if verdicts.is_empty() {
         return;
     }
-    out.push_str("<table><tr><th>target</th><th>wanted</th><th>reached</th><th></th></tr>");
+    out.push_str("<table><tr><th>target</th><th>bound</th><th>measured</th><th></th></tr>");
     for verdict in verdicts {
-        let work = run.scenario.cases.iter().find(|work| work.name() == verdict.case);
-        let label = work.map_or(verdict.figure.as_str(), |work| label(work, &verdict.figure));
-        let word = verdict.standing.word();
-        let class = if matches!(verdict.standing, Standing::Met | Standing::Missed) { word } else { "" };
+        let case_spec = run.scenario.cases.iter().find(|case_spec| case_spec.name() == verdict.case);
+        let label = case_spec.map_or(verdict.figure.as_str(), |case_spec| label(case_spec, &verdict.figure));
+        let word = verdict.status.word();
+        let class = if matches!(verdict.status, TargetStatus::Met | TargetStatus::Missed) { word } else { "" };
         let _ = write!(
             out,
             "<tr><td>{}: {}</td><td>{}</td><td>{}</td><td class=\"{class}\">{word}</td></tr>",

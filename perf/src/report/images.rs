@@ -1,43 +1,44 @@
-//! Plots of several cases as one picture that stands alone, for documents.
+//! Combines plots into standalone SVG images for use in documents.
 
 use std::fmt::Write;
 
 use super::plots;
-use super::svg::{Plot, WIDTH, escape};
-use crate::results::Run;
+use super::svg::{SvgPlot, WIDTH, escape};
+use crate::results::RunResult;
 
 const STYLE: &str = "<style>text{font:12px system-ui,sans-serif;fill:#1f2328}.title{font-weight:600;font-size:13px}\
 .grid{stroke:#8884}@media (prefers-color-scheme:dark){text{fill:#e6edf3}}</style>";
 
-/// Between two plots.
+/// Spacing between plots, in pixels.
 const GAP: f64 = 24.0;
 
-/// The highlights of all runs: what this server does beside others. `None` if no run has any.
+/// Renders the `[[highlight]]` bar charts of all runs as one image; `None` if there are none.
 #[must_use]
-pub fn overview(runs: &[Run]) -> Option<String> {
+pub(crate) fn overview(runs: &[RunResult]) -> Option<String> {
     let plots = runs.iter().flat_map(|run| {
         let highlights = run.scenario.highlights.iter();
-        highlights.filter_map(|one| plots::of_figure(run, &one.case, &one.figure, &one.title))
+        highlights.filter_map(|one| plots::figure_bars(run, &one.case, &one.figure, &one.title))
     });
-    picture("Measured beside others", &plots.collect::<Vec<_>>())
+    picture("Benchmark comparison with other servers", &plots.collect::<Vec<_>>())
 }
 
-/// All plots of a run; `None` if its tables tell everything.
+/// Renders all plots of a run as one image; `None` if it has no plots.
 #[must_use]
-pub fn sheet(run: &Run) -> Option<String> {
-    let plots: Vec<Plot> = run.scenario.cases.iter().flat_map(|work| plots::of_case(run, work)).collect();
+pub(crate) fn scenario_image(run: &RunResult) -> Option<String> {
+    let plots: Vec<SvgPlot> =
+        run.scenario.cases.iter().flat_map(|case_spec| plots::case_plots(run, case_spec)).collect();
     picture(&run.scenario.title, &plots)
 }
 
-/// Two plots a row; one alone has its own width.
-fn picture(title: &str, plots: &[Plot]) -> Option<String> {
+/// Lays out plots in a grid of at most two columns.
+fn picture(title: &str, plots: &[SvgPlot]) -> Option<String> {
     let columns = plots.len().min(2);
     let (mut inner, mut top) = (String::new(), 0.0);
     for row in plots.chunks(2) {
         for (at, plot) in row.iter().enumerate() {
             let (left, height) = ((WIDTH + GAP) * at as f64, plot.height);
-            let place = format!("x=\"{left}\" y=\"{top}\" width=\"{WIDTH}\" height=\"{height}\"");
-            inner.push_str(&plot.element(&place));
+            let attributes = format!("x=\"{left}\" y=\"{top}\" width=\"{WIDTH}\" height=\"{height}\"");
+            inner.push_str(&plot.element(&attributes));
         }
         top += row.iter().map(|plot| plot.height).fold(0.0, f64::max) + GAP;
     }

@@ -1,43 +1,44 @@
-//! Tables in Markdown.
+//! Markdown report.
 
 use std::fmt::Write;
 
-use super::figures::{label, shown};
+use super::figures::{label, labels_for};
 use super::format::number;
-use super::targets::{Standing, Verdict, verdicts};
-use crate::results::{CORE_ROUND_TRIP, Run, STOLEN};
-use crate::scenario::Work;
+use super::targets::{TargetStatus, TargetVerdict, verdicts};
+use crate::results::{RunResult, STOLEN};
+use crate::scenario::BenchmarkCase;
 
-/// All runs as one document, without a heading of its own. `picture` gives the address of a scenario's plots, if it has any.
+/// Renders all runs as Markdown without a top-level heading. `picture` returns the link to a run's plot image, if any.
 #[must_use]
-pub fn document(runs: &[Run], picture: impl Fn(&Run) -> Option<String>) -> String {
+pub(crate) fn document(runs: &[RunResult], picture: impl Fn(&RunResult) -> Option<String>) -> String {
     let mut out = String::new();
     summary(&mut out, runs);
     machine(&mut out, runs);
     for run in runs {
-        let elsewhere = Some(run.host.processor.as_str()).filter(|processor| *processor != runs[0].host.processor);
-        scenario(&mut out, run, elsewhere, picture(run));
+        let other_processor =
+            Some(run.host.processor.as_str()).filter(|processor| *processor != runs[0].host.processor);
+        scenario(&mut out, run, other_processor, picture(run));
     }
     out
 }
 
-/// Every target of every run, a line each.
-fn summary(out: &mut String, runs: &[Run]) {
-    let all: Vec<(&Run, Verdict)> =
+/// Writes a summary table with one row per target of every run.
+fn summary(out: &mut String, runs: &[RunResult]) {
+    let all: Vec<(&RunResult, TargetVerdict)> =
         runs.iter().flat_map(|run| verdicts(run).into_iter().map(move |verdict| (run, verdict))).collect();
     if all.is_empty() {
         return;
     }
-    let met = all.iter().filter(|(_, verdict)| verdict.standing == Standing::Met).count();
+    let met = all.iter().filter(|(_, verdict)| verdict.status == TargetStatus::Met).count();
     let _ = writeln!(out, "{met} of {} targets are met.\n", all.len());
-    let _ = writeln!(out, "| | target | wanted | reached | |\n|---|---|---|---|---|");
+    let _ = writeln!(out, "| | target | bound | measured | |\n|---|---|---|---|---|");
     for (run, verdict) in &all {
         let _ = writeln!(out, "| {} | {}", run.scenario.name, line(run, verdict));
     }
     out.push('\n');
 }
 
-fn machine(out: &mut String, runs: &[Run]) {
+fn machine(out: &mut String, runs: &[RunResult]) {
     let Some(run) = runs.first() else { return };
     let host = &run.host;
     let virtual_machine = if host.hypervisor { ", a virtual machine" } else { "" };
@@ -54,39 +55,36 @@ fn machine(out: &mut String, runs: &[Run]) {
         let all = outcomes.filter_map(|outcome| outcome.figures.get(figure).map(|&value| (value, value)));
         all.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)))
     };
-    if let Some((nearest, farthest)) = range(CORE_ROUND_TRIP) {
-        let _ = writeln!(out, "| a cache line from core to core and back | {nearest:.0} to {farthest:.0} ns |");
-    }
     if let Some((least, most)) = range(STOLEN).filter(|_| host.hypervisor) {
-        let _ = writeln!(out, "| time that the host kept from these cores | {least:.1} to {most:.1} % |");
+        let _ = writeln!(out, "| CPU steal time | {least:.1} to {most:.1} % |");
     }
     let settings = &run.settings;
-    let looking = if settings.spin { "looks at its sockets all the time" } else { "sleeps between messages" };
+    let polling = if settings.spin { "busy-polls its sockets" } else { "sleeps between messages" };
     let _ = writeln!(
         out,
-        "| cores | server {:?}, generator {:?}, which {looking} |\n",
+        "| cores | server {:?}, generator {:?}, which {polling} |\n",
         settings.server_cores, settings.generator_cores
     );
 }
 
-/// `elsewhere` is the processor, where that is not the one in the table of the machine.
-fn scenario(out: &mut String, run: &Run, elsewhere: Option<&str>, picture: Option<String>) {
+/// Writes one scenario's section. `other_processor` is set if it ran on a different processor than the first run.
+fn scenario(out: &mut String, run: &RunResult, other_processor: Option<&str>, picture: Option<String>) {
     let _ = writeln!(out, "### {}: {}\n", run.scenario.name, run.scenario.title);
     let _ = writeln!(out, "`{}`\n", run.command);
-    if let Some(processor) = elsewhere {
+    if let Some(processor) = other_processor {
         let _ = writeln!(out, "On another machine: {processor}.\n");
     }
     if let Some(host) = &run.generator_host {
-        let _ = writeln!(out, "Over a network, from {}.\n", host.in_short());
+        let _ = writeln!(out, "Over a network, from {}.\n", host.summary());
     }
     if run.settings.time_scale < 1.0 {
-        let _ = writeln!(out, "A quick look: all times are {} of the scenario's.\n", run.settings.time_scale);
+        let _ = writeln!(out, "Shortened run: durations are scaled by {}.\n", run.settings.time_scale);
     }
     if let Some(address) = picture {
         let _ = writeln!(out, "![Plots of the tables below]({address})\n");
     }
-    for work in &run.scenario.cases {
-        case(out, run, work);
+    for case_spec in &run.scenario.cases {
+        case(out, run, case_spec);
     }
     targets(out, run);
     let remarks = remarks(run);
@@ -95,16 +93,16 @@ fn scenario(out: &mut String, run: &Run, elsewhere: Option<&str>, picture: Optio
     }
 }
 
-fn case(out: &mut String, run: &Run, work: &Work) {
-    let peers = peers_of(run, work.name());
+fn case(out: &mut String, run: &RunResult, case_spec: &BenchmarkCase) {
+    let peers = peers_for(run, case_spec.name());
     if peers.is_empty() {
         return;
     }
-    let _ = writeln!(out, "**{}**\n", work.name());
+    let _ = writeln!(out, "**{}**\n", case_spec.name());
     let _ = writeln!(out, "| | {} |", peers.join(" | "));
     let _ = writeln!(out, "|---|{}", "---|".repeat(peers.len()));
-    for (figure, label) in shown(work) {
-        let values: Vec<Option<f64>> = peers.iter().map(|peer| run.figure(work.name(), peer, figure)).collect();
+    for (figure, label) in labels_for(case_spec) {
+        let values: Vec<Option<f64>> = peers.iter().map(|peer| run.figure(case_spec.name(), peer, figure)).collect();
         if values.iter().any(Option::is_some) {
             let cells: Vec<String> = values.iter().map(|value| value.map_or("–".to_owned(), number)).collect();
             let _ = writeln!(out, "| {label} | {} |", cells.join(" | "));
@@ -113,8 +111,8 @@ fn case(out: &mut String, run: &Run, work: &Work) {
     out.push('\n');
 }
 
-/// The peers that were measured in a case, in the order they were.
-pub(super) fn peers_of<'r>(run: &'r Run, case: &str) -> Vec<&'r str> {
+/// Returns the peers that have results for a case, in measurement order.
+pub(super) fn peers_for<'r>(run: &'r RunResult, case: &str) -> Vec<&'r str> {
     let mut peers: Vec<&str> = Vec::new();
     for outcome in run.outcomes.iter().filter(|outcome| outcome.case == case) {
         if !peers.contains(&outcome.peer.as_str()) {
@@ -124,48 +122,49 @@ pub(super) fn peers_of<'r>(run: &'r Run, case: &str) -> Vec<&'r str> {
     peers
 }
 
-fn targets(out: &mut String, run: &Run) {
+fn targets(out: &mut String, run: &RunResult) {
     let verdicts = verdicts(run);
     if verdicts.is_empty() {
         return;
     }
-    let _ = writeln!(out, "| target | wanted | reached | |\n|---|---|---|---|");
+    let _ = writeln!(out, "| target | bound | measured | |\n|---|---|---|---|");
     for verdict in verdicts {
         let _ = writeln!(out, "| {}", line(run, &verdict));
     }
     out.push('\n');
 }
 
-/// What was wanted, what was reached, and whether that is enough: the cells of a row.
-fn line(run: &Run, verdict: &Verdict) -> String {
-    let work = run.scenario.cases.iter().find(|work| work.name() == verdict.case);
-    let label = work.map_or(verdict.figure.as_str(), |work| label(work, &verdict.figure));
-    let met = match verdict.standing {
-        Standing::Missed => "**missed**",
+/// Formats the table cells for a target: label, bound, measured value and status.
+fn line(run: &RunResult, verdict: &TargetVerdict) -> String {
+    let case_spec = run.scenario.cases.iter().find(|case_spec| case_spec.name() == verdict.case);
+    let label = case_spec.map_or(verdict.figure.as_str(), |case_spec| label(case_spec, &verdict.figure));
+    let met = match verdict.status {
+        TargetStatus::Missed => "**missed**",
         other => other.word(),
     };
     let reached = verdict.reached.map_or("–".to_owned(), number);
     format!("{}: {label} | {} | {reached} | {met} |", verdict.case, verdict.wanted)
 }
 
-/// What is to be said of a run beside its figures: what went wrong, what was not measured, and why.
-pub(super) fn remarks(run: &Run) -> Vec<String> {
-    let doubts = run.outcomes.iter().flat_map(|outcome| {
-        let problems = run.doubts(outcome).map(str::to_owned).chain(outcome.limits());
+/// Returns a run's problems, bottleneck warnings and skipped cases, one line each.
+pub(super) fn remarks(run: &RunResult) -> Vec<String> {
+    let problems_of = run.outcomes.iter().flat_map(|outcome| {
+        let problems = run.problems_of(outcome).map(str::to_owned).chain(outcome.bottleneck_warnings());
         problems.map(move |problem| format!("{}, {}: {problem}", outcome.case, outcome.peer))
     });
     let skipped = run.skipped.iter().map(|skipped| format!("{}, {}: {}", skipped.case, skipped.peer, skipped.why));
-    // Repeats tend to say the same.
-    let mut said = std::collections::HashSet::new();
-    doubts.chain(skipped).filter(|remark| said.insert(remark.clone())).collect()
+    // Remove duplicates, since repeats often report the same problem.
+    let mut seen = std::collections::HashSet::new();
+    problems_of.chain(skipped).filter(|remark| seen.insert(remark.clone())).collect()
 }
 
 const BEGIN: &str = "<!-- measured: begin -->";
 const END: &str = "<!-- measured: end -->";
 
-/// `document` with what is between its two marks replaced by `tables`; `None` without the marks.
+/// Replaces the text between the begin and end markers in `document` with `tables`. Returns `None` if a marker is
+/// missing.
 #[must_use]
-pub fn put_between_marks(document: &str, tables: &str) -> Option<String> {
+pub(crate) fn replace_between_markers(document: &str, tables: &str) -> Option<String> {
     let begin = document.find(BEGIN)? + BEGIN.len();
     let end = begin + document[begin..].find(END)?;
     Some(format!("{}\n\n{}\n\n{}", &document[..begin], tables.trim(), &document[end..]))
@@ -178,9 +177,9 @@ mod tests {
     #[test]
     fn marked_text_is_replaced() {
         let before = format!("a\n{BEGIN}\nold\n{END}\nb");
-        let after = put_between_marks(&before, "new\n").unwrap();
+        let after = replace_between_markers(&before, "new\n").unwrap();
         assert_eq!(after, format!("a\n{BEGIN}\n\nnew\n\n{END}\nb"));
-        assert_eq!(put_between_marks(&after, "new").unwrap(), after);
-        assert_eq!(put_between_marks("no marks", "x"), None);
+        assert_eq!(replace_between_markers(&after, "new").unwrap(), after);
+        assert_eq!(replace_between_markers("no marks", "x"), None);
     }
 }

@@ -1,17 +1,16 @@
-//! Reports from result files: tables in Markdown, pages with plots.
+//! Renders result files as Markdown, HTML and SVG.
 
 mod figures;
 mod format;
 mod html;
+mod images;
 mod markdown;
 mod plots;
-mod sheet;
 mod svg;
 mod targets;
 
-pub use figures::label;
-pub use format::number;
-pub use html::page;
-pub use markdown::{document, put_between_marks};
-pub use sheet::{overview, sheet};
-pub use targets::{Standing, Verdict, verdicts};
+pub(crate) use figures::label;
+pub(crate) use format::number;
+pub(crate) use html::page;
+pub(crate) use images::{overview, scenario_image};
+pub(crate) use markdown::{document, replace_between_markers};

@@ -1,50 +1,53 @@
-//! The plots of a case.
+//! Chooses and builds the plots for each case kind.
 
-use super::markdown::peers_of;
-use super::svg::{self, Axis, Plot, Series};
-use crate::results::{Outcome, Run};
-use crate::scenario::Work;
+use super::markdown::peers_for;
+use super::svg::{self, PlotAxis, PlotSeries, SvgPlot};
+use crate::results::{CaseOutcome, RunResult};
+use crate::scenario::BenchmarkCase;
 
-/// None for cases that tables tell fully.
-pub(super) fn of_case(run: &Run, work: &Work) -> Vec<Plot> {
-    match work {
-        Work::Fanout(_) | Work::Idle(_) => {
-            let curves = curves(run, work.name(), |outcome, name| (name == "latency").then(|| outcome.peer.clone()));
-            vec![latency(&format!("{}: from due to received", work.name()), curves)]
+/// Returns the plots for a case; empty for kinds that only have a table.
+pub(super) fn case_plots(run: &RunResult, case_spec: &BenchmarkCase) -> Vec<SvgPlot> {
+    match case_spec {
+        BenchmarkCase::Fanout(_) | BenchmarkCase::Idle(_) => {
+            let curves =
+                curves(run, case_spec.name(), |outcome, name| (name == "latency").then(|| outcome.peer.clone()));
+            vec![latency(&format!("{}: delivery latency", case_spec.name()), curves)]
         }
-        Work::Publish(_) => {
-            let curves = curves(run, work.name(), |outcome, name| (name == "ack").then(|| outcome.peer.clone()));
+        BenchmarkCase::Publish(_) => {
+            let curves = curves(run, case_spec.name(), |outcome, name| (name == "ack").then(|| outcome.peer.clone()));
             vec![
-                bars(run, work.name(), "rows_per_s", "rows/s"),
-                latency(&format!("{}: acknowledgements", work.name()), curves),
+                bars(run, case_spec.name(), "rows_per_s", "rows/s"),
+                latency(&format!("{}: acknowledgements", case_spec.name()), curves),
             ]
         }
-        Work::Disturb(_) | Work::Moving(_) => {
-            let alone = peers_of(run, work.name()).len() == 1;
-            let named = |outcome: &Outcome, name: &str| {
+        BenchmarkCase::Disturb(_) | BenchmarkCase::Moving(_) => {
+            let alone = peers_for(run, case_spec.name()).len() == 1;
+            let named = |outcome: &CaseOutcome, name: &str| {
                 Some(if alone { name.to_owned() } else { format!("{}, {name}", outcome.peer) })
             };
-            vec![latency(&format!("{}: live subscribers", work.name()), curves(run, work.name(), named))]
+            vec![latency(&format!("{}: live subscribers", case_spec.name()), curves(run, case_spec.name(), named))]
         }
-        Work::Ladder(_) => ladder(run, work.name()),
-        Work::Replay(_) => vec![bars(run, work.name(), "rows_per_s", "rows/s in all")],
-        Work::Ingest(_) => vec![bars(run, work.name(), "rows_per_s", "rows/s")],
-        Work::Floor(_) | Work::Fsync(_) | Work::Steady(_) | Work::Open(_) => Vec::new(),
+        BenchmarkCase::Ladder(_) => ladder(run, case_spec.name()),
+        BenchmarkCase::Replay(_) => vec![bars(run, case_spec.name(), "rows_per_s", "total rows/s")],
+        BenchmarkCase::Ingest(_) => vec![bars(run, case_spec.name(), "rows_per_s", "rows/s")],
+        BenchmarkCase::Floor(_) | BenchmarkCase::Fsync(_) | BenchmarkCase::Steady(_) | BenchmarkCase::Open(_) => {
+            Vec::new()
+        }
     }
     .into_iter()
     .flatten()
     .collect()
 }
 
-/// Latency curves of the first repeat, named by `name` or left out.
-fn curves(run: &Run, case: &str, name: impl Fn(&Outcome, &str) -> Option<String>) -> Vec<Series> {
+/// Returns the latency curves of the first repeat. `name` labels a curve, or returns `None` to omit it.
+fn curves(run: &RunResult, case: &str, name: impl Fn(&CaseOutcome, &str) -> Option<String>) -> Vec<PlotSeries> {
     let outcomes = run.outcomes.iter().filter(|outcome| outcome.case == case && outcome.repeat == 1);
     outcomes
         .flat_map(|outcome| {
             let named = outcome.distributions.iter().filter(|distribution| distribution.count > 0);
             named.filter_map(|distribution| {
                 let points = distribution.curve.iter().filter(|(quantile, _)| (0.1..1.0).contains(quantile));
-                Some(Series {
+                Some(PlotSeries {
                     name: name(outcome, &distribution.name)?,
                     points: points.map(|(quantile, us)| (1.0 / (1.0 - quantile), us / 1e3)).collect(),
                 })
@@ -53,49 +56,49 @@ fn curves(run: &Run, case: &str, name: impl Fn(&Outcome, &str) -> Option<String>
         .collect()
 }
 
-/// Curves over the nines: the x of a quantile is how many events there are for one that takes longer.
-fn latency(title: &str, series: Vec<Series>) -> Option<Plot> {
+/// Builds a latency percentile plot with `1 / (1 - quantile)` on a logarithmic x axis.
+fn latency(title: &str, series: Vec<PlotSeries>) -> Option<SvgPlot> {
     if series.is_empty() {
         return None;
     }
     let nines = [(2.0, "50 %"), (10.0, "90 %"), (100.0, "99 %"), (1e3, "99.9 %"), (1e4, "99.99 %"), (1e5, "99.999 %")];
     let ticks = nines.iter().map(|(value, text)| (*value, (*text).to_owned())).collect();
-    let x = Axis { label: "share of events at or below".into(), logarithmic: true, ticks };
-    let y = Axis { label: "ms".into(), logarithmic: true, ticks: Vec::new() };
+    let x = PlotAxis { label: "percentile".into(), logarithmic: true, ticks };
+    let y = PlotAxis { label: "ms".into(), logarithmic: true, ticks: Vec::new() };
     Some(svg::lines(title, &x, &y, &series))
 }
 
-fn bars(run: &Run, case: &str, figure: &str, unit: &str) -> Option<Plot> {
-    of_figure(run, case, figure, &format!("{case}: {unit}"))
+fn bars(run: &RunResult, case: &str, figure: &str, unit: &str) -> Option<SvgPlot> {
+    figure_bars(run, case, figure, &format!("{case}: {unit}"))
 }
 
-/// One bar a peer.
-pub(super) fn of_figure(run: &Run, case: &str, figure: &str, title: &str) -> Option<Plot> {
-    let values: Vec<(String, f64)> = peers_of(run, case)
+/// Builds a bar chart of one figure with a bar per peer.
+pub(super) fn figure_bars(run: &RunResult, case: &str, figure: &str, title: &str) -> Option<SvgPlot> {
+    let values: Vec<(String, f64)> = peers_for(run, case)
         .into_iter()
         .filter_map(|peer| Some((peer.to_owned(), run.figure(case, peer, figure)?)))
         .collect();
     (!values.is_empty()).then(|| svg::bars(title, &values))
 }
 
-/// Over the steps that were sustained: what a server does beyond them is no use to anybody.
-fn ladder(run: &Run, case: &str) -> Vec<Option<Plot>> {
-    let outcomes: Vec<&Outcome> =
+/// Plots p99 latency and CPU cost against the delivery rate, for the sustained steps only.
+fn ladder(run: &RunResult, case: &str) -> Vec<Option<SvgPlot>> {
+    let outcomes: Vec<&CaseOutcome> =
         run.outcomes.iter().filter(|outcome| outcome.case == case && outcome.repeat == 1).collect();
-    let plot = |title: &str, label: &str, value: fn(&crate::results::Step) -> f64| {
-        let series: Vec<Series> = outcomes
+    let plot = |title: &str, label: &str, value: fn(&crate::results::LadderStep) -> f64| {
+        let series: Vec<PlotSeries> = outcomes
             .iter()
             .map(|outcome| {
                 let steps = outcome.steps.iter().filter(|step| step.sustained);
                 let mut points: Vec<(f64, f64)> = steps.map(|step| (step.delivered_per_s, value(step))).collect();
                 points.retain(|(x, y)| *x > 0.0 && *y > 0.0);
                 points.sort_by(|a, b| a.0.total_cmp(&b.0));
-                Series { name: outcome.peer.clone(), points }
+                PlotSeries { name: outcome.peer.clone(), points }
             })
             .filter(|series| !series.points.is_empty())
             .collect();
-        let x = Axis { label: "deliveries/s".into(), logarithmic: true, ticks: Vec::new() };
-        let y = Axis { label: label.into(), logarithmic: true, ticks: Vec::new() };
+        let x = PlotAxis { label: "deliveries/s".into(), logarithmic: true, ticks: Vec::new() };
+        let y = PlotAxis { label: label.into(), logarithmic: true, ticks: Vec::new() };
         (!series.is_empty()).then(|| svg::lines(&format!("{case}: {title}"), &x, &y, &series))
     };
     vec![

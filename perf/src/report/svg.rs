@@ -1,37 +1,37 @@
-//! Small plots as SVG text: lines over two axes, and bars.
+//! Minimal SVG line and bar charts.
 
 use std::fmt::Write;
 
-/// One axis.
+/// Label, scale type and ticks of a plot axis.
 #[derive(Debug, Clone)]
-pub(super) struct Axis {
+pub(super) struct PlotAxis {
     pub label: String,
     pub logarithmic: bool,
-    /// Values with a grid line and the text beside it; derived from the data when empty.
+    /// Grid line positions and their labels; derived from the data if empty.
     pub ticks: Vec<(f64, String)>,
 }
 
-/// One line of a plot.
+/// A named line in a line chart.
 #[derive(Debug, Clone)]
-pub(super) struct Series {
+pub(super) struct PlotSeries {
     pub name: String,
     pub points: Vec<(f64, f64)>,
 }
 
-/// One plot, which is placed by who shows it.
+/// A rendered chart that can be embedded in an HTML page or a larger SVG.
 #[derive(Debug, Clone)]
-pub(super) struct Plot {
+pub(super) struct SvgPlot {
     pub height: f64,
     title: String,
     body: String,
 }
 
-impl Plot {
-    /// As an element of its own; `place` are attributes that say where it is and how large.
-    pub(super) fn element(&self, place: &str) -> String {
+impl SvgPlot {
+    /// Returns the chart as an `<svg>` element. `position` holds extra attributes for its position and size.
+    pub(super) fn element(&self, position: &str) -> String {
         let Self { height, title, body } = self;
         format!(
-            "<svg xmlns=\"http://www.w3.org/2000/svg\" {place} viewBox=\"0 0 {WIDTH} {height}\" role=\"img\" aria-label=\"{0}\">\
+            "<svg xmlns=\"http://www.w3.org/2000/svg\" {position} viewBox=\"0 0 {WIDTH} {height}\" role=\"img\" aria-label=\"{0}\">\
              <text class=\"title\" x=\"4\" y=\"14\">{0}</text>{body}</svg>",
             escape(title)
         )
@@ -41,23 +41,24 @@ impl Plot {
 pub(super) const WIDTH: f64 = 640.0;
 const HEIGHT: f64 = 340.0;
 const LEFT: f64 = 64.0;
-/// Room for the names of the lines.
+/// Right margin, reserved for the series labels.
 const RIGHT: f64 = 150.0;
 const TOP: f64 = 40.0;
 const BOTTOM: f64 = 46.0;
 
-/// Colours that are told apart by most eyes, in light and dark.
+/// Series colours, chosen to be distinguishable on light and dark backgrounds.
 const COLOURS: [&str; 8] = ["#2a6fdb", "#e0652b", "#2f9e62", "#9456c9", "#c8951a", "#d0417e", "#3aa3a3", "#7a7a7a"];
 
-/// Who has the same colour in every plot.
-const KNOWN: [&str; 6] = ["streamcast-uring", "redis", "jetstream", "jetstream-republish", "nchan", "reference"];
+/// Peers that get the same colour in every plot.
+const FIXED_COLOUR_PEERS: [&str; 6] =
+    ["streamcast-uring", "redis", "jetstream", "jetstream-republish", "nchan", "reference"];
 
-/// The colour of a series, the `at`-th of its plot.
+/// Returns a series' colour: fixed for known peers, otherwise chosen by its index `at`.
 pub(super) fn colour(name: &str, at: usize) -> &'static str {
-    COLOURS[KNOWN.iter().position(|known| *known == name).unwrap_or(at) % COLOURS.len()]
+    COLOURS[FIXED_COLOUR_PEERS.iter().position(|known| *known == name).unwrap_or(at) % COLOURS.len()]
 }
 
-struct Scale {
+struct AxisScale {
     low: f64,
     high: f64,
     logarithmic: bool,
@@ -65,8 +66,8 @@ struct Scale {
     to: f64,
 }
 
-impl Scale {
-    fn new(axis: &Axis, values: impl Iterator<Item = f64>, from: f64, to: f64) -> Self {
+impl AxisScale {
+    fn new(axis: &PlotAxis, values: impl Iterator<Item = f64>, from: f64, to: f64) -> Self {
         let ticks = axis.ticks.iter().map(|(value, _)| *value);
         let usable = |value: &f64| value.is_finite() && (!axis.logarithmic || *value > 0.0);
         let (mut low, mut high) = values
@@ -87,7 +88,7 @@ impl Scale {
         Self { low, high, logarithmic: axis.logarithmic, from, to }
     }
 
-    fn place(&self, value: f64) -> f64 {
+    fn position(&self, value: f64) -> f64 {
         let part = if self.logarithmic {
             (value.max(self.low) / self.low).ln() / (self.high / self.low).ln()
         } else {
@@ -96,7 +97,7 @@ impl Scale {
         self.from + part.clamp(0.0, 1.0) * (self.to - self.from)
     }
 
-    fn ticks(&self, axis: &Axis) -> Vec<(f64, String)> {
+    fn ticks(&self, axis: &PlotAxis) -> Vec<(f64, String)> {
         if !axis.ticks.is_empty() {
             return axis.ticks.clone();
         }
@@ -110,14 +111,14 @@ impl Scale {
     }
 }
 
-/// Lines over two axes, each with its name where it ends.
-pub(super) fn lines(title: &str, x: &Axis, y: &Axis, series: &[Series]) -> Plot {
+/// Renders a line chart with each series labelled at its last point.
+pub(super) fn lines(title: &str, x: &PlotAxis, y: &PlotAxis, series: &[PlotSeries]) -> SvgPlot {
     let points = || series.iter().flat_map(|one| one.points.iter());
-    let across = Scale::new(x, points().map(|point| point.0), LEFT, WIDTH - RIGHT);
-    let up = Scale::new(y, points().map(|point| point.1), HEIGHT - BOTTOM, TOP);
+    let across = AxisScale::new(x, points().map(|point| point.0), LEFT, WIDTH - RIGHT);
+    let up = AxisScale::new(y, points().map(|point| point.1), HEIGHT - BOTTOM, TOP);
     let mut out = String::new();
     for (value, text) in across.ticks(x) {
-        let at = across.place(value);
+        let at = across.position(value);
         let (top, bottom, below) = (TOP, HEIGHT - BOTTOM, HEIGHT - BOTTOM + 15.0);
         let _ = write!(
             out,
@@ -127,12 +128,12 @@ pub(super) fn lines(title: &str, x: &Axis, y: &Axis, series: &[Series]) -> Plot 
         );
     }
     for (value, text) in up.ticks(y) {
-        let at = up.place(value);
-        let (left, right, beside) = (LEFT, WIDTH - RIGHT, LEFT - 6.0);
+        let at = up.position(value);
+        let (left, right, label_position) = (LEFT, WIDTH - RIGHT, LEFT - 6.0);
         let _ = write!(
             out,
             "<line class=\"grid\" x1=\"{left}\" y1=\"{at:.1}\" x2=\"{right}\" y2=\"{at:.1}\"/>\
-             <text x=\"{beside}\" y=\"{:.1}\" text-anchor=\"end\">{}</text>",
+             <text x=\"{label_position}\" y=\"{:.1}\" text-anchor=\"end\">{}</text>",
             at + 4.0,
             escape(&text)
         );
@@ -148,7 +149,7 @@ pub(super) fn lines(title: &str, x: &Axis, y: &Axis, series: &[Series]) -> Plot 
     );
     for (at, one) in series.iter().enumerate() {
         let path: Vec<String> =
-            one.points.iter().map(|(px, py)| format!("{:.1},{:.1}", across.place(*px), up.place(*py))).collect();
+            one.points.iter().map(|(px, py)| format!("{:.1},{:.1}", across.position(*px), up.position(*py))).collect();
         let colour = colour(&one.name, at);
         let _ = write!(
             out,
@@ -156,44 +157,45 @@ pub(super) fn lines(title: &str, x: &Axis, y: &Axis, series: &[Series]) -> Plot 
             path.join(" ")
         );
     }
-    let ends = series.iter().map(|one| one.points.last().map_or(TOP, |point| up.place(point.1)));
-    for (at, (one, beside)) in series.iter().zip(apart(ends.collect())).enumerate() {
-        let end = one.points.last().map_or(WIDTH - RIGHT, |point| across.place(point.0));
-        let (up, colour) = (one.points.last().map_or(beside, |point| up.place(point.1)), colour(&one.name, at));
+    let ends = series.iter().map(|one| one.points.last().map_or(TOP, |point| up.position(point.1)));
+    for (at, (one, label_position)) in series.iter().zip(spread_labels(ends.collect())).enumerate() {
+        let end = one.points.last().map_or(WIDTH - RIGHT, |point| across.position(point.0));
+        let (up, colour) =
+            (one.points.last().map_or(label_position, |point| up.position(point.1)), colour(&one.name, at));
         let _ = write!(
             out,
             "<circle cx=\"{end:.1}\" cy=\"{up:.1}\" r=\"3\" fill=\"{colour}\"/>\
              <text x=\"{:.1}\" y=\"{:.1}\" style=\"fill:{colour}\">{}</text>",
             end + 6.0,
-            beside + 4.0,
+            label_position + 4.0,
             escape(&one.name)
         );
     }
-    Plot { height: HEIGHT, title: title.to_owned(), body: out }
+    SvgPlot { height: HEIGHT, title: title.to_owned(), body: out }
 }
 
-/// Heights of names that want to be at `wanted`, moved so that none covers another.
-fn apart(wanted: Vec<f64>) -> Vec<f64> {
+/// Adjusts the vertical label positions in `wanted` so that no two labels overlap.
+fn spread_labels(wanted: Vec<f64>) -> Vec<f64> {
     const LINE: f64 = 14.0;
     let mut order: Vec<usize> = (0..wanted.len()).collect();
     order.sort_by(|&a, &b| wanted[a].total_cmp(&wanted[b]));
-    let mut places = wanted;
-    // Down from the top, then up again from the bottom, as far as needed.
+    let mut positions = wanted;
+    // Push overlapping labels down, then push them back up if they pass the bottom edge.
     let mut above = f64::NEG_INFINITY;
     for &at in &order {
-        places[at] = places[at].max(above + LINE);
-        above = places[at];
+        positions[at] = positions[at].max(above + LINE);
+        above = positions[at];
     }
     let mut below = HEIGHT - BOTTOM + LINE;
     for &at in order.iter().rev() {
-        places[at] = places[at].min(below - LINE);
-        below = places[at];
+        positions[at] = positions[at].min(below - LINE);
+        below = positions[at];
     }
-    places
+    positions
 }
 
-/// One horizontal bar a value, on a logarithmic scale when values differ by more than a thousand.
-pub(super) fn bars(title: &str, values: &[(String, f64)]) -> Plot {
+/// Renders a horizontal bar chart. Uses a logarithmic scale if the values span more than a factor of 1,000.
+pub(super) fn bars(title: &str, values: &[(String, f64)]) -> SvgPlot {
     let most = values.iter().map(|(_, value)| *value).fold(0.0, f64::max);
     let least = values.iter().map(|(_, value)| *value).filter(|value| *value > 0.0).fold(f64::INFINITY, f64::min);
     let logarithmic = most / least > 1e3;
@@ -221,10 +223,10 @@ pub(super) fn bars(title: &str, values: &[(String, f64)]) -> Plot {
         );
     }
     let title = if logarithmic { format!("{title}, on a logarithmic scale") } else { title.to_owned() };
-    Plot { height: 28.0 + 24.0 * values.len() as f64 + 8.0, title, body: out }
+    SvgPlot { height: 28.0 + 24.0 * values.len() as f64 + 8.0, title, body: out }
 }
 
-/// Text as it may stand in markup.
+/// Escapes text for use in HTML or SVG.
 pub(super) fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace('"', "&quot;")
 }
@@ -234,15 +236,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scales_place_their_ends() {
-        let axis = Axis { label: String::new(), logarithmic: true, ticks: Vec::new() };
-        let scale = Scale::new(&axis, [2.0, 300.0].into_iter(), 0.0, 300.0);
+    fn scales_map_values_into_the_pixel_range() {
+        let axis = PlotAxis { label: String::new(), logarithmic: true, ticks: Vec::new() };
+        let scale = AxisScale::new(&axis, [2.0, 300.0].into_iter(), 0.0, 300.0);
         assert_eq!((scale.low, scale.high), (1.0, 1000.0));
-        assert!((scale.place(10.0) - 100.0).abs() < 1e-9);
+        assert!((scale.position(10.0) - 100.0).abs() < 1e-9);
         assert_eq!(scale.ticks(&axis).len(), 4);
-        let linear = Axis { logarithmic: false, ..axis };
-        let scale = Scale::new(&linear, std::iter::empty(), 10.0, 20.0);
-        assert!(scale.place(f64::MAX) <= 20.0);
+        let linear = PlotAxis { logarithmic: false, ..axis };
+        let scale = AxisScale::new(&linear, std::iter::empty(), 10.0, 20.0);
+        assert!(scale.position(f64::MAX) <= 20.0);
     }
 
     #[test]
@@ -253,10 +255,10 @@ mod tests {
     }
 
     #[test]
-    fn names_do_not_cover_each_other() {
-        let places = apart(vec![200.0, 290.0, 201.0, 293.0, 294.0, 10.0]);
-        assert_eq!((places[0], places[5]), (200.0, 10.0));
-        let mut sorted = places;
+    fn labels_do_not_overlap() {
+        let positions = spread_labels(vec![200.0, 290.0, 201.0, 293.0, 294.0, 10.0]);
+        assert_eq!((positions[0], positions[5]), (200.0, 10.0));
+        let mut sorted = positions;
         sorted.sort_by(f64::total_cmp);
         assert!(sorted.windows(2).all(|pair| pair[1] - pair[0] >= 14.0), "{sorted:?}");
         assert!(sorted.last().is_some_and(|last| *last <= HEIGHT - BOTTOM), "{sorted:?}");

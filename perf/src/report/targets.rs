@@ -1,37 +1,37 @@
-//! Whether targets were met.
+//! Evaluates a scenario's performance targets against its results.
 
 use crate::report::number;
-use crate::results::{Run, median};
-use crate::scenario::Target;
+use crate::results::{RunResult, median};
+use crate::scenario::PerformanceTarget;
 
-/// One target and what came of it.
+/// The result of evaluating one performance target.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Verdict {
+pub(crate) struct TargetVerdict {
     pub case: String,
     pub peer: String,
     pub figure: String,
-    /// The bound in words.
+    /// The target's bound, formatted for display.
     pub wanted: String,
-    /// The figure that was reached, if it was measured.
+    /// The measured value or median ratio, if available.
     pub reached: Option<f64>,
-    pub standing: Standing,
+    pub status: TargetStatus,
 }
 
-/// Whether a target was met.
+/// Whether a performance target was met.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
+pub(crate) enum TargetStatus {
     Met,
     Missed,
-    /// The figures would do, but something went wrong while they were taken, or those that they are compared with.
+    /// The bound holds, but the measurement or its baseline reported a problem.
     InDoubt,
-    /// Something it needs was not measured.
+    /// The figure or its baseline is missing from the results.
     NotMeasured,
 }
 
-impl Standing {
-    /// As reports say it.
+impl TargetStatus {
+    /// Returns the label used in reports.
     #[must_use]
-    pub fn word(self) -> &'static str {
+    pub(crate) fn word(self) -> &'static str {
         match self {
             Self::Met => "met",
             Self::Missed => "missed",
@@ -41,17 +41,17 @@ impl Standing {
     }
 }
 
-/// Judges every target of a run by the medians of its repeats. What is compared with something else is compared repeat by repeat,
-/// because machines change from one to the next, and the median of the ratios is what counts.
+/// Evaluates every target of a run on the median over repeats. Relative targets use the median of the per-repeat
+/// ratios, because machine speed drifts between repeats.
 #[must_use]
-pub fn verdicts(run: &Run) -> Vec<Verdict> {
-    run.scenario.targets.iter().filter_map(|target| judge(run, target)).collect()
+pub(crate) fn verdicts(run: &RunResult) -> Vec<TargetVerdict> {
+    run.scenario.targets.iter().filter_map(|target| evaluate(run, target)).collect()
 }
 
-fn judge(run: &Run, target: &Target) -> Option<Verdict> {
+fn evaluate(run: &RunResult, target: &PerformanceTarget) -> Option<TargetVerdict> {
     let peer = target.peer.clone().or_else(|| run.scenario.peers.first().cloned())?;
     let mut reached = run.figure(&target.case, &peer, &target.figure);
-    // What a bound is multiplied by; and what it is compared with, in words.
+    // `unit` is the multiplier for the bounds; `compared` describes the baseline of a relative target.
     let mut unit = Some(1.0);
     let mut compared = None;
     let mut is_in_doubt = run.is_in_doubt(&target.case, &peer);
@@ -82,44 +82,44 @@ fn judge(run: &Run, target: &Target) -> Option<Verdict> {
             met = met.map(|before| before && holds);
         }
     }
-    let standing = match met {
-        None => Standing::NotMeasured,
-        Some(false) => Standing::Missed,
-        Some(true) if is_in_doubt => Standing::InDoubt,
-        Some(true) => Standing::Met,
+    let status = match met {
+        None => TargetStatus::NotMeasured,
+        Some(false) => TargetStatus::Missed,
+        Some(true) if is_in_doubt => TargetStatus::InDoubt,
+        Some(true) => TargetStatus::Met,
     };
-    Some(Verdict {
+    Some(TargetVerdict {
         case: target.case.clone(),
         peer,
         figure: target.figure.clone(),
         wanted: wanted.join(", "),
         reached,
-        standing,
+        status,
     })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::Host;
-    use crate::results::{Outcome, RunSettings};
+    use crate::host::HostInfo;
+    use crate::results::{CaseOutcome, RunSettings};
     use crate::scenario::Scenario;
 
-    /// A run with these figures of the server and of another one, repeat by repeat.
-    fn run(figures: &[(f64, f64)]) -> Run {
+    /// Builds a run from one (our p50, other peer's p50) pair per repeat.
+    fn run(figures: &[(f64, f64)]) -> RunResult {
         let text = "name = \"x\"\ntitle = \"x\"\npeers = [\"ours\", \"other\"]\n
             [[case]]\nkind = \"fanout\"\nname = \"c\"\nsubscribers = 1\nrate = 1.0\n
             [[target]]\ncase = \"c\"\nfigure = \"p50_ms\"\nat_most = 0.75\nrelative_to = { peer = \"other\" }";
         let mut outcomes = Vec::new();
         for (index, (ours, other)) in figures.iter().enumerate() {
             for (peer, figure) in [("ours", ours), ("other", other)] {
-                let mut outcome = Outcome::new("c", peer);
+                let mut outcome = CaseOutcome::new("c", peer);
                 outcome.repeat = index as u32 + 1;
                 outcome.set("p50_ms", *figure);
                 outcomes.push(outcome);
             }
         }
-        Run {
+        RunResult {
             format: 1,
             started_s: 0,
             command: String::new(),
@@ -130,7 +130,7 @@ mod tests {
                 read_bytes: 1,
                 time_scale: 1.0,
             },
-            host: Host::look(std::path::Path::new(".")),
+            host: HostInfo::detect(std::path::Path::new(".")),
             generator_host: None,
             scenario: Scenario::parse(text, "x".to_owned()).unwrap(),
             outcomes,
@@ -138,54 +138,54 @@ mod tests {
         }
     }
 
-    fn verdict(figures: &[(f64, f64)]) -> (String, Option<f64>, Standing) {
+    fn verdict(figures: &[(f64, f64)]) -> (String, Option<f64>, TargetStatus) {
         let verdict = verdicts(&run(figures)).remove(0);
-        (verdict.wanted, verdict.reached, verdict.standing)
+        (verdict.wanted, verdict.reached, verdict.status)
     }
 
     #[test]
-    fn others_are_compared_repeat_by_repeat() {
-        assert_eq!(verdict(&[]), ("≤ 0.75 × other (not measured)".to_owned(), None, Standing::NotMeasured));
-        assert_eq!(verdict(&[(3.0, 4.0)]), ("≤ 0.75 × other = 3.00".to_owned(), Some(3.0), Standing::Met));
-        // The machine was three times as slow in the second repeat, and in half of the third.
+    fn relative_targets_use_per_repeat_ratios() {
+        assert_eq!(verdict(&[]), ("≤ 0.75 × other (not measured)".to_owned(), None, TargetStatus::NotMeasured));
+        assert_eq!(verdict(&[(3.0, 4.0)]), ("≤ 0.75 × other = 3.00".to_owned(), Some(3.0), TargetStatus::Met));
+        // Simulates a machine that is three times slower in the second repeat and in half of the third.
         let repeats = [(2.0, 4.0), (6.0, 12.0), (2.0, 12.0)];
-        assert_eq!(verdict(&repeats), ("≤ 0.75 × other, median of 3 ratios".to_owned(), Some(0.5), Standing::Met));
-        assert_eq!(verdict(&[(4.0, 4.0), (1.0, 9.0), (9.0, 9.0)]).2, Standing::Missed);
+        assert_eq!(verdict(&repeats), ("≤ 0.75 × other, median of 3 ratios".to_owned(), Some(0.5), TargetStatus::Met));
+        assert_eq!(verdict(&[(4.0, 4.0), (1.0, 9.0), (9.0, 9.0)]).2, TargetStatus::Missed);
     }
 
     #[test]
-    fn nothing_is_met_where_either_side_has_gone_wrong() {
-        for (ours, side, standing) in
-            [(1.0, 0, Standing::InDoubt), (1.0, 1, Standing::InDoubt), (9.0, 1, Standing::Missed)]
+    fn target_is_not_met_if_either_peer_had_a_problem() {
+        for (ours, side, status) in
+            [(1.0, 0, TargetStatus::InDoubt), (1.0, 1, TargetStatus::InDoubt), (9.0, 1, TargetStatus::Missed)]
         {
             let mut run = run(&[(ours, 4.0)]);
             run.outcomes[side].problems.push("the server ended".to_owned());
-            assert_eq!(verdicts(&run)[0].standing, standing);
+            assert_eq!(verdicts(&run)[0].status, status);
         }
     }
 
     #[test]
-    fn nothing_is_met_by_the_repeats_that_are_left_of_some() {
+    fn target_is_not_met_if_a_repeat_was_skipped() {
         let mut run = run(&[(1.0, 4.0)]);
         let (case, peer) = (run.outcomes[0].case.clone(), run.outcomes[0].peer.clone());
-        run.skipped.push(crate::results::Skipped { case, peer, why: "it did not greet".to_owned() });
-        assert_eq!(verdicts(&run)[0].standing, Standing::InDoubt);
+        run.skipped.push(crate::results::SkippedCase { case, peer, why: "it did not greet".to_owned() });
+        assert_eq!(verdicts(&run)[0].status, TargetStatus::InDoubt);
     }
 
     #[test]
-    fn a_floor_that_falls_behind_is_no_yardstick() {
+    fn overloaded_send_baseline_puts_the_target_in_doubt() {
         let mut run = run(&[]);
         run.scenario = Scenario::parse(include_str!("../../scenarios/a.toml"), "a".to_owned()).unwrap();
-        run.outcomes = vec![Outcome::new("floor", "floor"), Outcome::new("fanout", "streamcast-uring")];
+        run.outcomes = vec![CaseOutcome::new("floor", "floor"), CaseOutcome::new("fanout", "streamcast-uring")];
         run.outcomes.iter_mut().for_each(|outcome| outcome.set("cpu_us_per_frame", 3.0));
-        for (deliveries_per_s, standing) in [(199e3, Standing::Met), (140e3, Standing::InDoubt)] {
+        for (deliveries_per_s, status) in [(199e3, TargetStatus::Met), (140e3, TargetStatus::InDoubt)] {
             run.outcomes[0].set("deliveries_per_s", deliveries_per_s);
-            assert_eq!(verdicts(&run)[0].standing, standing);
+            assert_eq!(verdicts(&run)[0].status, status);
         }
     }
 
     #[test]
-    fn choosing_peers_does_not_change_who_is_judged() {
+    fn choosing_peers_keeps_the_target_peer() {
         let mut run = run(&[(3.0, 4.0)]);
         run.scenario.choose_peers(vec!["other".to_owned(), "ours".to_owned()]);
         assert_eq!(verdicts(&run)[0].reached, Some(3.0));

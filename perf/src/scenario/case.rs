@@ -1,37 +1,37 @@
-//! The kinds of work a case can be.
+//! The case kinds of a scenario file and their parameters.
 
 use serde::{Deserialize, Serialize};
 
-use super::lake::{Ingest, LakeOptions, Moving, Open, Steady};
+use super::lake::{IngestCase, LakeOptions, MaintenanceCase, OpenTableCase, SteadyStateCase};
 
-/// One case of a scenario.
+/// One `[[case]]` of a scenario file, selected by its `kind` key.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
-pub enum Work {
-    /// Rows at a fixed rate to many subscribers.
-    Fanout(Fanout),
-    /// Rising rates until latency gives way.
-    Ladder(Ladder),
-    /// Publishing as fast as acknowledgements allow.
-    Publish(Publish),
-    /// Reading a stored log from its start.
-    Replay(Replay),
-    /// Memory, start and connects.
-    Idle(Idle),
-    /// A fan-out, quiet and then disturbed.
-    Disturb(Disturb),
-    /// What plain sends to sockets cost on this machine.
-    Floor(Floor),
-    /// What fdatasync costs on the data root's filesystem.
-    Fsync(Fsync),
-    /// Loading a file into a stopped stream.
-    Ingest(Ingest),
-    /// Rows at a fixed rate for long, and what lies on the disk meanwhile.
-    Steady(Steady),
-    /// A fan-out whose rows move into files, and the same one whose rows do not.
-    Moving(Moving),
-    /// A table of very many files.
-    Open(Open),
+pub enum BenchmarkCase {
+    /// Delivery latency and CPU cost at a fixed publish rate.
+    Fanout(FanoutCase),
+    /// Highest delivery rate within a p99 latency limit.
+    Ladder(RateLadderCase),
+    /// Closed-loop publish throughput without subscribers.
+    Publish(PublishCase),
+    /// Throughput of replaying a stream from the beginning.
+    Replay(ReplayCase),
+    /// Startup time, idle memory and connection rate.
+    Idle(IdleCase),
+    /// Fan-out latency with and without interfering clients.
+    Disturb(DisturbanceCase),
+    /// Baseline cost of socket sends on this machine.
+    Floor(SendBaselineCase),
+    /// Baseline cost of fdatasync on the data root's filesystem.
+    Fsync(FsyncCase),
+    /// Bulk load of a file into a stopped stream.
+    Ingest(IngestCase),
+    /// Disk usage, memory and table lag during a long run.
+    Steady(SteadyStateCase),
+    /// Fan-out latency with and without maintenance.
+    Moving(MaintenanceCase),
+    /// Startup, replay and restore of a table with many files.
+    Open(OpenTableCase),
 }
 
 macro_rules! defaults {
@@ -56,62 +56,73 @@ defaults! {
     parallel: usize = 64;
 }
 
+/// Parameters of a `fanout` case: a fixed publish rate to many subscribers.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Fanout {
+pub struct FanoutCase {
+    /// Case name, unique within the scenario.
     pub name: String,
+    /// Number of subscriber connections.
     pub subscribers: usize,
+    /// Number of publisher connections. Default 1.
     #[serde(default = "one")]
     pub publishers: usize,
-    /// Publish frames a second, over all publishers.
+    /// Publish frames per second, in total over all publishers.
     pub rate: f64,
-    /// Rows a frame.
+    /// Rows per frame. Default 1.
     #[serde(default = "one_row")]
     pub batch: u32,
-    pub filter: Option<Filter>,
-    /// How rows move into files meanwhile, instead of as the stream's options say.
+    /// Server-side filters for the subscribers. Unfiltered if absent.
+    pub filter: Option<FilterSpec>,
+    /// Maintenance settings that override those in `[stream]`.
     pub lake: Option<LakeOptions>,
+    /// Warm-up before the measurement, in seconds. Default 2.
     #[serde(default = "warm")]
     pub warm_s: f64,
+    /// Length of the measurement window in seconds. Default 10.
     #[serde(default = "measure")]
     pub measure_s: f64,
-    /// How long to wait after the window for what is still on its way.
+    /// Seconds to wait for outstanding messages after the window. Default 5.
     #[serde(default = "drain")]
     pub drain_s: f64,
-    /// Every so many frames the latency is taken.
+    /// Latency is sampled from one in this many messages. Default 1.
     #[serde(default = "every")]
     pub sample_every: u64,
 }
 
-/// Predicates over columns that go round: the k-th asks column `k / of` for `members` values from `k % of` on.
+/// Generates subscriber filters over `cycle` columns. Predicate `k` matches `members` consecutive values of column `k /
+/// of`, starting at `k % of` and wrapping around.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Filter {
+pub struct FilterSpec {
+    /// Names of the `cycle` columns to filter on.
     pub columns: Vec<String>,
+    /// Number of distinct values per column.
     pub of: u64,
+    /// Number of values that each predicate matches. Default 1.
     #[serde(default = "every")]
     pub members: u64,
 }
 
-impl Filter {
-    /// How many different predicates there are.
+impl FilterSpec {
+    /// Number of distinct predicates.
     #[must_use]
     pub fn distinct(&self) -> u64 {
         self.columns.len() as u64 * self.of
     }
 
-    /// Column and values of the `number`-th subscriber's predicate.
+    /// Returns the column and the accepted values for subscriber `number`.
     #[must_use]
-    pub fn of_subscriber(&self, number: u64) -> (&str, Vec<u64>) {
+    pub fn subscriber_predicate(&self, number: u64) -> (&str, Vec<u64>) {
         let predicate = number % self.distinct();
         let values = (0..self.members).map(|at| (predicate + at) % self.of).collect();
         (&self.columns[(predicate / self.of) as usize], values)
     }
 
-    /// The predicate as JSON (wire.md section 6).
+    /// Returns subscriber `number`'s predicate as JSON for the `where` query parameter.
     #[must_use]
     pub fn json(&self, number: u64) -> String {
-        let (column, values) = self.of_subscriber(number);
+        let (column, values) = self.subscriber_predicate(number);
         let values: Vec<String> = values.iter().map(u64::to_string).collect();
         match &values[..] {
             [only] => format!("{{\"{column}\":{only}}}"),
@@ -120,91 +131,111 @@ impl Filter {
     }
 }
 
+/// Parameters of a `ladder` case: a search for the highest sustained delivery rate.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Ladder {
+pub struct RateLadderCase {
+    /// Case name, unique within the scenario.
     pub name: String,
+    /// Number of subscriber connections.
     pub subscribers: usize,
+    /// Rows per frame. Default 1.
     #[serde(default = "one_row")]
     pub batch: u32,
-    /// Deliveries a second of the first step.
+    /// Offered deliveries per second in the first step.
     pub from: f64,
-    /// Deliveries a second no step goes above.
+    /// Maximum offered deliveries per second.
     pub to: f64,
-    /// Factor from step to step until the first that fails.
+    /// Rate multiplier between steps, until one fails. Default 1.5.
     #[serde(default = "growth")]
     pub growth: f64,
-    /// Halvings of the gap between the last good and the first bad step.
+    /// Number of bisection steps between the last sustained and the first failed rate. Default 2.
     #[serde(default = "refinements")]
     pub refinements: u32,
-    /// A step is sustained while p99 stays at or below this, in milliseconds.
+    /// Highest p99 latency in milliseconds at which a step counts as sustained. Default 50.
     #[serde(default = "p99_limit")]
     pub p99_limit_ms: f64,
+    /// Warm-up per step, in seconds. Default 0.7.
     #[serde(default = "short_warm")]
     pub warm_s: f64,
+    /// Measurement window per step, in seconds. Default 2.5.
     #[serde(default = "short_measure")]
     pub measure_s: f64,
+    /// Seconds to wait for outstanding messages after each step. Default 2.
     #[serde(default = "short_drain")]
     pub drain_s: f64,
+    /// Latency is sampled from one in this many messages. Default 101, a prime, to avoid aliasing with batch sizes.
     #[serde(default = "thin")]
     pub sample_every: u64,
 }
 
+/// Parameters of a `publish` case: closed-loop publishing without subscribers.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Publish {
+pub struct PublishCase {
+    /// Case name, unique within the scenario.
     pub name: String,
-    /// Peers of this case alone; the scenario's when empty.
+    /// Peers for this case; the scenario's peers if empty.
     #[serde(default)]
     pub peers: Vec<String>,
+    /// Number of publisher connections. Default 1.
     #[serde(default = "one")]
     pub publishers: usize,
-    /// Frames a publisher may have unanswered.
+    /// Maximum unacknowledged frames per publisher.
     pub window: usize,
+    /// Rows per frame. Default 1.
     #[serde(default = "one_row")]
     pub batch: u32,
+    /// Warm-up before the measurement, in seconds. Default 2.
     #[serde(default = "warm")]
     pub warm_s: f64,
+    /// Length of the measurement window in seconds. Default 10.
     #[serde(default = "measure")]
     pub measure_s: f64,
 }
 
+/// Parameters of a `replay` case: subscribers read a stream from the beginning.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Replay {
+pub struct ReplayCase {
+    /// Case name, unique within the scenario.
     pub name: String,
+    /// Number of rows to publish and then replay.
     pub rows: u64,
+    /// Number of subscriber connections.
     pub subscribers: usize,
-    /// Whether all rows are moved into files first, so that none is read from the journal.
+    /// Whether to flush all rows to Parquet files first, so that none is read from the journal.
     #[serde(default)]
     pub sealed: bool,
-    /// How often the rows are read.
+    /// Number of times the replay is measured. Default 5.
     #[serde(default = "five")]
     pub rounds: u32,
-    /// Seconds between two rounds, so that one finds nothing that a server has kept for the one before.
+    /// Pause between rounds in seconds, to let the server's replay cache expire. Not affected by `--time-scale`.
     #[serde(default)]
     pub rest_s: f64,
 }
 
+/// Parameters of an `idle` case: startup time, idle memory and connection rate.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Idle {
+pub struct IdleCase {
+    /// Case name, unique within the scenario.
     pub name: String,
-    /// Starts whose time to the first greeting is taken.
+    /// Number of server starts for measuring the time to the first greeting. Default 5.
     #[serde(default = "five")]
     pub starts: u32,
-    /// Subscribers that only wait.
+    /// Number of subscribers that receive no rows.
     pub idle: usize,
-    /// Subscribers of the fan-out beside them.
+    /// Number of additional subscribers that do receive rows.
     #[serde(default)]
     pub active: usize,
-    /// Rows a second to the active ones; the idle ones are on another stream.
+    /// Rows per second published to the active subscribers' stream. Default 100.
     #[serde(default = "hundred")]
     pub rate: f64,
-    /// Seconds of connecting, greeting and closing as fast as possible.
+    /// Duration of the connection rate measurement, in seconds. Default 5.
     #[serde(default = "drain")]
     pub connect_s: f64,
-    /// Connections in the air at once.
+    /// Concurrent connection attempts during the connection rate measurement. Default 64.
     #[serde(default = "parallel")]
     pub parallel: usize,
 }
@@ -213,30 +244,35 @@ fn hundred() -> f64 {
     100.0
 }
 
+/// Parameters of a `disturb` case: fan-out latency in alternating windows with and without interfering clients.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Disturb {
+pub struct DisturbanceCase {
+    /// Case name, unique within the scenario.
     pub name: String,
-    /// Peers of this case alone; the scenario's when empty.
+    /// Peers for this case; the scenario's peers if empty.
     #[serde(default)]
     pub peers: Vec<String>,
+    /// Number of subscriber connections.
     pub subscribers: usize,
+    /// Rows published per second.
     pub rate: f64,
-    /// Rows in the log before the start: what a replay reads.
+    /// Number of rows published beforehand for the replay to read.
     pub stored_rows: u64,
-    /// Whether one subscriber stops reading.
+    /// Whether disturbed windows have a subscriber that stops reading.
     pub stall: bool,
-    /// Whether another connection reads the stored rows.
+    /// Whether disturbed windows have a concurrent replay of the stored rows.
     pub replay: bool,
-    /// Readers over HTTP, one half by server-sent events and the other by pages that wait.
+    /// Number of HTTP readers in disturbed windows; half use server-sent events and half long polling.
     #[serde(default)]
     pub http_readers: usize,
-    /// Clients that declare streams, serve, stop and delete them as fast as answers come.
+    /// Number of clients that continuously create, start, stop and delete streams in disturbed windows.
     #[serde(default)]
     pub storms: usize,
-    /// Pairs of a quiet and a disturbed window.
+    /// Number of pairs of a quiet and a disturbed window. Default 3.
     #[serde(default = "pairs")]
     pub pairs: u32,
+    /// Length of each window in seconds. Default 5.
     #[serde(default = "five_seconds")]
     pub window_s: f64,
 }
@@ -249,23 +285,30 @@ fn five_seconds() -> f64 {
     5.0
 }
 
+/// Parameters of a `floor` case: the cost of sending prebuilt frames to sockets.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Floor {
+pub struct SendBaselineCase {
+    /// Case name, unique within the scenario.
     pub name: String,
+    /// Number of subscriber connections.
     pub subscribers: usize,
+    /// Frames written per send call.
     pub frames_per_send: u32,
-    /// Bytes a frame, its header included.
+    /// Frame size in bytes, including the header. Default 120.
     #[serde(default = "frame_bytes")]
     pub frame_bytes: u32,
-    /// Rounds a second; each sends once to every subscriber.
+    /// Sends per second to each subscriber.
     pub rate: f64,
-    /// Congestion control of the sender's sockets; the machine's default when absent.
+    /// TCP congestion control algorithm of the sender; the system default if absent.
     pub congestion: Option<String>,
+    /// Warm-up before the measurement, in seconds. Default 2.
     #[serde(default = "warm")]
     pub warm_s: f64,
+    /// Length of the measurement window in seconds. Default 10.
     #[serde(default = "measure")]
     pub measure_s: f64,
+    /// Latency is sampled from one in this many messages. Default 1.
     #[serde(default = "every")]
     pub sample_every: u64,
 }
@@ -274,21 +317,24 @@ fn frame_bytes() -> u32 {
     120
 }
 
+/// Parameters of an `fsync` case: the latency of a write plus fdatasync.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Fsync {
+pub struct FsyncCase {
+    /// Case name, unique within the scenario.
     pub name: String,
-    /// Bytes a write.
+    /// Bytes per write.
     pub bytes: u32,
-    /// Whether the writes go over bytes that are there rather than to the end of the file.
+    /// Whether to overwrite existing file blocks instead of appending.
     #[serde(default)]
     pub overwrite: bool,
+    /// Duration of the measurement in seconds. Default 5.
     #[serde(default = "five_seconds")]
     pub measure_s: f64,
 }
 
-impl Work {
-    /// The case's name.
+impl BenchmarkCase {
+    /// Returns the case's name.
     #[must_use]
     pub fn name(&self) -> &str {
         match self {
@@ -307,23 +353,27 @@ impl Work {
         }
     }
 
-    /// Peers of this case, of those of its scenario.
+    /// Returns the case's own peer list if it has one, otherwise `scenario`.
     #[must_use]
     pub fn peers<'s>(&'s self, scenario: &'s [String]) -> &'s [String] {
         match self {
-            Self::Publish(Publish { peers, .. }) | Self::Disturb(Disturb { peers, .. }) if !peers.is_empty() => peers,
+            Self::Publish(PublishCase { peers, .. }) | Self::Disturb(DisturbanceCase { peers, .. })
+                if !peers.is_empty() =>
+            {
+                peers
+            }
             _ => scenario,
         }
     }
 
-    /// Whether a server is measured, rather than the machine itself.
+    /// Whether the case measures a server, as opposed to a machine baseline.
     #[must_use]
     pub fn needs_peer(&self) -> bool {
         !matches!(self, Self::Floor(_) | Self::Fsync(_))
     }
 
-    /// What makes the case impossible.
-    pub(super) fn fault(&self) -> Option<String> {
+    /// Returns a message describing the first invalid parameter, if any.
+    pub(super) fn validation_error(&self) -> Option<String> {
         let rate = |rate: f64| (!(1e-3..=1e8).contains(&rate)).then(|| "`rate` must be from 0.001 to 1e8".to_owned());
         let count = |what: &str, count: u64, most: u64| {
             (!(1..=most).contains(&count)).then(|| format!("`{what}` must be from 1 to {most}"))
@@ -339,13 +389,13 @@ impl Work {
                 .or(count("batch", case.batch.into(), 10_000))
                 .or(count("sample_every", case.sample_every, 1_000_000))
                 .or(seconds(&[case.warm_s, case.measure_s, case.drain_s]))
-                .or_else(|| case.filter.as_ref().and_then(Filter::fault)),
+                .or_else(|| case.filter.as_ref().and_then(FilterSpec::validation_error)),
             Self::Ladder(case) => count("subscribers", case.subscribers as u64, 60_000)
                 .or(count("batch", case.batch.into(), 10_000))
                 .or(count("sample_every", case.sample_every, 1_000_000))
                 .or(seconds(&[case.warm_s, case.measure_s, case.drain_s]))
                 .or((case.from < 1.0 || case.to < case.from || case.to > 1e10)
-                    .then(|| "`from` and `to` must be rising deliveries a second".to_owned()))
+                    .then(|| "`from` and `to` must satisfy 1 <= from <= to <= 1e10".to_owned()))
                 .or((!(1.01..=10.0).contains(&case.growth)).then(|| "`growth` must be from 1.01 to 10".to_owned())),
             Self::Publish(case) => count("publishers", case.publishers as u64, 1_000)
                 .or(count("window", case.window as u64, 100_000))
@@ -395,8 +445,8 @@ impl Work {
     }
 }
 
-impl Filter {
-    fn fault(&self) -> Option<String> {
+impl FilterSpec {
+    fn validation_error(&self) -> Option<String> {
         let fits = !self.columns.is_empty() && (1..=10_000).contains(&self.of) && (1..=self.of).contains(&self.members);
         (!fits).then(|| "a filter needs `columns`, `of` from 1 to 10000 and `members` from 1 to `of`".to_owned())
     }
@@ -407,12 +457,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn predicates_go_round() {
-        let members = Filter { columns: vec!["bucket".into()], of: 100, members: 3 };
+    fn predicates_wrap_around() {
+        let members = FilterSpec { columns: vec!["bucket".into()], of: 100, members: 3 };
         assert_eq!(members.distinct(), 100);
         assert_eq!(members.json(98), r#"{"bucket":[98,99,0]}"#);
         assert_eq!(members.json(198), members.json(98));
-        let equal = Filter { columns: vec!["a".into(), "b".into()], of: 10, members: 1 };
+        let equal = FilterSpec { columns: vec!["a".into(), "b".into()], of: 10, members: 1 };
         assert_eq!(equal.json(13), r#"{"b":3}"#);
         assert_eq!(equal.json(20), r#"{"a":0}"#);
     }

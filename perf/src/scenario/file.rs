@@ -1,63 +1,70 @@
-//! The scenario file itself and what must hold before it may run.
+//! Top-level structure and validation of scenario files.
 
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+use super::case::{BenchmarkCase, FanoutCase};
 use super::lake::LakeOptions;
-use super::work::{Fanout, Work};
-use crate::row::{self, Column, RowError, RowWriter};
+use crate::row::{self, ColumnSpec, RowError, RowWriter};
 
-/// Name of the one stream that loads use.
-pub const STREAM: &str = "trades";
+/// Name of the stream that cases publish to.
+pub(crate) const STREAM: &str = "trades";
 
-/// A scenario as written in TOML.
+/// A parsed scenario file (TOML): peers, cases and performance targets.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Scenario {
-    /// Short name: the result file is called after it.
+    /// Short name, also used as the result file's name.
     pub name: String,
-    /// One line for reports.
+    /// One-line description shown in reports.
     pub title: String,
-    /// Peers that are measured, in this order; scripts in the peers directory.
+    /// Servers to measure, in order. Each is the name of a script in the peers directory.
     #[serde(default)]
     pub peers: Vec<String>,
-    /// How often the scenario is run; reports show the median of each figure. Peers that no target names are measured once.
+    /// Number of repeats, 1 to 100; reports show medians. If there are targets, peers that none refers to run only
+    /// once.
     #[serde(default = "once")]
     pub repeats: u32,
+    /// Settings of the stream under test (`[stream]`).
     #[serde(default)]
     pub stream: StreamOptions,
-    /// Columns of a row; a trade of about 120 bytes a frame when absent.
+    /// Columns of the generated rows. Defaults to a trade record of about 120 bytes per frame.
     #[serde(default = "row::trade")]
-    pub columns: Vec<Column>,
-    /// What is measured, in this order.
+    pub columns: Vec<ColumnSpec>,
+    /// Cases to run, in order (`[[case]]`).
     #[serde(rename = "case")]
-    pub cases: Vec<Work>,
-    /// What the first peer is held to.
+    pub cases: Vec<BenchmarkCase>,
+    /// Performance targets that reports check (`[[target]]`).
     #[serde(default, rename = "target")]
-    pub targets: Vec<Target>,
-    /// What a picture of all scenarios shows of this one.
+    pub targets: Vec<PerformanceTarget>,
+    /// Bar charts to include in `overview.svg` (`[[highlight]]`).
     #[serde(default, rename = "highlight", skip_serializing_if = "Vec::is_empty")]
-    pub highlights: Vec<Highlight>,
+    pub highlights: Vec<OverviewChart>,
 }
 
 fn once() -> u32 {
     1
 }
 
-/// How the stream is declared to the servers.
+/// Stream settings passed to the peer scripts (`[stream]` in a scenario file).
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct StreamOptions {
+    /// Whether rows are fsynced before delivery. Default true.
     pub durable: bool,
+    /// Whether publishers send sequence numbers for deduplication. Default false.
     pub exactly_once: bool,
-    /// Rows a replay may reach back; absent is unbounded.
+    /// Maximum number of rows a replay may go back; unbounded if absent.
     pub max_replay: Option<u64>,
+    /// The stream's `max_backlog` limit, or the server's default if absent.
     pub max_backlog: Option<u64>,
+    /// The stream's `max_inbound` limit, or the server's default if absent.
     pub max_inbound: Option<u64>,
+    /// The stream's `max_in_flight` limit, or the server's default if absent.
     pub max_in_flight: Option<u64>,
-    /// How rows move into files; the server's defaults when absent.
+    /// Maintenance settings; the server's defaults if absent.
     pub lake: Option<LakeOptions>,
 }
 
@@ -75,22 +82,26 @@ impl Default for StreamOptions {
     }
 }
 
-/// A figure that a peer must reach.
+/// A bound that a measured figure must satisfy (`[[target]]` in a scenario file).
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Target {
+pub struct PerformanceTarget {
+    /// Name of the case that produces the figure.
     pub case: String,
+    /// Name of the figure to check, such as `p99_ms`.
     pub figure: String,
-    /// Peer that is held to it; the scenario's first when absent.
+    /// Peer that the target applies to; defaults to the scenario's first peer.
     pub peer: Option<String>,
-    /// Bounds; multiples of the reference's figure when there is one.
+    /// Upper bound; a multiple of the baseline if `relative_to` is set.
     pub at_most: Option<f64>,
+    /// Lower bound, a multiple of the baseline if `relative_to` is set.
     pub at_least: Option<f64>,
-    pub relative_to: Option<Reference>,
+    /// Baseline from the same run that the bounds are multiples of.
+    pub relative_to: Option<TargetBaseline>,
 }
 
-impl Target {
-    /// The case, the peer and the figure that its bounds are multiples of, if they are.
+impl PerformanceTarget {
+    /// Returns the (case, peer, figure) of the baseline, if the target is relative.
     #[must_use]
     pub fn reference(&self) -> Option<(&String, &String, &String)> {
         let to = self.relative_to.as_ref()?;
@@ -98,64 +109,80 @@ impl Target {
     }
 }
 
-/// The figure that a relative target is a multiple of; what is absent is as in the target.
+/// The figure that a relative target is compared with.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Reference {
+pub struct TargetBaseline {
+    /// Peer that provides the baseline.
     pub peer: String,
+    /// Case that provides the baseline. Defaults to the target's case.
     pub case: Option<String>,
+    /// Name of the baseline figure. Defaults to the target's figure.
     pub figure: Option<String>,
 }
 
-/// A figure that tells the most, as one bar a peer.
+/// A figure shown in `overview.svg` as a bar chart with one bar per peer.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Highlight {
+pub struct OverviewChart {
+    /// Name of the case to plot.
     pub case: String,
+    /// Name of the figure to plot.
     pub figure: String,
-    /// What the bars are, in words and with their unit.
+    /// Chart title, including the unit.
     pub title: String,
 }
 
-/// Why a scenario cannot run.
+/// Error loading or validating a scenario file.
 #[derive(Debug, thiserror::Error)]
 pub enum ScenarioError {
+    /// The file could not be read.
     #[error("cannot read scenario {0}: {1}")]
     Read(String, std::io::Error),
+    /// The file is not valid TOML or has missing or unknown keys.
     #[error("scenario {0}: {1}")]
     Parse(String, Box<toml::de::Error>),
+    /// The column list is invalid.
     #[error("scenario {0}: {1}")]
     Row(String, RowError),
+    /// A value is out of range or refers to something undefined.
     #[error("scenario {file}: {what}")]
-    Invalid { file: String, what: String },
+    Invalid {
+        /// Name of the scenario file.
+        file: String,
+        /// Description of the invalid value.
+        what: String,
+    },
 }
 
 impl Scenario {
-    /// Reads and checks a scenario file.
+    /// Reads and validates a scenario file.
     ///
     /// # Errors
-    /// When the file cannot be read, is not a scenario, or asks for something impossible.
+    ///
+    /// Fails if the file is unreadable, cannot be parsed or has invalid values.
     pub fn load(path: &Path) -> Result<Self, ScenarioError> {
         let file = path.display().to_string();
         let text = std::fs::read_to_string(path).map_err(|error| ScenarioError::Read(file.clone(), error))?;
         Self::parse(&text, file)
     }
 
-    /// As [`Scenario::load`], from text; `file` names it in errors.
+    /// Parses and validates a scenario from text; `file` is the name used in error messages.
     ///
     /// # Errors
-    /// As [`Scenario::load`].
+    ///
+    /// Fails if the text cannot be parsed or has invalid values.
     pub fn parse(text: &str, file: String) -> Result<Self, ScenarioError> {
         let scenario: Self =
             toml::from_str(text).map_err(|error| ScenarioError::Parse(file.clone(), Box::new(error)))?;
         RowWriter::new(&scenario.columns).map_err(|error| ScenarioError::Row(file.clone(), error))?;
-        match scenario.fault() {
+        match scenario.validation_error() {
             Some(what) => Err(ScenarioError::Invalid { file, what }),
             None => Ok(scenario),
         }
     }
 
-    fn fault(&self) -> Option<String> {
+    fn validation_error(&self) -> Option<String> {
         let plain = |name: &str| {
             !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
         };
@@ -163,7 +190,7 @@ impl Scenario {
             return Some("`name` must be letters, digits, `-`, `_` and `.`".into());
         }
         if self.cases.is_empty() {
-            return Some("it has no [[case]]".into());
+            return Some("no [[case]] is defined".into());
         }
         if !(1..=100).contains(&self.repeats) {
             return Some("`repeats` must be from 1 to 100".into());
@@ -175,13 +202,13 @@ impl Scenario {
             if case.needs_peer() && self.peers.is_empty() {
                 return Some(format!("case `{}` needs `peers`", case.name()));
             }
-            if let Some(what) = case.fault() {
+            if let Some(what) = case.validation_error() {
                 return Some(format!("case `{}`: {what}", case.name()));
             }
             let is_cycle = |name: &String| {
-                self.columns.iter().any(|column| matches!(column, Column::Cycle { name: has, .. } if has == name))
+                self.columns.iter().any(|column| matches!(column, ColumnSpec::Cycle { name: has, .. } if has == name))
             };
-            if let Work::Fanout(Fanout { name, filter: Some(filter), .. }) = case
+            if let BenchmarkCase::Fanout(FanoutCase { name, filter: Some(filter), .. }) = case
                 && let Some(column) = filter.columns.iter().find(|column| !is_cycle(column))
             {
                 return Some(format!("case `{name}`: its filter needs a column `{column}` with fill = \"cycle\""));
@@ -202,7 +229,7 @@ impl Scenario {
         })
     }
 
-    /// Has these peers measured instead. Targets stay with whom they were about, also if that one is left out.
+    /// Replaces the peer list. Targets keep referring to their original peer, even if it is no longer in the list.
     pub fn choose_peers(&mut self, peers: Vec<String>) {
         for target in &mut self.targets {
             target.peer = target.peer.take().or_else(|| self.peers.first().cloned());
@@ -210,10 +237,10 @@ impl Scenario {
         self.peers = peers;
     }
 
-    /// Whether a target is about a peer, or compares another one with it; without targets all are.
+    /// Whether a target refers to `peer`, as subject or baseline. Always true if there are no targets.
     #[must_use]
-    pub fn is_judged(&self, peer: &str) -> bool {
-        let names = |target: &Target| {
+    pub fn is_in_any_target(&self, peer: &str) -> bool {
+        let names = |target: &PerformanceTarget| {
             let about = target.peer.as_ref().or(self.peers.first());
             let to = target.relative_to.as_ref().map(|to| &to.peer);
             about.into_iter().chain(to).any(|name| name == peer)
@@ -221,7 +248,7 @@ impl Scenario {
         self.targets.is_empty() || self.targets.iter().any(names)
     }
 
-    /// The declaration of the stream that peers' scripts get; `lake` is instead of the stream's own.
+    /// Builds the stream declaration for peer scripts. `lake` overrides the stream's maintenance settings.
     #[must_use]
     pub fn stream_file(&self, schema: &Value, lake: Option<&LakeOptions>) -> Value {
         let limits: serde_json::Map<String, Value> = [
@@ -255,10 +282,10 @@ mod tests {
     const HEAD: &str = "name = \"x\"\ntitle = \"X\"\npeers = [\"a\"]\n";
 
     #[test]
-    fn every_scenario_of_the_house_parses() {
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("scenarios");
+    fn all_bundled_scenarios_parse() {
+        let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("scenarios");
         let mut names = Vec::new();
-        for entry in std::fs::read_dir(folder).unwrap() {
+        for entry in std::fs::read_dir(directory).unwrap() {
             let path = entry.unwrap().path();
             let scenario = Scenario::load(&path).unwrap();
             assert_eq!(path.file_stem().unwrap().to_str(), Some(scenario.name.as_str()), "named after its file");
@@ -268,19 +295,20 @@ mod tests {
     }
 
     #[test]
-    fn targets_say_who_is_measured_again() {
+    fn only_peers_in_targets_are_repeated() {
         let case = "[[case]]\nkind = \"fanout\"\nname = \"f\"\nsubscribers = 1\nrate = 10.0\n";
         let target = "[[target]]\ncase = \"f\"\nfigure = \"p50_ms\"\nat_most = 1.0\nrelative_to = { peer = \"b\" }\n";
-        let judged = |text: &str| ["a", "b", "c"].map(|peer| parse(&format!("{HEAD}{text}")).unwrap().is_judged(peer));
+        let judged =
+            |text: &str| ["a", "b", "c"].map(|peer| parse(&format!("{HEAD}{text}")).unwrap().is_in_any_target(peer));
         assert_eq!(judged(case), [true; 3]);
         assert_eq!(judged(&format!("{case}{target}")), [true, true, false]);
     }
 
     #[test]
-    fn mistakes_are_told() {
+    fn invalid_scenarios_are_rejected() {
         let fanout = "[[case]]\nkind = \"fanout\"\nname = \"f\"\nsubscribers = 1\nrate = 10.0\n";
         assert!(parse(&format!("{HEAD}{fanout}")).is_ok());
-        for (text, told) in [
+        for (text, message) in [
             (format!("{HEAD}bogus = 1\n{fanout}"), "unknown field `bogus`"),
             (format!("{HEAD}{fanout}bogus = 1\n"), "bogus"),
             (HEAD.to_owned(), "missing field `case`"),
@@ -293,7 +321,7 @@ mod tests {
             (format!("{HEAD}[[columns]]\nfill = \"price\"\nname = \"p\"\n{fanout}"), "exactly one column"),
         ] {
             let error = parse(&text).unwrap_err();
-            assert!(error.contains(told), "{error} does not tell {told}");
+            assert!(error.contains(message), "{error} does not contain {message}");
         }
     }
 }

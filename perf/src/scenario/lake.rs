@@ -1,33 +1,37 @@
-//! Cases about rows that leave the journal: loaded in bulk, moved into files and tables, opened again.
+//! Parameters of the case kinds that exercise Parquet files and Iceberg tables.
 
 use serde::{Deserialize, Serialize};
 
-/// How rows move into files and tables, in the server's own keys and units (`[stream.lake]` of streamcast-uring).
+/// Maintenance settings passed through to the server, with the keys of streamcast-uring's `[lake]` table.
 pub type LakeOptions = serde_json::Map<String, serde_json::Value>;
 
-/// Loading a file into a stopped stream.
+/// Parameters of an `ingest` case: a bulk load of a file into a stopped stream.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Ingest {
+pub struct IngestCase {
+    /// Case name, unique within the scenario.
     pub name: String,
-    /// Rows of the file, made once and used for every peer.
+    /// Number of rows in the generated input file.
     pub rows: u64,
+    /// Format of the input file.
     pub format: SourceFormat,
-    /// How often the file is loaded, each time into a new root.
+    /// Number of loads, each into a new data root. Default 3.
     #[serde(default = "three")]
     pub rounds: u32,
 }
 
-/// Format of a file that is loaded.
+/// File format of the input of a bulk load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum SourceFormat {
+    /// Parquet with zstd compression.
     Parquet,
+    /// Arrow IPC file format.
     Arrow,
 }
 
 impl SourceFormat {
-    /// Its name, which is the ending of its files, too.
+    /// Returns the format's name, which is also the file extension.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -37,66 +41,72 @@ impl SourceFormat {
     }
 }
 
-/// Rows at a fixed rate for a long time, watched from outside: what lies on the disk, and how far the table is behind.
+/// Parameters of a `steady` case: a long run at a fixed rate that samples disk usage, memory and table lag.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Steady {
+pub struct SteadyStateCase {
+    /// Case name, unique within the scenario.
     pub name: String,
-    /// Publish frames a second.
+    /// Publish frames per second.
     pub rate: f64,
-    /// Rows a frame.
+    /// Rows per frame. Default 100.
     #[serde(default = "hundred_rows")]
     pub batch: u32,
-    /// Seconds of publishing; scaled like all times.
+    /// Publishing duration in seconds.
     pub measure_s: f64,
-    /// Seconds between two looks.
+    /// Sampling interval in seconds. Default 1.
     #[serde(default = "one_second")]
     pub look_every_s: f64,
+    /// Maintenance settings that override those in `[stream]`.
     pub lake: Option<LakeOptions>,
 }
 
-/// Rows at a fixed rate that move into files and tables, and the same rows that do not: windows of both kinds in turn.
+/// Parameters of a `moving` case: fan-out latency in alternating windows with and without maintenance.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Moving {
+pub struct MaintenanceCase {
+    /// Case name, unique within the scenario.
     pub name: String,
-    /// Subscribers of each of the two streams.
+    /// Number of subscribers on each of the two streams.
     pub subscribers: usize,
-    /// Publish frames a second, to one stream at a time.
+    /// Publish frames per second, sent to one stream at a time.
     pub rate: f64,
-    /// Rows a frame.
+    /// Rows per frame. Default 100.
     #[serde(default = "hundred_rows")]
     pub batch: u32,
-    /// Every so many frames the latency is taken.
-    #[serde(default = "super::work::every")]
+    /// Latency is sampled from one in this many messages. Default 1.
+    #[serde(default = "super::case::every")]
     pub sample_every: u64,
-    /// Pairs of windows, one of each kind.
+    /// Number of window pairs, each with one window with and one without maintenance.
     pub pairs: u32,
-    /// Seconds of publishing before each window, until moving is in full swing.
+    /// Seconds of publishing before each window, to let maintenance reach a steady state.
     pub lead_s: f64,
-    /// Seconds of a window: so many that each has all kinds of work.
+    /// Window length in seconds; should cover sealing, compaction and a table commit.
     pub window_s: f64,
-    /// Seconds to wait after a window for what is still on its way.
-    #[serde(default = "super::work::drain")]
+    /// Seconds to wait for outstanding messages after a window. Default 5.
+    #[serde(default = "super::case::drain")]
     pub drain_s: f64,
-    /// Seconds that the server must have had nothing to do before the next window; not scaled, as its own times are not.
+    /// Seconds the server must be idle before the next window. Not affected by `--time-scale`, since the server's
+    /// timers are not.
     pub rest_s: f64,
-    /// How the rows of the one stream move.
+    /// Maintenance settings of the maintained stream.
     pub lake: LakeOptions,
 }
 
-/// A table of very many files: starting on it, replaying it, restoring it.
+/// Parameters of an `open` case: startup, replay and restore of a table with many files.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Open {
+pub struct OpenTableCase {
+    /// Case name, unique within the scenario.
     pub name: String,
+    /// Number of rows to publish before the measurement.
     pub rows: u64,
-    /// Fewest files that the table must have for the case to count.
+    /// Minimum number of data files the table must have for the result to be valid.
     pub files: u64,
-    /// How often the server is started and the rows are read.
+    /// Number of restarts, replays and restores. Default 3.
     #[serde(default = "three")]
     pub rounds: u32,
-    /// How the rows become that many files.
+    /// Maintenance settings that produce the required number of files.
     pub lake: LakeOptions,
 }
 

@@ -1,9 +1,13 @@
-//! Scenario files: what is measured, on which peers, against which targets.
+//! Scenario files, which define benchmark cases, peers and performance targets.
 
+mod case;
 mod file;
 mod lake;
-mod work;
 
-pub use file::{Highlight, Reference, STREAM, Scenario, ScenarioError, StreamOptions, Target};
-pub use lake::{Ingest, LakeOptions, Moving, Open, SourceFormat, Steady};
-pub use work::{Disturb, Fanout, Filter, Floor, Fsync, Idle, Ladder, Publish, Replay, Work};
+pub use case::{
+    BenchmarkCase, DisturbanceCase, FanoutCase, FilterSpec, FsyncCase, IdleCase, PublishCase, RateLadderCase,
+    ReplayCase, SendBaselineCase,
+};
+pub(crate) use file::STREAM;
+pub use file::{OverviewChart, PerformanceTarget, Scenario, ScenarioError, StreamOptions, TargetBaseline};
+pub use lake::{IngestCase, LakeOptions, MaintenanceCase, OpenTableCase, SourceFormat, SteadyStateCase};

@@ -1,5 +1,7 @@
-//! Servers on another machine. There `streamcast-perf agent` starts and watches them; it is asked in lines of JSON over its
-//! standard input and output, so whatever runs a command there is enough, and nothing listens but the server.
+//! Client for `streamcast-perf agent`, which runs servers on another machine.
+//!
+//! Requests and responses are JSON lines on the agent's standard input and output, so any remote shell works as the
+//! transport and the agent opens no port.
 
 use std::cell::RefCell;
 use std::io::{self, BufRead, BufReader, Write};
@@ -10,107 +12,119 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::script::Peer;
-use crate::scenario::Fsync;
+use super::peer::PeerDescription;
+use crate::scenario::FsyncCase;
 
-/// What an agent is asked, and what it answers. It has one server at most, which it stops when its input ends.
+/// A request from the generator to the agent. An agent runs at most one server and stops it at end of input.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Question {
-    /// Its [`Host`](crate::host::Host), if that has these cores.
+pub(crate) enum AgentRequest {
+    /// Checks that `cores` exist and returns the agent's [`HostInfo`](crate::host::HostInfo).
     Host { cores: Vec<usize> },
-    /// The [`Outcome`](crate::results::Outcome) of synced writes to its disk.
-    Fsync { case: Fsync, cores: Vec<usize> },
-    /// [`Started`]. The fields are those of a [`StartRequest`](super::StartRequest).
-    Start { name: String, cores: Vec<usize>, streams: Value, stream: String, fanout: bool, patience_s: f64 },
-    /// The [`Usage`](super::Usage) of its server.
+    /// Runs an `fsync` case and returns its [`CaseOutcome`](crate::results::CaseOutcome).
+    Fsync { case: FsyncCase, cores: Vec<usize> },
+    /// Starts a server and returns a [`StartedServer`]. The fields match
+    /// [`ServerStartRequest`](super::ServerStartRequest).
+    Start { name: String, cores: Vec<usize>, streams: Value, stream: String, fanout: bool, timeout_s: f64 },
+    /// Returns the server's [`CpuUsage`](super::CpuUsage).
     Usage,
-    /// The [`Memory`](super::Memory) of its server.
+    /// Returns the server's [`MemoryUsage`](super::MemoryUsage).
     Memory,
-    /// Whether its server runs.
+    /// Returns whether the server process is running.
     IsRunning,
-    /// The end of its server's log.
+    /// Returns the end of the server's log output.
     LogTail,
 }
 
-/// A server that an agent has started.
+/// The agent's response to a start request.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Started {
-    pub peer: Peer,
+pub(crate) struct StartedServer {
+    pub peer: PeerDescription,
     pub address: SocketAddr,
-    /// From exec to the first greeting over there, in milliseconds.
+    /// Milliseconds from exec to the first greeting, measured by the agent.
     pub greeting_ms: f64,
-    /// What is in the file that `peer.tls` names.
+    /// Contents of the PEM certificate file at `peer.tls`.
     pub certificate: Option<String>,
 }
 
-/// Why an agent has no answer.
+/// An error response from the remote agent.
 #[derive(Debug, Serialize, Deserialize, thiserror::Error)]
 #[error("{why}")]
-pub struct Refusal {
+pub struct AgentFailure {
+    /// The agent's error message.
     pub why: String,
-    /// Whether the peer is not installed there, or cannot do this.
+    /// Whether the peer is not installed on the agent's machine or does not support the request.
     pub is_unavailable: bool,
 }
 
-/// Why nothing is known from the other machine.
+/// Error starting or communicating with the remote agent.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
+    /// The shell for the agent command could not be spawned.
     #[error("cannot run the agent `{0}`: {1}")]
     Run(String, io::Error),
-    #[error("the agent `{0}` ended without an answer; it has to run `streamcast-perf agent` on the server's machine")]
+    /// The agent exited without responding.
+    #[error("the agent `{0}` exited without a response; it must run `streamcast-perf agent` on the server's machine")]
     Ended(String),
+    /// The agent printed a line that is not a valid response.
     #[error(
-        "the agent `{command}` said `{line}`; it has to be a `streamcast-perf agent` of this build, and alone on its output"
+        "the agent `{command}` printed `{line}`; expected only responses from a `streamcast-perf agent` of this build"
     )]
-    Garbled { command: String, line: String },
+    InvalidResponse {
+        /// Shell command that started the agent.
+        command: String,
+        /// First 200 characters of the invalid line.
+        line: String,
+    },
+    /// The agent responded with an error.
     #[error("on the server's machine: {0}")]
-    Refused(#[from] Refusal),
+    Refused(#[from] AgentFailure),
 }
 
-/// A running agent.
-pub struct Agent {
+/// Handle to an agent process, usually running on another machine through ssh.
+pub struct AgentClient {
     command: String,
     child: Child,
-    answers: RefCell<BufReader<ChildStdout>>,
+    responses: RefCell<BufReader<ChildStdout>>,
 }
 
-impl Agent {
-    /// Has the shell run `command`.
+impl AgentClient {
+    /// Starts the agent by running `command` with `sh -c`.
     ///
     /// # Errors
-    /// When there is no shell. A command that fails is noticed at the first question.
+    ///
+    /// Fails if the shell cannot be spawned. A failure of `command` itself is detected on the first request.
     pub fn run(command: &str) -> Result<Self, AgentError> {
         let shell = Command::new("sh").args(["-c", command]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
         let mut child = shell.map_err(|error| AgentError::Run(command.to_owned(), error))?;
-        // panics: it was asked for just now.
-        let answers = RefCell::new(BufReader::new(child.stdout.take().expect("a pipe")));
-        Ok(Self { command: command.to_owned(), child, answers })
+        // panics: never; stdout was configured as a pipe above.
+        let responses = RefCell::new(BufReader::new(child.stdout.take().expect("a pipe")));
+        Ok(Self { command: command.to_owned(), child, responses })
     }
 
-    /// Asks, and waits for the answer.
+    /// Sends a request and blocks until the response arrives.
     ///
     /// # Errors
-    /// When the agent is gone, is none, or refuses.
-    pub fn ask<T: DeserializeOwned>(&self, question: &Question) -> Result<T, AgentError> {
-        if let (Some(mut input), Ok(line)) = (self.child.stdin.as_ref(), serde_json::to_string(question)) {
-            // What one that has ended said before tells more than a broken pipe.
+    ///
+    /// Fails if the agent has exited, sends an invalid response or reports an error.
+    pub(crate) fn send_request<T: DeserializeOwned>(&self, request: &AgentRequest) -> Result<T, AgentError> {
+        if let (Some(mut input), Ok(line)) = (self.child.stdin.as_ref(), serde_json::to_string(request)) {
+            // Ignore a broken pipe: if the agent has exited, its output gives the more useful error.
             let _ = input.write_all((line + "\n").as_bytes());
         }
         let mut line = String::new();
-        if !matches!(self.answers.borrow_mut().read_line(&mut line), Ok(1..)) {
+        if !matches!(self.responses.borrow_mut().read_line(&mut line), Ok(1..)) {
             return Err(AgentError::Ended(self.command.clone()));
         }
-        let answer: Result<T, Refusal> = serde_json::from_str(&line).map_err(|_| AgentError::Garbled {
-            command: self.command.clone(),
-            line: line.trim().chars().take(200).collect(),
+        let response: Result<T, AgentFailure> = serde_json::from_str(&line).map_err(|_| {
+            AgentError::InvalidResponse { command: self.command.clone(), line: line.trim().chars().take(200).collect() }
         })?;
-        Ok(answer?)
+        Ok(response?)
     }
 }
 
-impl Drop for Agent {
-    /// Waiting closes its input first, so its server is gone afterwards, and the next one has the cores.
+impl Drop for AgentClient {
+    /// `wait` closes the agent's standard input, which makes it stop its server before the next one starts.
     fn drop(&mut self) {
         let _ = self.child.wait();
     }

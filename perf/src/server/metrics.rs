@@ -1,4 +1,4 @@
-//! What a server says of itself: its metrics in Prometheus' text form (docs/operations.md).
+//! Reads a server's Prometheus `/metrics` endpoint.
 
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -6,54 +6,55 @@ use std::time::Duration;
 
 use crate::net::http::{self, HttpError};
 
-/// How long a server may take to answer.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Connect, read and write timeout for the metrics request.
+const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Bytes that an answer may have.
+/// Maximum size of the metrics response.
 const MAX_BYTES: usize = 4 << 20;
 
-/// Why there are no metrics.
+/// Error fetching or reading a server's metrics.
 #[derive(Debug, thiserror::Error)]
-pub enum MetricsError {
+pub(crate) enum MetricsError {
     #[error("cannot read /metrics: {0}")]
     Io(#[from] io::Error),
     #[error("cannot read /metrics: {0}")]
     Http(#[from] HttpError),
-    #[error("/metrics was answered with status {0}")]
+    #[error("/metrics returned status {0}")]
     Status(u16),
     #[error("/metrics is longer than {MAX_BYTES} bytes")]
-    Long,
+    TooLarge,
     #[error("/metrics has no {0} of stream {1}")]
     Missing(&'static str, String),
 }
 
-/// Metrics as they were at one moment.
+/// The text of one scrape of a server's `/metrics` endpoint.
 #[derive(Debug)]
-pub struct Metrics(String);
+pub(crate) struct MetricsSnapshot(String);
 
-impl Metrics {
-    /// Asks the server at `address`, which must answer in clear text.
+impl MetricsSnapshot {
+    /// Fetches `/metrics` from `address` over plaintext HTTP.
     ///
     /// # Errors
-    /// When it does not answer, or not with metrics.
-    pub fn read(address: SocketAddr) -> Result<Self, MetricsError> {
-        let mut socket = TcpStream::connect_timeout(&address, PATIENCE)?;
-        socket.set_read_timeout(Some(PATIENCE))?;
-        socket.set_write_timeout(Some(PATIENCE))?;
-        // In one piece: a server that answers the first of several may be gone before the rest is sent.
+    ///
+    /// Fails on an I/O error, an invalid or oversized response, or a status other than 200.
+    pub(crate) fn read(address: SocketAddr) -> Result<Self, MetricsError> {
+        let mut socket = TcpStream::connect_timeout(&address, TIMEOUT)?;
+        socket.set_read_timeout(Some(TIMEOUT))?;
+        socket.set_write_timeout(Some(TIMEOUT))?;
+        // Send the request in one write, since a server may respond and close after the first segment.
         let request = format!("GET /metrics HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");
         socket.write_all(request.as_bytes())?;
         let mut received = Vec::new();
         let mut chunk = vec![0; 64 << 10];
         loop {
-            if let Some(answer) = http::answer(&received)? {
-                return match answer.head.status {
-                    200 => Ok(Self(String::from_utf8_lossy(answer.body).into_owned())),
+            if let Some(response) = http::response(&received)? {
+                return match response.head.status {
+                    200 => Ok(Self(String::from_utf8_lossy(response.body).into_owned())),
                     other => Err(MetricsError::Status(other)),
                 };
             }
             if received.len() > MAX_BYTES {
-                return Err(MetricsError::Long);
+                return Err(MetricsError::TooLarge);
             }
             match socket.read(&mut chunk)? {
                 0 => return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
@@ -62,11 +63,12 @@ impl Metrics {
         }
     }
 
-    /// The whole number `name` of a stream, whose name must be a plain word.
+    /// Returns the integer metric `name` with the label `stream`. The stream name must not need escaping.
     ///
     /// # Errors
-    /// When it is not there.
-    pub fn of_stream(&self, name: &'static str, stream: &str) -> Result<u64, MetricsError> {
+    ///
+    /// Fails if the metric is missing or negative.
+    pub(crate) fn stream_value(&self, name: &'static str, stream: &str) -> Result<u64, MetricsError> {
         let label = format!("{{stream=\"{stream}\"}}");
         let value = |line: &str| line.strip_prefix(name)?.strip_prefix(&label)?.trim().parse::<f64>().ok();
         let found = self.0.lines().find_map(value).filter(|value| *value >= 0.0);
@@ -80,8 +82,8 @@ mod tests {
 
     use super::*;
 
-    /// A server that answers one request and is gone.
-    fn answering(answer: &'static str) -> SocketAddr {
+    /// Starts a server that sends a fixed response to one request and then closes.
+    fn serve_once(response: &'static str) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         std::thread::spawn(move || {
@@ -89,7 +91,7 @@ mod tests {
             let mut request = [0; 1024];
             let count = socket.read(&mut request).unwrap();
             assert!(request[..count].starts_with(b"GET /metrics HTTP/1.1\r\n"));
-            let (first, second) = answer.split_at(answer.len() / 2);
+            let (first, second) = response.split_at(response.len() / 2);
             socket.write_all(first.as_bytes()).unwrap();
             socket.write_all(second.as_bytes()).unwrap();
         });
@@ -97,27 +99,27 @@ mod tests {
     }
 
     #[test]
-    fn numbers_of_a_stream() {
-        let address = answering(
+    fn reads_per_stream_metrics() {
+        let address = serve_once(
             "HTTP/1.1 200 OK\r\ncontent-length: 109\r\n\r\n# TYPE x_rows counter\nx_rows{stream=\"ab\"} 7\nx_rows{stream=\"a\"} 12\nx_rows_total{stream=\"a\"} 5\nx{stream=\"a\"} -1\n",
         );
-        let metrics = Metrics::read(address).unwrap();
-        assert_eq!(metrics.of_stream("x_rows", "a").unwrap(), 12);
-        assert_eq!(metrics.of_stream("x_rows", "ab").unwrap(), 7);
+        let metrics = MetricsSnapshot::read(address).unwrap();
+        assert_eq!(metrics.stream_value("x_rows", "a").unwrap(), 12);
+        assert_eq!(metrics.stream_value("x_rows", "ab").unwrap(), 7);
         for (name, stream) in [("x", "a"), ("x_rows", "b"), ("rows", "a")] {
-            let error = metrics.of_stream(name, stream).unwrap_err();
+            let error = metrics.stream_value(name, stream).unwrap_err();
             assert_eq!(error.to_string(), format!("/metrics has no {name} of stream {stream}"));
         }
     }
 
     #[test]
-    fn what_is_no_answer_is_told() {
-        for (answer, told) in [
-            ("HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n", "/metrics was answered with status 404"),
+    fn invalid_responses_are_errors() {
+        for (response, message) in [
+            ("HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n", "/metrics returned status 404"),
             ("HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nshort", "cannot read /metrics: unexpected end of file"),
-            ("220 smtp.example ESMTP\r\n\r\n", "cannot read /metrics: the server sent something that is not HTTP/1.1"),
+            ("220 smtp.example ESMTP\r\n\r\n", "cannot read /metrics: response is not HTTP/1.1"),
         ] {
-            assert_eq!(Metrics::read(answering(answer)).unwrap_err().to_string(), told);
+            assert_eq!(MetricsSnapshot::read(serve_once(response)).unwrap_err().to_string(), message);
         }
     }
 }

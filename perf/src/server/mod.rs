@@ -1,20 +1,25 @@
-//! The servers that are measured: how they are started, watched and stopped.
+//! Starts, monitors and stops the servers under test.
 
 mod agent;
 mod metrics;
+mod offline_command;
 mod pause;
+mod peer;
 mod probe;
 mod process;
-mod script;
 mod table;
-mod task;
 mod usage;
 
-pub use agent::{Agent, AgentError, Question, Refusal, Started};
-pub use metrics::{Metrics, MetricsError};
-pub use pause::Paused;
-pub use process::{Server, ServerError, StartRequest, clear_leftovers};
-pub use script::{Peer, PeerError};
-pub use table::{Disk, TableState};
-pub use task::{Task, TaskError, TaskRoot, TaskUsage};
-pub use usage::{Memory, Usage, stolen_ns};
+pub use agent::{AgentClient, AgentError, AgentFailure};
+pub(crate) use agent::{AgentRequest, StartedServer};
+pub(crate) use metrics::{MetricsError, MetricsSnapshot};
+pub use offline_command::OfflineCommandError;
+pub(crate) use offline_command::{OfflineCommand, TempDataRoot};
+pub(crate) use pause::PausedProcesses;
+pub(crate) use peer::PeerDescription;
+pub use peer::PeerError;
+pub(crate) use process::remove_stale_roots;
+pub use process::{ServerError, ServerStartRequest, ServerUnderTest};
+pub(crate) use table::{DiskUsage, IcebergTableState};
+pub(crate) use usage::stolen_ns;
+pub use usage::{CpuUsage, MemoryUsage};

@@ -1,54 +1,56 @@
-//! Holding a server still, so that what it does in the background falls into its own time and not into another's.
+//! Pauses a server with SIGSTOP, so that its background work cannot run during another server's time slice.
 
 use std::io;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, Stdio};
 
-/// Processes that run only when they are let, until this is dropped.
-pub struct Paused {
+/// Guard that keeps processes stopped with SIGSTOP and resumes them on drop.
+pub(crate) struct PausedProcesses {
     processes: Vec<u32>,
-    /// Lets them go on when its input ends, as it does when this program is killed: a stopped process heeds no SIGTERM.
-    keeper: Child,
+    /// Shell that sends SIGCONT when its standard input closes, even if the generator is killed. A stopped process
+    /// cannot handle SIGTERM.
+    watchdog: Child,
 }
 
-impl Paused {
-    /// Stops the processes with these ids.
+impl PausedProcesses {
+    /// Stops the processes with the given ids.
     ///
     /// # Errors
-    /// When there is no shell.
-    pub fn new(processes: Vec<u32>) -> io::Result<Self> {
-        let keeper = Command::new("sh")
+    ///
+    /// Fails if the watchdog shell cannot be spawned.
+    pub(crate) fn new(processes: Vec<u32>) -> io::Result<Self> {
+        let watchdog = Command::new("sh")
             .args(["-c", r#"read -r _; kill -CONT "$@" 2>/dev/null"#, "sh"])
             .args(processes.iter().map(u32::to_string))
             .stdin(Stdio::piped())
-            // Out of the reach of Ctrl-C.
+            // Use a separate process group so that Ctrl-C does not kill the watchdog.
             .process_group(0)
             .spawn()?;
-        let paused = Self { processes, keeper };
+        let paused = Self { processes, watchdog };
         paused.signal(libc::SIGSTOP);
         Ok(paused)
     }
 
-    /// Lets them run while `work` is done.
-    pub fn let_run<T>(&self, work: impl FnOnce() -> T) -> T {
+    /// Resumes the processes, runs `action` and stops them again.
+    pub(crate) fn resume_during<T>(&self, action: impl FnOnce() -> T) -> T {
         self.signal(libc::SIGCONT);
-        let done = work();
+        let done = action();
         self.signal(libc::SIGSTOP);
         done
     }
 
     fn signal(&self, signal: libc::c_int) {
         for process in &self.processes {
-            // SAFETY: the call takes two numbers.
+            // SAFETY: `kill` takes only integer arguments and accesses no memory.
             unsafe { libc::kill(process.cast_signed(), signal) };
         }
     }
 }
 
-impl Drop for Paused {
+impl Drop for PausedProcesses {
     fn drop(&mut self) {
-        // Waiting closes its input.
-        let _ = self.keeper.wait();
+        // `wait` closes the watchdog's standard input, which makes it send SIGCONT.
+        let _ = self.watchdog.wait();
     }
 }
 
@@ -59,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_runs_while_it_is_let_and_afterwards() {
+    fn process_runs_only_while_resumed_and_after_drop() {
         let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
         let status = format!("/proc/{}/status", child.id());
         let comes_to = |state: &str| {
@@ -69,9 +71,9 @@ mod tests {
                 std::thread::yield_now();
             }
         };
-        let paused = Paused::new(vec![child.id()]).unwrap();
+        let paused = PausedProcesses::new(vec![child.id()]).unwrap();
         comes_to("(stopped)");
-        paused.let_run(|| comes_to("(sleeping)"));
+        paused.resume_during(|| comes_to("(sleeping)"));
         comes_to("(stopped)");
         drop(paused);
         comes_to("(sleeping)");

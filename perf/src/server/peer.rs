@@ -1,4 +1,5 @@
-//! Peers are scripts: `peers/NAME prepare …` writes whatever configuration the server needs and prints how to start it.
+//! Interface to peer scripts. `peers/NAME prepare ...` writes a server's configuration and prints the command that
+//! starts it.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -9,63 +10,70 @@ use std::process;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::wire::Kind;
+use crate::wire::ProtocolKind;
 
-/// What a script prints: one JSON object.
+/// The JSON object that a peer script prints for `prepare`: how to start the server and talk to it.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Peer {
-    /// The protocol it speaks.
-    pub wire: Kind,
-    /// What it is, for reports.
+pub(crate) struct PeerDescription {
+    /// Protocol that the server speaks.
+    pub wire: ProtocolKind,
+    /// Server version, recorded in the results.
     pub version: String,
-    /// The program and its arguments. It must stay in the foreground and stop at SIGTERM.
+    /// Program and arguments. The program must stay in the foreground and exit on SIGTERM.
     pub argv: Vec<String>,
     #[serde(default)]
     pub env: BTreeMap<String, String>,
-    /// The certificate it shows, PEM, if it speaks TLS only.
+    /// Path of the server's PEM certificate, if it requires TLS.
     pub tls: Option<PathBuf>,
-    /// Where the Iceberg table of the stream will be, if the server makes one.
+    /// Directory of the stream's Iceberg table, if the server writes one.
     #[serde(default)]
     pub table: Option<PathBuf>,
 }
 
-/// What a script prints for a command on a root that nobody serves.
+/// The JSON object that a peer script prints for an offline command such as `ingest`.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Command {
-    /// What it is, for reports.
+pub(crate) struct CommandDescription {
+    /// Program version, recorded in the results.
     pub version: String,
-    /// The program and its arguments. Its last line may have the times that count: `{"seconds": …, "cpu_seconds": …}`.
+    /// Program and arguments. The program may report its own timing as a last output line `{"seconds": ...,
+    /// "cpu_seconds": ...}`.
     pub argv: Vec<String>,
     #[serde(default)]
     pub env: BTreeMap<String, String>,
 }
 
-/// Exit status by which a script says that its server is not installed.
+/// Exit status (`EX_UNAVAILABLE`) of a peer script whose server is not installed or does not support the request.
 const UNAVAILABLE: i32 = 69;
 
-/// Why a peer cannot be started.
+/// Error running a peer script.
 #[derive(Debug, thiserror::Error)]
 pub enum PeerError {
+    /// There is no peer script at this path.
     #[error("there is no peer script {0}")]
     Missing(PathBuf),
+    /// The server is not installed or does not support the request (exit status 69).
     #[error("{0}")]
     Unavailable(String),
+    /// The script could not be executed.
     #[error("cannot run {0}: {1}")]
     Run(PathBuf, std::io::Error),
+    /// The script failed. Holds its path and standard error output.
     #[error("{0} failed: {1}")]
     Failed(PathBuf, String),
+    /// The script's output is not a valid JSON description.
     #[error("{0} printed no peer description: {1}")]
     Output(PathBuf, serde_json::Error),
 }
 
-impl Peer {
-    /// Asks `scripts`/`name` how to start a server on `root`, `address` and `cores` with the streams of `streams`.
+impl PeerDescription {
+    /// Runs the peer script's `prepare` verb and parses its output.
     ///
     /// # Errors
-    /// When there is no such script, or it says that the server is not installed, or it fails.
-    pub fn prepare(
+    ///
+    /// Fails if the script is missing, reports the server as unavailable, fails or prints invalid output.
+    pub(crate) fn prepare(
         scripts: &Path,
         name: &str,
         root: &Path,
@@ -80,20 +88,21 @@ impl Peer {
             ("cores", cores.as_ref()),
             ("streams", streams.as_ref()),
         ];
-        // A script for one machine need not know of it.
+        // Pass `--host` only when needed, so that loopback-only scripts do not have to support it.
         if address.ip() != Ipv4Addr::LOCALHOST {
             options.push(("host", host.as_ref()));
         }
-        ask(scripts, name, "prepare", &options)
+        run_script(scripts, name, "prepare", &options)
     }
 }
 
-impl Command {
-    /// Asks `scripts`/`name` how to do `verb` on `root`.
+impl CommandDescription {
+    /// Runs the peer script to get the command line for `verb` on `root`.
     ///
     /// # Errors
-    /// As [`Peer::prepare`]; a peer that cannot do this says so like one that is not installed.
-    pub fn of(
+    ///
+    /// Same as [`PeerDescription::prepare`]. An unsupported verb is reported as unavailable.
+    pub(crate) fn query(
         scripts: &Path,
         name: &str,
         verb: &str,
@@ -103,12 +112,12 @@ impl Command {
     ) -> Result<Self, PeerError> {
         let mut all: Vec<(&str, &OsStr)> = vec![("root", root.as_ref()), ("streams", streams.as_ref())];
         all.extend(options.iter().map(|(option, value)| (*option, value.as_os_str())));
-        ask(scripts, name, verb, &all)
+        run_script(scripts, name, verb, &all)
     }
 }
 
-/// Runs a script and reads what it prints.
-fn ask<T: DeserializeOwned>(
+/// Runs a peer script and parses its standard output as JSON.
+fn run_script<T: DeserializeOwned>(
     scripts: &Path,
     name: &str,
     verb: &str,
@@ -124,10 +133,10 @@ fn ask<T: DeserializeOwned>(
         command.arg(format!("--{option}")).arg(value);
     }
     let output = command.output().map_err(|error| PeerError::Run(script.clone(), error))?;
-    let told = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+    let message = String::from_utf8_lossy(&output.stderr).trim().to_owned();
     match output.status.code() {
         Some(0) => serde_json::from_slice(&output.stdout).map_err(|error| PeerError::Output(script, error)),
-        Some(UNAVAILABLE) => Err(PeerError::Unavailable(told)),
-        _ => Err(PeerError::Failed(script, told)),
+        Some(UNAVAILABLE) => Err(PeerError::Unavailable(message)),
+        _ => Err(PeerError::Failed(script, message)),
     }
 }

@@ -1,4 +1,4 @@
-//! One blocking connection, to see whether a server greets.
+//! Blocking readiness probe for a starting server.
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -8,40 +8,45 @@ use std::time::Duration;
 use rustls::{ClientConfig, StreamOwned};
 
 use crate::net::tls;
-use crate::wire::{Ask, Opening, Wire, WireError};
+use crate::wire::{ConnectRequest, HandshakeStep, WireError, WireProtocol};
 
-/// Opens one connection as `ask` and closes it once the server has greeted.
+/// Opens a connection with `request` and closes it when the protocol handshake completes.
 ///
 /// # Errors
-/// When the connection is refused, or nothing comes for `timeout`.
-pub fn greet(
-    wire: &dyn Wire,
+///
+/// Fails if the connection or handshake fails, or the server sends nothing for `timeout`.
+pub(crate) fn greet(
+    wire: &dyn WireProtocol,
     address: SocketAddr,
     tls: Option<&Arc<ClientConfig>>,
-    ask: &Ask,
+    request: &ConnectRequest,
     timeout: Duration,
 ) -> Result<(), WireError> {
     let mut socket = TcpStream::connect_timeout(&address, timeout)?;
     socket.set_nodelay(true)?;
     socket.set_read_timeout(Some(timeout))?;
     match tls {
-        None => greet_over(wire, &mut socket, ask),
-        Some(tls) => greet_over(wire, &mut StreamOwned::new(tls::connection(tls)?, socket), ask),
+        None => greet_over(wire, &mut socket, request),
+        Some(tls) => greet_over(wire, &mut StreamOwned::new(tls::connection(tls)?, socket), request),
     }
 }
 
-fn greet_over(wire: &dyn Wire, socket: &mut (impl Read + Write), ask: &Ask) -> Result<(), WireError> {
+fn greet_over(
+    wire: &dyn WireProtocol,
+    socket: &mut (impl Read + Write),
+    request: &ConnectRequest,
+) -> Result<(), WireError> {
     let mut received = Vec::new();
     let mut step = 0;
     loop {
-        match wire.opening(ask, 0, step, &received)? {
-            Opening::Ready { .. } => return Ok(()),
-            Opening::Next { used, send } => {
+        match wire.opening(request, 0, step, &received)? {
+            HandshakeStep::Ready { .. } => return Ok(()),
+            HandshakeStep::Next { used, send } => {
                 received.drain(..used);
                 socket.write_all(&send)?;
                 step += 1;
             }
-            Opening::Wait => {
+            HandshakeStep::Wait => {
                 let mut chunk = [0; 8192];
                 match socket.read(&mut chunk)? {
                     0 => return Err(WireError::Ended),

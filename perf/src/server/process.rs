@@ -1,4 +1,4 @@
-//! One running server: started on its cores, known by its process tree, stopped by its id.
+//! Lifecycle of a server under test: start pinned to its cores, read resource usage, stop.
 
 use std::fs::{self, File};
 use std::io;
@@ -11,93 +11,122 @@ use std::time::{Duration, Instant};
 use rustls::ClientConfig;
 use serde_json::Value;
 
-use super::agent::{Agent, AgentError, Question, Started};
+use super::agent::{AgentClient, AgentError, AgentRequest, StartedServer};
+use super::offline_command::{OfflineCommand, OfflineCommandError};
+use super::peer::{PeerDescription, PeerError};
 use super::probe;
-use super::script::{Peer, PeerError};
-use super::table::Disk;
-use super::task::{Task, TaskError};
-use super::usage::{self, Memory, Usage};
+use super::table::DiskUsage;
+use super::usage::{self, CpuUsage, MemoryUsage};
 use crate::net::tls::{self, TlsError};
-use crate::wire::{self, Wire, WireError};
+use crate::wire::{self, WireError, WireProtocol};
 use crate::{affinity, clock};
 
-/// What a server is started with.
+/// Parameters for starting a server under test.
 #[derive(Debug, Clone)]
-pub struct StartRequest<'r> {
-    /// Directory of peer scripts, and the name of one.
+pub struct ServerStartRequest<'r> {
+    /// Directory of peer scripts.
     pub scripts: &'r Path,
+    /// Name of the peer script.
     pub name: &'r str,
-    /// Directory for this server alone; emptied first, removed at the end.
+    /// Working directory of this server. It is emptied on start and removed on drop.
     pub root: &'r Path,
-    /// Where it listens, on a port that is free.
+    /// IP address to listen on; a free port is chosen automatically.
     pub address: IpAddr,
+    /// Cores to pin the server to.
     pub cores: &'r [usize],
-    /// The declaration of the streams, and the name of the one that is used.
+    /// Stream declarations, written to `streams.json` for the peer script.
     pub streams: &'r Value,
+    /// Name of the stream that the readiness probe connects to.
     pub stream: &'r str,
-    /// Whether anybody will subscribe.
+    /// Whether the case has subscribers. If not, Redis is sent only XADD and no PUBLISH.
     pub fanout: bool,
-    /// How long it may take to greet, in seconds.
-    pub patience_s: f64,
+    /// Timeout in seconds for the first greeting.
+    pub timeout_s: f64,
 }
 
-/// Why a server is not running.
+/// Error starting a server under test.
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
+    /// The peer script failed or reported the server as unavailable.
     #[error(transparent)]
     Peer(#[from] PeerError),
+    /// The server's working directory could not be set up.
     #[error("cannot use {0}: {1}")]
     Root(PathBuf, io::Error),
+    /// No free port could be bound on the address.
     #[error("cannot listen on {0}: {1}")]
     Address(IpAddr, io::Error),
+    /// The server program could not be spawned.
     #[error("cannot start {0}: {1}")]
     Start(String, io::Error),
-    #[error("{name} ended at once ({status}); its log ends with: {log}")]
-    Ended { name: String, status: String, log: String },
-    #[error("{name} does not greet: {error}; its log ends with: {log}")]
-    Silent { name: String, error: String, log: String },
+    /// The server exited before its first greeting.
+    #[error("{name} exited during startup ({status}); log tail: {log}")]
+    Ended {
+        /// Name of the peer.
+        name: String,
+        /// Exit status of the server process.
+        status: String,
+        /// End of the server's output.
+        log: String,
+    },
+    /// The server sent no greeting within the timeout.
+    #[error("{name} sent no greeting: {error}; log tail: {log}")]
+    NoGreeting {
+        /// Name of the peer.
+        name: String,
+        /// Error from the last readiness probe.
+        error: String,
+        /// End of the server's output.
+        log: String,
+    },
+    /// An offline command failed during a restart.
     #[error(transparent)]
-    Task(#[from] TaskError),
-    #[error("{0} refused to be prepared: {1}")]
+    OfflineCommand(#[from] OfflineCommandError),
+    /// The stream could not be created on the running server.
+    #[error("cannot create the stream on {0}: {1}")]
     Prepare(String, WireError),
+    /// The server's certificate could not be loaded.
     #[error("{0}: {1}")]
     Tls(String, TlsError),
+    /// The remote agent failed or reported an error.
     #[error(transparent)]
     Agent(#[from] AgentError),
 }
 
-/// Seconds in which a command between two starts must be through.
-const TASK_S: f64 = 600.0;
+/// Timeout in seconds for an offline command run during a restart.
+const COMMAND_TIMEOUT_S: f64 = 600.0;
 
-/// A running server.
-pub struct Server {
-    pub peer: Peer,
+/// A running server being benchmarked. Dropping it stops the server and deletes its data.
+pub struct ServerUnderTest {
+    pub(crate) peer: PeerDescription,
+    /// Address that the server listens on.
     pub address: SocketAddr,
-    /// From exec to the first greeting, in milliseconds.
+    /// Milliseconds from exec to the first greeting.
     pub greeting_ms: f64,
-    process: Process,
+    process: ServerProcess,
     tls: Option<Arc<ClientConfig>>,
     root: PathBuf,
     fanout: bool,
     name: String,
-    /// Whether another one goes on with the root.
-    succeeded: bool,
+    /// Whether a restarted server has taken over the directory, in which case drop must not delete it.
+    root_reused: bool,
 }
 
-/// Who has started a server.
-enum Process {
-    /// This program, on these cores.
-    Own(Child, Vec<usize>),
-    /// An agent on another machine.
-    Elsewhere(Agent),
+/// Handle to a server process that is either local or managed by a remote agent.
+enum ServerProcess {
+    /// A child process and the cores it is pinned to.
+    Local(Child, Vec<usize>),
+    /// A process started by an agent on another machine.
+    Remote(AgentClient),
 }
 
-impl Server {
-    /// Starts a server and waits for its first greeting.
+impl ServerUnderTest {
+    /// Starts a server on an empty data root and waits for its first greeting.
     ///
     /// # Errors
-    /// When it cannot be started or does not greet in time.
-    pub fn start(request: &StartRequest<'_>) -> Result<Self, ServerError> {
+    ///
+    /// Fails if the server cannot be started or does not greet within the timeout.
+    pub(crate) fn start(request: &ServerStartRequest<'_>) -> Result<Self, ServerError> {
         let fail = |error| ServerError::Root(request.root.to_owned(), error);
         empty_root(request.root).map_err(fail)?;
         Self::start_on(request).inspect_err(|_| {
@@ -105,83 +134,91 @@ impl Server {
         })
     }
 
-    /// As [`Server::start`], on the machine of an agent, which has scripts, a root and an address of its own.
+    /// Starts a server through `agent` and waits for its first greeting. The agent uses its own scripts, data directory
+    /// and address.
     ///
     /// # Errors
-    /// As [`Server::start`], and when the agent does not answer.
-    pub fn start_by(agent: Agent, request: &StartRequest<'_>) -> Result<Self, ServerError> {
-        let StartRequest { name, fanout, patience_s, .. } = *request;
-        let Started { peer, address, greeting_ms, certificate } = agent.ask(&Question::Start {
+    ///
+    /// Fails if the server does not start or the agent does not respond.
+    pub fn start_remote(agent: AgentClient, request: &ServerStartRequest<'_>) -> Result<Self, ServerError> {
+        let ServerStartRequest { name, fanout, timeout_s, .. } = *request;
+        let StartedServer { peer, address, greeting_ms, certificate } = agent.send_request(&AgentRequest::Start {
             name: name.to_owned(),
             cores: request.cores.to_vec(),
             streams: request.streams.clone(),
             stream: request.stream.to_owned(),
             fanout,
-            patience_s,
+            timeout_s,
         })?;
-        let tls = peer.tls.as_deref().zip(certificate).map(|(file, pem)| tls::client_of(file, pem.as_bytes()));
+        let tls = peer.tls.as_deref().zip(certificate).map(|(file, pem)| tls::client_from_pem(file, pem.as_bytes()));
         let tls = tls.transpose().map_err(|error| ServerError::Tls(name.to_owned(), error))?;
-        let (process, name, root) = (Process::Elsewhere(agent), name.to_owned(), request.root.to_owned());
-        Ok(Self { peer, address, greeting_ms, process, tls, root, fanout, name, succeeded: false })
+        let (process, name, root) = (ServerProcess::Remote(agent), name.to_owned(), request.root.to_owned());
+        Ok(Self { peer, address, greeting_ms, process, tls, root, fanout, name, root_reused: false })
     }
 
-    /// Stops it, has commands run on its root, and starts it again there.
+    /// Stops the server, calls `between` to run offline commands on its data root, and restarts it.
     ///
     /// # Errors
-    /// As [`Server::start`], and when the command fails.
-    pub fn again(
+    ///
+    /// Fails if a command or the restart fails.
+    pub(crate) fn restart_with(
         mut self,
-        request: &StartRequest<'_>,
-        between: impl FnOnce(&Task<'_>) -> Result<(), TaskError>,
+        request: &ServerStartRequest<'_>,
+        between: impl FnOnce(&OfflineCommand<'_>) -> Result<(), OfflineCommandError>,
     ) -> Result<Self, ServerError> {
         self.stop();
-        let StartRequest { scripts, name, root, cores, .. } = *request;
-        between(&Task { scripts, name, root, cores, patience_s: TASK_S })?;
+        let ServerStartRequest { scripts, name, root, cores, .. } = *request;
+        between(&OfflineCommand { scripts, name, root, cores, timeout_s: COMMAND_TIMEOUT_S })?;
         let next = Self::start_on(request)?;
-        self.succeeded = true;
+        self.root_reused = true;
         Ok(next)
     }
 
-    /// Starts a server on what is in its root.
-    fn start_on(request: &StartRequest<'_>) -> Result<Self, ServerError> {
+    /// Starts a server on the existing contents of its data root.
+    fn start_on(request: &ServerStartRequest<'_>) -> Result<Self, ServerError> {
         let fail = |error| ServerError::Root(request.root.to_owned(), error);
         let data = request.root.join("data").canonicalize().map_err(fail)?;
         let streams = request.root.join("streams.json");
         fs::write(&streams, request.streams.to_string()).map_err(fail)?;
         let address = free_port(request.address)?;
         let cores = request.cores.iter().map(usize::to_string).collect::<Vec<_>>().join(",");
-        let peer = Peer::prepare(request.scripts, request.name, &data, address, &cores, &streams)?;
+        let peer = PeerDescription::prepare(request.scripts, request.name, &data, address, &cores, &streams)?;
         Self::launch(peer, address, request)
     }
 
-    /// As [`Server::start`], for a program that needs no script.
+    /// Like [`ServerUnderTest::start`], for a built-in program that has no peer script.
     ///
     /// # Errors
-    /// As [`Server::start`].
-    pub fn start_builtin(
+    ///
+    /// Fails if the program cannot be started or does not greet within 10 s.
+    pub(crate) fn start_builtin(
         name: &str,
         root: &Path,
         cores: &[usize],
         stream: &str,
-        describe: impl FnOnce(u16) -> Peer,
+        describe: impl FnOnce(u16) -> PeerDescription,
     ) -> Result<Self, ServerError> {
         let fail = |error| ServerError::Root(root.to_owned(), error);
         empty_root(root).map_err(fail)?;
         let (scripts, streams, address) = (Path::new(""), &Value::Null, Ipv4Addr::LOCALHOST.into());
         let request =
-            StartRequest { scripts, name, root, address, cores, streams, stream, fanout: true, patience_s: 10.0 };
+            ServerStartRequest { scripts, name, root, address, cores, streams, stream, fanout: true, timeout_s: 10.0 };
         let address = free_port(address)?;
         Self::launch(describe(address.port()), address, &request)
     }
 
-    fn launch(peer: Peer, address: SocketAddr, request: &StartRequest<'_>) -> Result<Self, ServerError> {
+    fn launch(
+        peer: PeerDescription,
+        address: SocketAddr,
+        request: &ServerStartRequest<'_>,
+    ) -> Result<Self, ServerError> {
         let fail = |error| ServerError::Root(request.root.to_owned(), error);
         let tls = peer.tls.as_deref().map(tls::client).transpose();
         let tls = tls.map_err(|error| ServerError::Tls(request.name.to_owned(), error))?;
         let log = File::create(request.root.join("server.log")).map_err(fail)?;
         let errors = log.try_clone().map_err(fail)?;
         let Some((program, arguments)) = peer.argv.split_first() else {
-            return Err(ServerError::Start(request.name.to_owned(), io::Error::other("an empty command")));
+            return Err(ServerError::Start(request.name.to_owned(), io::Error::other("empty command line")));
         };
         let mut command = Command::new(program);
         command.args(arguments).envs(&peer.env).stdin(Stdio::null()).stdout(log).stderr(errors);
@@ -192,12 +229,12 @@ impl Server {
             peer,
             address,
             greeting_ms: 0.0,
-            process: Process::Own(child, request.cores.to_vec()),
+            process: ServerProcess::Local(child, request.cores.to_vec()),
             tls,
             root: request.root.to_owned(),
             fanout: request.fanout,
             name: request.name.to_owned(),
-            succeeded: false,
+            root_reused: false,
         };
         server.wait_for_greeting(request)?;
         server.greeting_ms = (clock::now_ns() - started) as f64 / 1e6;
@@ -209,111 +246,112 @@ impl Server {
         Ok(server)
     }
 
-    /// The name of its script.
+    /// Returns the peer's name.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Its directory, with its data in `data`.
+    /// Returns the server's working directory; the data root is its `data` subdirectory.
     #[must_use]
     pub fn root(&self) -> &Path {
         &self.root
     }
 
-    /// What it has on the disk now.
+    /// Returns the server's current disk usage.
     #[must_use]
-    pub fn disk(&self) -> Disk {
-        Disk::of(&self.root.join("data"), self.peer.table.as_deref())
+    pub(crate) fn disk(&self) -> DiskUsage {
+        DiskUsage::of(&self.root.join("data"), self.peer.table.as_deref())
     }
 
-    /// Its protocol.
+    /// Returns a client implementation of the server's protocol.
     #[must_use]
-    pub fn wire(&self) -> Box<dyn Wire> {
-        wire::of(self.peer.wire, self.address, self.fanout)
+    pub(crate) fn wire(&self) -> Box<dyn WireProtocol> {
+        wire::protocol_for(self.peer.wire, self.address, self.fanout)
     }
 
-    /// How connections to it are encrypted, if they are.
+    /// Returns the TLS client configuration, if the server uses TLS.
     #[must_use]
-    pub fn tls(&self) -> Option<Arc<ClientConfig>> {
+    pub(crate) fn tls(&self) -> Option<Arc<ClientConfig>> {
         self.tls.clone()
     }
 
-    /// The processes that it consists of now, on this machine.
+    /// Returns the ids of the server's process tree; empty for a remote server.
     #[must_use]
     pub fn processes(&self) -> Vec<u32> {
         match &self.process {
-            Process::Own(child, _) => usage::tree(child.id()),
-            Process::Elsewhere(_) => Vec::new(),
+            ServerProcess::Local(child, _) => usage::tree(child.id()),
+            ServerProcess::Remote(_) => Vec::new(),
         }
     }
 
-    /// CPU time it has used so far; none if it has ended.
+    /// Returns the server's cumulative CPU usage.
     #[must_use]
-    pub fn usage(&self) -> Usage {
+    pub fn usage(&self) -> CpuUsage {
         match &self.process {
-            Process::Own(child, cores) => Usage::of_tree(child.id(), cores),
-            Process::Elsewhere(agent) => agent.ask(&Question::Usage).unwrap_or_default(),
+            ServerProcess::Local(child, cores) => CpuUsage::for_process_tree(child.id(), cores),
+            ServerProcess::Remote(agent) => agent.send_request(&AgentRequest::Usage).unwrap_or_default(),
         }
     }
 
-    /// Memory it holds now.
+    /// Returns the server's current memory usage.
     #[must_use]
-    pub fn memory(&self) -> Memory {
+    pub fn memory(&self) -> MemoryUsage {
         match &self.process {
-            Process::Own(child, _) => Memory::of_tree(child.id()),
-            Process::Elsewhere(agent) => agent.ask(&Question::Memory).unwrap_or_default(),
+            ServerProcess::Local(child, _) => MemoryUsage::for_process_tree(child.id()),
+            ServerProcess::Remote(agent) => agent.send_request(&AgentRequest::Memory).unwrap_or_default(),
         }
     }
 
-    /// Whether it is still running. It ends with its agent.
+    /// Whether the server process is running. A remote server counts as stopped if its agent does not respond.
     pub fn is_running(&mut self) -> bool {
         match &mut self.process {
-            Process::Own(child, _) => matches!(child.try_wait(), Ok(None)),
-            Process::Elsewhere(agent) => agent.ask(&Question::IsRunning).unwrap_or(false),
+            ServerProcess::Local(child, _) => matches!(child.try_wait(), Ok(None)),
+            ServerProcess::Remote(agent) => agent.send_request(&AgentRequest::IsRunning).unwrap_or(false),
         }
     }
 
-    /// The end of what it wrote to its log.
+    /// Returns the last 600 bytes of the server's output, on one line.
     #[must_use]
     pub fn log_tail(&self) -> String {
-        if let Process::Elsewhere(agent) = &self.process {
-            return agent.ask(&Question::LogTail).unwrap_or_else(|error| error.to_string());
+        if let ServerProcess::Remote(agent) = &self.process {
+            return agent.send_request(&AgentRequest::LogTail).unwrap_or_else(|error| error.to_string());
         }
         let text = fs::read(self.root.join("server.log")).unwrap_or_default();
         let tail = &text[text.len().saturating_sub(600)..];
         String::from_utf8_lossy(tail).trim().replace('\n', " | ")
     }
 
-    fn wait_for_greeting(&mut self, request: &StartRequest<'_>) -> Result<(), ServerError> {
+    fn wait_for_greeting(&mut self, request: &ServerStartRequest<'_>) -> Result<(), ServerError> {
         let wire = self.wire();
-        let ask = wire.probe(request.stream);
-        let until = Instant::now() + Duration::from_secs_f64(request.patience_s);
+        let probe_request = wire.probe(request.stream);
+        let until = Instant::now() + Duration::from_secs_f64(request.timeout_s);
         loop {
-            let error = match probe::greet(&*wire, self.address, self.tls.as_ref(), &ask, Duration::from_secs(5)) {
-                Ok(()) => return Ok(()),
-                Err(error) => error.to_string(),
-            };
+            let error =
+                match probe::greet(&*wire, self.address, self.tls.as_ref(), &probe_request, Duration::from_secs(5)) {
+                    Ok(()) => return Ok(()),
+                    Err(error) => error.to_string(),
+                };
             let name = request.name.to_owned();
-            if let Process::Own(child, _) = &mut self.process
+            if let ServerProcess::Local(child, _) = &mut self.process
                 && let Ok(Some(status)) = child.try_wait()
             {
                 return Err(ServerError::Ended { name, status: status.to_string(), log: self.log_tail() });
             }
             if Instant::now() > until {
-                return Err(ServerError::Silent { name, error, log: self.log_tail() });
+                return Err(ServerError::NoGreeting { name, error, log: self.log_tail() });
             }
             std::thread::sleep(Duration::from_micros(500));
         }
     }
 
-    /// Ends it, if it is on this machine. Its root stays until it is dropped.
+    /// Stops a local server with SIGTERM, then SIGKILL after 15 s. Its directory is kept until drop.
     pub fn stop(&mut self) {
-        let Process::Own(child, _) = &mut self.process else { return };
+        let ServerProcess::Local(child, _) = &mut self.process else { return };
         if let Ok(pid) = libc::pid_t::try_from(child.id())
             && matches!(child.try_wait(), Ok(None))
         {
-            // SAFETY: the child has not been waited for, so the id is still its own.
+            // SAFETY: `kill` accesses no memory. The child has not been reaped, so its pid cannot have been reused.
             unsafe { libc::kill(pid, libc::SIGTERM) };
             let until = Instant::now() + Duration::from_secs(15);
             while Instant::now() < until && matches!(child.try_wait(), Ok(None)) {
@@ -325,16 +363,16 @@ impl Server {
     }
 }
 
-impl Drop for Server {
+impl Drop for ServerUnderTest {
     fn drop(&mut self) {
         self.stop();
-        if !self.succeeded && matches!(self.process, Process::Own(..)) {
+        if !self.root_reused && matches!(self.process, ServerProcess::Local(..)) {
             let _ = fs::remove_dir_all(&self.root);
         }
     }
 }
 
-/// An empty folder with room for a log; returns the data folder in it.
+/// Recreates `root` with an empty `data` subdirectory and returns that subdirectory's canonical path.
 pub(super) fn empty_root(root: &Path) -> io::Result<PathBuf> {
     if root.exists() {
         fs::remove_dir_all(root)?;
@@ -344,8 +382,9 @@ pub(super) fn empty_root(root: &Path) -> io::Result<PathBuf> {
     data.canonicalize()
 }
 
-/// Deletes the roots that interrupted runs have left in `data`: folders named after a process that is gone, with a server's files.
-pub fn clear_leftovers(data: &Path) {
+/// Deletes server directories in `data` left by interrupted runs, recognized by their files and the pid of an exited
+/// process in their name.
+pub(crate) fn remove_stale_roots(data: &Path) {
     for entry in fs::read_dir(data).into_iter().flatten().flatten() {
         let pid = entry.file_name().to_str().and_then(|name| name.split_once('-')?.0.parse::<u32>().ok());
         let is_root = ["data", "streams.json", "server.log"].iter().all(|name| entry.path().join(name).exists());

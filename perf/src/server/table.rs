@@ -1,27 +1,27 @@
-//! What a server has on the disk, seen from outside: the log, and an Iceberg table as any reader finds it.
+//! Reads a server's disk usage and Iceberg table state directly from the filesystem.
 
 use std::fs;
 use std::path::Path;
 
 use serde_json::Value;
 
-/// Files and bytes on the disk.
+/// File counts and sizes of a data root and its Iceberg table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Disk {
-    /// Files directly in the data root: the journal, its write-ahead log, the catalog.
+pub(crate) struct DiskUsage {
+    /// Total size of the files directly in the data root: the journal, its WAL and the catalog.
     pub journal_bytes: u64,
-    /// Below `data` of the table.
+    /// Number of files under the table's `data` directory.
     pub data_files: u64,
     pub data_bytes: u64,
-    /// Below `metadata` of the table.
+    /// Number of files under the table's `metadata` directory.
     pub metadata_files: u64,
     pub metadata_bytes: u64,
 }
 
-impl Disk {
-    /// Looks at a data root and the table in it. Files that go away meanwhile are not counted.
+impl DiskUsage {
+    /// Scans a data root and its table. Files deleted during the scan are skipped.
     #[must_use]
-    pub fn of(root: &Path, table: Option<&Path>) -> Self {
+    pub(crate) fn of(root: &Path, table: Option<&Path>) -> Self {
         let mut disk = Self::default();
         for entry in fs::read_dir(root).into_iter().flatten().flatten() {
             if let Ok(metadata) = entry.metadata()
@@ -31,20 +31,20 @@ impl Disk {
             }
         }
         if let Some(table) = table {
-            (disk.data_files, disk.data_bytes) = below(&table.join("data"));
-            (disk.metadata_files, disk.metadata_bytes) = below(&table.join("metadata"));
+            (disk.data_files, disk.data_bytes) = directory_usage(&table.join("data"));
+            (disk.metadata_files, disk.metadata_bytes) = directory_usage(&table.join("metadata"));
         }
         disk
     }
 }
 
-/// Files below a directory, and their bytes.
-fn below(directory: &Path) -> (u64, u64) {
+/// Returns the number and total size of the files under `directory`, recursively.
+fn directory_usage(directory: &Path) -> (u64, u64) {
     let (mut files, mut bytes) = (0, 0);
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         match entry.metadata() {
             Ok(metadata) if metadata.is_dir() => {
-                let (more, longer) = below(&entry.path());
+                let (more, longer) = directory_usage(&entry.path());
                 (files, bytes) = (files + more, bytes + longer);
             }
             Ok(metadata) => (files, bytes) = (files + 1, bytes + metadata.len()),
@@ -54,21 +54,21 @@ fn below(directory: &Path) -> (u64, u64) {
     (files, bytes)
 }
 
-/// The current snapshot of a table.
+/// Row, file and commit counts of an Iceberg table's current snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct TableState {
+pub(crate) struct IcebergTableState {
     pub rows: u64,
     pub files: u64,
-    /// Number of the last commit: how many there were.
+    /// Sequence number of the last commit, which equals the number of commits.
     pub commits: u64,
-    /// Numbers of the commits that replaced files by others with the same rows, of those that the version names.
+    /// Sequence numbers of the retained `replace` (compaction) snapshots.
     pub replaced: Vec<u64>,
 }
 
-impl TableState {
-    /// Reads the version that the hint names; `None` while there is no snapshot.
+impl IcebergTableState {
+    /// Reads the metadata file named by `version-hint.text`. Returns `None` if it is unreadable or has no snapshot.
     #[must_use]
-    pub fn read(table: &Path) -> Option<Self> {
+    pub(crate) fn read(table: &Path) -> Option<Self> {
         let metadata = table.join("metadata");
         let hint = fs::read_to_string(metadata.join("version-hint.text")).ok()?;
         let text = fs::read(metadata.join(format!("{}.metadata.json", hint.trim()))).ok()?;
@@ -93,12 +93,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_table_and_what_it_takes() {
-        let folder = tempfile::tempdir().unwrap();
-        let (root, table) = (folder.path(), folder.path().join("t"));
+    fn reads_table_state_and_disk_usage() {
+        let directory = tempfile::tempdir().unwrap();
+        let (root, table) = (directory.path(), directory.path().join("t"));
         fs::create_dir_all(table.join("data/sealed")).unwrap();
         fs::create_dir_all(table.join("metadata")).unwrap();
-        assert_eq!(TableState::read(&table), None);
+        assert_eq!(IcebergTableState::read(&table), None);
         fs::write(root.join("journal.db"), [0; 100]).unwrap();
         fs::write(table.join("data/sealed/a.parquet"), [0; 10]).unwrap();
         fs::write(table.join("metadata/version-hint.text"), "00002-x\n").unwrap();
@@ -108,8 +108,11 @@ mod tests {
             {"snapshot-id": 7, "sequence-number": 9,
              "summary": {"operation": "replace", "total-records": "20", "total-data-files": "3"}}]}"#;
         fs::write(table.join("metadata/00002-x.metadata.json"), version).unwrap();
-        assert_eq!(TableState::read(&table), Some(TableState { rows: 20, files: 3, commits: 9, replaced: vec![9] }));
-        let disk = Disk::of(root, Some(&table));
+        assert_eq!(
+            IcebergTableState::read(&table),
+            Some(IcebergTableState { rows: 20, files: 3, commits: 9, replaced: vec![9] })
+        );
+        let disk = DiskUsage::of(root, Some(&table));
         assert_eq!((disk.journal_bytes, disk.data_files, disk.data_bytes, disk.metadata_files), (100, 1, 10, 2));
     }
 }

@@ -1,34 +1,42 @@
-//! The protocol of `docs/wire.md` with compressed frames (RFC 7692).
+//! The streamcast WebSocket protocol with permessage-deflate (RFC 7692).
 //!
-//! Compressed frames are counted and not looked into: inflating would be most of what the generator does. So nine of ten
-//! connections offer to take them, and latency and order are those of the tenth.
+//! Compressed frames are counted but not inflated, since inflating would dominate the generator's CPU time. Nine in ten
+//! connections negotiate compression; latency and ordering are checked on the others.
 
 use std::net::SocketAddr;
 
-use super::streamcast::{Streamcast, walk_messages};
-use super::{Ask, Found, Opening, Reply, Request, Sink, Wire, WireError};
-use crate::net::mask::MaskKeys;
+use super::streamcast::{StreamcastProtocol, scan_messages};
+use super::{
+    ConnectRequest, HandshakeStep, MessageSink, PublishReply, PublishRequest, ScannedMessages, WireError, WireProtocol,
+};
+use crate::net::mask::MaskKeyGenerator;
 
-/// Every so many connections one takes frames as they are.
+/// One in this many connections does not negotiate compression.
 const PLAIN_EVERY: u64 = 10;
 
-/// The first byte of a compressed text frame.
+/// First byte of a compressed text frame: FIN, RSV1 and the text opcode.
 const COMPRESSED: u8 = 0xc1;
 
-/// A client of a streamcast server that compresses.
-pub struct Deflated(Streamcast);
+/// Client for the streamcast WebSocket protocol with compression.
+pub(crate) struct StreamcastDeflateProtocol(StreamcastProtocol);
 
-impl Deflated {
-    /// For the server at `address`.
-    pub fn new(address: SocketAddr) -> Self {
-        Self(Streamcast::new(address))
+impl StreamcastDeflateProtocol {
+    /// Creates a client for the server at `address`.
+    pub(crate) fn new(address: SocketAddr) -> Self {
+        Self(StreamcastProtocol::new(address))
     }
 }
 
-impl Wire for Deflated {
-    fn opening(&self, ask: &Ask, number: u64, step: u32, received: &[u8]) -> Result<Opening, WireError> {
-        let mut opening = self.0.opening(ask, number, step, received)?;
-        if let (0, Opening::Next { send, .. }) = (step, &mut opening)
+impl WireProtocol for StreamcastDeflateProtocol {
+    fn opening(
+        &self,
+        request: &ConnectRequest,
+        number: u64,
+        step: u32,
+        received: &[u8],
+    ) -> Result<HandshakeStep, WireError> {
+        let mut opening = self.0.opening(request, number, step, received)?;
+        if let (0, HandshakeStep::Next { send, .. }) = (step, &mut opening)
             && !number.is_multiple_of(PLAIN_EVERY)
         {
             send.truncate(send.len() - 2);
@@ -37,26 +45,26 @@ impl Wire for Deflated {
         Ok(opening)
     }
 
-    fn probe(&self, stream: &str) -> Ask {
+    fn probe(&self, stream: &str) -> ConnectRequest {
         self.0.probe(stream)
     }
 
-    fn messages<'b>(&self, bytes: &'b [u8], sink: &mut Sink<'_>) -> Result<Found<'b>, WireError> {
+    fn messages<'b>(&self, bytes: &'b [u8], sink: &mut MessageSink<'_>) -> Result<ScannedMessages<'b>, WireError> {
         let (mut used, mut messages) = (0, 0);
         loop {
-            let (size, compressed) = walk_compressed(&bytes[used..]);
+            let (size, compressed) = scan_compressed(&bytes[used..]);
             (used, messages) = (used + size, messages + compressed);
             if bytes.get(used).is_none_or(|first| *first == COMPRESSED) {
-                // What cannot be read is in no order.
-                return Ok(Found { used, messages, first: &[], last: &[] });
+                // Compressed payloads are not decoded, so return no first or last message to check.
+                return Ok(ScannedMessages { used, messages, first: &[], last: &[] });
             }
-            let plain = walk_messages(&bytes[used..], sink)?;
+            let plain = scan_messages(&bytes[used..], sink)?;
             if messages == 0 && used + plain.used == bytes.len() {
                 return Ok(plain);
             }
             (used, messages) = (used + plain.used, messages + plain.messages);
             if plain.used == 0 {
-                return Ok(Found { used, messages, first: &[], last: &[] });
+                return Ok(ScannedMessages { used, messages, first: &[], last: &[] });
             }
         }
     }
@@ -65,12 +73,17 @@ impl Wire for Deflated {
         self.0.offset(message)
     }
 
-    fn request(&self, out: &mut Vec<u8>, keys: &mut MaskKeys, request: &Request<'_>) {
+    fn request(&self, out: &mut Vec<u8>, keys: &mut MaskKeyGenerator, request: &PublishRequest<'_>) {
         self.0.request(out, keys, request);
     }
 
-    fn replies(&self, bytes: &[u8], replies: &mut Vec<Reply>, answer: &mut Vec<u8>) -> Result<usize, WireError> {
-        self.0.replies(bytes, replies, answer)
+    fn replies(
+        &self,
+        bytes: &[u8],
+        replies: &mut Vec<PublishReply>,
+        response: &mut Vec<u8>,
+    ) -> Result<usize, WireError> {
+        self.0.replies(bytes, replies, response)
     }
 
     fn filters(&self) -> bool {
@@ -78,8 +91,8 @@ impl Wire for Deflated {
     }
 }
 
-/// Bytes and number of the whole compressed frames at the beginning.
-fn walk_compressed(bytes: &[u8]) -> (usize, u64) {
+/// Returns the total size and the number of complete compressed frames at the start of `bytes`.
+fn scan_compressed(bytes: &[u8]) -> (usize, u64) {
     let (mut at, mut count) = (0, 0);
     while let Some([COMPRESSED, length]) = bytes.get(at..at + 2) {
         let end = match (length, bytes.get(at + 2..at + 4)) {
@@ -100,10 +113,10 @@ mod tests {
     use super::*;
 
     fn found(frames: &[&[u8]]) -> (usize, u64, Vec<u8>) {
-        let wire = Deflated::new("127.0.0.1:1".parse().expect("an address"));
+        let wire = StreamcastDeflateProtocol::new("127.0.0.1:1".parse().expect("an address"));
         let bytes = frames.concat();
-        let (mut left, mut answer) = (1, Vec::new());
-        let mut sink = Sink { left: &mut left, every: 1, sampled: &mut |_| {}, answer: &mut answer };
+        let (mut left, mut response) = (1, Vec::new());
+        let mut sink = MessageSink { left: &mut left, every: 1, sampled: &mut |_| {}, response: &mut response };
         let found = wire.messages(&bytes, &mut sink).expect("frames");
         (found.used, found.messages, found.last.to_vec())
     }
@@ -120,11 +133,11 @@ mod tests {
     }
 
     #[test]
-    fn nine_of_ten_offer_to_take_them() {
-        let wire = Deflated::new("127.0.0.1:1".parse().expect("an address"));
-        let ask = Ask::Subscribe { stream: "r".to_owned(), offset: None, filter: None };
-        let offers = |number| match wire.opening(&ask, number, 0, &[]).expect("a request") {
-            Opening::Next { send, .. } => {
+    fn nine_in_ten_connections_offer_compression() {
+        let wire = StreamcastDeflateProtocol::new("127.0.0.1:1".parse().expect("an address"));
+        let request = ConnectRequest::Subscribe { stream: "r".to_owned(), offset: None, filter: None };
+        let offers = |number| match wire.opening(&request, number, 0, &[]).expect("a request") {
+            HandshakeStep::Next { send, .. } => {
                 assert!(send.ends_with(b"\r\n\r\n"));
                 memchr::memmem::find(&send, b"\r\nSec-WebSocket-Extensions: permessage-deflate\r\n").is_some()
             }

@@ -1,56 +1,67 @@
-//! The batch API of `docs/batches.md`: every request is one atomic batch, answered when it is durable.
+//! Publishing through the HTTP batch API. Each request is one atomic batch and is acknowledged once durable.
 
 use std::io::Write as _;
 use std::net::SocketAddr;
 
 use super::error::excerpt;
-use super::{Ask, Found, Opened, Opening, Reply, Request, Sink, Wire, WireError};
-use crate::net::http::{self, Answer};
-use crate::net::mask::MaskKeys;
+use super::{
+    ConnectRequest, HandshakeInfo, HandshakeStep, MessageSink, PublishReply, PublishRequest, ScannedMessages,
+    WireError, WireProtocol,
+};
+use crate::net::http::{self, HttpResponse};
+use crate::net::mask::MaskKeyGenerator;
 
-/// Columns kept free for the length of a body.
+/// Characters reserved for the `Content-Length` value, which is filled in after the body is written.
 const LENGTH_DIGITS: usize = 10;
 
-/// A client of the batch API.
-pub struct StreamcastHttp {
+/// Publish-only client for the HTTP batch API.
+pub(crate) struct BatchApiProtocol {
     host: String,
 }
 
-impl StreamcastHttp {
-    /// For the server at `address`.
-    pub fn new(address: SocketAddr) -> Self {
+impl BatchApiProtocol {
+    /// Creates a client for the server at `address`.
+    pub(crate) fn new(address: SocketAddr) -> Self {
         Self { host: address.to_string() }
     }
 }
 
-impl Wire for StreamcastHttp {
-    fn opening(&self, ask: &Ask, _: u64, step: u32, received: &[u8]) -> Result<Opening, WireError> {
-        match (ask, step) {
-            // A request needs nothing before it.
-            (Ask::Publish { .. }, _) => Ok(Opening::Ready { used: 0, opened: Opened::default() }),
-            (Ask::Subscribe { stream, .. }, 0) => {
-                let send = format!("GET /v1/streams/{stream} HTTP/1.1\r\nHost: {}\r\n\r\n", self.host).into_bytes();
-                Ok(Opening::Next { used: 0, send })
+impl WireProtocol for BatchApiProtocol {
+    fn opening(
+        &self,
+        request: &ConnectRequest,
+        _: u64,
+        step: u32,
+        received: &[u8],
+    ) -> Result<HandshakeStep, WireError> {
+        match (request, step) {
+            // An HTTP publisher needs no handshake.
+            (ConnectRequest::Publish { .. }, _) => {
+                Ok(HandshakeStep::Ready { used: 0, opened: HandshakeInfo::default() })
             }
-            (Ask::Subscribe { .. }, _) => match http::answer(received)? {
-                None => Ok(Opening::Wait),
-                Some(answer) if answer.head.status == 200 => {
-                    Ok(Opening::Ready { used: answer.size, opened: Opened::default() })
+            (ConnectRequest::Subscribe { stream, .. }, 0) => {
+                let send = format!("GET /v1/streams/{stream} HTTP/1.1\r\nHost: {}\r\n\r\n", self.host).into_bytes();
+                Ok(HandshakeStep::Next { used: 0, send })
+            }
+            (ConnectRequest::Subscribe { .. }, _) => match http::response(received)? {
+                None => Ok(HandshakeStep::Wait),
+                Some(response) if response.head.status == 200 => {
+                    Ok(HandshakeStep::Ready { used: response.size, opened: HandshakeInfo::default() })
                 }
                 Some(_) => Err(WireError::Refused(excerpt(received))),
             },
         }
     }
 
-    fn messages<'b>(&self, bytes: &'b [u8], _: &mut Sink<'_>) -> Result<Found<'b>, WireError> {
+    fn messages<'b>(&self, bytes: &'b [u8], _: &mut MessageSink<'_>) -> Result<ScannedMessages<'b>, WireError> {
         if bytes.is_empty() {
-            return Ok(Found::default());
+            return Ok(ScannedMessages::default());
         }
-        Err(WireError::Protocol("something unasked: this client only publishes over HTTP".into()))
+        Err(WireError::Protocol("unexpected data: the HTTP client only publishes".into()))
     }
 
-    fn request(&self, out: &mut Vec<u8>, _: &mut MaskKeys, request: &Request<'_>) {
-        // Into memory: it cannot fail.
+    fn request(&self, out: &mut Vec<u8>, _: &mut MaskKeyGenerator, request: &PublishRequest<'_>) {
+        // Writing to a `Vec` cannot fail.
         let _ = write!(
             out,
             "POST /v1/streams/{}/entries HTTP/1.1\r\nHost: {}\r\nContent-Type: application/json\r\nContent-Length: ",
@@ -77,11 +88,11 @@ impl Wire for StreamcastHttp {
         out[length_at..length_at + digits.len()].copy_from_slice(digits);
     }
 
-    fn replies(&self, bytes: &[u8], replies: &mut Vec<Reply>, _: &mut Vec<u8>) -> Result<usize, WireError> {
+    fn replies(&self, bytes: &[u8], replies: &mut Vec<PublishReply>, _: &mut Vec<u8>) -> Result<usize, WireError> {
         let mut used = 0;
-        while let Some(answer) = http::answer(&bytes[used..])? {
-            replies.push(reply(&answer, &bytes[used..]));
-            used += answer.size;
+        while let Some(response) = http::response(&bytes[used..])? {
+            replies.push(reply(&response, &bytes[used..]));
+            used += response.size;
         }
         Ok(used)
     }
@@ -91,11 +102,11 @@ impl Wire for StreamcastHttp {
     }
 }
 
-/// What an HTTP answer, with which `bytes` begin, says to a publisher.
-pub(super) fn reply(answer: &Answer<'_>, bytes: &[u8]) -> Reply {
-    match answer.head.status {
-        200..300 => Reply::Ok,
-        _ => Reply::Refused(excerpt(&bytes[..answer.size])),
+/// Maps an HTTP response to a publish reply. `bytes` must start with the raw response, which is quoted on failure.
+pub(super) fn reply(response: &HttpResponse<'_>, bytes: &[u8]) -> PublishReply {
+    match response.head.status {
+        200..300 => PublishReply::Ok,
+        _ => PublishReply::Refused(excerpt(&bytes[..response.size])),
     }
 }
 
@@ -107,14 +118,18 @@ mod tests {
     fn request(rows: u32, seq: Option<u64>) -> Vec<u8> {
         let writer = RowWriter::new(&trade()).unwrap();
         let stream = "trades";
-        let request = Request { stream, writer: &writer, first_index: 5, rows, due_ns: 7, seq, connection: 3 };
+        let request = PublishRequest { stream, writer: &writer, first_index: 5, rows, due_ns: 7, seq, connection: 3 };
         let mut out = Vec::new();
-        StreamcastHttp::new("127.0.0.1:1".parse().unwrap()).request(&mut out, &mut MaskKeys::new(1), &request);
+        BatchApiProtocol::new("127.0.0.1:1".parse().unwrap()).request(
+            &mut out,
+            &mut MaskKeyGenerator::new(1),
+            &request,
+        );
         out
     }
 
     #[test]
-    fn a_request_is_a_batch_of_its_own() {
+    fn each_request_is_one_batch() {
         for (rows, seq) in [(1, None), (3, Some(9))] {
             let bytes = request(rows, seq);
             let text = String::from_utf8(bytes).unwrap();
@@ -131,18 +146,18 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_replies_and_a_stream_that_is_there_is_a_greeting() {
-        let wire = StreamcastHttp::new("127.0.0.1:1".parse().unwrap());
+    fn parses_publish_replies_and_probe_responses() {
+        let wire = BatchApiProtocol::new("127.0.0.1:1".parse().unwrap());
         let bytes =
             b"HTTP/1.1 201 Created\r\ncontent-length: 2\r\n\r\n{}HTTP/1.1 429 No\r\ncontent-length: 1\r\n\r\nxHTTP/1";
         let mut replies = Vec::new();
         assert_eq!(wire.replies(bytes, &mut replies, &mut Vec::new()).unwrap(), bytes.len() - 6);
-        assert_eq!(replies[0], Reply::Ok);
-        assert!(matches!(&replies[1], Reply::Refused(text) if text.contains("429")), "{replies:?}");
-        let ask = wire.probe("trades");
-        assert!(matches!(wire.opening(&ask, 0, 0, b""), Ok(Opening::Next { .. })));
-        assert!(matches!(wire.opening(&ask, 0, 1, b"HTTP/1.1 200 OK\r\n"), Ok(Opening::Wait)));
-        assert!(matches!(wire.opening(&ask, 0, 1, b"HTTP/1.1 200 OK\r\n\r\n"), Ok(Opening::Ready { .. })));
-        assert!(matches!(wire.opening(&ask, 0, 1, b"HTTP/1.1 404 No\r\n\r\n"), Err(WireError::Refused(_))));
+        assert_eq!(replies[0], PublishReply::Ok);
+        assert!(matches!(&replies[1], PublishReply::Refused(text) if text.contains("429")), "{replies:?}");
+        let request = wire.probe("trades");
+        assert!(matches!(wire.opening(&request, 0, 0, b""), Ok(HandshakeStep::Next { .. })));
+        assert!(matches!(wire.opening(&request, 0, 1, b"HTTP/1.1 200 OK\r\n"), Ok(HandshakeStep::Wait)));
+        assert!(matches!(wire.opening(&request, 0, 1, b"HTTP/1.1 200 OK\r\n\r\n"), Ok(HandshakeStep::Ready { .. })));
+        assert!(matches!(wire.opening(&request, 0, 1, b"HTTP/1.1 404 No\r\n\r\n"), Err(WireError::Refused(_))));
     }
 }

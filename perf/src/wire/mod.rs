@@ -1,6 +1,7 @@
-//! How to talk to each kind of server: connect, read messages in place, publish, read acknowledgements.
+//! Client protocol implementations for each supported server: handshake, message parsing, publishing and
+//! acknowledgements.
 
-mod deflated;
+mod deflate;
 mod error;
 mod http;
 mod nats;
@@ -10,4 +11,7 @@ mod redis;
 mod streamcast;
 
 pub use error::WireError;
-pub use protocol::*;
+pub(crate) use protocol::{
+    ConnectRequest, HandshakeInfo, HandshakeStep, MessageSink, ProtocolKind, PublishReply, PublishRequest,
+    ScannedMessages, WireProtocol, protocol_for,
+};

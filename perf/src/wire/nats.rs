@@ -1,5 +1,4 @@
-//! NATS: core (nothing is stored) and JetStream (stored, and synced when the server is told so, before the
-//! acknowledgement and before anybody sees it).
+//! Client for core NATS (no persistence) and JetStream (persisted, and synced if the server is so configured).
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -8,41 +7,44 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use super::error::excerpt;
-use super::{Ask, Found, Opened, Opening, Reply, Request, Sink, Wire, WireError};
-use crate::net::mask::MaskKeys;
+use super::{
+    ConnectRequest, HandshakeInfo, HandshakeStep, MessageSink, PublishReply, PublishRequest, ScannedMessages,
+    WireError, WireProtocol,
+};
+use crate::net::mask::MaskKeyGenerator;
 
-/// How rows are kept and how they reach subscribers.
+/// How NATS stores rows and delivers them to subscribers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Store {
-    /// Not kept.
+enum NatsDeliveryMode {
+    /// Core NATS: rows are not stored.
     None,
-    /// Kept in a stream; each subscriber is a push consumer of it.
+    /// JetStream with one push consumer per subscriber.
     Consumers,
-    /// Kept in a stream that republishes what it has stored to plain subscribers.
+    /// JetStream republishing each stored row to core NATS subscribers.
     Republish,
 }
 
-/// A client of a NATS server.
-pub struct Nats {
-    store: Store,
+/// Client for the NATS text protocol.
+pub(crate) struct NatsProtocol {
+    store: NatsDeliveryMode,
 }
 
 const CONNECT: &str = "CONNECT {\"verbose\":false,\"pedantic\":false,\"headers\":true,\"no_responders\":false}\r\n";
 
-impl Nats {
-    /// Plain publish and subscribe.
-    pub fn core() -> Self {
-        Self { store: Store::None }
+impl NatsProtocol {
+    /// Creates a client for core NATS publish and subscribe.
+    pub(crate) fn core() -> Self {
+        Self { store: NatsDeliveryMode::None }
     }
 
-    /// A stored stream with a push consumer a subscriber.
-    pub fn jetstream() -> Self {
-        Self { store: Store::Consumers }
+    /// Creates a JetStream client that uses one push consumer per subscriber.
+    pub(crate) fn jetstream() -> Self {
+        Self { store: NatsDeliveryMode::Consumers }
     }
 
-    /// A stored stream that republishes to plain subscribers.
-    pub fn republish() -> Self {
-        Self { store: Store::Republish }
+    /// Creates a JetStream client whose stream republishes to core NATS subscribers.
+    pub(crate) fn republish() -> Self {
+        Self { store: NatsDeliveryMode::Republish }
     }
 
     fn subscribe(
@@ -52,11 +54,11 @@ impl Nats {
         number: u64,
         step: u32,
         received: &[u8],
-    ) -> Result<Opening, WireError> {
-        let consumer = self.store == Store::Consumers || offset.is_some();
+    ) -> Result<HandshakeStep, WireError> {
+        let consumer = self.store == NatsDeliveryMode::Consumers || offset.is_some();
         match (consumer, step) {
             (false, 0) => {
-                let subject = if self.store == Store::None { stream.to_owned() } else { live(stream) };
+                let subject = if self.store == NatsDeliveryMode::None { stream.to_owned() } else { live(stream) };
                 next(format!("{CONNECT}SUB {subject} 1\r\nPING\r\n"))
             }
             (false, _) => until_pong(received),
@@ -68,18 +70,20 @@ impl Nats {
                     inbox = inbox(number)
                 ))
             }
-            (true, 1) => match api_answer(received)? {
-                Some(used) => Ok(Opening::Next { used, send: format!("SUB deliver.{number} 1\r\n").into_bytes() }),
-                None => Ok(Opening::Wait),
+            (true, 1) => match parse_api_response(received)? {
+                Some(used) => {
+                    Ok(HandshakeStep::Next { used, send: format!("SUB deliver.{number} 1\r\n").into_bytes() })
+                }
+                None => Ok(HandshakeStep::Wait),
             },
-            // The consumer counts from its creation, so nothing is missed before the subscription arrives.
-            (true, _) => Ok(Opening::Ready { used: 0, opened: Opened::default() }),
+            // The consumer tracks messages from its creation, so none is lost before the SUB reaches the server.
+            (true, _) => Ok(HandshakeStep::Ready { used: 0, opened: HandshakeInfo::default() }),
         }
     }
 }
 
-fn next(send: String) -> Result<Opening, WireError> {
-    Ok(Opening::Next { used: 0, send: send.into_bytes() })
+fn next(send: String) -> Result<HandshakeStep, WireError> {
+    Ok(HandshakeStep::Next { used: 0, send: send.into_bytes() })
 }
 
 fn inbox(number: u64) -> String {
@@ -110,25 +114,35 @@ fn consumer_config(stream: &str, offset: Option<u64>, number: u64) -> Value {
     json!({ "stream_name": stream, "config": config })
 }
 
-impl Wire for Nats {
-    fn opening(&self, ask: &Ask, number: u64, step: u32, received: &[u8]) -> Result<Opening, WireError> {
-        match (ask, step) {
-            (Ask::Subscribe { filter: Some(_), .. }, _) => Err(WireError::Refused("nats has no filter".into())),
-            (Ask::Subscribe { offset: Some(_), .. }, _) if self.store == Store::None => {
+impl WireProtocol for NatsProtocol {
+    fn opening(
+        &self,
+        request: &ConnectRequest,
+        number: u64,
+        step: u32,
+        received: &[u8],
+    ) -> Result<HandshakeStep, WireError> {
+        match (request, step) {
+            (ConnectRequest::Subscribe { filter: Some(_), .. }, _) => {
+                Err(WireError::Refused("nats has no filter".into()))
+            }
+            (ConnectRequest::Subscribe { offset: Some(_), .. }, _) if self.store == NatsDeliveryMode::None => {
                 Err(WireError::Refused("core nats has no replay".into()))
             }
-            (Ask::Subscribe { stream, offset, .. }, _) => self.subscribe(stream, *offset, number, step, received),
-            (Ask::Publish { .. }, 0) => next(format!("{CONNECT}SUB {} 2\r\nPING\r\n", inbox(number))),
-            (Ask::Publish { .. }, _) => until_pong(received),
+            (ConnectRequest::Subscribe { stream, offset, .. }, _) => {
+                self.subscribe(stream, *offset, number, step, received)
+            }
+            (ConnectRequest::Publish { .. }, 0) => next(format!("{CONNECT}SUB {} 2\r\nPING\r\n", inbox(number))),
+            (ConnectRequest::Publish { .. }, _) => until_pong(received),
         }
     }
 
-    fn messages<'b>(&self, bytes: &'b [u8], sink: &mut Sink<'_>) -> Result<Found<'b>, WireError> {
-        let mut found = Found::default();
-        while let Some(part) = part(&bytes[found.used..])? {
-            found.used += part.used;
-            match part.what {
-                What::Message(message) => {
+    fn messages<'b>(&self, bytes: &'b [u8], sink: &mut MessageSink<'_>) -> Result<ScannedMessages<'b>, WireError> {
+        let mut found = ScannedMessages::default();
+        while let Some(parse_operation) = parse_operation(&bytes[found.used..])? {
+            found.used += parse_operation.used;
+            match parse_operation.operation {
+                NatsOperation::Message(message) => {
                     if found.messages == 0 {
                         found.first = message;
                     }
@@ -140,14 +154,14 @@ impl Wire for Nats {
                         (sink.sampled)(message);
                     }
                 }
-                What::Ping => sink.answer.extend_from_slice(b"PONG\r\n"),
-                What::Pong | What::Other => {}
+                NatsOperation::Ping => sink.response.extend_from_slice(b"PONG\r\n"),
+                NatsOperation::Pong | NatsOperation::Other => {}
             }
         }
         Ok(found)
     }
 
-    fn request(&self, out: &mut Vec<u8>, _: &mut MaskKeys, request: &Request<'_>) {
+    fn request(&self, out: &mut Vec<u8>, _: &mut MaskKeyGenerator, request: &PublishRequest<'_>) {
         let mut row = Vec::with_capacity(128);
         let mut digits = itoa::Buffer::new();
         for at in 0..u64::from(request.rows) {
@@ -155,7 +169,7 @@ impl Wire for Nats {
             request.writer.write(&mut row, request.first_index + at, request.due_ns);
             out.extend_from_slice(b"PUB ");
             out.extend_from_slice(request.stream.as_bytes());
-            if self.store != Store::None {
+            if self.store != NatsDeliveryMode::None {
                 out.extend_from_slice(b" _INBOX.perf.");
                 out.extend_from_slice(digits.format(request.connection).as_bytes());
             }
@@ -165,41 +179,46 @@ impl Wire for Nats {
             out.extend_from_slice(&row);
             out.extend_from_slice(b"\r\n");
         }
-        if self.store == Store::None {
+        if self.store == NatsDeliveryMode::None {
             out.extend_from_slice(b"PING\r\n");
         }
     }
 
     fn replies_per_request(&self, rows: u32) -> u32 {
-        if self.store == Store::None { 1 } else { rows }
+        if self.store == NatsDeliveryMode::None { 1 } else { rows }
     }
 
-    fn replies(&self, bytes: &[u8], replies: &mut Vec<Reply>, answer: &mut Vec<u8>) -> Result<usize, WireError> {
+    fn replies(
+        &self,
+        bytes: &[u8],
+        replies: &mut Vec<PublishReply>,
+        response: &mut Vec<u8>,
+    ) -> Result<usize, WireError> {
         let mut used = 0;
-        while let Some(part) = part(&bytes[used..])? {
-            used += part.used;
-            match part.what {
-                What::Message(message) if memchr::memmem::find(message, b"\"error\"").is_some() => {
-                    replies.push(Reply::Refused(excerpt(message)));
+        while let Some(parse_operation) = parse_operation(&bytes[used..])? {
+            used += parse_operation.used;
+            match parse_operation.operation {
+                NatsOperation::Message(message) if memchr::memmem::find(message, b"\"error\"").is_some() => {
+                    replies.push(PublishReply::Refused(excerpt(message)));
                 }
-                What::Message(_) => replies.push(Reply::Ok),
-                What::Pong if self.store == Store::None => replies.push(Reply::Ok),
-                What::Ping => answer.extend_from_slice(b"PONG\r\n"),
-                What::Pong | What::Other => {}
+                NatsOperation::Message(_) => replies.push(PublishReply::Ok),
+                NatsOperation::Pong if self.store == NatsDeliveryMode::None => replies.push(PublishReply::Ok),
+                NatsOperation::Ping => response.extend_from_slice(b"PONG\r\n"),
+                NatsOperation::Pong | NatsOperation::Other => {}
             }
         }
         Ok(used)
     }
 
     fn prepare(&self, address: SocketAddr, stream: &str) -> Result<(), WireError> {
-        if self.store == Store::None {
+        if self.store == NatsDeliveryMode::None {
             return Ok(());
         }
         let mut config = json!({
             "name": stream, "subjects": [stream], "storage": "file", "num_replicas": 1,
             "retention": "limits", "discard": "old", "max_consumers": 1_000_000, "max_msgs": -1, "max_bytes": -1,
         });
-        if self.store == Store::Republish {
+        if self.store == NatsDeliveryMode::Republish {
             config["republish"] = json!({ "src": stream, "dest": live(stream) });
         }
         let config = config.to_string();
@@ -212,7 +231,7 @@ impl Wire for Nats {
             "{CONNECT}SUB {inbox} 2\r\nPUB $JS.API.STREAM.CREATE.{stream} {inbox} {length}\r\n{config}\r\n"
         )?;
         let mut received = Vec::new();
-        while api_answer(&received)?.is_none() {
+        while parse_api_response(&received)?.is_none() {
             let mut chunk = [0; 4096];
             match socket.read(&mut chunk)? {
                 0 => return Err(WireError::Ended),
@@ -222,50 +241,51 @@ impl Wire for Nats {
         Ok(())
     }
 
-    /// A consumer needs the stream, which is created later.
-    fn probe(&self, stream: &str) -> Ask {
-        Ask::Publish { stream: stream.to_owned(), publisher: None }
+    /// Probes as a publisher, because a consumer needs the JetStream stream, which is created after the probe.
+    fn probe(&self, stream: &str) -> ConnectRequest {
+        ConnectRequest::Publish { stream: stream.to_owned(), publisher: None }
     }
 
     fn replays(&self) -> bool {
-        self.store != Store::None
+        self.store != NatsDeliveryMode::None
     }
 }
 
-enum What<'b> {
+enum NatsOperation<'b> {
     Message(&'b [u8]),
     Ping,
     Pong,
     Other,
 }
 
-struct Part<'b> {
-    what: What<'b>,
+struct ParsedNatsOperation<'b> {
+    operation: NatsOperation<'b>,
     used: usize,
 }
 
-/// The protocol line that `bytes` begin with, its payload included.
-fn part(bytes: &[u8]) -> Result<Option<Part<'_>>, WireError> {
+/// Parses the NATS operation at the start of `bytes`, including its payload; `None` if it is incomplete.
+fn parse_operation(bytes: &[u8]) -> Result<Option<ParsedNatsOperation<'_>>, WireError> {
     let Some(end) = memchr::memchr(b'\n', bytes) else { return Ok(None) };
     let line = &bytes[..end];
     let used = end + 1;
-    let simple = |what| Ok(Some(Part { what, used }));
+    let simple = |operation| Ok(Some(ParsedNatsOperation { operation, used }));
     match line {
         [b'M', b'S', b'G', ..] | [b'H', b'M', b'S', b'G', ..] => {
             let length = last_number(line).ok_or_else(|| WireError::Protocol(excerpt(line)))?;
             let stop = used.saturating_add(length);
             let whole = bytes.get(used..stop.saturating_add(2));
-            Ok(whole.map(|_| Part { what: What::Message(&bytes[used..stop]), used: stop + 2 }))
+            Ok(whole
+                .map(|_| ParsedNatsOperation { operation: NatsOperation::Message(&bytes[used..stop]), used: stop + 2 }))
         }
-        [b'P', b'I', b'N', b'G', ..] => simple(What::Ping),
-        [b'P', b'O', b'N', b'G', ..] => simple(What::Pong),
+        [b'P', b'I', b'N', b'G', ..] => simple(NatsOperation::Ping),
+        [b'P', b'O', b'N', b'G', ..] => simple(NatsOperation::Pong),
         [b'-', b'E', b'R', b'R', ..] => Err(WireError::Refused(excerpt(line))),
-        [b'+', ..] | [b'I', b'N', b'F', b'O', ..] => simple(What::Other),
+        [b'+', ..] | [b'I', b'N', b'F', b'O', ..] => simple(NatsOperation::Other),
         _ => Err(WireError::Protocol(excerpt(line))),
     }
 }
 
-/// The number at the end of a line that still has its carriage return.
+/// Parses the last space-separated number of a line that ends with a carriage return.
 fn last_number(line: &[u8]) -> Option<usize> {
     let mut value = 0usize;
     let mut scale = 1usize;
@@ -282,25 +302,26 @@ fn last_number(line: &[u8]) -> Option<usize> {
     None
 }
 
-fn until_pong(received: &[u8]) -> Result<Opening, WireError> {
+fn until_pong(received: &[u8]) -> Result<HandshakeStep, WireError> {
     let mut used = 0;
-    while let Some(part) = part(&received[used..])? {
-        used += part.used;
-        if matches!(part.what, What::Pong) {
-            return Ok(Opening::Ready { used, opened: Opened::default() });
+    while let Some(parse_operation) = parse_operation(&received[used..])? {
+        used += parse_operation.used;
+        if matches!(parse_operation.operation, NatsOperation::Pong) {
+            return Ok(HandshakeStep::Ready { used, opened: HandshakeInfo::default() });
         }
     }
-    Ok(Opening::Wait)
+    Ok(HandshakeStep::Wait)
 }
 
-/// Where the first message ends, which must be an API's answer without an error.
-fn api_answer(received: &[u8]) -> Result<Option<usize>, WireError> {
+/// Returns the offset just past the first message, which must be a successful JetStream API response; `None` if it is
+/// incomplete.
+fn parse_api_response(received: &[u8]) -> Result<Option<usize>, WireError> {
     let mut used = 0;
-    while let Some(part) = part(&received[used..])? {
-        used += part.used;
-        if let What::Message(message) = part.what {
-            let answer: Value = serde_json::from_slice(message).unwrap_or_default();
-            return match answer.get("error") {
+    while let Some(parse_operation) = parse_operation(&received[used..])? {
+        used += parse_operation.used;
+        if let NatsOperation::Message(message) = parse_operation.operation {
+            let response: Value = serde_json::from_slice(message).unwrap_or_default();
+            return match response.get("error") {
                 None => Ok(Some(used)),
                 Some(error) => Err(WireError::Refused(excerpt(error.to_string().as_bytes()))),
             };
@@ -314,52 +335,60 @@ mod tests {
     use super::*;
     use crate::row::{RowWriter, trade};
 
-    fn walk<'b>(bytes: &'b [u8], answer: &mut Vec<u8>) -> Result<Found<'b>, WireError> {
+    fn scan<'b>(bytes: &'b [u8], response: &mut Vec<u8>) -> Result<ScannedMessages<'b>, WireError> {
         let mut sampled = |_: &[u8]| {};
         let mut left = 1;
-        Nats::core().messages(bytes, &mut Sink { left: &mut left, every: 1, sampled: &mut sampled, answer })
+        NatsProtocol::core()
+            .messages(bytes, &mut MessageSink { left: &mut left, every: 1, sampled: &mut sampled, response })
     }
 
     #[test]
     fn messages_with_and_without_headers() {
         let bytes =
             b"INFO {}\r\nMSG t 1 3\r\nabc\r\nHMSG t 1 re.ply 12 15\r\nNATS/1.0\r\n\r\nxyz\r\nPING\r\nMSG t 1 9\r\ncut";
-        let mut answer = Vec::new();
-        let found = walk(bytes, &mut answer).unwrap();
+        let mut response = Vec::new();
+        let found = scan(bytes, &mut response).unwrap();
         assert_eq!(found.messages, 2);
         assert_eq!(found.first, b"abc");
         assert!(found.last.ends_with(b"xyz"));
         assert_eq!(&bytes[found.used..], b"MSG t 1 9\r\ncut");
-        assert_eq!(answer, b"PONG\r\n");
-        assert!(walk(b"-ERR 'Slow Consumer'\r\n", &mut answer).is_err());
-        assert!(walk(b"MSG t 1 x\r\n", &mut answer).is_err());
-        assert!(walk(b"HTTP/1.1 400\r\n", &mut answer).is_err());
+        assert_eq!(response, b"PONG\r\n");
+        assert!(scan(b"-ERR 'Slow Consumer'\r\n", &mut response).is_err());
+        assert!(scan(b"MSG t 1 x\r\n", &mut response).is_err());
+        assert!(scan(b"HTTP/1.1 400\r\n", &mut response).is_err());
     }
 
     #[test]
     fn requests_carry_the_reply_subject_of_their_connection() {
         let writer = RowWriter::new(&trade()).unwrap();
-        let request =
-            Request { stream: "t", writer: &writer, first_index: 0, rows: 2, due_ns: 1, seq: None, connection: 7 };
-        let text = |nats: Nats| {
+        let request = PublishRequest {
+            stream: "t",
+            writer: &writer,
+            first_index: 0,
+            rows: 2,
+            due_ns: 1,
+            seq: None,
+            connection: 7,
+        };
+        let text = |nats: NatsProtocol| {
             let mut out = Vec::new();
-            nats.request(&mut out, &mut MaskKeys::new(1), &request);
+            nats.request(&mut out, &mut MaskKeyGenerator::new(1), &request);
             (String::from_utf8(out).unwrap(), nats.replies_per_request(2))
         };
-        let (stored, replies) = text(Nats::jetstream());
+        let (stored, replies) = text(NatsProtocol::jetstream());
         assert!(stored.starts_with("PUB t _INBOX.perf.7 "));
         assert_eq!((stored.matches("PUB t ").count(), replies), (2, 2));
-        let (core, replies) = text(Nats::core());
+        let (core, replies) = text(NatsProtocol::core());
         assert!(core.ends_with("\r\nPING\r\n"));
         assert_eq!(replies, 1);
     }
 
     #[test]
-    fn api_errors_are_told() {
+    fn api_errors_are_reported() {
         let ok = b"+OK\r\nMSG _INBOX.perf.1 2 13\r\n{\"type\":\"ok\"}\r\n";
-        assert_eq!(api_answer(ok).unwrap(), Some(ok.len()));
-        assert_eq!(api_answer(&ok[..20]).unwrap(), None);
+        assert_eq!(parse_api_response(ok).unwrap(), Some(ok.len()));
+        assert_eq!(parse_api_response(&ok[..20]).unwrap(), None);
         let error = b"MSG i 2 30\r\n{\"error\":{\"description\":\"no\"}}\r\n";
-        assert!(api_answer(error).unwrap_err().to_string().contains("no"));
+        assert!(parse_api_response(error).unwrap_err().to_string().contains("no"));
     }
 }

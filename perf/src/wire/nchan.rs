@@ -1,50 +1,64 @@
-//! Nchan, the fan-out module of nginx: subscribers on WebSockets, publishers by HTTP POST on a kept connection.
+//! Client for Nchan, the nginx pub/sub module: WebSocket subscribers, and publishers that POST on a keep-alive
+//! connection.
 
 use std::net::SocketAddr;
 
 use super::error::excerpt;
 use super::http::reply;
-use super::streamcast::walk_messages;
-use super::{Ask, Found, Opened, Opening, Reply, Request, Sink, Wire, WireError};
+use super::streamcast::scan_messages;
+use super::{
+    ConnectRequest, HandshakeInfo, HandshakeStep, MessageSink, PublishReply, PublishRequest, ScannedMessages,
+    WireError, WireProtocol,
+};
 use crate::net::http;
-use crate::net::mask::MaskKeys;
-use crate::net::websocket::{self, Upgrade};
+use crate::net::mask::MaskKeyGenerator;
+use crate::net::websocket::{self, UpgradeResponse};
 
-/// A client of nginx with `/sub/NAME` and `/pub/NAME` locations.
-pub struct Nchan {
+/// Client for an Nchan server with `/sub/NAME` and `/pub/NAME` locations.
+pub(crate) struct NchanProtocol {
     host: String,
 }
 
-impl Nchan {
-    /// For the server at `address`.
-    pub fn new(address: SocketAddr) -> Self {
+impl NchanProtocol {
+    /// Creates a client for the server at `address`.
+    pub(crate) fn new(address: SocketAddr) -> Self {
         Self { host: address.to_string() }
     }
 }
 
-impl Wire for Nchan {
-    fn opening(&self, ask: &Ask, _: u64, step: u32, received: &[u8]) -> Result<Opening, WireError> {
-        match (ask, step) {
-            (Ask::Subscribe { offset: Some(_), .. } | Ask::Subscribe { filter: Some(_), .. }, _) => {
-                Err(WireError::Refused("this client has no replay and no filter for nchan".into()))
-            }
-            (Ask::Subscribe { stream, .. }, 0) => {
-                Ok(Opening::Next { used: 0, send: websocket::upgrade_request(&self.host, &format!("/sub/{stream}")) })
-            }
-            (Ask::Subscribe { .. }, _) => match websocket::upgrade_answer(received) {
-                Upgrade::Waiting => Ok(Opening::Wait),
-                Upgrade::Done(used) => Ok(Opening::Ready { used, opened: Opened::default() }),
-                Upgrade::Refused(line) => Err(WireError::Refused(excerpt(line))),
+impl WireProtocol for NchanProtocol {
+    fn opening(
+        &self,
+        request: &ConnectRequest,
+        _: u64,
+        step: u32,
+        received: &[u8],
+    ) -> Result<HandshakeStep, WireError> {
+        match (request, step) {
+            (
+                ConnectRequest::Subscribe { offset: Some(_), .. } | ConnectRequest::Subscribe { filter: Some(_), .. },
+                _,
+            ) => Err(WireError::Refused("the generator supports neither replay nor filters for nchan".into())),
+            (ConnectRequest::Subscribe { stream, .. }, 0) => Ok(HandshakeStep::Next {
+                used: 0,
+                send: websocket::upgrade_request(&self.host, &format!("/sub/{stream}")),
+            }),
+            (ConnectRequest::Subscribe { .. }, _) => match websocket::parse_upgrade_response(received) {
+                UpgradeResponse::Waiting => Ok(HandshakeStep::Wait),
+                UpgradeResponse::Done(used) => Ok(HandshakeStep::Ready { used, opened: HandshakeInfo::default() }),
+                UpgradeResponse::Refused(line) => Err(WireError::Refused(excerpt(line))),
             },
-            (Ask::Publish { .. }, _) => Ok(Opening::Ready { used: 0, opened: Opened::default() }),
+            (ConnectRequest::Publish { .. }, _) => {
+                Ok(HandshakeStep::Ready { used: 0, opened: HandshakeInfo::default() })
+            }
         }
     }
 
-    fn messages<'b>(&self, bytes: &'b [u8], sink: &mut Sink<'_>) -> Result<Found<'b>, WireError> {
-        walk_messages(bytes, sink)
+    fn messages<'b>(&self, bytes: &'b [u8], sink: &mut MessageSink<'_>) -> Result<ScannedMessages<'b>, WireError> {
+        scan_messages(bytes, sink)
     }
 
-    fn request(&self, out: &mut Vec<u8>, _: &mut MaskKeys, request: &Request<'_>) {
+    fn request(&self, out: &mut Vec<u8>, _: &mut MaskKeyGenerator, request: &PublishRequest<'_>) {
         let mut row = Vec::with_capacity(128);
         for at in 0..u64::from(request.rows) {
             row.clear();
@@ -64,11 +78,11 @@ impl Wire for Nchan {
         rows
     }
 
-    fn replies(&self, bytes: &[u8], replies: &mut Vec<Reply>, _: &mut Vec<u8>) -> Result<usize, WireError> {
+    fn replies(&self, bytes: &[u8], replies: &mut Vec<PublishReply>, _: &mut Vec<u8>) -> Result<usize, WireError> {
         let mut used = 0;
-        while let Some(answer) = http::answer(&bytes[used..])? {
-            replies.push(reply(&answer, &bytes[used..]));
-            used += answer.size;
+        while let Some(response) = http::response(&bytes[used..])? {
+            replies.push(reply(&response, &bytes[used..]));
+            used += response.size;
         }
         Ok(used)
     }
@@ -83,14 +97,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_with_and_without_a_body() {
+    fn parses_responses_with_and_without_a_body() {
         let bytes = b"HTTP/1.1 202 Accepted\r\nContent-Length: 2\r\n\r\nokHTTP/1.1 403 No\r\n\r\nHTTP/1.1 2";
-        let nchan = Nchan::new("127.0.0.1:1".parse().unwrap());
+        let nchan = NchanProtocol::new("127.0.0.1:1".parse().unwrap());
         let mut replies = Vec::new();
         let used = nchan.replies(bytes, &mut replies, &mut Vec::new()).unwrap();
         assert_eq!(&bytes[used..], b"HTTP/1.1 2");
-        assert_eq!(replies[0], Reply::Ok);
-        assert!(matches!(&replies[1], Reply::Refused(text) if text.contains("403")));
+        assert_eq!(replies[0], PublishReply::Ok);
+        assert!(matches!(&replies[1], PublishReply::Refused(text) if text.contains("403")));
         assert!(nchan.replies(b"nonsense\r\n\r\n", &mut replies, &mut Vec::new()).is_err());
     }
 }

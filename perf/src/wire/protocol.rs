@@ -1,198 +1,213 @@
-//! What every kind of server can be asked, and what comes back.
+//! The trait that all protocol clients implement, and its request and result types.
 
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
 use super::error::WireError;
-use super::{deflated, http, nats, nchan, redis, streamcast};
-use crate::net::mask::MaskKeys;
+use super::{deflate, http, nats, nchan, redis, streamcast};
+use crate::net::mask::MaskKeyGenerator;
 use crate::row::RowWriter;
 
-/// The kinds of server.
+/// The protocol a server speaks, given by the `wire` field of its peer description.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Kind {
-    /// The protocol of `docs/wire.md`.
+pub(crate) enum ProtocolKind {
+    /// The streamcast WebSocket protocol (`docs/reference/protocol.md`).
     Streamcast,
-    /// The same with compressed frames for nine of ten subscribers.
+    /// The streamcast WebSocket protocol, with compression on nine in ten connections.
     StreamcastDeflated,
-    /// The batch API of `docs/batches.md`: a request is a batch of its own. For publishing only.
+    /// The streamcast HTTP batch API (`docs/reference/http-api.md`); publishing only.
     StreamcastHttp,
-    /// XADD for durability, then PUBLISH to subscribers.
+    /// Redis: XADD for durability, then PUBLISH for delivery.
     Redis,
     /// Core NATS: nothing is stored.
     Nats,
-    /// JetStream: stored and synced, then delivered by one push consumer a subscriber.
+    /// JetStream with one push consumer per subscriber.
     Jetstream,
-    /// JetStream: stored and synced, then republished once to plain subscribers.
+    /// JetStream republishing stored rows to core NATS subscribers.
     JetstreamRepublish,
-    /// Nchan: WebSocket subscribers, HTTP publishers, nothing is synced.
+    /// Nchan: WebSocket subscribers and HTTP publishers, without persistence.
     Nchan,
 }
 
-/// What a connection is opened for.
+/// The subscribe or publish request that a connection makes in its handshake.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Ask {
+pub(crate) enum ConnectRequest {
     Subscribe {
         stream: String,
-        /// Where to start: a replay from this offset, 0 being the earliest; live only when absent.
+        /// Offset to replay from (0 is the earliest); live rows only if `None`.
         offset: Option<u64>,
-        /// Predicate as JSON.
+        /// Server-side row filter, as JSON.
         filter: Option<String>,
     },
     Publish {
         stream: String,
-        /// Identity of an exactly-once publisher.
+        /// Publisher id, for exactly-once publishing.
         publisher: Option<String>,
     },
 }
 
-impl Ask {
-    /// The stream it is about.
+impl ConnectRequest {
+    /// Returns the stream's name.
     #[must_use]
-    pub fn stream(&self) -> &str {
+    pub(crate) fn stream(&self) -> &str {
         match self {
             Self::Subscribe { stream, .. } | Self::Publish { stream, .. } => stream,
         }
     }
 }
 
-/// What an opening connection does next.
+/// The next action in a protocol handshake.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Opening {
+pub(crate) enum HandshakeStep {
     /// Wait for more bytes.
     Wait,
-    /// Drop `used` bytes, send these, go to the next step.
+    /// Consume `used` bytes, transmit `send` and advance to the next step.
     Next { used: usize, send: Vec<u8> },
-    /// Open; messages begin after `used` bytes.
-    Ready { used: usize, opened: Opened },
+    /// The handshake is complete; messages start after `used` bytes.
+    Ready { used: usize, opened: HandshakeInfo },
 }
 
-/// What the server said about the stream when a connection opened.
+/// Stream position that the server reported during the handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Opened {
-    /// Offset of the first message this connection will get, if the server numbers them and says so.
+pub(crate) struct HandshakeInfo {
+    /// Offset of the first message the connection will receive, if the server reports it.
     pub first_offset: Option<u64>,
-    /// Last sequence number of an exactly-once publisher.
+    /// Last sequence number the server has stored for this exactly-once publisher.
     pub last_seq: u64,
 }
 
-/// Where messages go while received bytes are walked.
-pub struct Sink<'s> {
-    /// Frames until the next sample, counting down from `every`.
+/// Sampling state and output buffers used while scanning received messages.
+pub(crate) struct MessageSink<'s> {
+    /// Messages remaining until the next latency sample; reset to `every` at zero.
     pub left: &'s mut u64,
     pub every: u64,
-    /// Called with each message that is sampled.
+    /// Called with each sampled message.
     pub sampled: &'s mut dyn FnMut(&[u8]),
-    /// Bytes the connection must send back, such as a pong.
-    pub answer: &'s mut Vec<u8>,
+    /// Buffer for protocol replies that the connection must send, such as a pong.
+    pub response: &'s mut Vec<u8>,
 }
 
-/// What was found in received bytes.
+/// Summary of the complete messages found in a receive buffer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Found<'b> {
-    /// Bytes used; the rest is a cut message.
+pub(crate) struct ScannedMessages<'b> {
+    /// Bytes consumed; the remainder is an incomplete message.
     pub used: usize,
     pub messages: u64,
-    /// First and last message; empty when there was none.
+    /// Payload of the first message; `first` and `last` are empty if no message was decoded.
     pub first: &'b [u8],
     pub last: &'b [u8],
 }
 
-/// One publish frame.
+/// Parameters for serializing one publish request.
 #[derive(Debug, Clone, Copy)]
-pub struct Request<'r> {
+pub(crate) struct PublishRequest<'r> {
     pub stream: &'r str,
     pub writer: &'r RowWriter,
     pub first_index: u64,
     pub rows: u32,
     pub due_ns: u64,
-    /// First sequence number, on an exactly-once connection.
+    /// Sequence number of the first row, for an exactly-once publisher.
     pub seq: Option<u64>,
-    /// Number of the connection it goes out on.
+    /// Id of the connection that sends the request.
     pub connection: u64,
 }
 
-/// One answer to a publisher, in the order of its requests.
+/// The server's reply to a publish request. Replies arrive in request order.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Reply {
+pub(crate) enum PublishReply {
     Ok,
     Refused(String),
 }
 
-/// A server's protocol, from the client's side. Pure: bytes in, bytes out.
-pub trait Wire {
-    /// What to do at `step` of opening a connection, with everything received and not used yet.
+/// Client side of a server's protocol. All methods except `prepare` work on byte buffers and do no I/O.
+pub(crate) trait WireProtocol {
+    /// Returns the action for handshake step `step` of connection `number`, given the unconsumed bytes.
     ///
     /// # Errors
-    /// When the server refuses or breaks the protocol.
-    fn opening(&self, ask: &Ask, number: u64, step: u32, received: &[u8]) -> Result<Opening, WireError>;
+    ///
+    /// Fails if the server rejects the connection or violates the protocol.
+    fn opening(
+        &self,
+        request: &ConnectRequest,
+        number: u64,
+        step: u32,
+        received: &[u8],
+    ) -> Result<HandshakeStep, WireError>;
 
-    /// Walks a subscriber's messages.
+    /// Scans the complete messages that a subscriber has received.
     ///
     /// # Errors
-    /// When the server closes the connection or breaks the protocol.
-    fn messages<'b>(&self, bytes: &'b [u8], sink: &mut Sink<'_>) -> Result<Found<'b>, WireError>;
+    ///
+    /// Fails if the server closes the connection or violates the protocol.
+    fn messages<'b>(&self, bytes: &'b [u8], sink: &mut MessageSink<'_>) -> Result<ScannedMessages<'b>, WireError>;
 
-    /// The offset a message carries, if messages of this server carry one.
+    /// Returns a message's stream offset, if the protocol includes one.
     fn offset(&self, message: &[u8]) -> Option<u64> {
         let _ = message;
         None
     }
 
-    /// Appends one publish frame.
-    fn request(&self, out: &mut Vec<u8>, keys: &mut MaskKeys, request: &Request<'_>);
+    /// Serializes a publish request and appends it to `out`.
+    fn request(&self, out: &mut Vec<u8>, keys: &mut MaskKeyGenerator, request: &PublishRequest<'_>);
 
-    /// Answers that one request gets.
+    /// Number of replies that the server sends for a request with `rows` rows.
     fn replies_per_request(&self, rows: u32) -> u32 {
         let _ = rows;
         1
     }
 
-    /// Reads a publisher's answers into `replies`; returns the bytes used.
+    /// Parses a publisher's replies into `replies` and returns the bytes consumed.
     ///
     /// # Errors
-    /// As [`Wire::messages`].
-    fn replies(&self, bytes: &[u8], replies: &mut Vec<Reply>, answer: &mut Vec<u8>) -> Result<usize, WireError>;
+    ///
+    /// Same as [`WireProtocol::messages`].
+    fn replies(
+        &self,
+        bytes: &[u8],
+        replies: &mut Vec<PublishReply>,
+        response: &mut Vec<u8>,
+    ) -> Result<usize, WireError>;
 
-    /// Creates what must be there before connections open, such as a JetStream stream.
+    /// Creates server-side resources needed before connecting, such as a JetStream stream.
     ///
     /// # Errors
-    /// When the server refuses or cannot be reached.
+    ///
+    /// Fails if the server is unreachable or rejects the request.
     fn prepare(&self, address: SocketAddr, stream: &str) -> Result<(), WireError> {
         let _ = (address, stream);
         Ok(())
     }
 
-    /// The connection that shows that a server is up.
-    fn probe(&self, stream: &str) -> Ask {
-        Ask::Subscribe { stream: stream.to_owned(), offset: None, filter: None }
+    /// Returns the request used to probe whether the server is ready.
+    fn probe(&self, stream: &str) -> ConnectRequest {
+        ConnectRequest::Subscribe { stream: stream.to_owned(), offset: None, filter: None }
     }
 
-    /// Whether rows can be read again from an offset.
+    /// Whether this client supports replay from an offset.
     fn replays(&self) -> bool {
         true
     }
 
-    /// Whether the server can filter.
+    /// Whether the server supports row filters.
     fn filters(&self) -> bool {
         false
     }
 }
 
-/// The protocol of `kind` with a server at `address`. `fanout` is false when nobody will listen, so that servers
-/// which store and deliver by separate commands are asked only to store.
+/// Creates the client for protocol `kind`. If `fanout` is false, servers with separate store and deliver commands
+/// (Redis) are only asked to store.
 #[must_use]
-pub fn of(kind: Kind, address: SocketAddr, fanout: bool) -> Box<dyn Wire> {
+pub(crate) fn protocol_for(kind: ProtocolKind, address: SocketAddr, fanout: bool) -> Box<dyn WireProtocol> {
     match kind {
-        Kind::Streamcast => Box::new(streamcast::Streamcast::new(address)),
-        Kind::StreamcastDeflated => Box::new(deflated::Deflated::new(address)),
-        Kind::StreamcastHttp => Box::new(http::StreamcastHttp::new(address)),
-        Kind::Redis => Box::new(redis::Redis::new(fanout)),
-        Kind::Nats => Box::new(nats::Nats::core()),
-        Kind::Jetstream => Box::new(nats::Nats::jetstream()),
-        Kind::JetstreamRepublish => Box::new(nats::Nats::republish()),
-        Kind::Nchan => Box::new(nchan::Nchan::new(address)),
+        ProtocolKind::Streamcast => Box::new(streamcast::StreamcastProtocol::new(address)),
+        ProtocolKind::StreamcastDeflated => Box::new(deflate::StreamcastDeflateProtocol::new(address)),
+        ProtocolKind::StreamcastHttp => Box::new(http::BatchApiProtocol::new(address)),
+        ProtocolKind::Redis => Box::new(redis::RedisProtocol::new(fanout)),
+        ProtocolKind::Nats => Box::new(nats::NatsProtocol::core()),
+        ProtocolKind::Jetstream => Box::new(nats::NatsProtocol::jetstream()),
+        ProtocolKind::JetstreamRepublish => Box::new(nats::NatsProtocol::republish()),
+        ProtocolKind::Nchan => Box::new(nchan::NchanProtocol::new(address)),
     }
 }

@@ -1,49 +1,61 @@
-//! Redis 7: a row is stored with XADD, and with `appendfsync always` synced before anything of the same turn of its
-//! event loop is written to a socket. Subscribers get it by PUBLISH in the same turn, so it is durable before visible.
+//! Client for Redis 7: each row is stored with XADD and delivered with PUBLISH.
+//!
+//! With `appendfsync always`, Redis syncs its log before writing any output of the same event loop iteration, so a row
+//! is durable before subscribers see it.
 
 use super::error::excerpt;
-use super::{Ask, Found, Opened, Opening, Reply, Request, Sink, Wire, WireError};
-use crate::net::mask::MaskKeys;
+use super::{
+    ConnectRequest, HandshakeInfo, HandshakeStep, MessageSink, PublishReply, PublishRequest, ScannedMessages,
+    WireError, WireProtocol,
+};
+use crate::net::mask::MaskKeyGenerator;
 
-/// A client that speaks RESP 2.
-pub struct Redis {
+/// Client for the Redis RESP2 protocol.
+pub(crate) struct RedisProtocol {
     fanout: bool,
 }
 
-impl Redis {
-    /// `fanout`: whether rows are also published to subscribers.
-    pub fn new(fanout: bool) -> Self {
+impl RedisProtocol {
+    /// Creates a client. If `fanout` is set, each XADD is followed by a PUBLISH.
+    pub(crate) fn new(fanout: bool) -> Self {
         Self { fanout }
     }
 }
 
-impl Wire for Redis {
-    fn opening(&self, ask: &Ask, _: u64, step: u32, received: &[u8]) -> Result<Opening, WireError> {
-        let ready = |used| Ok(Opening::Ready { used, opened: Opened::default() });
-        match (ask, step) {
-            (Ask::Subscribe { offset: Some(_), .. } | Ask::Subscribe { filter: Some(_), .. }, _) => {
-                Err(WireError::Refused("this client has no replay and no filter for redis".into()))
-            }
-            (Ask::Subscribe { stream, .. }, 0) => {
+impl WireProtocol for RedisProtocol {
+    fn opening(
+        &self,
+        request: &ConnectRequest,
+        _: u64,
+        step: u32,
+        received: &[u8],
+    ) -> Result<HandshakeStep, WireError> {
+        let ready = |used| Ok(HandshakeStep::Ready { used, opened: HandshakeInfo::default() });
+        match (request, step) {
+            (
+                ConnectRequest::Subscribe { offset: Some(_), .. } | ConnectRequest::Subscribe { filter: Some(_), .. },
+                _,
+            ) => Err(WireError::Refused("the generator supports neither replay nor filters for redis".into())),
+            (ConnectRequest::Subscribe { stream, .. }, 0) => {
                 let mut send = Vec::new();
                 command(&mut send, &[b"SUBSCRIBE", stream.as_bytes()]);
-                Ok(Opening::Next { used: 0, send })
+                Ok(HandshakeStep::Next { used: 0, send })
             }
-            (Ask::Publish { .. }, 0) => {
+            (ConnectRequest::Publish { .. }, 0) => {
                 let mut send = Vec::new();
                 command(&mut send, &[b"PING"]);
-                Ok(Opening::Next { used: 0, send })
+                Ok(HandshakeStep::Next { used: 0, send })
             }
             _ => match value(received, MAX_DEPTH)? {
                 Some(used) if received[0] == b'-' => Err(WireError::Refused(excerpt(&received[..used]))),
                 Some(used) => ready(used),
-                None => Ok(Opening::Wait),
+                None => Ok(HandshakeStep::Wait),
             },
         }
     }
 
-    fn messages<'b>(&self, bytes: &'b [u8], sink: &mut Sink<'_>) -> Result<Found<'b>, WireError> {
-        let mut found = Found::default();
+    fn messages<'b>(&self, bytes: &'b [u8], sink: &mut MessageSink<'_>) -> Result<ScannedMessages<'b>, WireError> {
+        let mut found = ScannedMessages::default();
         while let Some((message, used)) = message(&bytes[found.used..])? {
             found.used += used;
             if found.messages == 0 {
@@ -60,7 +72,7 @@ impl Wire for Redis {
         Ok(found)
     }
 
-    fn request(&self, out: &mut Vec<u8>, _: &mut MaskKeys, request: &Request<'_>) {
+    fn request(&self, out: &mut Vec<u8>, _: &mut MaskKeyGenerator, request: &PublishRequest<'_>) {
         let mut row = Vec::with_capacity(128);
         for at in 0..u64::from(request.rows) {
             row.clear();
@@ -76,12 +88,12 @@ impl Wire for Redis {
         if self.fanout { rows * 2 } else { rows }
     }
 
-    fn replies(&self, bytes: &[u8], replies: &mut Vec<Reply>, _: &mut Vec<u8>) -> Result<usize, WireError> {
+    fn replies(&self, bytes: &[u8], replies: &mut Vec<PublishReply>, _: &mut Vec<u8>) -> Result<usize, WireError> {
         let mut used = 0;
         while let Some(size) = value(&bytes[used..], MAX_DEPTH)? {
             replies.push(match bytes[used] {
-                b'-' => Reply::Refused(excerpt(&bytes[used..used + size])),
-                _ => Reply::Ok,
+                b'-' => PublishReply::Refused(excerpt(&bytes[used..used + size])),
+                _ => PublishReply::Ok,
             });
             used += size;
         }
@@ -93,7 +105,7 @@ impl Wire for Redis {
     }
 }
 
-/// Appends one command as an array of bulk strings.
+/// Appends a command as a RESP array of bulk strings.
 fn command(out: &mut Vec<u8>, words: &[&[u8]]) {
     let mut digits = itoa::Buffer::new();
     out.push(b'*');
@@ -107,10 +119,10 @@ fn command(out: &mut Vec<u8>, words: &[&[u8]]) {
     out.extend_from_slice(b"\r\n");
 }
 
-/// What comes before the channel's name in every message.
+/// The RESP prefix of every pub/sub message, up to the channel name.
 const MESSAGE: &[u8] = b"*3\r\n$7\r\nmessage\r\n";
 
-/// The payload of the message that `bytes` begin with, and the message's size.
+/// Parses the pub/sub message at the start of `bytes` and returns its payload and total size.
 fn message(bytes: &[u8]) -> Result<Option<(&[u8], usize)>, WireError> {
     let Some(head) = bytes.get(..MESSAGE.len()) else { return Ok(None) };
     if head != MESSAGE {
@@ -120,37 +132,37 @@ fn message(bytes: &[u8]) -> Result<Option<(&[u8], usize)>, WireError> {
     bulk(bytes, payload_at)
 }
 
-/// The bulk string at `at` and the place after it.
+/// Parses the bulk string at offset `at` and returns it with the offset that follows it.
 fn bulk(bytes: &[u8], at: usize) -> Result<Option<(&[u8], usize)>, WireError> {
     let Some((length, start)) = number(bytes, at, b'$')? else { return Ok(None) };
     let end = start.saturating_add(length);
     Ok(bytes.get(..end.saturating_add(2)).map(|whole| (&whole[start..end], end + 2)))
 }
 
-/// The length after the mark at `at`, and the place after its line.
+/// Parses the length line with type marker `mark` at offset `at`. Returns the length and the offset of the next line.
 fn number(bytes: &[u8], at: usize, mark: u8) -> Result<Option<(usize, usize)>, WireError> {
     let mut value = 0usize;
-    let mut place = at + 1;
+    let mut index = at + 1;
     match bytes.get(at) {
         None => return Ok(None),
         Some(&found) if found == mark => {}
         Some(_) => return Err(WireError::Protocol(excerpt(&bytes[at..]))),
     }
     loop {
-        match bytes.get(place) {
+        match bytes.get(index) {
             None => return Ok(None),
-            Some(digit @ b'0'..=b'9') if place - at < 12 => value = value * 10 + usize::from(digit - b'0'),
-            Some(b'\r') if place > at + 1 => return Ok(Some((value, place + 2))),
+            Some(digit @ b'0'..=b'9') if index - at < 12 => value = value * 10 + usize::from(digit - b'0'),
+            Some(b'\r') if index > at + 1 => return Ok(Some((value, index + 2))),
             Some(_) => return Err(WireError::Protocol(excerpt(&bytes[at..]))),
         }
-        place += 1;
+        index += 1;
     }
 }
 
-/// Arrays within arrays that an answer may have.
+/// Maximum nesting depth of RESP arrays.
 const MAX_DEPTH: u32 = 4;
 
-/// The size of the value that `bytes` begin with, or `None` while it is cut off.
+/// Returns the size of the RESP value at the start of `bytes`; `None` if it is incomplete.
 fn value(bytes: &[u8], depth: u32) -> Result<Option<usize>, WireError> {
     let Some(mark) = bytes.first() else { return Ok(None) };
     match mark {
@@ -188,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_are_walked_to_the_cut() {
+    fn scan_stops_at_an_incomplete_message() {
         let mut bytes = Vec::new();
         for payload in [&b"{\"a\":1}"[..], b"", b"cut"] {
             command(&mut bytes, &[b"message", b"trades", payload]);
@@ -196,9 +208,9 @@ mod tests {
         bytes.truncate(bytes.len() - 4);
         let mut seen = Vec::new();
         let mut sampled = |message: &[u8]| seen.push(message.to_vec());
-        let (mut left, mut answer) = (1, Vec::new());
-        let mut sink = Sink { left: &mut left, every: 1, sampled: &mut sampled, answer: &mut answer };
-        let found = Redis::new(true).messages(&bytes, &mut sink).unwrap();
+        let (mut left, mut response) = (1, Vec::new());
+        let mut sink = MessageSink { left: &mut left, every: 1, sampled: &mut sampled, response: &mut response };
+        let found = RedisProtocol::new(true).messages(&bytes, &mut sink).unwrap();
         assert_eq!(found.messages, 2);
         assert_eq!((found.first, found.last), (&b"{\"a\":1}"[..], &b""[..]));
         assert_eq!(seen.len(), 2);
@@ -206,14 +218,21 @@ mod tests {
     }
 
     #[test]
-    fn two_replies_a_row_when_rows_are_also_published() {
+    fn fanout_expects_two_replies_per_row() {
         let writer = RowWriter::new(&trade()).unwrap();
-        let request =
-            Request { stream: "t", writer: &writer, first_index: 0, rows: 2, due_ns: 1, seq: None, connection: 1 };
+        let request = PublishRequest {
+            stream: "t",
+            writer: &writer,
+            first_index: 0,
+            rows: 2,
+            due_ns: 1,
+            seq: None,
+            connection: 1,
+        };
         for (fanout, commands) in [(false, 2), (true, 4)] {
-            let redis = Redis::new(fanout);
+            let redis = RedisProtocol::new(fanout);
             let mut out = Vec::new();
-            redis.request(&mut out, &mut MaskKeys::new(1), &request);
+            redis.request(&mut out, &mut MaskKeyGenerator::new(1), &request);
             let (mut at, mut count) = (0, 0);
             while let Some(size) = value(&out[at..], 1).unwrap() {
                 at += size;
@@ -228,10 +247,10 @@ mod tests {
     fn replies_of_every_type() {
         let bytes = b"$3\r\n1-1\r\n:5\r\n+PONG\r\n-ERR no\r\n$-1\r\n*-";
         let mut replies = Vec::new();
-        let used = Redis::new(true).replies(&bytes[..bytes.len() - 2], &mut replies, &mut Vec::new()).unwrap();
+        let used = RedisProtocol::new(true).replies(&bytes[..bytes.len() - 2], &mut replies, &mut Vec::new()).unwrap();
         assert_eq!(used, bytes.len() - 2);
         assert_eq!(replies.len(), 5);
-        assert!(matches!(&replies[3], Reply::Refused(text) if text.contains("ERR no")));
+        assert!(matches!(&replies[3], PublishReply::Refused(text) if text.contains("ERR no")));
         assert!(value(b"!", 1).is_err());
         assert!(value(&b"*1\r\n".repeat(9), 4).is_err());
         assert!(value(b"$x\r\n", 1).is_err());

@@ -1,4 +1,4 @@
-//! The protocol of `docs/wire.md`: WebSocket text frames, a greeting, rows as `[offset,ts,row]`.
+//! Client for the streamcast WebSocket protocol: a greeting, then one `[offset,ts,row]` text frame per row.
 
 use std::fmt::Write;
 use std::net::SocketAddr;
@@ -6,50 +6,60 @@ use std::net::SocketAddr;
 use serde::Deserialize;
 
 use super::error::excerpt;
-use super::{Ask, Found, Opened, Opening, Reply, Request, Sink, Wire, WireError};
-use crate::net::mask::{self, MaskKeys};
-use crate::net::websocket::{self, Upgrade, opcode};
+use super::{
+    ConnectRequest, HandshakeInfo, HandshakeStep, MessageSink, PublishReply, PublishRequest, ScannedMessages,
+    WireError, WireProtocol,
+};
+use crate::net::mask::{self, MaskKeyGenerator};
+use crate::net::websocket::{self, UpgradeResponse, opcode};
 use crate::row::leading_number;
 
-/// A client of a streamcast server.
-pub struct Streamcast {
+/// Client for the streamcast WebSocket protocol.
+pub(crate) struct StreamcastProtocol {
     host: String,
 }
 
-impl Streamcast {
-    /// For the server at `address`.
-    pub fn new(address: SocketAddr) -> Self {
+impl StreamcastProtocol {
+    /// Creates a client for the server at `address`.
+    pub(crate) fn new(address: SocketAddr) -> Self {
         Self { host: address.to_string() }
     }
 }
 
-impl Wire for Streamcast {
-    fn opening(&self, ask: &Ask, _: u64, step: u32, received: &[u8]) -> Result<Opening, WireError> {
+impl WireProtocol for StreamcastProtocol {
+    fn opening(
+        &self,
+        request: &ConnectRequest,
+        _: u64,
+        step: u32,
+        received: &[u8],
+    ) -> Result<HandshakeStep, WireError> {
         match step {
-            0 => Ok(Opening::Next { used: 0, send: websocket::upgrade_request(&self.host, &target(ask)) }),
-            1 => match websocket::upgrade_answer(received) {
-                Upgrade::Waiting => Ok(Opening::Wait),
-                Upgrade::Done(used) => Ok(Opening::Next { used, send: Vec::new() }),
-                Upgrade::Refused(line) => Err(WireError::Refused(excerpt(line))),
+            0 => Ok(HandshakeStep::Next { used: 0, send: websocket::upgrade_request(&self.host, &target(request)) }),
+            1 => match websocket::parse_upgrade_response(received) {
+                UpgradeResponse::Waiting => Ok(HandshakeStep::Wait),
+                UpgradeResponse::Done(used) => Ok(HandshakeStep::Next { used, send: Vec::new() }),
+                UpgradeResponse::Refused(line) => Err(WireError::Refused(excerpt(line))),
             },
-            _ => greeting(ask, received),
+            _ => greeting(request, received),
         }
     }
 
-    /// A subscriber would leave rows to be encoded for a few seconds after it.
-    fn probe(&self, stream: &str) -> Ask {
-        Ask::Publish { stream: stream.to_owned(), publisher: None }
+    /// Probes as a publisher. After a subscriber disconnects, the server keeps encoding rows for a few seconds, which
+    /// would skew publish cases.
+    fn probe(&self, stream: &str) -> ConnectRequest {
+        ConnectRequest::Publish { stream: stream.to_owned(), publisher: None }
     }
 
-    fn messages<'b>(&self, bytes: &'b [u8], sink: &mut Sink<'_>) -> Result<Found<'b>, WireError> {
-        walk_messages(bytes, sink)
+    fn messages<'b>(&self, bytes: &'b [u8], sink: &mut MessageSink<'_>) -> Result<ScannedMessages<'b>, WireError> {
+        scan_messages(bytes, sink)
     }
 
     fn offset(&self, message: &[u8]) -> Option<u64> {
         leading_number(message.strip_prefix(b"[")?)
     }
 
-    fn request(&self, out: &mut Vec<u8>, keys: &mut MaskKeys, request: &Request<'_>) {
+    fn request(&self, out: &mut Vec<u8>, keys: &mut MaskKeyGenerator, request: &PublishRequest<'_>) {
         mask::push_frame(out, opcode::TEXT, keys, |out| {
             if let Some(seq) = request.seq {
                 out.push(b'[');
@@ -71,14 +81,19 @@ impl Wire for Streamcast {
         });
     }
 
-    fn replies(&self, bytes: &[u8], replies: &mut Vec<Reply>, answer: &mut Vec<u8>) -> Result<usize, WireError> {
+    fn replies(
+        &self,
+        bytes: &[u8],
+        replies: &mut Vec<PublishReply>,
+        response: &mut Vec<u8>,
+    ) -> Result<usize, WireError> {
         let mut used = 0;
         while let Some(frame) = websocket::first(&bytes[used..])? {
             used += frame.size;
-            if !control(frame.opcode, frame.payload, answer)? {
+            if !control(frame.opcode, frame.payload, response)? {
                 replies.push(match frame.payload.starts_with(b"{\"ok\":") {
-                    true => Reply::Ok,
-                    false => Reply::Refused(excerpt(frame.payload)),
+                    true => PublishReply::Ok,
+                    false => PublishReply::Refused(excerpt(frame.payload)),
                 });
             }
         }
@@ -90,25 +105,25 @@ impl Wire for Streamcast {
     }
 }
 
-/// Walks WebSocket messages: the quick way over rows, the slow way over whatever is between them.
-pub(super) fn walk_messages<'b>(bytes: &'b [u8], sink: &mut Sink<'_>) -> Result<Found<'b>, WireError> {
-    let mut found = Found::default();
+/// Scans WebSocket messages, using the fast path for row frames and the general parser for all others.
+pub(super) fn scan_messages<'b>(bytes: &'b [u8], sink: &mut MessageSink<'_>) -> Result<ScannedMessages<'b>, WireError> {
+    let mut found = ScannedMessages::default();
     loop {
-        let walked = websocket::walk(&bytes[found.used..], sink.left, sink.every, &mut *sink.sampled);
-        add(&mut found, walked.size, walked.frames, walked.first, walked.last);
+        let scanned = websocket::scan(&bytes[found.used..], sink.left, sink.every, &mut *sink.sampled);
+        add(&mut found, scanned.size, scanned.frames, scanned.first, scanned.last);
         let frame = match websocket::first(&bytes[found.used..]) {
             Ok(Some(frame)) => frame,
             Ok(None) => return Ok(found),
-            // What came before counts. The next call begins with this one.
+            // Return the valid messages first; the next call starts at the invalid frame and reports the error.
             Err(_) if found.used > 0 => return Ok(found),
             Err(error) => return Err(error.into()),
         };
-        if control(frame.opcode, frame.payload, sink.answer)? {
+        if control(frame.opcode, frame.payload, sink.response)? {
             add(&mut found, frame.size, 0, &[], &[]);
             continue;
         }
         if !frame.finished {
-            return Err(WireError::Protocol("a row in fragments".into()));
+            return Err(WireError::Protocol("fragmented message".into()));
         }
         add(&mut found, frame.size, 1, frame.payload, frame.payload);
         *sink.left -= 1;
@@ -119,7 +134,7 @@ pub(super) fn walk_messages<'b>(bytes: &'b [u8], sink: &mut Sink<'_>) -> Result<
     }
 }
 
-fn add<'b>(found: &mut Found<'b>, used: usize, messages: u64, first: &'b [u8], last: &'b [u8]) {
+fn add<'b>(found: &mut ScannedMessages<'b>, used: usize, messages: u64, first: &'b [u8], last: &'b [u8]) {
     found.used += used;
     if messages > 0 {
         if found.messages == 0 {
@@ -130,11 +145,11 @@ fn add<'b>(found: &mut Found<'b>, used: usize, messages: u64, first: &'b [u8], l
     }
 }
 
-/// Deals with a control frame; false if the frame is data.
-fn control(code: u8, payload: &[u8], answer: &mut Vec<u8>) -> Result<bool, WireError> {
+/// Handles a ping, pong or close frame. Returns `false` for a data frame.
+fn control(code: u8, payload: &[u8], response: &mut Vec<u8>) -> Result<bool, WireError> {
     match code {
         opcode::PING => {
-            mask::push_frame(answer, opcode::PONG, &mut MaskKeys::new(payload.len() as u64), |out| {
+            mask::push_frame(response, opcode::PONG, &mut MaskKeyGenerator::new(payload.len() as u64), |out| {
                 out.extend_from_slice(payload);
             });
             Ok(true)
@@ -150,11 +165,11 @@ fn control(code: u8, payload: &[u8], answer: &mut Vec<u8>) -> Result<bool, WireE
     }
 }
 
-/// The request target (wire.md section 1.3).
-fn target(ask: &Ask) -> String {
+/// Builds the path and query string of the WebSocket upgrade request.
+fn target(request: &ConnectRequest) -> String {
     let mut target = String::from("/");
-    match ask {
-        Ask::Subscribe { stream, offset, filter } => {
+    match request {
+        ConnectRequest::Subscribe { stream, offset, filter } => {
             escape(&mut target, stream);
             let mut separator = '?';
             if let Some(offset) = offset {
@@ -166,7 +181,7 @@ fn target(ask: &Ask) -> String {
                 escape(&mut target, filter);
             }
         }
-        Ask::Publish { stream, publisher } => {
+        ConnectRequest::Publish { stream, publisher } => {
             escape(&mut target, stream);
             target.push_str("?publish");
             if let Some(publisher) = publisher {
@@ -189,42 +204,42 @@ fn escape(out: &mut String, text: &str) {
     }
 }
 
-/// What a greeting says, as far as it matters here (wire.md section 2).
+/// The fields of the server's greeting that the generator uses.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Greeting {
+struct ServerGreeting {
     streamcast: Option<u64>,
     end_offset: Option<u64>,
     replay: Option<(u64, u64)>,
-    publisher: Option<Mark>,
+    publisher: Option<PublisherMark>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Mark {
+struct PublisherMark {
     last_seq: Option<u64>,
 }
 
-/// Reads the greeting.
-fn greeting(ask: &Ask, received: &[u8]) -> Result<Opening, WireError> {
-    let Some(frame) = websocket::first(received)? else { return Ok(Opening::Wait) };
+/// Parses the greeting frame that completes the handshake.
+fn greeting(request: &ConnectRequest, received: &[u8]) -> Result<HandshakeStep, WireError> {
+    let Some(frame) = websocket::first(received)? else { return Ok(HandshakeStep::Wait) };
     let mut send = Vec::new();
     if control(frame.opcode, frame.payload, &mut send)? {
-        // A server that takes long for its greeting may ask before whether anybody is there.
-        return Ok(Opening::Next { used: frame.size, send });
+        // A server that is slow to send its greeting may send a ping first.
+        return Ok(HandshakeStep::Next { used: frame.size, send });
     }
-    let told: Greeting = serde_json::from_slice(frame.payload).unwrap_or_default();
-    if told.streamcast.is_none() || !frame.payload.starts_with(b"{") {
-        return Err(WireError::Protocol(format!("no greeting but {}", excerpt(frame.payload))));
+    let parsed: ServerGreeting = serde_json::from_slice(frame.payload).unwrap_or_default();
+    if parsed.streamcast.is_none() || !frame.payload.starts_with(b"{") {
+        return Err(WireError::Protocol(format!("expected a greeting, got {}", excerpt(frame.payload))));
     }
-    let first_offset = match ask {
-        // The earliest row need not be the first of the window (wire.md section 2.1).
-        Ask::Subscribe { filter: None, offset: Some(_), .. } => told.replay.map(|replay| replay.0),
-        Ask::Subscribe { filter: None, offset: None, .. } => told.end_offset,
+    let first_offset = match request {
+        // Take the first offset from the greeting, since a replay may start later than the requested offset.
+        ConnectRequest::Subscribe { filter: None, offset: Some(_), .. } => parsed.replay.map(|replay| replay.0),
+        ConnectRequest::Subscribe { filter: None, offset: None, .. } => parsed.end_offset,
         _ => None,
     };
-    let last_seq = told.publisher.and_then(|mark| mark.last_seq).unwrap_or(0);
-    Ok(Opening::Ready { used: frame.size, opened: Opened { first_offset, last_seq } })
+    let last_seq = parsed.publisher.and_then(|mark| mark.last_seq).unwrap_or(0);
+    Ok(HandshakeStep::Ready { used: frame.size, opened: HandshakeInfo { first_offset, last_seq } })
 }
 
 #[cfg(test)]
@@ -244,37 +259,42 @@ mod tests {
         out
     }
 
-    fn wire() -> Streamcast {
-        Streamcast::new("127.0.0.1:1".parse().unwrap())
+    fn wire() -> StreamcastProtocol {
+        StreamcastProtocol::new("127.0.0.1:1".parse().unwrap())
     }
 
     #[test]
     fn targets() {
         let subscribe = |offset, filter: Option<&str>| {
-            target(&Ask::Subscribe { stream: "a b".into(), offset, filter: filter.map(Into::into) })
+            target(&ConnectRequest::Subscribe { stream: "a b".into(), offset, filter: filter.map(Into::into) })
         };
         assert_eq!(subscribe(None, None), "/a%20b");
         assert_eq!(subscribe(Some(0), None), "/a%20b?offset=0");
         assert_eq!(subscribe(Some(7), Some("{\"c\":1}")), "/a%20b?offset=7&where=%7B%22c%22%3A1%7D");
         assert_eq!(subscribe(None, Some("{}")), "/a%20b?where=%7B%7D");
-        let publish = Ask::Publish { stream: "t".into(), publisher: Some("p/1".into()) };
+        let publish = ConnectRequest::Publish { stream: "t".into(), publisher: Some("p/1".into()) };
         assert_eq!(target(&publish), "/t?publish&publisher=p%2F1");
     }
 
     #[test]
-    fn opening_goes_from_request_to_greeting() {
-        let ask = Ask::Subscribe { stream: "t".into(), offset: Some(0), filter: None };
-        let Opening::Next { send, .. } = wire().opening(&ask, 0, 0, b"").unwrap() else { panic!("a request first") };
+    fn handshake_runs_from_upgrade_to_greeting() {
+        let request = ConnectRequest::Subscribe { stream: "t".into(), offset: Some(0), filter: None };
+        let HandshakeStep::Next { send, .. } = wire().opening(&request, 0, 0, b"").unwrap() else {
+            panic!("a request first")
+        };
         assert!(send.starts_with(b"GET /t?offset=0 HTTP/1.1\r\n"));
         let head = b"HTTP/1.1 101 Switching Protocols\r\n\r\n";
-        assert_eq!(wire().opening(&ask, 0, 1, head).unwrap(), Opening::Next { used: head.len(), send: Vec::new() });
+        assert_eq!(
+            wire().opening(&request, 0, 1, head).unwrap(),
+            HandshakeStep::Next { used: head.len(), send: Vec::new() }
+        );
         let hello = frame(0x81, br#"{"streamcast":4,"end_offset":9,"replay":[3,9]}"#);
-        let opened = Opened { first_offset: Some(3), last_seq: 0 };
-        assert_eq!(wire().opening(&ask, 0, 2, &hello).unwrap(), Opening::Ready { used: hello.len(), opened });
-        assert_eq!(wire().opening(&ask, 0, 2, &hello[..9]).unwrap(), Opening::Wait);
+        let opened = HandshakeInfo { first_offset: Some(3), last_seq: 0 };
+        assert_eq!(wire().opening(&request, 0, 2, &hello).unwrap(), HandshakeStep::Ready { used: hello.len(), opened });
+        assert_eq!(wire().opening(&request, 0, 2, &hello[..9]).unwrap(), HandshakeStep::Wait);
         let close = frame(0x88, b"\x11\x34{}");
-        assert_eq!(wire().opening(&ask, 0, 2, &close).unwrap_err().to_string(), "the server closed with 4404 {}");
-        assert!(wire().opening(&ask, 0, 2, &frame(0x81, b"[1]")).is_err());
+        assert_eq!(wire().opening(&request, 0, 2, &close).unwrap_err().to_string(), "the server closed with 4404 {}");
+        assert!(wire().opening(&request, 0, 2, &frame(0x81, b"[1]")).is_err());
     }
 
     #[test]
@@ -284,14 +304,14 @@ mod tests {
         bytes.extend(frame(0x81, &[b'x'; 200]));
         bytes.extend(frame(0x81, b"[7,1,{}]"));
         bytes.extend(frame(0x81, b"cut")[..3].to_vec());
-        let (mut left, mut answer, mut seen) = (1, Vec::new(), 0);
+        let (mut left, mut response, mut seen) = (1, Vec::new(), 0);
         let mut sampled = |_: &[u8]| seen += 1;
-        let mut sink = Sink { left: &mut left, every: 1, sampled: &mut sampled, answer: &mut answer };
+        let mut sink = MessageSink { left: &mut left, every: 1, sampled: &mut sampled, response: &mut response };
         let found = wire().messages(&bytes, &mut sink).unwrap();
         assert_eq!((found.messages, found.used), (3, bytes.len() - 3));
         assert_eq!((wire().offset(found.first), wire().offset(found.last)), (Some(5), Some(7)));
         assert_eq!(seen, 3);
-        assert_eq!(answer[0], 0x8a, "a pong");
+        assert_eq!(response[0], 0x8a, "a pong");
         assert_eq!(wire().offset(b"[null,1,{}]"), None);
     }
 
@@ -300,8 +320,9 @@ mod tests {
         let writer = RowWriter::new(&trade()).unwrap();
         let text = |rows, seq| {
             let mut out = Vec::new();
-            let request = Request { stream: "t", writer: &writer, first_index: 3, rows, due_ns: 5, seq, connection: 1 };
-            wire().request(&mut out, &mut MaskKeys::new(1), &request);
+            let request =
+                PublishRequest { stream: "t", writer: &writer, first_index: 3, rows, due_ns: 5, seq, connection: 1 };
+            wire().request(&mut out, &mut MaskKeyGenerator::new(1), &request);
             let header = if out[1] & 0x7f == 126 { 4 } else { 2 };
             let key = out[header..header + 4].try_into().unwrap();
             let mut payload = out.split_off(header + 4);
@@ -322,7 +343,7 @@ mod tests {
         let mut replies = Vec::new();
         let used = wire().replies(&bytes, &mut replies, &mut Vec::new()).unwrap();
         assert_eq!(used, bytes.len() - 1);
-        assert_eq!(replies[0], Reply::Ok);
-        assert!(matches!(&replies[1], Reply::Refused(text) if text.contains("rejected")));
+        assert_eq!(replies[0], PublishReply::Ok);
+        assert!(matches!(&replies[1], PublishReply::Refused(text) if text.contains("rejected")));
     }
 }
