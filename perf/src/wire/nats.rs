@@ -13,7 +13,7 @@ use super::{
 };
 use crate::net::mask::MaskKeyGenerator;
 
-/// How NATS stores rows and delivers them to subscribers.
+/// Storage and delivery mode of a NATS server: core NATS or one of two JetStream setups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum NatsDeliveryMode {
     /// Core NATS: rows are not stored.
