@@ -2,15 +2,11 @@
 
 import asyncio
 import json
-import os
-import unittest
-from pathlib import Path
 from urllib.parse import quote
 
-from broker import A, PATIENCE_S, Broker, Case, row, rows, stream
-from test_backlog import StalledSubscriber, drain
+from support.broker import TIMEOUT_S, A, AsyncTestCase, Broker, row, rows, stream
+from support.slow_subscribers import ONE_SHARD, StalledSubscriber, drain, peak_bytes
 
-ONE_SHARD = ["--cores", min(os.sched_getaffinity(0))]
 WIDE = "x" * 100_000
 
 
@@ -23,16 +19,11 @@ def named(name: str) -> str:
     return row(0, name)
 
 
-def peak_bytes(broker: Broker) -> int:
-    status = Path(f"/proc/{broker.process.pid}/status").read_text()
-    return int(status.split("VmHWM:")[1].split()[0]) << 10
-
-
 async def shed(broker: Broker) -> float:
     return (await broker.metrics())['streamcast_shed_subscribers_total{shard="0"}']
 
 
-class BacklogShedding(Case):
+class BacklogShedding(AsyncTestCase):
     def broker(self, **declared) -> Broker:
         return Broker(stream("r", A, **declared), args=ONE_SHARD, max_shard_backlog_bytes=32 << 20, keepalive_ping_s=600)
 
@@ -44,7 +35,7 @@ class BacklogShedding(Case):
         before = peak_bytes(broker)
         for _ in range(200):
             publisher.send(named(WIDE).encode())
-            await asyncio.wait_for(asyncio.gather(publisher.first(), quick.first()), PATIENCE_S)
+            await asyncio.wait_for(asyncio.gather(publisher.first(), quick.first()), TIMEOUT_S)
         self.assertLess(peak_bytes(broker) - before, 200 << 20)
         self.assertEqual(await shed(broker), len(stalled))
         return stalled
@@ -97,7 +88,3 @@ class BacklogShedding(Case):
             for got in await asyncio.gather(*(drain(peer, 9) for peer in peers)):
                 self.assertEqual(got, ([9], None))
             self.assertEqual(await shed(broker), 0)
-
-
-if __name__ == "__main__":
-    unittest.main()

@@ -8,17 +8,16 @@ import signal
 import socket
 import struct
 import termios
-import unittest
 
-from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, Closed, Conn, row, rows, stream
 from harness.ws import CONT, PING, PONG, TEXT, frame
+from support.broker import TIMEOUT_S, TWO_CORES, A, AsyncTestCase, Broker, Closed, Conn, row, rows, stream
 
 
 def unacknowledged(writer: asyncio.StreamWriter) -> int:
     return struct.unpack("i", fcntl.ioctl(writer.get_extra_info("socket").fileno(), termios.TIOCOUTQ, bytes(4)))[0]
 
 
-class InboundLimits(Case):
+class InboundLimits(AsyncTestCase):
     async def flood(self, broker: Broker, name: str, publishers: int, frames: int, batch: int) -> list[int]:
         """Publishes from all publishers at once without waiting for replies. Returns all assigned offsets."""
         texts = [rows(0, batch)] * frames
@@ -30,12 +29,12 @@ class InboundLimits(Case):
         """A client without TCP_NODELAY sends its second segment only after the first is acknowledged."""
         async with Broker(stream("r"), stream("quiet"), args=TWO_CORES) as broker:
             conn, other = [await Conn.open(broker.port, "/r?publish") for _ in range(2)]
-            await conn.recv(PATIENCE_S)
-            await other.recv(PATIENCE_S)
+            await conn.recv(TIMEOUT_S)
+            await other.recv(TIMEOUT_S)
 
             async def ask(who: Conn, data: bytes) -> None:
                 who.writer.write(data)
-                self.assertEqual((await who.recv(PATIENCE_S)).text, '{"ok":[null]}')
+                self.assertEqual((await who.recv(TIMEOUT_S)).text, '{"ok":[null]}')
 
             whole = frame(TEXT, b"{}")
             fragments = (frame(TEXT, b"{", fin=False), frame(CONT, b"}"))
@@ -53,10 +52,10 @@ class InboundLimits(Case):
 
             # A subscriber's messages get no reply either, so a delayed ACK would stall its next ping or close.
             conn = await Conn.open(broker.port, "/quiet")
-            await conn.recv(PATIENCE_S)
+            await conn.recv(TIMEOUT_S)
             for _ in range(20):
                 conn.writer.write(frame(PING, b""))
-                self.assertEqual((await conn.recv(PATIENCE_S)).kind, "pong")
+                self.assertEqual((await conn.recv(TIMEOUT_S)).kind, "pong")
             conn.writer.write(whole)
             for _ in range(2):
                 await ask(other, whole)
@@ -66,7 +65,7 @@ class InboundLimits(Case):
 
             async def request(who: tuple, data: bytes) -> None:
                 who[1].write(data)
-                await asyncio.wait_for(who[0].readuntil(b'{"status":"ok"}'), PATIENCE_S)
+                await asyncio.wait_for(who[0].readuntil(b'{"status":"ok"}'), TIMEOUT_S)
 
             # Repeat the check for the HTTP thread.
             conn, other = [await asyncio.open_connection("127.0.0.1", broker.port) for _ in range(2)]
@@ -94,7 +93,7 @@ class InboundLimits(Case):
                 return sum(figure for name, figure in figures.items() if name.startswith("streamcast_held_bytes"))
 
             most = 0
-            async with asyncio.timeout(4 * PATIENCE_S):
+            async with asyncio.timeout(4 * TIMEOUT_S):
                 while not most:
                     flood = asyncio.create_task(self.flood(broker, "r", publishers=6, frames=400, batch=10))
                     while not flood.done():
@@ -129,7 +128,7 @@ class InboundLimits(Case):
                     busy = [asyncio.create_task(go_on(peer)) for peer in others]
                     try:
                         await asyncio.sleep(0.2)
-                        async with asyncio.timeout(PATIENCE_S):
+                        async with asyncio.timeout(TIMEOUT_S):
                             self.assertIn("ok", (await broker.publish("r", long))[0])
                         self.assertFalse(any(task.done() for task in busy), "the others still publish")
                     finally:
@@ -177,17 +176,17 @@ class InboundLimits(Case):
                     await broker.metrics()
                 return True
 
-            async with asyncio.timeout(4 * PATIENCE_S):
+            async with asyncio.timeout(4 * TIMEOUT_S):
                 while not await blocked():
                     deaf.send(text)
                     sent += 1
             taken = (await broker.metrics())['streamcast_stream_rows_total{stream="r"}'] / 50
             self.assertLess(taken, sent, "the broker went on reading")
-            await asyncio.wait_for(broker.publish("r", row(1)), PATIENCE_S)
+            await asyncio.wait_for(broker.publish("r", row(1)), TIMEOUT_S)
             deaf.transport.resume_reading()
             replies = 0
             while replies < sent:
-                replies += len(await asyncio.wait_for(deaf.take(), PATIENCE_S))
+                replies += len(await asyncio.wait_for(deaf.take(), TIMEOUT_S))
             self.assertEqual(replies, sent)
 
     async def test_publisher_evicted_from_the_cache_by_4096_others_resumes_at_its_mark(self):
@@ -197,7 +196,7 @@ class InboundLimits(Case):
 
             async def send(seq: int, count: int) -> dict:
                 publisher.send(f"[{seq},{rows(seq, count)}]".encode())
-                return json.loads(await asyncio.wait_for(publisher.first(), PATIENCE_S))
+                return json.loads(await asyncio.wait_for(publisher.first(), TIMEOUT_S))
 
             self.assertEqual(await send(1, 2), {"ok": [1, 2]})
             for first in range(0, 4096, 128):
@@ -220,7 +219,7 @@ class InboundLimits(Case):
             replies, end = [], None
             try:
                 while True:
-                    replies += map(json.loads, await asyncio.wait_for(peer.take(), PATIENCE_S))
+                    replies += map(json.loads, await asyncio.wait_for(peer.take(), TIMEOUT_S))
             except Closed as closed:
                 end = closed
             self.assertEqual([reply["ok"] for reply in replies], [[1], [2], [3]])
@@ -280,7 +279,3 @@ class InboundLimits(Case):
                 peer.send_frame(**what)
                 event = await peer.recv()
                 self.assertTrue(event.kind == "eof" or (event.kind, event.code) == ("close", 1002), event)
-
-
-if __name__ == "__main__":
-    unittest.main()

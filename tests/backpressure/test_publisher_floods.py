@@ -8,10 +8,9 @@ import select
 import signal
 import socket
 import struct
-import unittest
 
-from broker import A, PATIENCE_S, Broker, Case, Closed, eventually, row, rows, stream
 from harness import ws
+from support.broker import TIMEOUT_S, A, AsyncTestCase, Broker, Closed, eventually, row, rows, stream
 
 CORES = sorted(os.sched_getaffinity(0))[:2]
 SHARDS = {
@@ -36,7 +35,7 @@ def flood(publisher: socket.socket, readers: list[socket.socket], payload: bytes
     frame = memoryview(struct.pack("!BBQI", 0x81, 0xFF, len(payload), 0) + payload)
     got, sent, nowhere = dict.fromkeys(readers, 0), 0, bytearray(64 << 20)
     while min(got.values()) < frames * len(payload):
-        readable, writable, _ = select.select(readers, [publisher] if sent < frames * len(frame) else [], [], PATIENCE_S)
+        readable, writable, _ = select.select(readers, [publisher] if sent < frames * len(frame) else [], [], TIMEOUT_S)
         counts = {reader: reader.recv_into(nowhere, 0, socket.MSG_TRUNC) for reader in readable}
         if not (readable or writable) or 0 in counts.values():
             break
@@ -67,7 +66,7 @@ async def count_rows(peer) -> tuple[int, int | None]:
         return count, end.code
 
 
-class PublisherFloods(Case):
+class PublisherFloods(AsyncTestCase):
     async def flooded(self, broker: Broker, readers: int, frames: int) -> None:
         sockets = [await bare(broker, query) for query in ["?publish", *[""] * readers]]
         for each in sockets:
@@ -83,7 +82,7 @@ class PublisherFloods(Case):
                     stalled.transport.pause_reading()
                     await self.flooded(broker, readers=20, frames=300)
                     stalled.transport.resume_reading()
-                    self.assertEqual((await asyncio.wait_for(count_rows(stalled), PATIENCE_S))[1], 4429)
+                    self.assertEqual((await asyncio.wait_for(count_rows(stalled), TIMEOUT_S))[1], 4429)
 
     async def test_subscriber_behind_because_of_the_brokers_own_sends_continues_from_the_log(self):
         """The second row arrives before much of the first is sent, although the first fits into a socket buffer."""
@@ -93,20 +92,20 @@ class PublisherFloods(Case):
             await broker.publish("r", *(row(i, "x" * 800_000) for i in range(2)))
             await broker.publish("r", row(2))
             for peer in peers:
-                offsets = [json.loads(await asyncio.wait_for(peer.first(), PATIENCE_S))[0] for _ in range(3)]
+                offsets = [json.loads(await asyncio.wait_for(peer.first(), TIMEOUT_S))[0] for _ in range(3)]
                 self.assertEqual(offsets, [1, 2, 3])
 
     async def test_subscribers_receive_every_acknowledged_row_before_shutdown(self):
         for (name, args), durable, attempt in itertools.product(SHARDS.items(), (True, False), range(3)):
             with self.subTest(name, durable=durable, attempt=attempt):
-                async with Broker(stream("r", A, durable=durable), args=args, stop_timeout_s=PATIENCE_S) as broker:
+                async with Broker(stream("r", A, durable=durable), args=args, stop_timeout_s=TIMEOUT_S) as broker:
                     reading = [asyncio.create_task(count_rows((await broker.attach("r"))[0])) for _ in range(6)]
                     publishers = [(await broker.attach("r", "?publish"))[0] for _ in range(6)]
                     acknowledged: list = []
                     publishing = asyncio.gather(*(publish_on(peer, row(1), acknowledged) for peer in publishers))
                     await eventually(lambda: len(acknowledged) > 200, "rows")
                     broker.signal(signal.SIGTERM)
-                    async with asyncio.timeout(PATIENCE_S):
+                    async with asyncio.timeout(TIMEOUT_S):
                         await publishing
                         self.assertEqual(await asyncio.gather(*reading), [(len(acknowledged), 1001)] * 6)
 
@@ -127,7 +126,7 @@ class PublisherFloods(Case):
             before = await turns()
             await asyncio.sleep(2)
             self.assertLess(await turns() - before, 1_000)
-            taken.settimeout(PATIENCE_S)
+            taken.settimeout(TIMEOUT_S)
             self.assertEqual(b"".join(iter(lambda: taken.recv(1 << 20), b""))[-4:], b"\x88\x02\x03\xe8")
 
     async def test_shutdown_does_not_wait_for_one_fsync_per_queued_frame(self):
@@ -139,21 +138,17 @@ class PublisherFloods(Case):
             await eventually(lambda: publishers[0].frames, "answers")
             await asyncio.sleep(0.5)
             broker.signal(signal.SIGTERM)
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 answers, codes = zip(*await asyncio.gather(*map(count_rows, publishers)))
                 self.assertEqual((await reading, set(codes)), ((sum(answers), 1001), {1001}))
-            self.assertEqual(await asyncio.to_thread(broker.process.wait, PATIENCE_S), 0)
+            self.assertEqual(await asyncio.to_thread(broker.process.wait, TIMEOUT_S), 0)
 
     async def test_lagging_live_only_subscriber_gets_its_backlog_at_shutdown(self):
-        async with Broker(stream("r", A, durable=False), stop_timeout_s=PATIENCE_S) as broker:
+        async with Broker(stream("r", A, durable=False), stop_timeout_s=TIMEOUT_S) as broker:
             peer, _ = await broker.attach("r", receive_buffer=4096)
             peer.transport.pause_reading()
             await broker.publish("r", *[rows(0, 90, "x" * 10_000)] * 14)
             peer.transport.resume_reading()
             await peer.first()
             broker.signal(signal.SIGTERM)
-            self.assertEqual(await asyncio.wait_for(count_rows(peer), PATIENCE_S), (90 * 14 - 1, 1001))
-
-
-if __name__ == "__main__":
-    unittest.main()
+            self.assertEqual(await asyncio.wait_for(count_rows(peer), TIMEOUT_S), (90 * 14 - 1, 1001))

@@ -3,13 +3,11 @@
 import asyncio
 import json
 import socket
-import unittest
 from urllib.parse import quote
 
-from broker import A, PATIENCE_S, Broker, Case, Closed, row, rows, stream
 from harness.ws import PING, TEXT, frame
-from test_backlog import TINY, StalledSubscriber, drain
-from test_shedding import ONE_SHARD, peak_bytes
+from support.broker import TIMEOUT_S, A, AsyncTestCase, Broker, Closed, row, rows, stream
+from support.slow_subscribers import ONE_SHARD, TINY, StalledSubscriber, drain, peak_bytes
 
 BOUND = 8 << 20
 LARGE = frame(TEXT, row(0, "x" * 1_000_000).encode())
@@ -21,7 +19,7 @@ async def shard_metric(broker: Broker, name: str) -> float:
 
 async def settled(broker: Broker, name: str) -> float:
     """Returns a metric once it is non-zero and has not changed for one second."""
-    async with asyncio.timeout(PATIENCE_S):
+    async with asyncio.timeout(TIMEOUT_S):
         before = 0
         while (now := await shard_metric(broker, name)) != before or not now:
             before = now
@@ -34,7 +32,7 @@ def non_reading_peer(broker: Broker, query: str) -> socket.socket:
     peer = socket.socket()
     peer.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, TINY)
     peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 1460)
-    peer.settimeout(PATIENCE_S)
+    peer.settimeout(TIMEOUT_S)
     peer.connect(("127.0.0.1", broker.port))
     upgrade = "Upgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: " + "A" * 22 + "=="
     peer.sendall(f"GET /r{query} HTTP/1.1\r\nHost: 127.0.0.1\r\n{upgrade}\r\n\r\n".encode())
@@ -49,7 +47,7 @@ def greeting_of(peer: socket.socket) -> dict:
         return json.loads(bytes_in.read(int.from_bytes(bytes_in.read(10)[2:])))
 
 
-class ShardBufferLimit(Case):
+class ShardBufferLimit(AsyncTestCase):
     def broker(self, **declared) -> Broker:
         settings = dict(max_shard_buffer_bytes=BOUND, max_inbound_bytes=4 << 20, keepalive_ping_s=600)
         return Broker(stream("r", A, **declared), args=ONE_SHARD, **settings)
@@ -64,7 +62,7 @@ class ShardBufferLimit(Case):
             for peer in peers:
                 peer.transport.write(LARGE[900_000:] + LARGE)
             for peer in peers * 2:
-                self.assertIn("ok", json.loads(await asyncio.wait_for(peer.first(), PATIENCE_S)))
+                self.assertIn("ok", json.loads(await asyncio.wait_for(peer.first(), TIMEOUT_S)))
             self.assertLess(peak_bytes(broker) - before, 50 << 20)
             self.assertGreater(await shard_metric(broker, "read_waits_total"), 0)
             self.assertEqual(await shard_metric(broker, "incoming_bytes"), 0)
@@ -75,7 +73,7 @@ class ShardBufferLimit(Case):
             for peer in peers:
                 peer.transport.write(LARGE)
             replies = asyncio.gather(*(peer.first() for peer in peers))
-            async with asyncio.timeout(2 * PATIENCE_S):
+            async with asyncio.timeout(2 * TIMEOUT_S):
                 while not replies.done():
                     self.assertLess(await shard_metric(broker, "incoming_bytes"), 2 * BOUND + len(peers) * (32 << 10))
                     await asyncio.sleep(0.05)
@@ -91,7 +89,7 @@ class ShardBufferLimit(Case):
             self.assertEqual(await broker.publish("r", rows(0, 2)), [{"ok": [1, 2]}])
             publisher, _ = await broker.attach("r", "?publish")
             publisher.transport.write(LARGE)
-            self.assertEqual(json.loads(await asyncio.wait_for(publisher.first(), PATIENCE_S)), {"ok": [3]})
+            self.assertEqual(json.loads(await asyncio.wait_for(publisher.first(), TIMEOUT_S)), {"ok": [3]})
             offsets, end = await drain(sitters[0])
             self.assertEqual((offsets, end.code), ([], 1013))
 
@@ -127,7 +125,7 @@ class ShardBufferLimit(Case):
             self.assertEqual(await broker.publish("r", row(0)), [{"ok": [1]}])
 
 
-class ShardFilterLimit(Case):
+class ShardFilterLimit(AsyncTestCase):
     """The per-shard memory limit for filters, `max_shard_filter_bytes`."""
 
     async def test_large_filter_is_closed_with_1013_while_the_limit_is_used_up(self):
@@ -148,7 +146,7 @@ class ShardFilterLimit(Case):
             self.assertEqual(json.loads(await short.first())[2], {"c": 7})
             for peer in peers:
                 peer.close()
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 while await shard_metric(broker, "filter_bytes") > 1 << 20:
                     await asyncio.sleep(0.05)
             await broker.attach("r", where("again", 5_000))
@@ -167,7 +165,7 @@ class ShardFilterLimit(Case):
             for _ in range(3):
                 peer, _ = await broker.attach("r", query)
                 peer.abort()
-                async with asyncio.timeout(PATIENCE_S):
+                async with asyncio.timeout(TIMEOUT_S):
                     while await shard_metric(broker, "connections") > 0:
                         await asyncio.sleep(0.01)
 
@@ -178,7 +176,3 @@ class ShardFilterLimit(Case):
                 for _ in range(5):
                     await broker.attach("r", query)
             self.assertIn("fewer values", end.exception.reason)
-
-
-if __name__ == "__main__":
-    unittest.main()

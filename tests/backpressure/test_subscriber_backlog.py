@@ -4,66 +4,12 @@ import asyncio
 import itertools
 import json
 import time
-import unittest
 
-from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, Closed, http, parsed, row, rows, soon, stream
-
-TINY = 4096  # receive buffer in bytes; small, so that a peer that does not read soon blocks the broker's sends
-WIDE = "x" * 2000
+from support.broker import TIMEOUT_S, TWO_CORES, A, AsyncTestCase, Broker, Closed, http, row, rows, stream
+from support.slow_subscribers import TINY, WIDE, StalledSubscriber, drain, until_replay_stalls
 
 
-async def drain(peer, last: int | None = None, soon_s: float = 0.5) -> tuple[list[int], Closed | None]:
-    """Returns the offsets received and the close, if any. With `last`, stops `soon_s` seconds after that offset."""
-    offsets: list[int] = []
-    try:
-        while last is None or not offsets or offsets[-1] < last:
-            offsets += [message[0] for message in parsed(await soon(peer.take()))]
-        async with asyncio.timeout(soon_s):
-            while True:
-                offsets += [message[0] for message in parsed(await peer.take())]
-    except Closed as end:
-        return offsets, end
-    except TimeoutError:
-        return offsets, None
-
-
-async def until_dropped(broker: Broker, text: str) -> None:
-    """Publishes `text` to stream `r` repeatedly until a subscriber is dropped as too slow."""
-    async with asyncio.timeout(PATIENCE_S):
-        while not any(count for name, count in (await broker.metrics()).items() if "too_slow" in name):
-            (reply,) = await broker.publish("r", text)
-            assert "ok" in reply, reply
-
-
-async def until_replay_stalls(broker: Broker) -> None:
-    """Waits until a long replay has started and then made no progress for three seconds, so that it counts as stalled."""
-    sent, since = 0, time.monotonic()
-    async with asyncio.timeout(PATIENCE_S):
-        while True:
-            asked = time.monotonic()
-            now = sum(count for name, count in (await broker.metrics()).items() if "sent_bytes_total" in name)
-            if now != sent:
-                sent, since = now, time.monotonic()
-            elif sent > 200_000 and asked - since > 3:
-                return
-            await asyncio.sleep(0.1)
-
-
-class StalledSubscriber:
-    """A subscriber that does not read from its socket until `wake` is called."""
-
-    @classmethod
-    async def open(cls, broker: Broker, target: str):
-        peer, hello = await broker.attach(target, receive_buffer=TINY)
-        peer.transport.pause_reading()
-        return peer, hello
-
-    @staticmethod
-    def wake(peer) -> None:
-        peer.transport.resume_reading()
-
-
-class SubscriberBacklog(Case):
+class SubscriberBacklog(AsyncTestCase):
     async def fill(self, broker: Broker, name: str, frames: int, batch: int = 50) -> int:
         """Publishes `frames` batches of wide rows, to overflow the kernel's socket buffers. Returns the row count."""
         replies = await broker.publish(name, *(rows(i * batch, batch, WIDE) for i in range(frames)))
@@ -82,7 +28,7 @@ class SubscriberBacklog(Case):
                 self.assertIn("ok", json.loads(await publisher.first()))
                 total += 50
                 while len(seen) < total:
-                    seen += [json.loads(payload)[0] for payload in await asyncio.wait_for(quick.take(), PATIENCE_S)]
+                    seen += [json.loads(payload)[0] for payload in await asyncio.wait_for(quick.take(), TIMEOUT_S)]
             self.assertEqual(seen, list(range(1, total + 1)), "a subscriber that reads was disturbed")
             StalledSubscriber.wake(stalled)
             offsets, end = await drain(stalled)
@@ -146,7 +92,7 @@ class SubscriberBacklog(Case):
             stalled, _ = await StalledSubscriber.open(broker, "r?where=%7B%22id%22:0%7D")
             self.addCleanup(stalled.abort)
             console, _ = await broker.attach("_console")
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 while not any(told["lag_frames"] for sample in await console.take() for told in json.loads(sample)[2]["streams"]):
                     await broker.publish("r", *[row(0, WIDE * 10)] * 100)
 
@@ -220,13 +166,13 @@ class SubscriberBacklog(Case):
                 while len(offsets) < count:
                     StalledSubscriber.wake(peer)
                     try:
-                        offsets.extend(json.loads(payload)[0] for payload in await asyncio.wait_for(peer.take(), PATIENCE_S))
+                        offsets.extend(json.loads(payload)[0] for payload in await asyncio.wait_for(peer.take(), TIMEOUT_S))
                     finally:
                         stood_s[-1], read = max(stood_s[-1], time.monotonic() - read), time.monotonic()
                     peer.transport.pause_reading()
                     await asyncio.sleep(pause)
 
-            async with asyncio.timeout(4 * PATIENCE_S):
+            async with asyncio.timeout(4 * TIMEOUT_S):
                 began = time.monotonic()
                 while time.monotonic() - began < 1.5:
                     await trickle(len(offsets) + 1, 0.02)
@@ -261,7 +207,7 @@ class SubscriberBacklog(Case):
 
             async def trickle() -> None:
                 StalledSubscriber.wake(peer)
-                seen.extend(json.loads(payload)[0] for payload in await asyncio.wait_for(peer.take(), PATIENCE_S))
+                seen.extend(json.loads(payload)[0] for payload in await asyncio.wait_for(peer.take(), TIMEOUT_S))
                 peer.transport.pause_reading()
                 await asyncio.sleep(0.02)
 
@@ -372,7 +318,3 @@ class SubscriberBacklog(Case):
             StalledSubscriber.wake(peers[0])
             offsets, end = await drain(peers[0], 35_000)
             self.assertEqual((offsets, end), (list(range(1, 35_001)), None))
-
-
-if __name__ == "__main__":
-    unittest.main()

@@ -2,11 +2,11 @@
 
 import time
 
-from api import Api, until
-from broker import Broker, Case
+from support.batch_api_client import Api, until
+from support.broker import AsyncTestCase, Broker
 
 
-class ApiCase(Case):
+class ApiCase(AsyncTestCase):
     """Starts a broker with the class's `streams` for each test and connects `self.api` to it."""
 
     streams: tuple = ()

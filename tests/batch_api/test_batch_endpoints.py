@@ -10,9 +10,9 @@ import time
 
 import pyarrow.ipc
 
-from api import Api, in_thread, until
-from api_case import ApiCase
-from broker import A, stream
+from batch_api.batch_api_case import ApiCase
+from support.batch_api_client import Api, in_thread, until
+from support.broker import A, stream
 
 try:
     import streamcast as sc

@@ -14,10 +14,10 @@ from pathlib import Path
 from unittest import mock
 from urllib.request import urlopen
 
-from api import ENTRIES, Api, in_thread, until
-from api_case import ApiCase
-from broker import Closed, metrics
-from stored import query
+from batch_api.batch_api_case import ApiCase
+from support.batch_api_client import ENTRIES, Api, in_thread, until
+from support.broker import Closed, metrics
+from support.stored import query
 
 MAX_ERASED, MAX_RECEIPTS = 100_000, 4_000_000
 TOO_LARGE, TOO_MANY, UNAVAILABLE = (413, "request_too_large"), (429, "too_many_requests"), (503, "unavailable")

@@ -3,8 +3,9 @@
 import asyncio
 
 import streamcast
-from api_case import ApiCase
-from broker import A, PATIENCE_S, stream
+
+from batch_api.batch_api_case import ApiCase
+from support.broker import TIMEOUT_S, A, stream
 
 
 class ClientCatchUpTests(ApiCase):
@@ -20,7 +21,7 @@ class ClientCatchUpTests(ApiCase):
         await self.offline("flush", "t")
         # Offset 4, the erasure marker, is served by replay; offset 5 is read from the table.
         for offset in (4, 5):
-            async with asyncio.timeout(PATIENCE_S), streamcast.connect(self.broker.uri("t"), offset=offset, catch_up=True) as rows:
+            async with asyncio.timeout(TIMEOUT_S), streamcast.connect(self.broker.uri("t"), offset=offset, catch_up=True) as rows:
                 self.assertEqual([(await rows.recv())[0] for _ in range(10)], list(range(5, 15)))
 
     async def test_schemaless_stream_does_not_advertise_its_table(self):

@@ -3,8 +3,8 @@
 import json
 import random
 
-from api_case import ApiCase
-from broker import A, stream
+from batch_api.batch_api_case import ApiCase
+from support.broker import A, stream
 
 WIDER = A | {"properties": A["properties"] | {"more": {"type": ["string", "null"]}}}
 

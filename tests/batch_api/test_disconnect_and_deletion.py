@@ -6,9 +6,9 @@ import sqlite3
 import time
 from contextlib import asynccontextmanager, closing
 
-from api import until
-from api_case import ApiCase
-from broker import PATIENCE_S, metrics
+from batch_api.batch_api_case import ApiCase
+from support.batch_api_client import until
+from support.broker import TIMEOUT_S, metrics
 
 # Disconnect delays, ranging from before the request is read to after it is answered.
 DISCONNECT_DELAYS_S = [step * 0.0004 for step in range(25)]
@@ -96,7 +96,7 @@ class DisconnectAndDeletionTests(ApiCase):
         after_s = DISCONNECT_DELAYS_S[-1]
         while not deleted:
             after_s *= 2
-            self.assertLess(after_s, PATIENCE_S, "nothing was ever deleted")
+            self.assertLess(after_s, TIMEOUT_S, "nothing was ever deleted")
             made = self.api.create("later").json
             send_and_disconnect(self.broker.port, "DELETE", f"/v1/streams/{made['id']}", None, after_s)
             deleted += until(lambda: self.settled(made)) == "deleted"
@@ -162,7 +162,7 @@ class DisconnectAndDeletionTests(ApiCase):
         for method, path, body in [("PUT", "/retention", b'{"maxAgeS":1}'), ("PATCH", "", b'{"validator":"false"}'),
                                    ("POST", "/erasures", b'{"where":{"a":1}}'), ("POST", "/entries", b'{"entries":[{"a":9}]}')]:
             old = self.api.create("again").json["id"]
-            with socket.create_connection(("127.0.0.1", self.broker.port), PATIENCE_S) as peer:
+            with socket.create_connection(("127.0.0.1", self.broker.port), TIMEOUT_S) as peer:
                 head = f"{method} /v1/streams/{old}{path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {len(body)}\r\n"
                 peer.sendall(head.encode() + b"Expect: 100-continue\r\n\r\n")
                 self.assertIn(b" 100 ", peer.recv(4096), "the stream is looked up")

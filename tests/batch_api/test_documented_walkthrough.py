@@ -1,4 +1,4 @@
-"""Runs the batch API walkthrough from the documentation against the quick start configuration and compares the output."""
+"""Runs the batch API walkthrough from the documentation and compares the output."""
 
 import asyncio
 import os
@@ -10,9 +10,9 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from broker import ADAPTER, Case
+from support.broker import ADAPTER, AsyncTestCase
+from support.settings import REPOSITORY
 
-REPOSITORY = Path(__file__).resolve().parents[2]
 #: Runs in a private network namespace, because the walkthrough uses the default port.
 UNSHARE_NET = ["unshare", "--map-root-user", "--net"]
 
@@ -38,13 +38,9 @@ finally:
 SEPARATOR = "== the next block =="
 
 
-def blocks(text: str, language: str) -> list[str]:
-    return re.findall(rf"^```{language}\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
-
-
 def walk() -> list[tuple[str, str, str]]:
     """Returns (language, code, expected output) for each code block of the walkthrough."""
-    section = (REPOSITORY / "docs" / "batches.md").read_text().split("## A walk through every call\n")[1].split("\n## ")[0]
+    section = (REPOSITORY / "docs/reference/http-api.md").read_text().split("## Batch API examples\n")[1].split("\n## ")[0]
     return re.findall(r"^```(bash|python)\n(.*?)^```\n+```\n(.*?)^```$", section, re.MULTILINE | re.DOTALL)
 
 
@@ -60,7 +56,7 @@ def shape(text: str) -> str:
 
 def run(directory: Path, parts: list[tuple[str, str, str]]) -> list[str]:
     """Runs the code blocks in `directory` and returns the output of each."""
-    (directory / "streamcast.toml").write_text(blocks((REPOSITORY / "README.md").read_text().split("## Quick start\n")[1], "toml")[0])
+    (directory / "streamcast.toml").write_text("")
     tools = directory / "tools"
     tools.mkdir()
     (tools / "streamcast-uring").symlink_to(ADAPTER.program().resolve())
@@ -86,7 +82,7 @@ def alone() -> bool:
 
 
 @unittest.skipUnless(shutil.which("curl") and alone(), "needs curl, and a network of its own")
-class DocumentedWalkthroughTests(Case):
+class DocumentedWalkthroughTests(AsyncTestCase):
     async def test_walkthrough_output_matches_documentation(self):
         parts = walk()
         directory = Path(tempfile.mkdtemp(prefix="walk-"))

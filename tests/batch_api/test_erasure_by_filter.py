@@ -5,8 +5,9 @@ import json
 import time
 
 import streamcast
-from api_case import ApiCase
-from broker import A, PATIENCE_S, stream
+
+from batch_api.batch_api_case import ApiCase
+from support.broker import TIMEOUT_S, A, stream
 
 WIDER = A | {"properties": A["properties"] | {"more": {"type": ["string", "null"]}}}
 
@@ -26,7 +27,7 @@ class FilterErasureTests(ApiCase):
     async def in_tables(self, wanted) -> None:
         """Waits until the tables contain exactly the ids in `wanted`."""
         hint = f"file://{self.broker.root}/t/t.metadata/version-hint.text"
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + TIMEOUT_S
         while True:
             try:
                 async with await streamcast.Stream.snapshot(hint, memory_cache=False) as snapshot:

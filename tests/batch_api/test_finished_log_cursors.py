@@ -3,9 +3,9 @@
 import json
 import time
 
-from api import until
-from api_case import ApiCase
-from broker import A
+from batch_api.batch_api_case import ApiCase
+from support.batch_api_client import until
+from support.broker import A
 
 WIDER = A | {"properties": A["properties"] | {"more": {"type": ["string", "null"]}}}
 

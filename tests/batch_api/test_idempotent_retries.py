@@ -2,8 +2,8 @@
 
 import json
 
-from api_case import ApiCase
-from broker import A, stream
+from batch_api.batch_api_case import ApiCase
+from support.broker import A, stream
 
 NARROWER = {"type": "object", "properties": {key: A["properties"][key] for key in ("id", "price")}, "required": ["id", "price"]}
 

@@ -10,9 +10,9 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
-from api import Api, until
-from api_case import ApiCase
-from broker import A, PATIENCE_S, Peer, stream
+from batch_api.batch_api_case import ApiCase
+from support.batch_api_client import Api, until
+from support.broker import TIMEOUT_S, A, Peer, stream
 
 
 class CursorAndErasureHistoryTests(ApiCase):
@@ -142,7 +142,7 @@ class CursorAndErasureHistoryTests(ApiCase):
         peer.transport.resume_reading()
         offsets = []
         while not offsets or offsets[-1] < 602:
-            offsets += [json.loads(frame)[0] for frame in await asyncio.wait_for(peer.take(), PATIENCE_S)]
+            offsets += [json.loads(frame)[0] for frame in await asyncio.wait_for(peer.take(), TIMEOUT_S)]
         gone = {entry["offset"] for entry in erased}
         self.assertEqual(offsets, [offset for offset in range(1, 601) if offset not in gone] + [602])
         peer.abort()
@@ -167,7 +167,7 @@ class CursorAndErasureHistoryTests(ApiCase):
         for _ in range(5):
             peer = await Peer.open(self.broker.port, "/t?offset=1")
             await peer.first()
-            first = await asyncio.wait_for(peer.take(), PATIENCE_S)
+            first = await asyncio.wait_for(peer.take(), TIMEOUT_S)
             self.assertEqual(json.loads(first[0])[0], 1)
             peer.abort()
         self.assertTrue(ids, "they are still being erased")
@@ -212,7 +212,7 @@ class CursorAndErasureHistoryTests(ApiCase):
         self.addCleanup(over.set)
         kills, began = 0, time.monotonic()
         # On a slow machine, keep running until enough batches are acknowledged.
-        while (spent := time.monotonic() - began) < 11 or (len(results) <= 50 and spent < 3 * PATIENCE_S):
+        while (spent := time.monotonic() - began) < 11 or (len(results) <= 50 and spent < 3 * TIMEOUT_S):
             await asyncio.sleep(random.uniform(0.2, 0.6) * max(1, spent / 11))
             await self.broker.restart(kill=True)
             kills += 1

@@ -7,9 +7,10 @@ import time
 from contextlib import contextmanager
 
 import streamcast
-from api import until
-from api_case import ApiCase
-from broker import A, Closed, row, stream
+
+from batch_api.batch_api_case import ApiCase
+from support.batch_api_client import until
+from support.broker import A, Closed, row, stream
 
 RETENTION = "/v1/streams/{}/retention"
 

@@ -4,9 +4,9 @@ import asyncio
 import json
 import re
 
-from api import in_thread
-from api_case import ApiCase
-from broker import PATIENCE_S
+from batch_api.batch_api_case import ApiCase
+from support.batch_api_client import in_thread
+from support.broker import TIMEOUT_S
 
 ENTRIES = 300
 READERS = 24
@@ -59,7 +59,7 @@ class BusyStreamReadTests(ApiCase):
         kinds = [by_events, by_pages] * (READERS // 2)
         readers = [asyncio.create_task(kind(self.broker.port)) for kind in kinds]
         await in_thread(self.insert_all)
-        for found in await asyncio.wait_for(asyncio.gather(*readers), PATIENCE_S):
+        for found in await asyncio.wait_for(asyncio.gather(*readers), TIMEOUT_S):
             self.assertEqual(found, list(range(1, ENTRIES + 1)))
 
     async def test_read_after_insert_sees_that_insert(self):
@@ -77,7 +77,7 @@ class BusyStreamReadTests(ApiCase):
                         self.assertEqual([one["offset"] for one in page["entries"]], [inserted["offset"]])
 
         await in_thread(change_and_look)
-        await asyncio.wait_for(asyncio.gather(*readers), PATIENCE_S)
+        await asyncio.wait_for(asyncio.gather(*readers), TIMEOUT_S)
 
     async def test_shared_read_never_returns_erased_entry(self):
         erased = set()
@@ -125,7 +125,7 @@ class LaggingReaderTests(ApiCase):
             text = await reader.readuntil(b'{"n":%d}}' % (self.ROWS - 1))
             self.assertEqual(list(map(int, re.findall(rb'"offset":(\d+)', text))), list(range(first, self.ROWS + 1)))
 
-        await asyncio.wait_for(asyncio.gather(*(follow(950 + each) for each in range(self.FOLLOWERS))), PATIENCE_S)
+        await asyncio.wait_for(asyncio.gather(*(follow(950 + each) for each in range(self.FOLLOWERS))), TIMEOUT_S)
         self.assertLess(await self.rows_read(), self.FOLLOWERS * (self.ROWS - 1_000) / 2)
 
     async def test_long_poll_readers_share_reads(self):
@@ -134,7 +134,7 @@ class LaggingReaderTests(ApiCase):
             page = json.loads(text.partition(b"\r\n\r\n")[2])
             self.assertEqual([one["offset"] for one in page["entries"]], list(range(1, 1_001)))
 
-        await asyncio.wait_for(asyncio.gather(*(poll() for _ in range(self.FOLLOWERS))), PATIENCE_S)
+        await asyncio.wait_for(asyncio.gather(*(poll() for _ in range(self.FOLLOWERS))), TIMEOUT_S)
         self.assertLess(await self.rows_read(), self.FOLLOWERS * 1_000 / 2)
 
     async def test_cached_page_has_current_head_and_no_erased_entries(self):

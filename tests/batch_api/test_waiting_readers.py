@@ -11,10 +11,10 @@ import sqlite3
 import threading
 import time
 
-from api import Answer, Api, in_thread, until
-from api_case import ApiCase
-from broker import A, PATIENCE_S, eventually, metrics
-from peer import upgrade
+from batch_api.batch_api_case import ApiCase
+from harness.ws import upgrade
+from support.batch_api_client import Answer, Api, in_thread, until
+from support.broker import TIMEOUT_S, A, eventually, metrics
 
 ENTRIES = "/v1/streams/s/entries?after=head"
 
@@ -34,7 +34,7 @@ class WaitingReaderCase(ApiCase):
 
     def follow(self, reached: threading.Event) -> str:
         """Reads server-sent events until the response ends, cleanly or not."""
-        connection = http.client.HTTPConnection("127.0.0.1", self.broker.port, timeout=PATIENCE_S)
+        connection = http.client.HTTPConnection("127.0.0.1", self.broker.port, timeout=TIMEOUT_S)
         connection.request("GET", ENTRIES, headers={"Accept": "text/event-stream"})
         answer = connection.getresponse()
         self.assertEqual(answer.getheader("X-Accel-Buffering"), "no")
@@ -53,7 +53,7 @@ class WaitingReaderCase(ApiCase):
         there = [threading.Event(), threading.Event()]
         readers = [asyncio.create_task(in_thread(work, reached)) for work, reached in zip((self.poll, self.follow), there)]
         for reached in there:
-            self.assertTrue(await in_thread(reached.wait, PATIENCE_S), "not answered")
+            self.assertTrue(await in_thread(reached.wait, TIMEOUT_S), "not answered")
         await asyncio.sleep(0.5)
         began = time.monotonic()
         await in_thread(ending)
@@ -74,7 +74,7 @@ class ReaderDisconnectTests(ApiCase):
             return metrics(self.api.get("/metrics").body.decode())["streamcast_http_connections"]
 
         def ask(fields: str, more: str = "") -> socket.socket:
-            peer = socket.create_connection(("127.0.0.1", self.broker.port), timeout=PATIENCE_S)
+            peer = socket.create_connection(("127.0.0.1", self.broker.port), timeout=TIMEOUT_S)
             peer.sendall(f"GET {ENTRIES}{more} HTTP/1.1\r\nHost: x\r\n{fields}\r\n".encode())
             return peer
 
@@ -84,7 +84,7 @@ class ReaderDisconnectTests(ApiCase):
         self.assertEqual(self.api.insert("s", [{"a": 1}]).status, 200)
         for wait in 0, 20:
             # Entries are available, so the request does not wait.
-            with socket.create_connection(("127.0.0.1", self.broker.port), timeout=PATIENCE_S) as peer:
+            with socket.create_connection(("127.0.0.1", self.broker.port), timeout=TIMEOUT_S) as peer:
                 peer.sendall(f"GET /v1/streams/s/entries?wait={wait} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
                 peer.shutdown(socket.SHUT_WR)
                 self.assertIn(b'"a":1', b"".join(iter(lambda: peer.recv(65_536), b"")))
@@ -116,7 +116,6 @@ class StreamDeletionReaderTests(WaitingReaderCase):
     async def test_waiting_readers_get_410_immediately(self):
         self.api.create("s")
         await self.assert_readers_get(410, "stream_deleted", lambda: self.assertEqual(self.api.call("DELETE", "/v1/streams/s").status, 202))
-
 
     async def test_stream_id_never_returns_404_during_deletion(self):
         made = f"/v1/streams/{self.api.create('s').json['id']}"
@@ -182,11 +181,11 @@ class StreamStopAndSlowReaderTests(WaitingReaderCase):
         self.control("s", declaration, If_None_Match="*")
         self.control("s", {"state": "serving"}, "desired", If_Match='"1"')
         body = b'{"entries":[{"id":1,"price":1}]}'
-        with socket.create_connection(("127.0.0.1", self.broker.port), PATIENCE_S) as inserter:
+        with socket.create_connection(("127.0.0.1", self.broker.port), TIMEOUT_S) as inserter:
             inserter.sendall(b"POST /v1/streams/s/entries HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\nContent-Length: %d\r\n\r\n" % len(body))
             self.assertIn(b" 100 ", inserter.recv(4096))
             # A subscriber that ignores the close frame keeps the stop in progress.
-            with socket.create_connection(("127.0.0.1", self.broker.port), PATIENCE_S) as subscriber:
+            with socket.create_connection(("127.0.0.1", self.broker.port), TIMEOUT_S) as subscriber:
                 subscriber.sendall(upgrade("/s", self.broker.port))
                 heard = subscriber.recv(4096)
                 stop = asyncio.create_task(in_thread(self.control, "s", {"state": "stopped"}, "desired", If_Match='"2"'))

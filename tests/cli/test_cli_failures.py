@@ -10,50 +10,22 @@ import signal
 import socket
 import tempfile
 import unittest
-from asyncio.subprocess import PIPE
 from contextlib import closing, contextmanager
 from http.client import HTTPConnection
 from pathlib import Path
 from string import ascii_lowercase
 
-from broker import ADAPTER, PATIENCE_S, A, Broker, Case, http, proxy, row, rows, stream
-from test_backlog import StalledSubscriber, until_dropped
-from test_places import ids
 from websockets.asyncio.server import serve
 
-
-class CliTestCase(Case):
-    async def begin(self, *args, prefix=(), **how) -> asyncio.subprocess.Process:
-        how = {"stdin": PIPE, "stdout": PIPE, "stderr": PIPE} | how
-        process = await asyncio.create_subprocess_exec(*prefix, ADAPTER.program(), *map(str, args), **how)
-        self.addAsyncCleanup(process.wait)
-        self.addCleanup(lambda: process.returncode is None and process.kill())
-        return process
-
-    async def end(self, process, code: int = 0, given: bytes = b"") -> str:
-        """Waits for the process and checks its exit code. Returns stdout on success, otherwise stderr."""
-        out, told = await asyncio.wait_for(process.communicate(given), PATIENCE_S)
-        self.assertEqual(process.returncode, code, told)
-        return (told if code else out).decode()
-
-    async def command(self, *args, code: int = 0, given: bytes = b"", **how) -> str:
-        return await self.end(await self.begin(*args, **how), code, given)
-
-    def remote(self, broker: Broker, *words, **how):
-        return self.command("remote", "--broker", f"http://127.0.0.1:{broker.port}", *words, **how)
-
-
-async def wait_for_stderr(process, text: str) -> None:
-    await asyncio.wait_for(process.stderr.readuntil(text.encode()), PATIENCE_S)
-
-
-def lines(count: int) -> bytes:
-    return "".join(row(i) + "\n" for i in range(count)).encode()
+from support.broker import TIMEOUT_S, A, Broker, http, proxy, row, rows, stream
+from support.cli_case import CliTestCase, declare, lines, revise, wait_for_stderr
+from support.slow_subscribers import StalledSubscriber, until_dropped
+from support.table_fixtures import ids
 
 
 def status_of(broker: Broker, method: str, path: str, body: str, **how) -> int:
     """Makes a blocking HTTP request, which also pauses any proxy running on the event loop. Returns the status."""
-    with closing(HTTPConnection("127.0.0.1", broker.port, timeout=PATIENCE_S)) as api:
+    with closing(HTTPConnection("127.0.0.1", broker.port, timeout=TIMEOUT_S)) as api:
         api.request(method, path, body, **how)
         return api.getresponse().status
 
@@ -184,7 +156,7 @@ class PublishCommand(CliTestCase):
         watcher, _ = await self.broker.attach("r")
         process = await self.begin(*command)
         process.stdin.write(lines(500))
-        await asyncio.wait_for(watcher.first(), PATIENCE_S)
+        await asyncio.wait_for(watcher.first(), TIMEOUT_S)
         process.send_signal(signal.SIGINT)
         await wait_for_stderr(process, "run the same input again")
         await self.end(process, 130)
@@ -200,7 +172,7 @@ class PublishCommand(CliTestCase):
             peer.transport.pause_reading()
             await peer.send('{"ok":[1]}')
             # Wait for the client's Close frame.
-            await asyncio.to_thread(select.select, [peer.transport.get_extra_info("socket")], [], [], PATIENCE_S)
+            await asyncio.to_thread(select.select, [peer.transport.get_extra_info("socket")], [], [], TIMEOUT_S)
             process.terminate()
             await process.wait()
             peer.transport.abort()
@@ -219,7 +191,7 @@ class PublishCommand(CliTestCase):
 
         async with serve(send_home, "127.0.0.1", 0) as server:
             process = await self.begin("publish", f"ws://127.0.0.1:{server.sockets[0].getsockname()[1]}/r", "--retry", 1)
-            self.assertEqual(await asyncio.wait_for(process.wait(), PATIENCE_S), 3)
+            self.assertEqual(await asyncio.wait_for(process.wait(), TIMEOUT_S), 3)
 
     async def test_summary_replaces_the_progress_line_on_a_terminal(self):
         screen, terminal = os.openpty()
@@ -270,7 +242,7 @@ class SubscribeCommand(CliTestCase):
 
         async def prints(*offsets: int) -> None:
             for offset in offsets:
-                self.assertEqual(json.loads(await asyncio.wait_for(process.stdout.readline(), PATIENCE_S))[0], offset)
+                self.assertEqual(json.loads(await asyncio.wait_for(process.stdout.readline(), TIMEOUT_S))[0], offset)
 
         cuts = [None]
         async with Broker(stream("r", A, max_replay=10)) as broker, proxy(broker, meddle) as uri:
@@ -294,24 +266,6 @@ class SubscribeCommand(CliTestCase):
             await broker.publish("r", rows(0, 5))
             self.assertIn("another stream", await self.command(*command, code=3))
             self.assertEqual((broker.home / "cursor").read_text(), kept)
-
-
-def declare(broker: Broker, name: str, schema: dict, **more):
-    body = json.dumps({"schema": schema, "storage_profile": "local", "initialization": "create_if_absent"} | more)
-    headers = {"If-None-Match": "*", "Idempotency-Key": name, "Content-Type": "application/json"}
-    return http(broker.port, "PUT", f"/control/v1/streams/{name}", headers=headers, body=body.encode())
-
-
-def revise(broker: Broker, path: str, revision: int, body: dict):
-    headers = {"If-Match": f'"{revision}"', "Idempotency-Key": f"k{revision}", "Content-Type": "application/json"}
-    return http(broker.port, "PUT", f"/control/v1/streams/{path}", headers=headers, body=json.dumps(body).encode())
-
-
-async def wait_for_operations(broker: Broker, name: str) -> None:
-    """Waits until the stream has no pending operation. A following change would wait only 250 ms for that."""
-    async with asyncio.timeout(PATIENCE_S):
-        while json.loads((await http(broker.port, "GET", f"/control/v1/streams/{name}")).text)["pending"]:
-            await asyncio.sleep(0.02)
 
 
 class RemoteCommand(CliTestCase):
@@ -448,7 +402,7 @@ class ServiceManagerStartup(CliTestCase):
         listener = self.enterContext(socket.create_server(("127.0.0.1", 0)))
         manager = self.enterContext(socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM))
         manager.bind(f"\0{home}")
-        manager.settimeout(PATIENCE_S)
+        manager.settimeout(TIMEOUT_S)
         first, second, *_ = os.sched_getaffinity(0)
         handed = "sh", "-c", f'LISTEN_PID=$$ LISTEN_FDS=1 NOTIFY_SOCKET=@{home} exec "$@" 3<&0 </dev/null', "sh"
         process = await self.begin("--cores", f"{first},{second}", "--writer-core", second, prefix=handed, stdin=listener, cwd=home)
@@ -456,10 +410,6 @@ class ServiceManagerStartup(CliTestCase):
         self.assertIn('shard="1"', (await http(listener.getsockname()[1], "GET", "/metrics")).text)
         process.terminate()
         self.assertEqual(manager.recv(64), b"STOPPING=1")
-        self.assertEqual(await asyncio.wait_for(process.wait(), PATIENCE_S), 0)
+        self.assertEqual(await asyncio.wait_for(process.wait(), TIMEOUT_S), 0)
         # The socket stays open, so clients queue on it until the next start.
         socket.create_connection(listener.getsockname()).close()
-
-
-if __name__ == "__main__":
-    unittest.main()

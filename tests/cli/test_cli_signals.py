@@ -12,9 +12,10 @@ import unittest
 from contextlib import suppress
 from pathlib import Path
 
-from broker import ADAPTER, PATIENCE_S, A, Broker, eventually, rows, stream
-from test_commands import CliTestCase, lines
 from websockets.asyncio.client import connect
+
+from support.broker import ADAPTER, TIMEOUT_S, A, Broker, eventually, rows, stream
+from support.cli_case import CliTestCase, lines
 
 
 class SignalsAndBlockedOutput(CliTestCase):
@@ -63,7 +64,7 @@ class SignalsAndBlockedOutput(CliTestCase):
                         await eventually(lambda: not select.select([], [into], [], 0)[1], "the pipe is full")
                         publisher.terminate()
                         # The exit code is 130 if it has not reached the next row yet.
-                        self.assertIn(await asyncio.wait_for(publisher.wait(), PATIENCE_S), (4, 130))
+                        self.assertIn(await asyncio.wait_for(publisher.wait(), TIMEOUT_S), (4, 130))
 
     async def test_sighup_interrupts_publish(self):
         async with Broker(stream("r", A)) as broker:
@@ -73,7 +74,7 @@ class SignalsAndBlockedOutput(CliTestCase):
     async def test_demo_removes_its_directory_after_repeated_sigint(self):
         home = self.enterContext(tempfile.TemporaryDirectory())
         demo = await self.begin("demo", "--listen", "127.0.0.1:0", env=os.environ | {"TMPDIR": home})
-        await asyncio.wait_for(demo.stdout.readuntil(b"http://127.0.0.1:"), PATIENCE_S)
+        await asyncio.wait_for(demo.stdout.readuntil(b"http://127.0.0.1:"), TIMEOUT_S)
         port = int(re.match(rb"\d+", await demo.stdout.readline())[0])
         # This peer never answers the Close frame, which keeps the shutdown waiting.
         async with connect(f"ws://127.0.0.1:{port}/trades", close_timeout=0) as silent:
@@ -114,24 +115,20 @@ class SignalsInNamespaces(CliTestCase):
         with socket.socket(type=socket.SOCK_DGRAM) as silent, tempfile.NamedTemporaryFile("w") as settings:
             address = "127.53.%d.%d" % divmod(os.getpid() % 65536, 256)
             silent.bind((address, 53))
-            silent.settimeout(PATIENCE_S)
+            silent.settimeout(TIMEOUT_S)
             print(f"nameserver {address}\noptions timeout:30 attempts:5", file=settings, flush=True)
             prefix = "unshare", "--mount", "sh", "-c", f'mount --bind {settings.name} /etc/resolv.conf && exec "$@"', "-"
-            subscriber = await self.begin("subscribe", "ws://broker.example/r", "--wait", str(PATIENCE_S), prefix=prefix)
+            subscriber = await self.begin("subscribe", "ws://broker.example/r", "--wait", str(TIMEOUT_S), prefix=prefix)
             await asyncio.to_thread(silent.recv, 512)
             subscriber.terminate()
             await self.end(subscriber)
 
     async def test_sigint_interrupts_a_command_running_as_pid_1(self):
         with socket.create_server(("127.0.0.1", 0)) as silent:
-            silent.settimeout(PATIENCE_S)
+            silent.settimeout(TIMEOUT_S)
             words = "remote", "--broker", f"http://127.0.0.1:{silent.getsockname()[1]}", "streams"
             # The signal goes to the group; unshare waits for its child and passes the status on.
             command = await self.begin(*words, prefix=("unshare", "--pid", "--kill-child"), start_new_session=True)
             with (await asyncio.to_thread(silent.accept))[0]:
                 os.killpg(command.pid, signal.SIGINT)
                 await self.end(command, 130)
-
-
-if __name__ == "__main__":
-    unittest.main()

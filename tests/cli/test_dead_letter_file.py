@@ -8,9 +8,9 @@ import signal
 from contextlib import suppress
 from pathlib import Path
 
-from broker import PATIENCE_S, A, Broker, eventually, row, stream
-from test_commands import CliTestCase, lines, proxy, wait_for_stderr
-from test_places import ids
+from support.broker import TIMEOUT_S, A, Broker, eventually, proxy, row, stream
+from support.cli_case import CliTestCase, lines, wait_for_stderr
+from support.table_fixtures import ids
 
 OTHER = json.dumps({"line": 1, "detail": "bad", "row": "{}", "publisher": "other", "stream": "r"}).encode() + b"\n"
 CLOCK_NANOSLEEP = {"x86_64": "230", "aarch64": "115"}
@@ -105,6 +105,6 @@ class SharedDeadLetterFile(CliTestCase):
 
     async def test_run_waiting_for_the_broker_locks_out_only_its_own_publisher_id(self):
         async with proxy(self.broker, lambda *_: None) as uri:
-            await wait_for_stderr(await self.begin("publish", uri, *self.words[2:], "--wait", PATIENCE_S), "trying again")
+            await wait_for_stderr(await self.begin("publish", uri, *self.words[2:], "--wait", TIMEOUT_S), "trying again")
             self.assertIn("another run", await self.command(*self.words, code=4))
             await self.command("publish", self.broker.uri("r"), "--publisher", "q", "--refused", self.file, given=lines(1))

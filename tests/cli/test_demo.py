@@ -5,23 +5,19 @@ import json
 import os
 import re
 import subprocess
-import sys
 import tempfile
 import threading
 import time
 import unittest
 import urllib.request
-from pathlib import Path
 from types import SimpleNamespace
 
 import websockets
 from streamcast import LATEST, Stream
 
-TESTS = Path(__file__).resolve().parents[1]
-sys.path.insert(0, str(TESTS / "storage"))
-import readers  # noqa: E402
+from support import table_readers as readers
+from support.settings import BINARY
 
-BINARY = os.environ.get("STREAMCAST_BIN", str(TESTS.parent / "target/release/streamcast-uring"))
 SECONDS = float(os.environ.get("DEMO_SECONDS", "25"))
 # The demo's `flush_every`, and the additional table lag that is allowed, in seconds.
 FLUSH_S, SLACK_S = 10, 20

@@ -5,8 +5,9 @@ import json
 import re
 from contextlib import asynccontextmanager
 
-from test_commands import CliTestCase
 from websockets.asyncio.server import serve
+
+from support.cli_case import CliTestCase
 
 GREETING = {"streamcast": 4, "stream": "r", "end_offset": 9, "stream_id": "one"}
 

@@ -1,8 +1,8 @@
 """`publish` and `subscribe` across a broker restart that changes the stream's settings."""
 
-from broker import A, Broker, row, rows, stream
-from test_commands import CliTestCase, wait_for_stderr
-from test_places import ids
+from support.broker import A, Broker, row, rows, stream
+from support.cli_case import CliTestCase, wait_for_stderr
+from support.table_fixtures import ids
 
 
 class RestartWithNewSettings(CliTestCase):

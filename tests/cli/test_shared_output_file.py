@@ -3,8 +3,8 @@
 import asyncio
 import os
 
-from broker import A, Broker, eventually, rows, stream
-from test_commands import CliTestCase
+from support.broker import A, Broker, eventually, rows, stream
+from support.cli_case import CliTestCase
 
 
 class SharedOutputFile(CliTestCase):

@@ -5,13 +5,12 @@ import contextlib
 import logging
 import random
 import tempfile
-import unittest
 from pathlib import Path
 
 import streamcast as sc
 from websockets.exceptions import ConnectionClosed, InvalidMessage
 
-from broker import A, Broker, Case, stream
+from support.broker import A, AsyncTestCase, Broker, stream
 
 RETRY = dict(backoff=(0.02, 0.05, 0.1), poll_every=0.05)
 KILLS = 10
@@ -35,7 +34,7 @@ async def supervised(session) -> None:
             await asyncio.sleep(0.05)
 
 
-class ClientRecoveryAfterKill(Case):
+class ClientRecoveryAfterKill(AsyncTestCase):
     async def asyncSetUp(self):
         await super().asyncSetUp()
         declared = {"max_replay": None}
@@ -178,7 +177,3 @@ class ClientRecoveryAfterKill(Case):
         async with asyncio.timeout(240):
             await asyncio.gather(publish(), consume(), self.kill_repeatedly(6))
         self.assertEqual(seen, list(range(1, len(seen) + 1)))
-
-
-if __name__ == "__main__":
-    unittest.main()

@@ -8,8 +8,8 @@ import streamcast as sc
 import websockets
 from websockets.frames import Opcode
 
-from broker import A, PATIENCE_S, Broker, Case, row, rows, stream
 from harness.ws import Conn
+from support.broker import TIMEOUT_S, A, AsyncTestCase, Broker, row, rows, stream
 
 COUNT = 3_000
 OFFER = {"Sec-WebSocket-Extensions": "permessage-deflate"}
@@ -27,7 +27,7 @@ async def taken(subscription, until: int = COUNT) -> list:
     return rows
 
 
-class PermessageDeflate(Case):
+class PermessageDeflate(AsyncTestCase):
     async def test_compressed_subscribers_get_the_same_rows(self):
         async with Broker(stream("r", A), compression=True) as broker, contextlib.AsyncExitStack() as stack:
             uri = broker.uri("r")
@@ -88,7 +88,7 @@ class PermessageDeflate(Case):
             self.assertTrue(any((await replay(0))[-5:]))
             # A replay can finish before any live row is committed. Such an attempt is inconclusive and is not counted.
             replays = 0
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 while replays < 10:
                     answered = len(publisher.frames)
                     if not any((await replay(10))[-5:]):

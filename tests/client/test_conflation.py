@@ -9,7 +9,7 @@ import time
 import streamcast as sc
 import websockets
 
-from broker import A, ADAPTER, PATIENCE_S, Broker, Case, Closed, http, stream
+from support.broker import ADAPTER, TIMEOUT_S, A, AsyncTestCase, Broker, Closed, http, stream
 
 KEYS = 10
 
@@ -28,7 +28,7 @@ async def until(subscription, last: int) -> list:
     return offsets
 
 
-class ConflatedSubscriptions(Case):
+class ConflatedSubscriptions(AsyncTestCase):
     def ends_with_the_latest(self, offsets: list, last: int, wanted=lambda n: True):
         self.assertEqual(offsets, sorted(set(offsets)))
         latest = {n % KEYS: n for n in range(1, last + 1) if wanted(n)}
@@ -144,7 +144,7 @@ class ConflatedSubscriptions(Case):
         async with Broker(stream("r", A, max_replay=5)) as broker, sc.publish(broker.uri("r")) as pub:
             await pub.send_many([quote(n) for n in range(1, 501)])
             words = ["subscribe", f"{broker.uri('r')}?conflate=name", "--offset", "earliest", "--limit", str(KEYS)]
-            done = subprocess.run([ADAPTER.program(), *words], capture_output=True, text=True, check=True, timeout=PATIENCE_S)
+            done = subprocess.run([ADAPTER.program(), *words], capture_output=True, text=True, check=True, timeout=TIMEOUT_S)
             self.assertIn("over HTTP", done.stderr)
             self.assertEqual([json.loads(line)[0] for line in done.stdout.splitlines()], list(range(491, 501)))
 

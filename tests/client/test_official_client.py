@@ -4,14 +4,13 @@ import asyncio
 import json
 import subprocess
 import tempfile
-import unittest
 from pathlib import Path
 from urllib.parse import quote
 
 import streamcast as sc
 import websockets
 
-from broker import ADAPTER, Broker, Case, stream
+from support.broker import ADAPTER, AsyncTestCase, Broker, stream
 
 TRADES = {
     "type": "object",
@@ -40,7 +39,7 @@ async def refusal(sending) -> Exception | None:
     return None
 
 
-class OfficialClientApi(Case):
+class OfficialClientApi(AsyncTestCase):
     async def asyncSetUp(self):
         await super().asyncSetUp()
         self.broker = Broker(stream("trades", TRADES), stream("orders", TRADES, exactly_once=True))
@@ -168,7 +167,3 @@ class OfficialClientApi(Case):
             async with websockets.connect(f"{self.uri}?where=" + quote('{"price":{"gt":1}}')) as refused:
                 await refused.recv()
         self.assertEqual(json.loads(closed.exception.rcvd.reason)["detail"], "where column price: takes a scalar or an array of them, no object")
-
-
-if __name__ == "__main__":
-    unittest.main()

@@ -6,7 +6,7 @@ import subprocess
 import unittest
 from pathlib import Path
 
-from broker import A, PATIENCE_S, Broker, Case, row, stream
+from support.broker import TIMEOUT_S, A, AsyncTestCase, Broker, row, stream
 
 CACHE = Path(__file__).resolve().parents[1] / ".cache" / "node"
 VERSION = "6.1.0"
@@ -25,7 +25,7 @@ def wscat() -> str:
     return str(found)
 
 
-class WscatClient(Case):
+class WscatClient(AsyncTestCase):
     async def test_wscat_replays_then_receives_live_rows(self):
         command = wscat()
         async with Broker(stream("trades", A)) as broker:
@@ -40,7 +40,7 @@ class WscatClient(Case):
 
                 async def until(word: str) -> None:
                     nonlocal text
-                    async with asyncio.timeout(PATIENCE_S):
+                    async with asyncio.timeout(TIMEOUT_S):
                         while word not in text:
                             piece = await process.stdout.read(4096)
                             self.assertTrue(piece, f"wscat ended: {text}")
@@ -54,7 +54,3 @@ class WscatClient(Case):
             finally:
                 process.kill()
                 await process.wait()
-
-
-if __name__ == "__main__":
-    unittest.main()

@@ -5,22 +5,21 @@ import signal
 import socket
 import subprocess
 import tempfile
-import unittest
 from http.client import HTTPConnection
 from pathlib import Path
 
-from broker import A, ADAPTER, PATIENCE_S, TWO_CORES, Broker, eventually, stream
 from harness.ws import upgrade
-from test_late_shard import PRESIZED_ARENAS, PausedThreadTestCase, paused_thread
+from support.broker import ADAPTER, TIMEOUT_S, TWO_CORES, A, Broker, eventually, stream
+from support.paused_threads import PRESIZED_ARENAS, PausedThreadTestCase, paused_thread
 
 
 class AcceptQueueAtShutdown(PausedThreadTestCase):
     async def test_connections_in_the_accept_queue_are_answered(self):
-        async with Broker(stream("r", A), args=TWO_CORES, prefix=PRESIZED_ARENAS, stop_timeout_s=4 * PATIENCE_S) as broker:
+        async with Broker(stream("r", A), args=TWO_CORES, prefix=PRESIZED_ARENAS, stop_timeout_s=4 * TIMEOUT_S) as broker:
             call = await self.ready_caller(broker)
             with paused_thread(broker, "shard-0"):
                 # More connections than one accept batch.
-                callers = [self.enterContext(socket.create_connection(("127.0.0.1", broker.port), PATIENCE_S)) for _ in range(100)]
+                callers = [self.enterContext(socket.create_connection(("127.0.0.1", broker.port), TIMEOUT_S)) for _ in range(100)]
                 for caller in callers:
                     caller.sendall(upgrade("/r?publish", broker.port))
                 broker.signal(signal.SIGTERM)
@@ -29,14 +28,14 @@ class AcceptQueueAtShutdown(PausedThreadTestCase):
 
     def fill(self, port: int, places: int) -> None:
         for _ in range(places):
-            api = self.enterContext(contextlib.closing(HTTPConnection("127.0.0.1", port, timeout=PATIENCE_S)))
+            api = self.enterContext(contextlib.closing(HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_S)))
             api.request("GET", "/healthz")
             api.getresponse().read()
 
     async def test_connections_waiting_for_a_connection_slot_are_answered(self):
-        async with Broker(stream("r", A), args=TWO_CORES, max_connections=20, stop_timeout_s=4 * PATIENCE_S) as broker:
+        async with Broker(stream("r", A), args=TWO_CORES, max_connections=20, stop_timeout_s=4 * TIMEOUT_S) as broker:
             self.fill(broker.port, 20)
-            callers = [self.enterContext(socket.create_connection(("127.0.0.1", broker.port), PATIENCE_S)) for _ in range(100)]
+            callers = [self.enterContext(socket.create_connection(("127.0.0.1", broker.port), TIMEOUT_S)) for _ in range(100)]
             for caller in callers:
                 caller.sendall(upgrade("/r?publish", broker.port))
             broker.signal(signal.SIGTERM)
@@ -50,14 +49,10 @@ class AcceptQueueAtShutdown(PausedThreadTestCase):
         process = self.enterContext(subprocess.Popen([*handed, ADAPTER.program(), *TWO_CORES], stdin=listener, cwd=home))
         self.addCleanup(process.kill)
         self.fill(listener.getsockname()[1], 20)
-        caller = self.enterContext(socket.create_connection(listener.getsockname(), PATIENCE_S))
+        caller = self.enterContext(socket.create_connection(listener.getsockname(), TIMEOUT_S))
         process.terminate()
-        self.assertEqual(process.wait(PATIENCE_S), 0)
-        listener.settimeout(PATIENCE_S)
+        self.assertEqual(process.wait(TIMEOUT_S), 0)
+        listener.settimeout(TIMEOUT_S)
         waiting, address = listener.accept()
         waiting.close()
         self.assertEqual(address, caller.getsockname())
-
-
-if __name__ == "__main__":
-    unittest.main()

@@ -1,29 +1,15 @@
 """Metrics and log lines for closed connections: each close is counted once, under its cause."""
 
-import asyncio
 import json
 import time
-import unittest
 
 from websockets import ConnectionClosed
 
-from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, Closed, row, rows, stream
-from test_backlog import WIDE, StalledSubscriber
+from support.broker import TWO_CORES, A, AsyncTestCase, Broker, Closed, row, rows, stream, wait_for_metric
+from support.slow_subscribers import WIDE, StalledSubscriber
 
 
-async def wait_for_metric(broker: Broker, name: str, is_it) -> float:
-    """Waits until the sum of the metric series containing `name` satisfies the predicate, and returns that sum."""
-    found = None
-    try:
-        async with asyncio.timeout(PATIENCE_S):
-            while not is_it(found := sum(value for key, value in (await broker.metrics()).items() if name in key)):
-                await asyncio.sleep(0.05)
-    except TimeoutError:
-        raise AssertionError(f"{name} stays at {found}") from None
-    return found
-
-
-class CloseCauses(Case):
+class CloseCauses(AsyncTestCase):
     async def closed(self, broker: Broker, cause: str, count: int) -> None:
         await wait_for_metric(broker, f'cause="{cause}"', lambda found: found == count)
 
@@ -69,7 +55,3 @@ class CloseCauses(Case):
             told = [json.loads(line)["stream"] for line in broker.log_path.read_text().splitlines() if "too large" in line]
             self.assertEqual(set(told), {"r"})
             self.assertLessEqual(len(told), 1 + (time.monotonic() - began) // 60)
-
-
-if __name__ == "__main__":
-    unittest.main()

@@ -4,14 +4,12 @@ import asyncio
 import json
 import signal
 import socket
-import unittest
 
-from broker import A, PATIENCE_S, TWO_CORES, Broker, Conn, eventually, http, row, rows, stream
 from harness.ws import CLOSE, PING, TEXT, frame
-from test_backlog import WIDE, StalledSubscriber, drain, until_dropped, until_replay_stalls
-from test_causes import wait_for_metric
-from test_commands import wait_for_operations, declare, revise
-from test_late_shard import QUEUED_ROWS, PausedThreadTestCase, paused_thread
+from support.broker import TIMEOUT_S, TWO_CORES, A, Broker, Conn, eventually, http, row, rows, stream, wait_for_metric
+from support.cli_case import declare, revise, wait_for_operations
+from support.paused_threads import QUEUED_ROWS, PausedThreadTestCase, paused_thread
+from support.slow_subscribers import WIDE, StalledSubscriber, drain, until_dropped, until_replay_stalls
 
 GOODBYE = frame(CLOSE, (1000).to_bytes(2, "big"))
 TOO_LONG = frame(TEXT, b" " * 201)
@@ -44,7 +42,7 @@ class CloseRaces(PausedThreadTestCase):
                 self.assertIn("subscribers are closed without them", broker.log_path.read_text())
 
     async def test_subscriber_dropped_during_replay_gets_4429_at_shutdown(self):
-        async with Broker(stream("r", A, max_backlog=64), stop_timeout_s=4 * PATIENCE_S) as broker:
+        async with Broker(stream("r", A, max_backlog=64), stop_timeout_s=4 * TIMEOUT_S) as broker:
             await broker.publish("r", *[rows(0, 200, WIDE)] * 40)
             stalled, _ = await StalledSubscriber.open(broker, "r?offset=1")
             await until_replay_stalls(broker)
@@ -119,7 +117,7 @@ class CloseRaces(PausedThreadTestCase):
             await broker.attach("r", "?publish&publisher=p")
             await former.reader.readuntil(b'"superseded"}')
             former.writer.write(TOO_LONG + GOODBYE)
-            self.assertEqual(await asyncio.wait_for(former.reader.read(), PATIENCE_S), b"")
+            self.assertEqual(await asyncio.wait_for(former.reader.read(), TIMEOUT_S), b"")
             self.assertEqual(await wait_for_metric(broker, "superseded", lambda _: True), 0, "not by a time-out")
 
     async def test_half_closed_publisher_gets_its_replies_before_an_oversized_frame_error(self):
@@ -129,11 +127,7 @@ class CloseRaces(PausedThreadTestCase):
             with paused_thread(broker, "shard-0"):
                 publisher.writer.write(frame(TEXT, row(1).encode()) * 3 + TOO_LONG + GOODBYE)
                 publisher.writer.get_extra_info("socket").shutdown(socket.SHUT_WR)
-            said = await asyncio.wait_for(publisher.reader.read(), PATIENCE_S)
+            said = await asyncio.wait_for(publisher.reader.read(), TIMEOUT_S)
             self.assertEqual((said.count(b'"ok"'), said.count(b"too_big")), (3, 1))
             async with asyncio.timeout(8):  # the close timeout would end it after 10 s
                 await wait_for_metric(broker, "connections_closed_total", bool)
-
-
-if __name__ == "__main__":
-    unittest.main()

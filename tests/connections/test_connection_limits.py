@@ -7,12 +7,26 @@ import resource
 import signal
 import socket
 import time
-import unittest
 
-from broker import A, PATIENCE_S, Broker, Case, Closed, Conn, Peer, Refused, eventually, http, row, rows, soon, stream
 from harness.server import free_port
-from peer import CLOSE, PING, frame, upgrade
-from test_causes import wait_for_metric
+from harness.ws import CLOSE, PING, frame, upgrade
+from support.broker import (
+    TIMEOUT_S,
+    A,
+    AsyncTestCase,
+    Broker,
+    Closed,
+    Conn,
+    Peer,
+    Refused,
+    eventually,
+    http,
+    row,
+    rows,
+    stream,
+    wait_for_metric,
+    with_timeout,
+)
 
 
 async def ends(reader, within: float) -> tuple[bytes, float]:
@@ -26,7 +40,7 @@ async def ends(reader, within: float) -> tuple[bytes, float]:
     return said, time.monotonic() - began
 
 
-class ConnectionLimits(Case):
+class ConnectionLimits(AsyncTestCase):
     async def test_connection_beyond_max_connections_waits_for_a_free_slot(self):
         """The extra connection gets no greeting while the limit is reached; a freed slot is reused."""
         async with Broker(stream("r", A), max_connections=20) as broker:
@@ -37,7 +51,7 @@ class ConnectionLimits(Case):
                 self.fail("a connection beyond max_connections was greeted")
             for peer in held:
                 peer.close()
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 while True:
                     try:
                         await (late if not late.done() else broker.attach("r"))
@@ -82,7 +96,7 @@ class ConnectionLimits(Case):
                     broker.signal(signal.SIGCONT)
                     for _ in range(3):
                         await asyncio.sleep(0.05)
-                        await soon(broker.attach("r"))
+                        await with_timeout(broker.attach("r"))
 
     async def test_lingering_sockets_do_not_exceed_the_descriptor_budget(self):
         async with Broker(stream("r", A), max_connections=20) as broker:
@@ -91,7 +105,7 @@ class ConnectionLimits(Case):
             for _ in range(200):
                 reader, writer = await asyncio.open_connection("127.0.0.1", broker.port)
                 writer.write(upgrade("/r", broker.port) + frame(CLOSE, b"\x03\xe8"))
-                await ends(reader, PATIENCE_S)
+                await ends(reader, TIMEOUT_S)
                 writer.close()
                 most = max(most, broker.open_files())
             self.assertLessEqual(most, before + 30)
@@ -100,7 +114,7 @@ class ConnectionLimits(Case):
         async with Broker(stream("r", A)) as broker:
             reader, writer = await asyncio.open_connection("127.0.0.1", broker.port)
             writer.write(upgrade("/r", broker.port) + frame(PING, b"") * 5_000 + frame(PING, b"last"))
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 await reader.readuntil(b"\x8a\x04last")
             writer.close()
 
@@ -136,7 +150,7 @@ class ConnectionLimits(Case):
                             await writer.drain()
 
                 task = asyncio.create_task(drops())
-                said, seconds = await ends(reader, PATIENCE_S)
+                said, seconds = await ends(reader, TIMEOUT_S)
                 task.cancel()
                 writer.close()
                 self.assertTrue(said == b"" or b" 408 " in said.split(b"\r\n")[0], said[:80])
@@ -159,7 +173,7 @@ class ConnectionLimits(Case):
             living = asyncio.create_task(alive.recv(7))
             for peer in (deaf, publisher):
                 began = time.monotonic()
-                event = await peer.recv(PATIENCE_S)
+                event = await peer.recv(TIMEOUT_S)
                 self.assertEqual((event.kind, event.code, event.text), ("close", 1011, "keepalive ping timeout"))
                 self.assertLess(time.monotonic() - began, 20)
                 peer.abort()
@@ -177,7 +191,7 @@ class ConnectionLimits(Case):
             await asyncio.sleep(0.3)
             peer.send_frame(9, b"still there?")
             rows = 0
-            while (event := await peer.recv(PATIENCE_S)).kind == "text":
+            while (event := await peer.recv(TIMEOUT_S)).kind == "text":
                 rows += 1
             self.assertEqual((event.kind, event.data), ("pong", b"still there?"))
             self.assertLess(rows, 30_000, "the pong waited for the whole replay")
@@ -187,7 +201,7 @@ class ConnectionLimits(Case):
             await broker.publish("r", *[rows(0, 1000, "x" * 200)] * 40)
             with socket.socket() as peer:
                 peer.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 64 << 10)
-                peer.settimeout(PATIENCE_S)
+                peer.settimeout(TIMEOUT_S)
                 peer.connect(("127.0.0.1", broker.port))
                 peer.sendall(upgrade("/r?offset=0", broker.port))
                 await asyncio.sleep(2)
@@ -206,13 +220,13 @@ class ConnectionLimits(Case):
             peer.sent_close = True
             peer.send_frame(8, b"\x03\xe8")
             rows = 0
-            while (event := await peer.recv(PATIENCE_S)).kind == "text":
+            while (event := await peer.recv(TIMEOUT_S)).kind == "text":
                 rows += 1
             self.assertEqual((event.kind, event.code), ("close", 1000))
             self.assertLess(rows, 30_000, "the close waited for the whole replay")
 
 
-class ShutdownWithConnections(Case):
+class ShutdownWithConnections(AsyncTestCase):
     async def stalled(self, broker: Broker) -> list:
         """Opens peers that do not read, have sent half a frame, or have sent nothing."""
         batch = "[" + ",".join([row(1, "x" * 1000)] * 500) + "]"
@@ -228,7 +242,7 @@ class ShutdownWithConnections(Case):
         async with Broker(stream("r", A, max_replay=None), stop_timeout_s=12) as broker:
             peers = await self.stalled(broker)
             began = time.monotonic()
-            self.assertEqual(await broker.stop(timeout=PATIENCE_S), 0)
+            self.assertEqual(await broker.stop(timeout=TIMEOUT_S), 0)
             self.assertLess(time.monotonic() - began, 12 + 6)
             del peers
 
@@ -241,7 +255,7 @@ class ShutdownWithConnections(Case):
             await asyncio.sleep(0.5)
             if broker.alive:
                 began = time.monotonic()
-                await broker.stop(timeout=PATIENCE_S)
+                await broker.stop(timeout=TIMEOUT_S)
                 self.assertLess(time.monotonic() - began, 30)
             await broker.start()
             self.assertEqual(len(await broker.log_of("r")), 20_000)
@@ -257,10 +271,10 @@ class ShutdownWithConnections(Case):
                 for peer in (sub, pub):
                     event = await peer.recv()
                     self.assertEqual((event.kind, event.code), ("close", 1001))
-                self.assertEqual(await asyncio.to_thread(broker.process.wait, PATIENCE_S), 0)
+                self.assertEqual(await asyncio.to_thread(broker.process.wait, TIMEOUT_S), 0)
 
 
-class StalledReplays(Case):
+class StalledReplays(AsyncTestCase):
     async def test_stalled_replays_use_bounded_memory_and_do_not_delay_live_rows(self):
         async with Broker(stream("r", A, max_replay=None)) as broker:
             batch = "[" + ",".join([row(1, "x" * 500)] * 1000) + "]"
@@ -273,10 +287,6 @@ class StalledReplays(Case):
             began = time.monotonic()
             for i in range(50):
                 await broker.publish("r", row(i))
-                self.assertEqual(json.loads(await asyncio.wait_for(live.first(), PATIENCE_S))[0], 100_001 + i)
-            self.assertLess(time.monotonic() - began, PATIENCE_S)
+                self.assertEqual(json.loads(await asyncio.wait_for(live.first(), TIMEOUT_S))[0], 100_001 + i)
+            self.assertLess(time.monotonic() - began, TIMEOUT_S)
             self.assertLess(broker.resident_bytes() - before, 128 << 20)
-
-
-if __name__ == "__main__":
-    unittest.main()

@@ -8,13 +8,12 @@ import select
 import signal
 import socket
 import sqlite3
-import unittest
 
-from broker import A, PATIENCE_S, Broker, Case, Conn, http, row, rows, stream
-from peer import PING, PONG, TEXT, frame
+from harness.ws import PING, PONG, TEXT, frame
+from support.broker import TIMEOUT_S, A, AsyncTestCase, Broker, Conn, http, row, rows, stream
 
 
-class ExternalStalls(Case):
+class ExternalStalls(AsyncTestCase):
     async def test_a_publisher_with_a_full_window_gets_its_pong(self):
         async with Broker(stream("r", A, max_in_flight=4)) as broker:
             publisher = await Conn.open(broker.port, "/r?publish")
@@ -71,7 +70,7 @@ class ExternalStalls(Case):
             # Shards accept connections before the startup line is logged.
             said = b""
             while b"listens on" not in said:
-                self.assertTrue(select.select(ends[:1], [], [], PATIENCE_S)[0], said)
+                self.assertTrue(select.select(ends[:1], [], [], TIMEOUT_S)[0], said)
                 said += os.read(ends[0], 4096)
             for _ in range(600):
                 self.assertEqual((await http(broker.port, "DELETE", "/v1/streams/" + "n" * 100)).code, 404)
@@ -81,13 +80,9 @@ class ExternalStalls(Case):
     async def test_slow_http_reader_is_not_closed_as_idle(self):
         async with Broker(stream("r", A)) as broker:
             await broker.publish("r", *[rows(0, 1000, "x" * 200)] * 30)
-            with socket.create_connection(("127.0.0.1", broker.port), PATIENCE_S) as peer:
+            with socket.create_connection(("127.0.0.1", broker.port), TIMEOUT_S) as peer:
                 peer.sendall(b"GET /v1/streams/r/entries HTTP/1.1\r\nHost: localhost\r\nAccept: application/x-ndjson\r\nConnection: close\r\n\r\n")
                 for _ in range(63):
                     peer.recv(12_000)
                     await asyncio.sleep(1)
                 self.assertEqual(b"".join(iter(lambda: peer.recv(1 << 20), b""))[-7:], b"\r\n0\r\n\r\n")
-
-
-if __name__ == "__main__":
-    unittest.main()

@@ -3,12 +3,11 @@
 import asyncio
 import socket
 import time
-import unittest
 
-from broker import A, PATIENCE_S, Broker, Case, http, row, rows, stream
+from support.broker import TIMEOUT_S, A, AsyncTestCase, Broker, http, row, rows, stream
 
 
-async def ask(broker: Broker, request: bytes, within: float = PATIENCE_S) -> bytes:
+async def ask(broker: Broker, request: bytes, within: float = TIMEOUT_S) -> bytes:
     """Sends raw bytes. Returns the response's status line, or `b""` if the connection ends first."""
     reader, writer = await asyncio.open_connection("127.0.0.1", broker.port)
     try:
@@ -31,7 +30,7 @@ async def insert(broker: Broker, entries: str) -> bytes:
     return await ask(broker, INSERT % len(body) + body)
 
 
-class HttpMemoryBudget(Case):
+class HttpMemoryBudget(AsyncTestCase):
     """The broker has 4 MiB each for request bodies, responses and filters."""
 
     def setUp(self):
@@ -51,7 +50,7 @@ class HttpMemoryBudget(Case):
         self.peers.append(peer)
         self.addCleanup(peer.close)
         peer.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
-        peer.settimeout(PATIENCE_S)
+        peer.settimeout(TIMEOUT_S)
         peer.connect(("127.0.0.1", broker.port))
         peer.sendall(f"GET /v1/streams/r/entries?{query} HTTP/1.1\r\nHost: localhost\r\nAccept: {accept}\r\n\r\n".encode())
         return peer.recv(12)[-3:]
@@ -98,7 +97,7 @@ class HttpMemoryBudget(Case):
             await asyncio.sleep(1)
             for peer in self.peers:
                 peer.close()
-            await asyncio.wait_for(reader.readuntil(b"\ndata: "), PATIENCE_S)
+            await asyncio.wait_for(reader.readuntil(b"\ndata: "), TIMEOUT_S)
 
     async def test_download_waiting_for_memory_ends_when_the_client_disconnects(self):
         async with Broker(stream("r", A), max_memory_bytes=64 << 20) as broker:
@@ -111,7 +110,7 @@ class HttpMemoryBudget(Case):
             writer.write(b"GET /v1/streams/r/entries?offset=4801 HTTP/1.1\r\nHost: localhost\r\nAccept: application/x-ndjson\r\n\r\n")
             await reader.readuntil(b"short")
             writer.write_eof()
-            self.assertLess(len(await asyncio.wait_for(reader.read(), PATIENCE_S)), 900_000)
+            self.assertLess(len(await asyncio.wait_for(reader.read(), TIMEOUT_S)), 900_000)
 
     async def test_small_bodies_do_not_wait_behind_large_ones(self):
         async with Broker(stream("r", A), max_memory_bytes=64 << 20) as broker:
@@ -125,7 +124,7 @@ class HttpMemoryBudget(Case):
             self.assertEqual(await insert(broker, rows(0, 1)), b"HTTP/1.1 200 OK")
 
 
-class HttpLimits(Case):
+class HttpLimits(AsyncTestCase):
     async def asyncSetUp(self):
         await super().asyncSetUp()
         self.broker = Broker(stream("r", A))
@@ -175,7 +174,7 @@ class HttpLimits(Case):
         reader, writer = await asyncio.open_connection("127.0.0.1", self.broker.port)
         self.addCleanup(writer.close)
         writer.write(b"POST /v1/streams/r/erasures HTTP/1.1\r\nHost: localhost\r\nExpect: 100-continue\r\nContent-Length: 9\r\n\r\n")
-        self.assertIn(b" 100 ", await asyncio.wait_for(reader.readline(), PATIENCE_S))
+        self.assertIn(b" 100 ", await asyncio.wait_for(reader.readline(), TIMEOUT_S))
         self.assertEqual(await self.broker.stop(), 0)
         self.assertIn('"path":"/v1/streams/r/erasures","status":499', self.broker.log_path.read_text())
 
@@ -198,7 +197,7 @@ class HttpLimits(Case):
         reader, writer = await asyncio.open_connection("127.0.0.1", self.broker.port)
         writer.write(b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n" * 50)
         writer.write(b"GET /healthz HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
-        answer = await asyncio.wait_for(reader.read(), PATIENCE_S)
+        answer = await asyncio.wait_for(reader.read(), TIMEOUT_S)
         self.assertEqual(answer.count(b"HTTP/1.1 200"), 51)
 
     async def test_pipelining_client_does_not_starve_other_clients(self):
@@ -218,7 +217,7 @@ class HttpLimits(Case):
             for _ in range(5):
                 began = time.monotonic()
                 try:
-                    with socket.create_connection(("127.0.0.1", self.broker.port), PATIENCE_S) as peer:
+                    with socket.create_connection(("127.0.0.1", self.broker.port), TIMEOUT_S) as peer:
                         peer.sendall(head % upgrade)
                         peer.recv(1, socket.MSG_PEEK)
                         for _ in range(25):
@@ -254,12 +253,8 @@ class HttpLimits(Case):
         began = time.monotonic()
         for _ in range(20):
             self.assertIn("ok", (await self.broker.publish("r", row(1)))[0])
-        self.assertLess(time.monotonic() - began, PATIENCE_S)
+        self.assertLess(time.monotonic() - began, TIMEOUT_S)
         codes = set(await asyncio.gather(*asking))
         self.assertLessEqual(codes, {200, 503, 0})
         self.assertIn(200, codes)
         await self.assert_healthy()
-
-
-if __name__ == "__main__":
-    unittest.main()

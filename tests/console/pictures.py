@@ -1,9 +1,17 @@
-"""Takes the documentation's console screenshots, console-light.png and console-dark.png, from a running demo."""
+"""Takes the documentation's console screenshots, console-light.png and console-dark.png, from a running demo.
 
+    PYTHONPATH=tests tests/.venv/bin/python -m console.pictures docs/images
+"""
+
+import sys
 import time
+from pathlib import Path
 
-from demo import Demo
 from playwright.sync_api import expect, sync_playwright
+
+from console.browser import CHROMIUM, FLAGS
+from console.demo import Demo
+from support.settings import BINARY
 
 # Long enough to fill the charts' initial 60-second window.
 WARM_UP_S = 60
@@ -28,3 +36,7 @@ def take(binary, chromium, flags, folder):
     finally:
         demo.kill()
         demo.folder.cleanup()
+
+
+if __name__ == "__main__":
+    take(BINARY, CHROMIUM, FLAGS, Path(sys.argv[1]))

@@ -7,9 +7,11 @@ import time
 import urllib.error
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-import checks
-from broker import Broker
 from playwright.sync_api import expect
+
+from console.broker import Broker
+from console.browser import CONTRASTS, WAIT_MS, Page
+from support.settings import BINARY
 
 CONFIG = """
 [registry]
@@ -49,10 +51,10 @@ class BlankPages(BaseHTTPRequestHandler):
         self.end_headers()
 
 
-class Access(checks.Page):
+class Access(Page):
     @classmethod
     def setUpClass(cls):
-        cls.broker = Broker(checks.BINARY, CONFIG)
+        cls.broker = Broker(BINARY, CONFIG)
         cls.addClassCleanup(cls.broker.folder.cleanup)
         hashed = cls.broker.command("keys", "password", stdin=PASSWORD)
         origins = f'origins = ["http://localhost:{cls.start_other_origin()}"]'
@@ -94,7 +96,7 @@ class Access(checks.Page):
         context = self.browser.new_context(viewport={"width": 1440, "height": 900}, **context)
         self.addCleanup(context.close)
         page = context.new_page()
-        page.set_default_timeout(checks.WAIT_MS)
+        page.set_default_timeout(WAIT_MS)
         page.messages, page.requests = [], []
         page.on("console", lambda message: page.messages.append(message.text))
         page.on("pageerror", lambda error: page.messages.append(f"error: {error}"))
@@ -132,7 +134,7 @@ class Access(checks.Page):
         for host, expected in [("localhost", "trades"), ("127.0.0.1", "blocked")]:
             with self.browser.new_context() as context:
                 page = context.new_page()
-                page.goto(f"http://{host}:{self.site.server_port}/", timeout=checks.WAIT_MS)
+                page.goto(f"http://{host}:{self.site.server_port}/", timeout=WAIT_MS)
                 self.assertEqual(page.evaluate(subscribe, [self.address, self.key]), expected)
 
     def test_password_sign_in_keeps_credentials_in_memory_only(self):
@@ -177,7 +179,7 @@ class Access(checks.Page):
         expect(page.locator("#tail-status")).to_contain_text("requires data.read on secret")
         expect(page.locator("#browse-table")).to_contain_text("requires data.read on secret")
         page.wait_for_timeout(1_000)
-        self.assertEqual([entry for entry in page.evaluate(checks.CONTRASTS) if entry[0] < 4.5], [])
+        self.assertEqual([entry for entry in page.evaluate(CONTRASTS) if entry[0] < 4.5], [])
         self.screenshot(page, "access-dark")
         self.assert_no_console_messages(page)
 
@@ -271,13 +273,13 @@ class Access(checks.Page):
         page = self.open_sign_in(color_scheme="dark", reduced_motion="reduce")
         page.set_viewport_size({"width": 375, "height": 720})
         # The browser may drop key presses until its first paint.
-        deadline = time.monotonic() + checks.WAIT_MS / 1_000
+        deadline = time.monotonic() + WAIT_MS / 1_000
         while page.locator("#signin-name").input_value() != "ops" and time.monotonic() < deadline:
             page.keyboard.press("Control+A")
             page.keyboard.type("ops")
         page.keyboard.press("Tab")
         page.keyboard.type(PASSWORD)
-        self.assertEqual([entry for entry in page.evaluate(checks.CONTRASTS) if entry[0] < 4.5], [])
+        self.assertEqual([entry for entry in page.evaluate(CONTRASTS) if entry[0] < 4.5], [])
         self.assertLessEqual(page.evaluate("document.documentElement.scrollWidth"), 375)
         self.screenshot(page, "signin-dark")
         page.keyboard.press("Tab")

@@ -5,20 +5,22 @@ import re
 import time
 import urllib.request
 
-import checks
-from broker import Broker
 from playwright.sync_api import expect
 
+from console.broker import Broker
+from console.browser import CONTRASTS, WAIT_MS, Page, SampleProxy
+from support.settings import BINARY
+
 # Stopping a stream first flushes it to its Iceberg table, which can be slow on a loaded machine.
-expect.set_options(timeout=checks.WAIT_MS)
+expect.set_options(timeout=WAIT_MS)
 
 SCHEMA = {"type": "object", "properties": {"id": {"type": "integer"}, "note": {"type": ["string", "null"]}}, "required": ["id"]}
 
 
-class Control(checks.Page):
+class Control(Page):
     @classmethod
     def setUpClass(cls):
-        cls.broker = Broker(checks.BINARY)
+        cls.broker = Broker(BINARY)
         cls.broker.start()
         cls.addClassCleanup(cls.broker.folder.cleanup)
         cls.addClassCleanup(cls.broker.kill)
@@ -34,7 +36,7 @@ class Control(checks.Page):
         return page.locator("#control-table tbody tr", has=page.get_by_role("cell", name=name, exact=True))
 
     def test_declare_serve_publish_and_stop(self):
-        samples = checks.SampleProxy()
+        samples = SampleProxy()
         with self.page(prepare=samples.watch, stopping="orders") as page:
             expect(page.locator("#control-body")).to_be_visible()
             self.declare(page, "orders")
@@ -67,7 +69,7 @@ class Control(checks.Page):
 
     def start_broker(self, config: str) -> Broker:
         """Starts a separate broker and points this test's pages at it."""
-        broker = Broker(checks.BINARY, config)
+        broker = Broker(BINARY, config)
         self.addCleanup(broker.folder.cleanup)
         broker.start()
         self.addCleanup(broker.kill)
@@ -78,7 +80,7 @@ class Control(checks.Page):
         broker = self.start_broker("[registry]\n")
         broker.call("POST", "/v1/streams", {"name": "only", "schema": SCHEMA})
         broker.insert("only", [{"id": 1, "note": "first"}] * 300)
-        samples = checks.SampleProxy()
+        samples = SampleProxy()
         with self.page(strict=False, prepare=samples.watch) as page:
             status = page.locator("#browse-status")
             expect(status).to_contain_text("offsets 201 to 300")
@@ -164,11 +166,11 @@ class Control(checks.Page):
             return sample["stream_count"] == 257 and all(stream["name"] != "unlisted" for stream in sample["streams"])
 
         # The page starts from the latest sample, so wait for one that omits the stream.
-        deadline = time.monotonic() + checks.WAIT_MS / 1000
+        deadline = time.monotonic() + WAIT_MS / 1000
         while not any(map(omits_stream, broker.call("GET", "/console/history")[-1:])):
             self.assertLess(time.monotonic(), deadline)
             time.sleep(0.2)
-        samples = checks.SampleProxy()
+        samples = SampleProxy()
         samples.omit = "unlisted"
 
         def prepare(page):
@@ -292,7 +294,7 @@ class Control(checks.Page):
             page.keyboard.press("Enter")
             expect(page.locator("#operations li", has_text="Serve by-keyboard").locator(".tag")).to_have_text("done")
             page.wait_for_timeout(1_500)
-            low_contrast = [entry for entry in page.evaluate(checks.CONTRASTS) if entry[0] < 4.5]
+            low_contrast = [entry for entry in page.evaluate(CONTRASTS) if entry[0] < 4.5]
             self.assertEqual(low_contrast, [])
             self.screenshot(page, "control-dark")
 

@@ -4,9 +4,11 @@ import json
 import re
 import subprocess
 
-import checks
-from broker import Broker
 from playwright.sync_api import expect
+
+from console.broker import Broker
+from console.browser import CONTRASTS, Page, SampleProxy
+from support.settings import BINARY
 
 # Periodic flushing is disabled, so that the sealed and published offsets are deterministic.
 CONFIG = """
@@ -40,10 +42,10 @@ SLOW_FETCH = """() => {
 }"""
 
 
-class History(checks.Page):
+class History(Page):
     @classmethod
     def setUpClass(cls):
-        cls.broker = Broker(checks.BINARY, CONFIG)
+        cls.broker = Broker(BINARY, CONFIG)
         cls.broker.start()
         cls.addClassCleanup(cls.broker.folder.cleanup)
         cls.addClassCleanup(cls.broker.kill)
@@ -194,7 +196,7 @@ class History(checks.Page):
 
     def test_tail_shows_rows_published_since_the_last_sample(self):
         self.broker.call("POST", "/v1/streams", {"name": "early"})
-        samples = checks.SampleProxy()
+        samples = SampleProxy()
         with self.page(prepare=samples.watch) as page:
             expect(page.locator("#streams-table").get_by_role("button", name="early", exact=True)).to_be_visible()
             samples.paused = True
@@ -204,7 +206,7 @@ class History(checks.Page):
 
     def test_tail_resumes_after_restart_and_resets_for_a_recreated_stream(self):
         self.broker.call("POST", "/v1/streams", {"name": "twice"})
-        samples = checks.SampleProxy()
+        samples = SampleProxy()
         with self.page(strict=False, prepare=samples.watch) as page:
             self.select_stream(page, "twice")
             expect(page.locator("#tail-status")).to_contain_text("Subscribed")
@@ -326,7 +328,7 @@ class History(checks.Page):
             self.assertEqual([row["kind"] for row in self.rows(page)], ["new"])
 
     def test_recent_rows_span_the_offset_gap_of_a_restore(self):
-        source, restored = Broker(checks.BINARY, CONFIG), Broker(checks.BINARY, CONFIG)
+        source, restored = Broker(BINARY, CONFIG), Broker(BINARY, CONFIG)
         for broker in source, restored:
             self.addCleanup(broker.folder.cleanup)
             self.addCleanup(broker.kill)
@@ -352,7 +354,7 @@ class History(checks.Page):
             expect(page.locator("#publish-replies li").first).to_contain_text("stored at offset 1")
 
     def test_selection_persists_when_samples_omit_the_stream(self):
-        samples = checks.SampleProxy()
+        samples = SampleProxy()
         with self.page(prepare=samples.watch) as page:
             self.select_stream(page, "orders")
             # First let one complete sample through.
@@ -379,7 +381,7 @@ class History(checks.Page):
 
     def test_deleted_stream_shows_an_error(self):
         self.broker.call("POST", "/v1/streams", {"name": "shortlived"})
-        samples = checks.SampleProxy()
+        samples = SampleProxy()
         with self.page(strict=False, prepare=samples.watch) as page:
             self.select_stream(page, "shortlived")
             expect(page.locator("#browse-table")).to_contain_text("No rows.")
@@ -446,5 +448,5 @@ class History(checks.Page):
                 expect(page.locator("#browse-table tr.hole").first).to_be_visible()
                 page.wait_for_timeout(1_500)
                 self.assertLessEqual(page.evaluate("document.documentElement.scrollWidth"), width)
-                self.assertEqual([entry for entry in page.evaluate(checks.CONTRASTS) if entry[0] < 4.5], [])
+                self.assertEqual([entry for entry in page.evaluate(CONTRASTS) if entry[0] < 4.5], [])
                 self.screenshot(page, f"history-{width}-{scheme}")

@@ -1,46 +1,20 @@
-"""Browser tests of the console's dashboard, live tail and accessibility, and the fixtures shared by all console tests."""
+"""Browser tests of the console's dashboard, live tail and accessibility."""
 
 import json
+import os
 import re
 import time
 import unittest
-from contextlib import contextmanager
 
-from demo import Demo
-from playwright.sync_api import expect, sync_playwright
+from playwright.sync_api import expect
 
-ADDRESS = SCREENSHOTS = BINARY = CHROMIUM = None
-FLAGS = [
-    "--no-sandbox", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking",
-    "--disable-component-update", "--disable-sync", "--disable-dev-shm-usage",
-]
-WAIT_MS = 60_000
+from console.browser import CONTRASTS, WAIT_MS, Page, SampleProxy
+from console.demo import Demo
+from support.settings import BINARY
 
-# Returns [WCAG contrast ratio, text, foreground, background] for every visible element that has its own text.
-CONTRASTS = """() => {
-  const parse = (text) => {
-    const n = text.match(/[\\d.]+/g).map(Number);
-    if (text.startsWith("color(srgb")) n.splice(0, 3, ...n.slice(0, 3).map((v) => v * 255));
-    return n.length < 4 ? [...n, 1] : n;
-  };
-  const over = (top, under) => top.slice(0, 3).map((v, i) => v * top[3] + under[i] * (1 - top[3]));
-  const luminance = (rgb) => rgb.map((v) => v / 255).map((v) => v <= 0.04045 ? v / 12.92 : ((v + 0.055) / 1.055) ** 2.4)
-    .reduce((sum, v, i) => sum + v * [0.2126, 0.7152, 0.0722][i], 0);
-  const background = (node) => {
-    const layers = [];
-    for (let at = node; at; at = at.parentElement) layers.push(parse(getComputedStyle(at).backgroundColor));
-    return layers.reverse().reduce((under, layer) => over(layer, under), [255, 255, 255]);
-  };
-  const found = [];
-  for (const node of document.querySelectorAll("body *")) {
-    const own = [...node.childNodes].some((child) => child.nodeType === 3 && child.textContent.trim());
-    if (!own || !node.getClientRects().length || node.closest(".fresh, .skip, .visually-hidden, option, noscript")) continue;
-    const behind = background(node), front = over(parse(getComputedStyle(node).color), behind);
-    const [high, low] = [luminance(front), luminance(behind)].sort((a, b) => b - a);
-    found.push([(high + 0.05) / (low + 0.05), node.textContent.trim().slice(0, 30), front.join(), behind.join()]);
-  }
-  return found;
-}"""
+#: HOST:PORT of a running demo for the overview tests. By default they start their own.
+ADDRESS = os.environ.get("CONSOLE_ADDRESS")
+
 
 FOCUSED = """() => {
   const node = document.activeElement;
@@ -48,103 +22,6 @@ FOCUSED = """() => {
   const section = node.closest("section, header.top");
   return node.id || node.getAttribute("aria-label") || node.getAttribute("aria-labelledby") || node.textContent.trim();
 }"""
-
-
-class SampleProxy:
-    """Intercepts the page's `_console` WebSocket to modify metric samples, or to drop them while `paused`."""
-
-    paused = False
-    #: Stream to omit from samples, simulating one that is not among the busiest.
-    omit = None
-    #: Seconds added to each sample's timestamp.
-    ahead_s = 0
-    #: Number of messages forwarded to the page.
-    forwarded = 0
-
-    def watch(self, page):
-        page.route_web_socket(re.compile("/_console"), self.on_connect)
-
-    def on_connect(self, socket):
-        socket.connect_to_server().on_message(lambda message: self.paused or socket.send(self.rewrite(message)))
-
-    def wait_for_next(self, page):
-        """Blocks until the next sample has been forwarded."""
-        before = self.forwarded
-        for _ in range(WAIT_MS // 100):
-            page.wait_for_timeout(100)
-            if self.forwarded > before:
-                return
-        raise AssertionError("timed out waiting for a sample")
-
-    def rewrite(self, message: str) -> str:
-        self.forwarded += 1
-        frame = json.loads(message)
-        if not isinstance(frame, list):
-            return message
-        frame[2]["at"] += self.ahead_s
-        frame[2]["streams"] = [stream for stream in frame[2]["streams"] if stream["name"] != self.omit]
-        return json.dumps(frame)
-
-
-class Page(unittest.TestCase):
-    """Base class: one browser per test class, one page per test, for the broker at `address`."""
-
-    @classmethod
-    def open_browser(cls):
-        driver = sync_playwright().start()
-        cls.addClassCleanup(driver.stop)
-        cls.browser = driver.chromium.launch(executable_path=CHROMIUM, args=FLAGS)
-        cls.addClassCleanup(cls.browser.close)
-
-    @contextmanager
-    def page(self, *, width=1440, height=900, scheme="light", strict=True, prepare=None, stopping=None, **context):
-        """Opens the console and waits until it is live.
-
-        With `strict`, any browser console message or cross-origin request fails the test. 404 and 503 responses for the stream
-        `stopping` are allowed, because the page only learns from the next sample that it is gone. `prepare` runs before navigation.
-        """
-        messages, requests = [], []
-        context = self.browser.new_context(viewport={"width": width, "height": height}, color_scheme=scheme, **context)
-        try:
-            page = context.new_page()
-            page.set_default_timeout(WAIT_MS)
-            page.on("console", lambda message: messages.append(f"{message.type}: {message.text} at {message.location['url']}"))
-            page.on("pageerror", lambda error: messages.append(f"error: {error}"))
-            page.on("request", lambda request: requests.append(request.url))
-            if prepare:
-                prepare(page)
-            page.goto(f"http://{self.address}/")
-            expect(page.locator("#connection")).to_have_text("live", timeout=WAIT_MS)
-            yield page
-        finally:
-            context.close()
-        if strict:
-            self.assertEqual([line for line in messages if not (stopping and re.search(rf" (404|503) .* at \S+/v1/streams/{stopping}\b", line))], [])
-            self.assertEqual([url for url in requests if not url.startswith((f"http://{self.address}/", "data:"))], [])
-
-    def rows(self, page, minimum=1):
-        """Waits for at least `minimum` rows in the tail and returns them as {column: text}, newest first."""
-        page.wait_for_function("minimum => document.querySelectorAll('#tail-table tbody tr td:nth-child(2)').length >= minimum", arg=minimum)
-        return page.evaluate("""() => {
-          const names = [...document.querySelectorAll("#tail-table th")].map((cell) => cell.textContent);
-          return [...document.querySelectorAll("#tail-table tbody tr")].map((row) =>
-            Object.fromEntries([...row.cells].map((cell, index) => [names[index], cell.textContent])));
-        }""")
-
-    def screenshot(self, page, name):
-        if SCREENSHOTS:
-            SCREENSHOTS.mkdir(parents=True, exist_ok=True)
-            page.evaluate("scrollTo(0, 0)")
-            page.screenshot(path=SCREENSHOTS / f"{name}.png", full_page=True)
-
-    def write_row(self, page, text):
-        """Fills the publish editor. Waits for the greeting first, which rewrites the prefilled row and would race with the input."""
-        expect(page.locator("#tail-status")).to_contain_text("Subscribed")
-        page.locator("#publish-row").fill(text)
-
-    def filter(self, page, text):
-        page.locator("#tail-where").fill(text)
-        page.locator("#tail-where").press("Enter")
 
 
 class Console(Page):

@@ -1,24 +1,18 @@
-"""A controller that knows what the registry must say: streams, their revisions and states, and the call under way."""
+"""A model of the registry: each stream's expected revision and state, and the request in flight for it."""
 
 import asyncio
 import itertools
 import json
 import random
-import sys
-from pathlib import Path
 
-HERE = Path(__file__).resolve().parent
-sys.path[:0] = [str(HERE.parent / "conformance")]
-sys.dont_write_bytecode = True
-
-from harness.control import basic  # noqa: E402
-from harness.core import http  # noqa: E402
+from harness.control import basic
+from harness.core import http
 
 _keys = itertools.count(1)
 
 
 def schema(columns: int) -> dict:
-    """`id` and so many columns more."""
+    """A schema with `id` and `columns` nullable string columns."""
     properties = {"id": {"type": "integer"}} | {f"c{n}": {"type": ["string", "null"]} for n in range(columns)}
     return {"type": "object", "properties": properties, "required": ["id"]}
 
@@ -30,17 +24,13 @@ OPTIONS = {
 }
 
 
-class Failure(Exception):
-    pass
-
-
 def check(condition, what: str) -> None:
     if not condition:
-        raise Failure(what)
+        raise AssertionError(what)
 
 
-class Call:
-    """One change. Sent again under the same key it must be answered the same."""
+class ControlRequest:
+    """One control API change. Resending it with the same idempotency key must give the same response."""
 
     def __init__(self, method: str, path: str, body: dict, match: str | None):
         self.method, self.path, self.body, self.match = method, path, body, match
@@ -61,7 +51,7 @@ async def read(port: int, path: str) -> dict:
 
 
 async def settled(port: int, name: str, seconds: float = 60) -> dict:
-    """The stream when nothing is pending of it any more."""
+    """Waits until the stream has no pending operation, and returns its description."""
     for _ in range(int(seconds / 0.02)):
         view = await read(port, f"/control/v1/streams/{name}")
         if view["pending"] is None:
@@ -69,18 +59,18 @@ async def settled(port: int, name: str, seconds: float = 60) -> dict:
         operation = await read(port, f"/control/v1/operations/{view['pending']}")
         check(operation["status"] != "failed", f"{name}: {operation}")
         await asyncio.sleep(0.02)
-    raise Failure(f"{name}: an operation does not end: {operation}")
+    raise AssertionError(f"{name}: operation did not finish: {operation}")
 
 
-class Managed:
-    """One stream as it must be."""
+class StreamModel:
+    """The expected state of one stream."""
 
-    def __init__(self, name: str, dice: random.Random):
-        self.name, self.dice = name, dice
+    def __init__(self, name: str, rng: random.Random):
+        self.name, self.rng = name, rng
         self.revision, self.desired, self.columns, self.max_replay = 0, None, 0, 0
         self.stream_id: str | None = None
-        self.call: Call | None = None
-        self.then: dict = {}
+        self.call: ControlRequest | None = None
+        self.expected_changes: dict = {}
 
     @property
     def path(self) -> str:
@@ -92,46 +82,46 @@ class Managed:
             "exactly_once": True, "max_replay": max_replay,
         }
 
-    def next(self) -> Call:
-        """A change that must be accepted."""
+    def next(self) -> ControlRequest:
+        """Chooses a random change that is valid in the current state."""
         match = f'"{self.revision}"' if self.revision else None
         if self.desired is None:
-            call, then = Call("PUT", self.path, self.declaration(100_000), None), {"desired": "stopped", "max_replay": 100_000}
+            call, expected_changes = ControlRequest("PUT", self.path, self.declaration(100_000), None), {"desired": "stopped", "max_replay": 100_000}
         else:
             kinds = {
                 "stopped": ["serving"] * 5 + ["definition"] * 2 + (["migration"] * 3 if self.stream_id else []),
-                "serving": ["stopped"] * 6 + ["serving"] + (["retired"] if self.dice.random() < 0.1 else []),
+                "serving": ["stopped"] * 6 + ["serving"] + (["retired"] if self.rng.random() < 0.1 else []),
                 "retired": ["retired"],
             }
-            kind = self.dice.choice(kinds[self.desired])
+            kind = self.rng.choice(kinds[self.desired])
             if kind == "definition":
-                rows = self.dice.choice([100_000, 200_000, 300_000])
-                call, then = Call("PUT", self.path, self.declaration(rows), match), {"max_replay": rows}
+                rows = self.rng.choice([100_000, 200_000, 300_000])
+                call, expected_changes = ControlRequest("PUT", self.path, self.declaration(rows), match), {"max_replay": rows}
             elif kind == "migration":
-                columns = self.dice.choice([n for n in range(4) if n != self.columns])
+                columns = self.rng.choice([n for n in range(4) if n != self.columns])
                 body = {"stream_id": self.stream_id, "schema": schema(columns), "sort_by": []}
-                call, then = Call("POST", f"{self.path}/migrations", body, match), {"columns": columns}
+                call, expected_changes = ControlRequest("POST", f"{self.path}/migrations", body, match), {"columns": columns}
             else:
-                call, then = Call("PUT", f"{self.path}/desired", {"state": kind}, match), {"desired": kind}
-        self.call, self.then = call, then
+                call, expected_changes = ControlRequest("PUT", f"{self.path}/desired", {"state": kind}, match), {"desired": kind}
+        self.call, self.expected_changes = call, expected_changes
         return call
 
     def accepted(self, status: int, body: dict) -> None:
-        """Takes the answer to the call under way."""
+        """Checks the response to the request in flight and applies the change to the model."""
         call = self.call
         check(status in (200, 202), f"{self.name}: {call.method} {call.path} {call.body} -> {status} {body}")
         if call.receipt is not None:
-            check(call.receipt == body, f"{self.name}: another receipt: {call.receipt} {body}")
+            check(call.receipt == body, f"{self.name}: receipt changed: {call.receipt} {body}")
         if call.receipt is None:
             expected = self.revision + (status == 202)
             check(body["revision"] == expected, f"{self.name}: revision {body['revision']}, not {expected}")
         call.receipt = body
         self.revision = body["revision"]
-        for key, value in self.then.items():
+        for key, value in self.expected_changes.items():
             setattr(self, key, value)
 
-    def judge(self, view: dict) -> None:
-        """Compares what the registry says with what must be."""
+    def verify(self, view: dict) -> None:
+        """Compares the registry's description of the stream with the model."""
         found = {
             "revision": view["revision"], "desired": view["desired"], "observed": view["observed"]["state"],
             "max_replay": view["definition"]["max_replay"], "columns": len(view["definition"]["schema"]["properties"]) - 1,
@@ -142,5 +132,5 @@ class Managed:
         }
         check(found == wanted, f"{self.name}: is {found}, must be {wanted}; {view['observed']}")
         if self.stream_id is not None:
-            check(view["stream_id"] == self.stream_id, f"{self.name}: another identity")
+            check(view["stream_id"] == self.stream_id, f"{self.name}: stream id changed")
         self.stream_id = view["stream_id"]

@@ -1,20 +1,20 @@
-"""Publishers and subscribers that live through one run of the broker and start over after its crash."""
+"""Publishers and subscribers for the crash test. Each `run` call lasts until the broker dies."""
 
 import asyncio
 import json
 import random
 
-from ledger import Row, Stream, Visit
-from peer import Closed, Peer, Refused
+from crash.ledger import Row, StreamLedger, Subscription
+from support.peer import Closed, Peer, Refused
 
-ENDS = (OSError, Closed, Refused)
-PATIENCE_S = 60  # ends a wait that is hopeless
+CONNECTION_ERRORS = (OSError, Closed, Refused)
+TIMEOUT_S = 60  # upper limit for any wait
 
 
 class Publisher:
-    """A plain publisher: what was not acked when the broker died is not sent again."""
+    """A publisher without retries: rows that were unacknowledged at the crash are not sent again."""
 
-    def __init__(self, stream: Stream, who: str, seed: int, batch: int, window: int = 32):
+    def __init__(self, stream: StreamLedger, who: str, seed: int, batch: int, window: int = 32):
         self.stream, self.who, self.rng = stream, who, random.Random(seed)
         self.batch, self.window = batch, window
         self.sent = 0
@@ -24,7 +24,7 @@ class Publisher:
         return f"publisher {self.who} of {self.stream.name}"
 
     def frame(self) -> tuple[bytes, int, int]:
-        """The next frame: its text, its first number and its row count."""
+        """Returns the next frame, its first sequence number and its row count."""
         size, first = self.rng.randint(1, self.batch), self.sent + 1
         rows = ",".join(Row.text(self.who, first + k, first, size) for k in range(size))
         self.sent += size
@@ -33,12 +33,12 @@ class Publisher:
     async def run(self, port: int, stop: asyncio.Event) -> None:
         try:
             peer = await Peer.open(port, f"/{self.stream.name}?publish")
-        except ENDS:
+        except CONNECTION_ERRORS:
             return
         try:
             await peer.first()
             await self.pump(peer, stop)
-        except ENDS:
+        except CONNECTION_ERRORS:
             pass
         finally:
             peer.abort()
@@ -54,20 +54,20 @@ class Publisher:
                 return
             await peer.drained()
             for reply in await peer.take():
-                self.told(json.loads(reply), *waiting.pop(0))
+                self.on_reply(json.loads(reply), *waiting.pop(0))
 
-    def told(self, reply: dict, first: int, size: int) -> None:
+    def on_reply(self, reply: dict, first: int, size: int) -> None:
         if "ok" not in reply or len(reply["ok"]) != size:
-            self.stream.blame("reply", f"{self.who}.{first}: {reply}")
+            self.stream.report("reply", f"{self.who}.{first}: {reply}")
             return
         for k, offset in enumerate(reply["ok"]):
             self.stream.acks.append((offset, self.who, first + k))
 
 
-class ExactlyOnce(Publisher):
-    """Numbered rows, sent again after a crash from a random place at or before the broker's mark."""
+class ExactlyOncePublisher(Publisher):
+    """An exactly-once publisher. After a crash it resends from a random sequence number at or before the broker's mark."""
 
-    def __init__(self, stream: Stream, who: str, seed: int, batch: int, window: int = 32):
+    def __init__(self, stream: StreamLedger, who: str, seed: int, batch: int, window: int = 32):
         super().__init__(stream, who, seed, batch, window)
         self.acked = self.at = 0
         self.dups = 0
@@ -75,18 +75,18 @@ class ExactlyOnce(Publisher):
     async def run(self, port: int, stop: asyncio.Event) -> None:
         try:
             peer = await Peer.open(port, f"/{self.stream.name}?publish&publisher={self.who}")
-        except ENDS:
+        except CONNECTION_ERRORS:
             return
         try:
             mark = json.loads(await peer.first())["publisher"]["last_seq"]
             if not self.acked <= mark <= self.sent:
-                self.stream.blame("mark", f"{self.who}: {mark}, acked {self.acked}, sent {self.sent}")
+                self.stream.report("mark", f"{self.who}: {mark}, acked {self.acked}, sent {self.sent}")
                 return
             self.at = mark
-            if self.rng.random() < 0.6:  # an outbox that had not heard of its last rows
+            if self.rng.random() < 0.6:  # simulate an outbox that missed its last acknowledgements
                 self.at = self.rng.randint(max(0, self.acked - 40), mark)
             await self.pump(peer, stop)
-        except ENDS:
+        except CONNECTION_ERRORS:
             pass
         finally:
             peer.abort()
@@ -98,10 +98,10 @@ class ExactlyOnce(Publisher):
         self.sent = max(self.sent, self.at)
         return f"[{first},[{rows}]]".encode(), first, size
 
-    def told(self, reply: dict, first: int, size: int) -> None:
+    def on_reply(self, reply: dict, first: int, size: int) -> None:
         offsets, dup = reply.get("ok"), reply.get("dup", 0)
         if offsets is None or len(offsets) != size or (None in offsets[dup:]):
-            self.stream.blame("reply", f"{self.who}.{first}: {reply}")
+            self.stream.report("reply", f"{self.who}.{first}: {reply}")
             return
         self.dups += dup
         self.acked = max(self.acked, first + size - 1)
@@ -111,9 +111,9 @@ class ExactlyOnce(Publisher):
 
 
 class Subscriber:
-    """Reads from the live end, from somewhere in the log, or on from where it was."""
+    """A subscriber that starts at the frontier ("live"), at a random earlier offset ("back") or after its last row ("resume")."""
 
-    def __init__(self, stream: Stream, label: str, seed: int, *, start: str, who: str | None = None, slow: bool = False):
+    def __init__(self, stream: StreamLedger, label: str, seed: int, *, start: str, who: str | None = None, slow: bool = False):
         self.stream, self.label, self.rng = stream, label, random.Random(seed)
         self.start, self.who, self.slow = start, who, slow
         self.last = 0
@@ -123,7 +123,7 @@ class Subscriber:
         return f"{self.label} subscriber of {self.stream.name}"
 
     def first(self) -> int | None:
-        """The offset to ask for."""
+        """The offset to request, or None for live rows only."""
         if self.start == "back":
             return self.rng.randint(max(1, self.stream.next - 5000), self.stream.next)
         return self.last + 1 if self.start == "resume" else None
@@ -138,41 +138,41 @@ class Subscriber:
         first = self.first()
         try:
             peer = await Peer.open(port, self.target(first), receive_buffer=4096 if self.slow else None)
-        except ENDS:
+        except CONNECTION_ERRORS:
             return
-        visit = None
+        subscription = None
         try:
             hello = json.loads(await peer.first())
-            visit = Visit(first or hello["end_offset"], self.who, self.label)
-            self.stream.visits.append(visit)
+            subscription = Subscription(first or hello["end_offset"], self.who, self.label)
+            self.stream.subscriptions.append(subscription)
             while True:
                 for payload in await peer.take():
                     offset = int(payload[1 : payload.index(b",")])
-                    visit.offsets.append(offset)
+                    subscription.offsets.append(offset)
                     self.stream.seen.append((offset, hash(payload)))
                     self.last = offset
                 if self.slow:
                     await asyncio.sleep(self.rng.uniform(0, 0.05))
         except Closed as end:
-            # 1012 is what the Python package says when it stops.
+            # The Python reference server closes with 1012 when it stops.
             if end.code not in (None, 1001, 1012) and not (end.code == 4429 and self.slow):
-                self.stream.blame("close", f"{self.label}: {end}")
+                self.stream.report("close", f"{self.label}: {end}")
         except (OSError, Refused):
             pass
         finally:
-            if visit is not None:
-                visit.open = False
+            if subscription is not None:
+                subscription.open = False
             peer.abort()
 
 
-async def audit(stream: Stream, port: int) -> bool:
-    """Read on in the log to its end and judge all claims. False if the broker died meanwhile."""
+async def audit(stream: StreamLedger, port: int) -> bool:
+    """Reads the stream up to its frontier and verifies the ledger. Returns False if the broker died in the meantime."""
     try:
-        peer = await asyncio.wait_for(Peer.open(port, f"/{stream.name}?offset={stream.next}"), PATIENCE_S)
-        hello = json.loads(await asyncio.wait_for(peer.first(), PATIENCE_S))
+        peer = await asyncio.wait_for(Peer.open(port, f"/{stream.name}?offset={stream.next}"), TIMEOUT_S)
+        hello = json.loads(await asyncio.wait_for(peer.first(), TIMEOUT_S))
         frontier = hello["end_offset"]
         while stream.next < frontier:
-            for payload in await asyncio.wait_for(peer.take(), PATIENCE_S):
+            for payload in await asyncio.wait_for(peer.take(), TIMEOUT_S):
                 if int(payload[1 : payload.index(b",")]) < frontier and not stream.append(payload):
                     # The frontier would never be reached.
                     peer.close()
@@ -180,13 +180,13 @@ async def audit(stream: Stream, port: int) -> bool:
         peer.close()
     except Closed as end:
         if end.code == 4416:
-            stream.blame("missing", f"the log no longer reaches {stream.next}: {end.reason}")
+            stream.report("missing", f"the log no longer reaches {stream.next}: {end.reason}")
             raise
         return False
     except TimeoutError:
-        stream.blame("missing", f"a replay has not brought {stream.next} in {PATIENCE_S} s")
+        stream.report("missing", f"a replay did not deliver {stream.next} in {TIMEOUT_S} s")
         return True
     except (OSError, Refused):
         return False
-    stream.settle(frontier)
+    stream.verify(frontier)
     return True

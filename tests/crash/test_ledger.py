@@ -1,59 +1,53 @@
-#!/usr/bin/env python3
-"""Does the judge of the crash test notice what it is there for? Each violation is played to it once."""
+"""Checks that the ledger of the crash test detects each kind of violation."""
 
 import asyncio
-import sys
 import unittest
-from pathlib import Path
 from unittest import mock
 
-sys.path.insert(0, str(Path(__file__).resolve().parent))
-sys.dont_write_bytecode = True
-
-from actors import audit  # noqa: E402
-from ledger import Row, Stream, Visit  # noqa: E402
-from peer import Peer  # noqa: E402
+from crash.clients import audit
+from crash.ledger import Row, StreamLedger, Subscription
+from support.peer import Peer
 
 
 def frame(offset: int, who: str, n: int, first: int | None = None, size: int = 1) -> bytes:
     return f"[{offset},1700000000000000,{Row.text(who, n, first or n, size)}]".encode()
 
 
-def stream(*rows, exactly_once: bool = False) -> Stream:
-    """A log of (who, number[, first, size]) rows at offsets 1, 2, …"""
-    log = Stream("s", exactly_once)
+def stream(*rows, exactly_once: bool = False) -> StreamLedger:
+    """A ledger with the rows (who, number[, first, size]) at offsets 1, 2, …"""
+    log = StreamLedger("s", exactly_once)
     for offset, row in enumerate(rows, 1):
         log.append(frame(offset, *row))
     return log
 
 
-class Judge(unittest.TestCase):
-    def blamed(self, log: Stream, kind: str | None) -> None:
-        log.settle(log.next)
-        self.assertEqual(list(log.wrong), [kind] if kind else [], log.examples)
+class LedgerChecks(unittest.TestCase):
+    def assert_violation(self, log: StreamLedger, kind: str | None) -> None:
+        log.verify(log.next)
+        self.assertEqual(list(log.violations), [kind] if kind else [], log.examples)
 
-    def test_a_sound_log_is_left_alone(self):
+    def test_correct_log_has_no_violation(self):
         log = stream(("a", 1), ("b", 1), ("a", 2, 2, 2), ("a", 3, 2, 2), ("b", 4))
         log.acks = [(1, "a", 1), (4, "a", 3)]
         log.seen = [(2, hash(frame(2, "b", 1)))]
         for who, offsets in ((None, [2, 3, 4]), ("a", [3, 4])):
-            visit = Visit(2, who, "reader")
-            visit.offsets.extend(offsets)
-            log.visits.append(visit)
-        self.blamed(log, None)
+            subscription = Subscription(2, who, "reader")
+            subscription.offsets.extend(offsets)
+            log.subscriptions.append(subscription)
+        self.assert_violation(log, None)
 
-    def test_an_acked_row_that_is_gone(self):
+    def test_missing_acked_row(self):
         log = stream(("a", 1))
         log.acks = [(2, "a", 2)]
-        self.blamed(log, "lost")
+        self.assert_violation(log, "lost")
 
     def test_an_ack_with_the_offset_of_another_row(self):
         log = stream(("a", 1), ("b", 1))
         log.acks = [(2, "a", 1)]
-        self.blamed(log, "lost")
+        self.assert_violation(log, "lost")
 
     def test_a_hole_in_an_exactly_once_sequence(self):
-        self.blamed(stream(("a", 1), ("a", 3), exactly_once=True), "lost")
+        self.assert_violation(stream(("a", 1), ("a", 3), exactly_once=True), "lost")
 
     def test_a_hole_in_the_log_ends_the_audit(self):
         peer, log = mock.create_autospec(Peer, instance=True), stream()
@@ -61,52 +55,48 @@ class Judge(unittest.TestCase):
         peer.take.side_effect = [[frame(1, "a", 1), frame(3, "a", 3)], AssertionError("it waits for more")]
         with mock.patch.object(Peer, "open", return_value=peer):
             self.assertTrue(asyncio.run(audit(log, 0)))
-        self.blamed(log, "offsets not dense")
+        self.assert_violation(log, "offsets not dense")
 
-    def test_a_replay_that_stops_short_ends_the_audit(self):
+    def test_stalled_replay_ends_the_audit(self):
         peer, log = mock.create_autospec(Peer, instance=True), stream(("a", 1))
         peer.first.return_value = b'{"end_offset":4}'
         peer.take.side_effect = asyncio.Event().wait
-        with mock.patch.object(Peer, "open", return_value=peer), mock.patch("actors.PATIENCE_S", 0.05):
+        with mock.patch.object(Peer, "open", return_value=peer), mock.patch("crash.clients.TIMEOUT_S", 0.05):
             self.assertTrue(asyncio.run(asyncio.wait_for(audit(log, 0), 60)))
-        self.blamed(log, "missing")
+        self.assert_violation(log, "missing")
 
-    def test_a_row_with_other_content(self):
+    def test_changed_row(self):
         log = stream()
         log.append(frame(1, "a", 1).replace(b"xx", b"xy"))
-        self.blamed(log, "changed")
+        self.assert_violation(log, "changed")
 
-    def test_a_row_twice(self):
-        self.blamed(stream(("a", 1), ("a", 2), ("a", 1)), "duplicated")
+    def test_duplicate_row(self):
+        self.assert_violation(stream(("a", 1), ("a", 2), ("a", 1)), "duplicated")
 
     def test_rows_out_of_order(self):
-        self.blamed(stream(("a", 2), ("a", 1)), "reordered")
+        self.assert_violation(stream(("a", 2), ("a", 1)), "reordered")
 
-    def test_a_frame_cut_at_its_end(self):
-        self.blamed(stream(("a", 1, 1, 3), ("a", 2, 1, 3), ("b", 1)), "torn")
+    def test_batch_without_its_last_row(self):
+        self.assert_violation(stream(("a", 1, 1, 3), ("a", 2, 1, 3), ("b", 1)), "torn")
 
-    def test_a_frame_cut_at_its_start(self):
-        self.blamed(stream(("a", 2, 1, 3), ("a", 3, 1, 3)), "torn")
+    def test_batch_without_its_first_row(self):
+        self.assert_violation(stream(("a", 2, 1, 3), ("a", 3, 1, 3)), "torn")
 
-    def test_an_offset_given_out_again(self):
+    def test_reused_offset(self):
         log = stream(("a", 1))
         log.seen = [(1, hash(frame(1, "b", 1)))]
-        self.blamed(log, "reused")
+        self.assert_violation(log, "reused")
 
-    def test_a_seen_row_that_is_gone(self):
+    def test_missing_delivered_row(self):
         log = stream(("a", 1))
         log.seen = [(2, hash(frame(2, "a", 2)))]
-        self.blamed(log, "missing")
+        self.assert_violation(log, "missing")
 
-    def test_a_subscriber_that_missed_one(self):
+    def test_gap_in_a_subscription(self):
         for who, offsets, kind in ((None, [1, 3], "missing"), (None, [1, 3, 2], "reordered"), ("a", [1], None), ("a", [3], "missing")):
             with self.subTest(offsets=offsets):
                 log = stream(("a", 1), ("b", 1), ("a", 2))
-                visit = Visit(1, who, "reader")
-                visit.offsets.extend(offsets)
-                log.visits = [visit]
-                self.blamed(log, kind)
-
-
-if __name__ == "__main__":
-    unittest.main()
+                subscription = Subscription(1, who, "reader")
+                subscription.offsets.extend(offsets)
+                log.subscriptions = [subscription]
+                self.assert_violation(log, kind)

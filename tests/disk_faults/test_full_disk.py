@@ -6,18 +6,11 @@ import json
 import os
 import resource
 import sqlite3
-import unittest
 from pathlib import Path
 
-from broker import A, PATIENCE_S, Broker, Case, eventually, http, rows, stream
-from disks import fill, greedy, small_disk
-from test_causes import wait_for_metric
-
-
-async def fill_all(disk: Path, broker: Broker, leave: int = 0) -> None:
-    """Fills the disk, leaving only the preallocated WAL and `leave` bytes."""
-    await eventually(lambda: (broker.root / "journal.db-wal").stat().st_size >= 20 << 20, "the whole log")
-    fill(disk, leave)
+from support.broker import TIMEOUT_S, A, AsyncTestCase, Broker, eventually, http, rows, stream, wait_for_metric
+from support.disk_faults import fill_all
+from support.disks import fill, keep_full, small_disk
 
 
 async def is_inserted(broker: Broker, count: int) -> bool:
@@ -34,7 +27,7 @@ def has_files(disk: Path) -> bool:
     return any(name.endswith(".parquet") for *_, names in os.walk(disk) for name in names)
 
 
-class FullDisk(Case):
+class FullDisk(AsyncTestCase):
     # The large backlog keeps slow subscribers from being dropped.
     STREAMS = (stream("r", A, max_replay=None, max_backlog=1_000_000), stream("x", A, max_replay=None, exactly_once=True))
 
@@ -46,7 +39,7 @@ class FullDisk(Case):
         async with Broker(stream("r", A)) as broker:
             peer, _ = await broker.attach("r", "?publish")
             resource.prlimit(broker.process.pid, resource.RLIMIT_FSIZE, (600_000, resource.RLIM_INFINITY))
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 while await is_stored():
                     pass
                 while not await is_stored():
@@ -59,7 +52,7 @@ class FullDisk(Case):
         for _ in range(4000):
             batch = rows(seq, 100, "x" * 200)
             peer.send((f"[{seq},{batch}]" if "publisher" in query else batch).encode())
-            reply = json.loads(await asyncio.wait_for(peer.first(), PATIENCE_S))
+            reply = json.loads(await asyncio.wait_for(peer.first(), TIMEOUT_S))
             if "ok" not in reply:
                 self.assertEqual(reply["error"], "commit_failed")
                 peer.close()
@@ -92,7 +85,7 @@ class FullDisk(Case):
                 peer, _ = await broker.attach("x", "?publish&publisher=p")
                 for _ in range(300):
                     peer.send(f"[{failed},{rows(failed, 10)}]".encode())
-                    reply = json.loads(await asyncio.wait_for(peer.first(), PATIENCE_S))
+                    reply = json.loads(await asyncio.wait_for(peer.first(), TIMEOUT_S))
                     if "ok" in reply:
                         break
                     self.assertEqual(reply["error"], "commit_failed")
@@ -108,7 +101,7 @@ class FullDisk(Case):
                 acked += reply["ok"]
                 seen: list[int] = []
                 while len(seen) < len(acked):
-                    seen += [json.loads(payload)[0] for payload in await asyncio.wait_for(watcher.take(), PATIENCE_S)]
+                    seen += [json.loads(payload)[0] for payload in await asyncio.wait_for(watcher.take(), TIMEOUT_S)]
                 self.assertEqual(seen, acked, "a subscriber saw something else than was acked")
                 await broker.restart(kill=True)
                 await self.check(broker, "r", acked)
@@ -177,7 +170,7 @@ class FullDisk(Case):
             async with Broker(*self.STREAMS, root=disk / "root") as broker:
                 await broker.publish("r", rows(0, 100))
                 await broker.stop()
-                with greedy(disk):
+                with keep_full(disk):
                     for _ in range(2):
                         await broker.start()
                         await self.check(broker, "r", [*range(1, 101)])
@@ -209,7 +202,7 @@ class FullDisk(Case):
                 await broker.publish("x", rows(0, 1))
                 await fill_all(disk, broker)
                 salts = lambda: (broker.root / "journal.db-wal").read_bytes()[16:24]  # noqa: E731
-                with greedy(disk):
+                with keep_full(disk):
                     before = salts()
                     await broker.restart(kill=True)
                     self.assertNotEqual(salts(), before, "pages that were moved could be recovered once more")
@@ -231,11 +224,11 @@ class FullDisk(Case):
                 broker.kill()
                 # Simulate a crash between the journal record and the stream metadata write.
                 (broker.root / "h").rename(disk / "h")
-                with greedy(disk):
+                with keep_full(disk):
                     await broker.start()
                     await self.check(broker, "r", acked)
                 (disk / "ballast").unlink()
-                async with asyncio.timeout(2 * PATIENCE_S):
+                async with asyncio.timeout(2 * TIMEOUT_S):
                     while (await http(broker.port, "GET", "/v1/streams/h")).code != 200:
                         await asyncio.sleep(0.5)
 
@@ -246,8 +239,8 @@ class FullDisk(Case):
             async with broker:
                 acked = (await broker.publish("r", rows(0, 10)))[0]["ok"]
                 await fill_all(disk, broker)
-                with greedy(disk):
-                    with contextlib.closing(sqlite3.connect(broker.root / "lake.db", PATIENCE_S, isolation_level=None)) as catalog:
+                with keep_full(disk):
+                    with contextlib.closing(sqlite3.connect(broker.root / "lake.db", TIMEOUT_S, isolation_level=None)) as catalog:
                         catalog.executescript("PRAGMA synchronous = OFF; PRAGMA wal_autocheckpoint = 0")
                         note = "INSERT INTO intents SELECT ?, id, 'sealed', 1, 11, NULL, 0 FROM logs WHERE stream = 'r'"
                         self.assertEqual(catalog.execute(note, ["r/r/data/sealed/1-11-left.parquet"]).rowcount, 1)
@@ -281,12 +274,8 @@ class FullDisk(Case):
                 self.assertEqual(acked, list(range(1, len(acked) + 1)), "a failed frame took an offset")
                 seen: list[int] = []
                 while len(seen) < len(acked):
-                    seen += [json.loads(payload)[0] for payload in await asyncio.wait_for(watcher.take(), PATIENCE_S)]
+                    seen += [json.loads(payload)[0] for payload in await asyncio.wait_for(watcher.take(), TIMEOUT_S)]
                 with contextlib.suppress(TimeoutError):
                     seen += [json.loads(payload)[0] for payload in await asyncio.wait_for(watcher.take(), 1)]
                 self.assertEqual(seen, acked)
                 await self.check(broker, "r", acked)
-
-
-if __name__ == "__main__":
-    unittest.main()

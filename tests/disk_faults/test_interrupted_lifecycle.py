@@ -7,13 +7,12 @@ import re
 import signal
 import subprocess
 import sys
-import unittest
 from pathlib import Path
 
-from broker import A, ADAPTER, PATIENCE_S, Broker, http, row, stream
-from disks import greedy, small_disk
-from test_commands import CliTestCase, wait_for_operations, declare
-from test_places import WIDER, ids, schema_file
+from support.broker import ADAPTER, TIMEOUT_S, A, Broker, http, row, stream
+from support.cli_case import CliTestCase, declare, wait_for_operations
+from support.disks import keep_full, small_disk
+from support.table_fixtures import WIDER, ids, schema_file
 
 #: Truncates the WAL so that a commit needs new disk space. Exits without closing, which would delete the WAL index.
 TRUNCATE_WAL = "import os, sqlite3, sys; db = sqlite3.connect(sys.argv[1]); db.execute('PRAGMA wal_checkpoint(TRUNCATE)'); os._exit(0)"
@@ -21,7 +20,7 @@ TRUNCATE_WAL = "import os, sqlite3, sys; db = sqlite3.connect(sys.argv[1]); db.e
 
 def run_with_failpoints(broker: Broker, steps: str, *words) -> subprocess.CompletedProcess:
     command = [ADAPTER.program(), *words, "--root", broker.root]
-    return subprocess.run(command, env=os.environ | {"STREAMCAST_STEPS": steps}, capture_output=True, text=True, timeout=PATIENCE_S)
+    return subprocess.run(command, env=os.environ | {"STREAMCAST_STEPS": steps}, capture_output=True, text=True, timeout=TIMEOUT_S)
 
 
 async def status(broker: Broker, name: str) -> int:
@@ -40,13 +39,13 @@ class InterruptedLifecycleOnFullDisk(CliTestCase):
                 await each.stop()
             [step] = re.findall(r"step (\d+): document committed", run_with_failpoints(twin, "print", *words).stderr)
         self.assertEqual(run_with_failpoints(broker, step, *words).returncode, -signal.SIGKILL)
-        subprocess.run([sys.executable, "-c", TRUNCATE_WAL, broker.root / "journal.db"], check=True, timeout=PATIENCE_S)
+        subprocess.run([sys.executable, "-c", TRUNCATE_WAL, broker.root / "journal.db"], check=True, timeout=TIMEOUT_S)
 
     async def test_half_retired_stream_is_served(self):
         with small_disk(64) as disk:
             async with Broker(*self.STREAMS, root=disk / "root") as broker:
                 await self.kill_after_metadata_commit(broker, "retire", "x")
-                with greedy(disk):
+                with keep_full(disk):
                     await broker.start()
                     self.assertEqual(await ids(broker), [0])
                     self.assertEqual([found[0] for found in await broker.log_of("x")], [1])
@@ -60,14 +59,14 @@ class InterruptedLifecycleOnFullDisk(CliTestCase):
                 await self.check_unavailable_until_space_is_freed(broker, disk)
 
     async def check_unavailable_until_space_is_freed(self, broker: Broker, disk: Path) -> None:
-        with greedy(disk):
+        with keep_full(disk):
             await broker.start()
             self.assertEqual(await ids(broker), [0])
             self.assertEqual(await status(broker, "x"), 503)
             self.assertEqual((await broker.metrics())["streamcast_failed_streams"], 1)
         (disk / "greedy").unlink()
         os.sync()
-        async with asyncio.timeout(2 * PATIENCE_S):
+        async with asyncio.timeout(2 * TIMEOUT_S):
             while await status(broker, "x") != 200 or (await broker.metrics())["streamcast_failed_streams"]:
                 await asyncio.sleep(0.5)
         wider = json.dumps(json.loads(row(1)) | {"venue": "v"})
@@ -84,7 +83,7 @@ class InterruptedLifecycleOnFullDisk(CliTestCase):
             async with Broker(*self.STREAMS, root=disk / "root", registry={}) as broker:
                 await self.kill_after_metadata_commit(broker, "migrate", "x", "--schema", schema_file(broker, WIDER))
                 broker.config["streams"] = [self.STREAMS[0]]
-                with greedy(disk):
+                with keep_full(disk):
                     await broker.start()
                     self.assertEqual(await status(broker, "x"), 503)
                 (disk / "greedy").unlink()
@@ -101,10 +100,6 @@ class InterruptedLifecycleOnFullDisk(CliTestCase):
                     await broker.publish(name, row(0))
                 await broker.stop()
                 broker.tool("migrate", "x", "--schema", schema_file(broker, WIDER))
-                subprocess.run([sys.executable, "-c", TRUNCATE_WAL, broker.root / "lake.db"], check=True, timeout=PATIENCE_S)
+                subprocess.run([sys.executable, "-c", TRUNCATE_WAL, broker.root / "lake.db"], check=True, timeout=TIMEOUT_S)
                 broker.config["streams"] = [self.STREAMS[0], stream("x", WIDER, exactly_once=True)]
                 await self.check_unavailable_until_space_is_freed(broker, disk)
-
-
-if __name__ == "__main__":
-    unittest.main()

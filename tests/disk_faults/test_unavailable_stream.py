@@ -6,10 +6,9 @@ import json
 import os
 import sqlite3
 
-from broker import Broker, Case, Closed, PATIENCE_S, http
-from disks import greedy, small_disk
-from test_disk import fill_all
-from test_unwritable import create, use_up_inodes
+from support.broker import TIMEOUT_S, AsyncTestCase, Broker, Closed, http
+from support.disk_faults import create, fill_all, use_up_inodes
+from support.disks import keep_full, small_disk
 
 STREAMS = "/v1/streams"
 
@@ -29,14 +28,14 @@ async def access_codes(broker: Broker, name: str) -> set[int]:
 @contextlib.contextmanager
 def journal_locked(broker: Broker):
     """Holds the journal's write lock so that the broker cannot commit."""
-    with contextlib.closing(sqlite3.connect(broker.root / "journal.db", PATIENCE_S, isolation_level=None)) as other:
+    with contextlib.closing(sqlite3.connect(broker.root / "journal.db", TIMEOUT_S, isolation_level=None)) as other:
         other.execute("BEGIN IMMEDIATE")
         yield
 
 
-class TemporarilyUnavailableStream(Case):
+class TemporarilyUnavailableStream(AsyncTestCase):
     async def served(self, broker: Broker, name: str) -> None:
-        async with asyncio.timeout(2 * PATIENCE_S):
+        async with asyncio.timeout(2 * TIMEOUT_S):
             while await access_codes(broker, name) != {200}:
                 await asyncio.sleep(0.5)
 
@@ -73,7 +72,7 @@ class TemporarilyUnavailableStream(Case):
                         crumbs.pop().unlink()
                     if await create(broker, f"n{number}") == 201:
                         break
-                    with contextlib.closing(sqlite3.connect(broker.root / "journal.db", PATIENCE_S)) as journal:
+                    with contextlib.closing(sqlite3.connect(broker.root / "journal.db", TIMEOUT_S)) as journal:
                         if kept := journal.execute("SELECT name FROM streams").fetchall():
                             break
                 self.assertTrue(kept, "no creation has failed at its last file")
@@ -91,7 +90,7 @@ class TemporarilyUnavailableStream(Case):
                 broker.kill()
                 # Simulate a crash between the journal record and the stream metadata write.
                 (broker.root / "h").rename(disk / "h")
-                with greedy(disk):
+                with keep_full(disk):
                     await broker.start()
                     self.assertEqual((await create(broker, "h"), await access_codes(broker, "h")), (409, {503, 1001}))
                     self.assertEqual((await http(broker.port, "GET", f"{STREAMS}/{made}")).code, 503)

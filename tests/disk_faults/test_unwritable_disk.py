@@ -1,7 +1,6 @@
 """Disks that have free bytes but reject writes: no free inodes, a read-only mount, or missing permissions."""
 
 import contextlib
-import itertools
 import json
 import os
 import shutil
@@ -11,31 +10,10 @@ import unittest
 import uuid
 from pathlib import Path
 
-from broker import A, ADAPTER, Broker, Case, StartFailed, eventually, http, rows, stream
-from disks import small_disk
-from test_commands import declare
-from test_disk import fill_all
-
-NUMBERS = itertools.count()
-
-
-async def create(broker: Broker, name: str) -> int:
-    return (await http(broker.port, "POST", "/v1/streams", body=b'{"name":"%s"}' % name.encode())).code
-
-
-def take_inodes(disk: Path) -> None:
-    """Uses up the disk's inodes with empty files in its `crumbs` directory."""
-    with contextlib.suppress(OSError):
-        while True:
-            (disk / "crumbs" / str(next(NUMBERS))).touch()
-
-
-def use_up_inodes(disk: Path) -> None:
-    (disk / "crumbs").mkdir()
-    if subprocess.run(["stat", "-f", "-c", "%T", disk], capture_output=True, text=True).stdout.strip() == "tmpfs":
-        subprocess.run(["mount", "-o", "remount,nr_inodes=4096", disk], check=True)
-    take_inodes(disk)
-    assert os.statvfs(disk).f_bavail * os.statvfs(disk).f_frsize > 8 << 20, "it lacks bytes as well"
+from support.broker import ADAPTER, A, AsyncTestCase, Broker, StartFailed, eventually, http, rows, stream
+from support.cli_case import declare
+from support.disk_faults import create, fill_all, take_inodes, use_up_inodes
+from support.disks import small_disk
 
 
 @contextlib.contextmanager
@@ -63,7 +41,7 @@ def make_read_only(disk: Path) -> None:
         raise unittest.SkipTest("it is no ext4")
 
 
-class UnwritableDisk(Case):
+class UnwritableDisk(AsyncTestCase):
     async def test_failed_deletion_does_not_report_the_stream_as_gone(self):
         with small_disk(64) as disk:
             async with Broker(root=disk / "root") as broker:

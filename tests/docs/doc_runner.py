@@ -33,11 +33,9 @@ from http.client import HTTPException
 from importlib.util import find_spec
 from pathlib import Path
 
-REPOSITORY = Path(__file__).resolve().parents[2]
-sys.path += [str(REPOSITORY / "tests" / "conformance"), str(REPOSITORY / "tests" / "support")]
-
-import conda  # noqa: E402
-from harness.server import free_port  # noqa: E402
+from harness.server import free_port
+from support import conda
+from support.settings import REPOSITORY
 
 DEFAULT_PORT = "8765"
 TIMEOUT_S = 90

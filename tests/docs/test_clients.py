@@ -7,8 +7,9 @@ import os
 import shutil
 
 import pytest
-from doc_runner import Terminal, load, wait_until
 from websockets.sync.client import connect
+
+from docs.doc_runner import Terminal, load, wait_until
 
 CHROMIUM = os.environ.get("CHROMIUM") or shutil.which("chromium-headless-shell") or shutil.which("chromium")
 

@@ -5,7 +5,8 @@ import subprocess
 from pathlib import Path
 from urllib.parse import unquote, urlsplit
 
-from doc_runner import FENCE, REPOSITORY
+from docs.doc_runner import FENCE
+from support.settings import REPOSITORY
 
 LINK = re.compile(r"\]\(([^)\s]+)[^)]*\)|^\[[^\]]+\]: +(\S+)", re.MULTILINE)
 

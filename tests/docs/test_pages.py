@@ -4,7 +4,9 @@ import contextlib
 import re
 
 import pytest
-from doc_runner import REPOSITORY, Terminal, load, matches, parse
+
+from docs.doc_runner import Terminal, load, matches, parse
+from support.settings import REPOSITORY
 
 GUIDES = sorted(str(path.relative_to(REPOSITORY)) for path in REPOSITORY.glob("docs/guides/*.md"))
 
@@ -13,7 +15,7 @@ GUIDES = sorted(str(path.relative_to(REPOSITORY)) for path in REPOSITORY.glob("d
 def environment_for(page: str):
     """The environment variables that a page expects its reader to have set."""
     if page == "docs/guides/s3.md":
-        import s3
+        from support import s3
 
         with s3.Server("my-bucket") as server:
             yield server.environment()

@@ -10,7 +10,8 @@ from pathlib import Path
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-REPOSITORY = Path(__file__).resolve().parents[2]
+from support.settings import REPOSITORY
+
 STAMP_US = 1_795_979_200_000_000
 
 # litelink_offset, the declared columns, then streamcast_ts. Field ids are assigned breadth first.

@@ -5,8 +5,8 @@ import tempfile
 import unittest
 from pathlib import Path
 
-import readers
-import tables
+from iceberg import table_committer as tables
+from support import table_readers as readers
 
 NOON_MS = 1_900_000_000_000
 HOUR_MS = 3_600_000

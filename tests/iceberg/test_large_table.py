@@ -5,7 +5,7 @@ import tempfile
 import unittest
 from pathlib import Path
 
-import tables
+from iceberg import table_committer as tables
 
 FILES, AT_ONCE = 10_000, 250
 COLUMNS = [1, 2, 3, 7, 8, 9, 10, 11, 12, 13]

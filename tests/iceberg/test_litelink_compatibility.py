@@ -10,8 +10,8 @@ import litelink
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-import readers
-import tables
+from iceberg import table_committer as tables
+from support import table_readers as readers
 
 SCHEMA = pa.schema([pa.field("price", pa.float64(), False), pa.field("symbol", pa.string(), True),
                     pa.field("streamcast_ts", pa.int64(), False)])

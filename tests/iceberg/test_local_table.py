@@ -5,8 +5,8 @@ import tempfile
 import unittest
 from pathlib import Path
 
-import readers
-import tables
+from iceberg import table_committer as tables
+from support import table_readers as readers
 
 
 class LocalTableTests(unittest.TestCase):

@@ -1,25 +1,24 @@
 """Iceberg commits to S3 with concurrent writers, lost responses, delayed requests, throttling and outages."""
 
-import sys
 import tempfile
 import time
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-import readers
-import tables
+import pytest
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "support"))
-
-import s3  # noqa: E402
+from iceberg import table_committer as tables
+from support import s3
+from support import table_readers as readers
 
 SERVER = s3.Server("bucket")
 
 
-def setUpModule() -> None:
-    unittest.addModuleCleanup(SERVER.__exit__)
-    SERVER.__enter__()
+@pytest.fixture(scope="module", autouse=True)
+def running_server():
+    with SERVER:
+        yield
 
 
 class S3TableTests(unittest.TestCase):

@@ -1,23 +1,23 @@
-"""Ciphers, the end of connections and new keys, where the kernel makes the records."""
+"""Cipher suites, connection shutdown and key updates under kernel TLS. test_kernel_tls.py runs these in a virtual machine."""
 
 import asyncio
 import json
 import socket
 import ssl
 
-from broker import PATIENCE_S, row, rows
-from guarded import basic, upgrade
-from test_tls import TlsTestCase, trusting
+from security.auth_fixtures import basic, upgrade
+from security.tls_fixtures import TlsTestCase, trusting
+from support.broker import TIMEOUT_S, row, rows
 
 SUITES = ["ECDHE-ECDSA-AES128-GCM-SHA256", "ECDHE-ECDSA-AES256-GCM-SHA384", "ECDHE-ECDSA-CHACHA20-POLY1305"]
 
 
-class Records(TlsTestCase):
+class KernelTlsRecords(TlsTestCase):
     kernel = "auto"
 
     def blocking(self, target: str = "/r") -> ssl.SSLSocket:
-        """A connection by hand, its request sent and its greeting read. Ends that are not told are errors."""
-        raw = socket.create_connection(("127.0.0.1", self.port), timeout=PATIENCE_S)
+        """Opens a blocking connection and reads its greeting. An EOF without close_notify raises an error."""
+        raw = socket.create_connection(("127.0.0.1", self.port), timeout=TIMEOUT_S)
         peer = self.context.wrap_socket(raw, server_hostname="localhost", suppress_ragged_eofs=False)
         peer.sendall(upgrade(target, basic("ops")))
         found = b""
@@ -36,10 +36,10 @@ class Records(TlsTestCase):
                     self.context.set_ciphers(suite)
                 async with self.connect("r") as live:
                     await live.recv()
-                    # Batches that do not fit into one record, and single rows behind them.
+                    # A batch larger than one TLS record, followed by a single row.
                     await pub.send(rows(sent, 1000, "x" * 100))
                     await pub.send(row(sent + 1000))
-                    found = [json.loads(await asyncio.wait_for(live.recv(), PATIENCE_S))[0] for _ in range(1001)]
+                    found = [json.loads(await asyncio.wait_for(live.recv(), TIMEOUT_S))[0] for _ in range(1001)]
                     self.assertEqual(found, list(range(sent + 1, sent + 1002)), suite)
                     await (await live.ping("x" * 125))
                     await self.settled((1, 1))
@@ -48,7 +48,7 @@ class Records(TlsTestCase):
                 await self.settled((0, 1))
 
     async def test_a_slow_reader_gets_everything(self):
-        """Its socket is full most of the time, so records are cut anywhere: pages of a replay, then rows that come live."""
+        """The socket is usually full, so partial writes split TLS records at arbitrary points, in replay and live."""
         async with self.connect("r?publish") as pub:
             await pub.recv()
             for start in range(0, 4000, 1000):
@@ -61,10 +61,10 @@ class Records(TlsTestCase):
                         await asyncio.sleep(0.5)
                     if expected == 3900:
                         await pub.send(rows(4000, 100))
-                    self.assertEqual(json.loads(await asyncio.wait_for(slow.recv(), PATIENCE_S))[0], expected)
+                    self.assertEqual(json.loads(await asyncio.wait_for(slow.recv(), TIMEOUT_S))[0], expected)
                 await self.settled((1, 1))
 
-    async def test_the_end_is_told(self):
+    async def test_close_notify_in_both_directions(self):
         def by_us():
             peer = self.blocking()
             peer.sendall(b"\x88\x82\0\0\0\0\x03\xe8")
@@ -74,21 +74,21 @@ class Records(TlsTestCase):
             peer.close()
             return found
 
-        # The end without an alert before it would be an error here.
+        # This would raise if the broker closed without close_notify.
         self.assertTrue((await asyncio.to_thread(by_us)).endswith(b"\x88\x02\x03\xe8"))
         peer = await asyncio.to_thread(self.blocking)
         await self.settled((1, 0))
-        # An alert is no data: the connection ends, and nothing else does.
+        # The client's close_notify must close this connection only.
         await asyncio.to_thread(peer.unwrap)
         peer.close()
         await self.settled((0, 0))
 
     async def test_bytes_that_come_with_the_request_are_not_lost(self):
         def early():
-            raw = socket.create_connection(("127.0.0.1", self.port), timeout=PATIENCE_S)
+            raw = socket.create_connection(("127.0.0.1", self.port), timeout=TIMEOUT_S)
             peer = self.context.wrap_socket(raw, server_hostname="localhost")
             ping = b"\x89\x84\0\0\0\0"
-            # One ping in the record of the request, others right behind it: before or after the kernel has the keys.
+            # One ping shares the request's record. The others race with the handover of the keys to the kernel.
             peer.sendall(upgrade("/r", basic("ops")) + ping + b"0000")
             for number in range(1, 10):
                 peer.sendall(ping + b"%04d" % number)
@@ -102,8 +102,8 @@ class Records(TlsTestCase):
             found = await asyncio.to_thread(early)
             self.assertEqual([b"\x8a\x04%04d" % number in found for number in range(10)], [True] * 10)
 
-    async def test_new_keys_end_the_connection_in_order(self):
-        """The kernel cannot go on with keys that a peer has changed; the peer is told to come back."""
+    async def test_key_update_closes_the_connection(self):
+        """Kernel TLS cannot continue after a KeyUpdate, so the broker closes with 1012 and the client reconnects."""
         command = ["openssl", "s_client", "-connect", f"127.0.0.1:{self.port}", "-servername", "localhost", "-CAfile", str(self.cert)]
         peer = await asyncio.create_subprocess_exec(*command, stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.DEVNULL)
         found = b""
@@ -111,14 +111,14 @@ class Records(TlsTestCase):
         async def until(text: bytes):
             nonlocal found
             while text not in found:
-                more = await asyncio.wait_for(peer.stdout.read(65_536), PATIENCE_S)
+                more = await asyncio.wait_for(peer.stdout.read(65_536), TIMEOUT_S)
                 self.assertTrue(more, found[-300:])
                 found += more
 
         peer.stdin.write(upgrade("/r", basic("ops")))
         await until(b'"stream_id"')
         await self.settled((1, 0))
-        # The letter asks openssl for new keys.
+        # "K" makes s_client send a KeyUpdate.
         peer.stdin.write(b"K\n")
         await until(b"\x03\xf4keys changed")
         await self.settled((0, 0))
@@ -127,7 +127,7 @@ class Records(TlsTestCase):
         async with self.connect("r") as again:
             await again.recv()
 
-    async def test_what_is_no_record_ends_one_connection(self):
+    async def test_invalid_record_closes_only_its_connection(self):
         peer = await asyncio.to_thread(self.blocking)
         await self.settled((1, 0))
         async with self.connect("r") as other:

@@ -1,67 +1,53 @@
-#!/usr/bin/env python3
-"""Kills the commands of a stream's life after every one of their steps, runs them again, and compares.
+"""Kills each lifecycle command at every failpoint, reruns it, and compares the result with an uninterrupted run.
 
-    ./run.py [--only migrate,retire,…] [--keep] [--every N]
-
-`STREAMCAST_STEPS=print` makes the program name its steps; `STREAMCAST_STEPS=N` makes it end with SIGKILL after the
-N-th. For each command: run it once without a kill, on a copy of a prepared data root; then for every step bring the
-copy back, kill there, and look: every table that the document names has to be readable, and its rows are those that
-were published. Then run the command again and compare with the undisturbed run: the document (but for times and
-names), the rows of all tables, the next offset, the publisher's mark. Last, every few steps, a broker serves the
-result: it takes a row, at the offset that is due, and replays what it should.
+`STREAMCAST_STEPS=print` makes the binary list its failpoints, and `STREAMCAST_STEPS=N` makes it SIGKILL itself at the
+N-th. After each kill, every table in the stream metadata must be readable and contain only published rows. After the
+rerun, the metadata, the rows, the next offset and the publisher's mark must equal those of the uninterrupted run.
+For some failpoints a broker then serves the result and must accept a row and replay correctly.
 """
 
-import argparse
 import asyncio
 import json
 import os
 import shutil
 import sqlite3
 import subprocess
-import sys
-import tempfile
 import time
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 
-HERE = Path(__file__).resolve().parent
-sys.path[:0] = [str(HERE.parent / "conformance")]
-sys.dont_write_bytecode = True
+from harness.lake import duck, metadata_file
+from harness.server import Adapter, Server
+from support.settings import BINARY, BROKER_ADAPTER
 
-from harness.lake import duck, metadata_file  # noqa: E402
-from harness.server import Adapter, Server  # noqa: E402
-
-PROGRAM = os.environ["STREAMCAST_BIN"]
 A = {"type": "object", "properties": {"id": {"type": "integer"}, "price": {"type": "number"}, "name": {"type": ["string", "null"]}}, "required": ["id", "price"]}
 B = {"type": "object", "properties": {"id": {"type": "integer"}, "extra": {"type": ["number", "null"]}}, "required": ["id"]}
 ROWS = 40
 
 
-class Wrong(Exception):
-    pass
-
-
 def check(condition, what):
     if not condition:
-        raise Wrong(what)
+        raise AssertionError(what)
 
 
-def call(*arguments, steps=None, fine=(0,)):
-    """Runs the program; its standard error. `steps` is `print` or the number of the step to be killed after."""
+def call(*arguments, steps=None, allowed=(0,)):
+    """Runs the binary and checks its exit status. `steps` is "print" or the number of the failpoint to die at."""
     environment = os.environ | ({"STREAMCAST_STEPS": str(steps)} if steps else {})
-    done = subprocess.run([PROGRAM, *map(str, arguments)], capture_output=True, text=True, env=environment, timeout=120)
-    check(done.returncode in fine, f"{' '.join(map(str, arguments))} ended with {done.returncode}: {done.stderr[-400:]}")
+    done = subprocess.run([BINARY, *map(str, arguments)], capture_output=True, text=True, env=environment, timeout=120)
+    check(done.returncode in allowed, f"{' '.join(map(str, arguments))} ended with {done.returncode}: {done.stderr[-400:]}")
     return done
 
 
-def names(stderr):
+def failpoint_names(stderr):
     return [line.split(": ", 1)[1] for line in stderr.splitlines() if line.startswith("step ")]
 
 
-class Place:
-    """A data root, a prefix for its tables, and a copy of both to come back to. Tables name files by absolute paths, so
-    it is always the same directory."""
+class Sandbox:
+    """A data root and a table prefix, with a snapshot of both.
+
+    Tables contain absolute paths, so the snapshot is always restored to the same directory.
+    """
 
     def __init__(self, scratch: Path):
         self.live, self.saved = scratch / "live", scratch / "saved"
@@ -71,27 +57,27 @@ class Place:
         shutil.rmtree(self.saved, ignore_errors=True)
         shutil.copytree(self.live, self.saved)
 
-    def back(self):
+    def restore(self):
         shutil.rmtree(self.live, ignore_errors=True)
         shutil.copytree(self.saved, self.live)
 
     def attempt(self, work):
-        """Has the program do what is judged, to its end or until it is killed."""
+        """Runs the command under test. The `power` suite overrides this to add a power loss."""
         return work()
 
-    def document_path(self):
+    def metadata_path(self):
         hint = self.root / "r" / "r.metadata" / "version-hint.text"
         return hint.parent / hint.read_text().strip()
 
-    def document(self):
-        return json.loads(self.document_path().read_text())
+    def metadata(self):
+        return json.loads(self.metadata_path().read_text())
 
     def logs(self):
-        found = self.document()
+        found = self.metadata()
         return [*found["sealed_logs"], found["live_log"]]
 
     def rows(self):
-        """(offset, id) of every row that a reader of the tables sees, with each log's own limits."""
+        """(offset, id) of every row in the tables, restricted to each log's offset range."""
         seen = []
         for entry in self.logs():
             try:
@@ -110,9 +96,9 @@ class Place:
         with closing(sqlite3.connect(self.root / "journal.db")) as journal:
             return journal.execute("SELECT publisher, last_seq, last_offset FROM marks").fetchall()
 
-    def shape(self):
-        """The document without what is new every time."""
-        found = self.document()
+    def stable_metadata(self):
+        """The stream metadata without the fields that differ between runs."""
+        found = self.metadata()
         found["manifest"] = found["manifest"] is not None
         found["owner"] = "owner" in found
         if found.get("retirement"):
@@ -121,8 +107,8 @@ class Place:
             found["pending"]["at"] = 0
         return found
 
-    def marked(self):
-        """The logs whose tables say to a reader that they are finished."""
+    def retired_logs(self):
+        """The names of the logs whose tables have the `litelink.retired` property."""
         found = []
         for entry in self.logs():
             with suppress(FileNotFoundError):
@@ -132,149 +118,149 @@ class Place:
 
     def state(self):
         report = json.loads(call("show", "r", "--root", self.root, "--json").stdout)
-        return {"document": self.shape(), "rows": self.rows(), "end": report["end_offset"], "marks": self.mark(), "marked": self.marked()}
+        return {"document": self.stable_metadata(), "rows": self.rows(), "end": report["end_offset"], "marks": self.mark(), "marked": self.retired_logs()}
 
 
-async def served(place: Place, schema, published, retired=False, ahead=0):
-    """A broker serves the root: the next row gets the next offset, and a replay has what it should."""
-    end = json.loads(call("show", "r", "--root", place.root, "--json").stdout)["end_offset"]
+async def check_serving(sandbox: Sandbox, schema, published, retired=False, ahead=0):
+    """Starts a broker on the data root, and checks the offset of the next row and the start of a replay."""
+    end = json.loads(call("show", "r", "--root", sandbox.root, "--json").stdout)["end_offset"]
     stream = {"name": "r", "schema": schema, "durable": True, "exactly_once": True, "replay_published": True, "max_replay": None}
     if published:
-        stream["published"] = f"file://{place.tables}"
-    server = Server(Adapter(str(HERE.parent / "conformance" / "adapter")), place.root, {"streams": [stream]})
+        stream["published"] = f"file://{sandbox.tables}"
+    server = Server(Adapter(BROKER_ADAPTER), sandbox.root, {"streams": [stream]})
     await server.start()
     try:
         uri = f"ws://127.0.0.1:{server.port}/r"
         if retired:
-            refused = subprocess.run([PROGRAM, "publish", uri], input='{"id":1,"price":1.5}\n', capture_output=True, text=True, timeout=60)
+            refused = subprocess.run([BINARY, "publish", uri], input='{"id":1,"price":1.5}\n', capture_output=True, text=True, timeout=60)
             check(refused.returncode == 3, f"a retired stream took a row: {refused.stderr}")
         else:
             row = {"id": 900} | ({"price": 1.5} if "price" in schema["properties"] else {})
-            subprocess.run([PROGRAM, "publish", "--quiet", uri], input=json.dumps(row) + "\n", text=True, check=True, timeout=60)
-        first = max(place.logs()[-1]["start_offset"], 1) + ahead
+            subprocess.run([BINARY, "publish", "--quiet", uri], input=json.dumps(row) + "\n", text=True, check=True, timeout=60)
+        first = max(sandbox.logs()[-1]["start_offset"], 1) + ahead
         lines = subprocess.run(
-            [PROGRAM, "subscribe", uri, "--offset", "0", "--limit", "1"], capture_output=True, text=True, timeout=60
+            [BINARY, "subscribe", uri, "--offset", "0", "--limit", "1"], capture_output=True, text=True, timeout=60
         ).stdout
         check(json.loads(lines)[0] == first, f"a replay starts with {lines!r} and not at {first}")
     finally:
         await server.stop()
     if not retired:
-        after = json.loads(call("show", "r", "--root", place.root, "--json").stdout)["end_offset"]
+        after = json.loads(call("show", "r", "--root", sandbox.root, "--json").stdout)["end_offset"]
         check(after == end + 1, f"the next row got {after - 1} and not {end}")
 
 
-def prepare(place: Place, published=False):
-    """A stream with rows in its table, rows in files and rows in the journal, and a publisher's mark."""
-    shutil.rmtree(place.live, ignore_errors=True)
-    place.root.mkdir(parents=True)
-    asyncio.run(publish(place, published))
+def prepare(sandbox: Sandbox, published=False):
+    """Creates a stream with some rows already flushed to its table, later rows, and a publisher's mark."""
+    shutil.rmtree(sandbox.live, ignore_errors=True)
+    sandbox.root.mkdir(parents=True)
+    asyncio.run(publish(sandbox, published))
 
 
-async def publish(place, published):
+async def publish(sandbox, published):
     stream = {"name": "r", "schema": A, "durable": True, "exactly_once": True}
     if published:
-        stream["published"] = f"file://{place.tables}"
-    server = Server(Adapter(str(HERE.parent / "conformance" / "adapter")), place.root, {"streams": [stream]})
+        stream["published"] = f"file://{sandbox.tables}"
+    server = Server(Adapter(BROKER_ADAPTER), sandbox.root, {"streams": [stream]})
     for part in (range(1, ROWS // 2 + 1), range(ROWS // 2 + 1, ROWS + 1)):
         await server.start()
         text = "".join(json.dumps({"id": i, "price": i + 0.5, "name": f"n{i}"}) + "\n" for i in part)
-        command = [PROGRAM, "publish", "--quiet", "--publisher", "p", "--continue", f"ws://127.0.0.1:{server.port}/r"]
+        command = [BINARY, "publish", "--quiet", "--publisher", "p", "--continue", f"ws://127.0.0.1:{server.port}/r"]
         subprocess.run(command, input=text, text=True, check=True, timeout=60)
         await server.stop()
         if part.start == 1:
-            call("flush", "r", "--root", place.root)
+            call("flush", "r", "--root", sandbox.root)
 
 
 PUBLISHED = [(i, i) for i in range(1, ROWS + 1)]
 
 
-class Case:
-    """A command, what it is run on, and what it makes of it."""
+class CommandCase:
+    """A lifecycle command with its initial state and its expected result."""
 
     schema, published, retired = A, False, False
-    # Offsets without rows at the beginning of the last log.
+    # Number of offsets without rows at the start of the last log.
     ahead = 0
 
-    def __init__(self, place: Place):
-        self.place = place
+    def __init__(self, sandbox: Sandbox):
+        self.sandbox = sandbox
 
     def prepare(self):
-        prepare(self.place, self.published)
+        prepare(self.sandbox, self.published)
 
     def command(self):
         raise NotImplementedError
 
-    def readable(self):
-        """What has to hold right after a kill."""
-        rows = self.place.rows()
+    def check_after_kill(self):
+        """Checks the invariants that must hold immediately after a kill."""
+        rows = self.sandbox.rows()
         check(rows == PUBLISHED[: len(rows)] and len(rows) >= ROWS // 2, f"the tables have {rows}")
 
-    def again(self):
+    def rerun(self):
         call(*self.command())
 
-    def left(self):
-        """The rows of the tables in the end."""
+    def expected_rows(self):
+        """The rows that the tables must contain at the end."""
         return PUBLISHED
 
     def result(self):
-        state = self.place.state()
-        check(state["rows"] == self.left(), f"the tables have {state['rows']}")
+        state = self.sandbox.state()
+        check(state["rows"] == self.expected_rows(), f"the tables have {state['rows']}")
         return state
 
 
-class Migrate(Case):
+class Migrate(CommandCase):
     schema = B
 
     def command(self):
-        path = self.place.live / "b.json"
+        path = self.sandbox.live / "b.json"
         path.write_text(json.dumps(B))
-        return "migrate", "r", "--schema", path, "--root", self.place.root
+        return "migrate", "r", "--schema", path, "--root", self.sandbox.root
 
 
-class MigrateElsewhere(Migrate):
+class MigrateExternalTable(Migrate):
     published = True
 
 
-class Retire(Case):
+class Retire(CommandCase):
     retired = True
 
     def command(self):
-        return "retire", "r", "--root", self.place.root
+        return "retire", "r", "--root", self.sandbox.root
 
-    def readable(self):
-        super().readable()
-        # Once the document has it, nobody needs to run it again: whoever opens the root lets go of the files.
-        report = json.loads(call("show", "r", "--root", self.place.root, "--json").stdout)
+    def check_after_kill(self):
+        super().check_after_kill()
+        # Once the metadata records the retirement, opening the data root must evict the local files without a rerun.
+        report = json.loads(call("show", "r", "--root", self.sandbox.root, "--json").stdout)
         local = report["logs"][-1]["files"]["local_files"]
         check(report["retired_us"] is None or local == 0, f"{local} files of a retired stream stay in the local tier")
 
 
-class Revive(Case):
+class Revive(CommandCase):
     def prepare(self):
         super().prepare()
-        call("retire", "r", "--root", self.place.root)
+        call("retire", "r", "--root", self.sandbox.root)
 
     def command(self):
-        return "revive", "r", "--root", self.place.root
+        return "revive", "r", "--root", self.sandbox.root
 
-    def again(self):
-        # Once the document has it, it is done, and there is nothing to revive.
-        call(*self.command(), fine=(0, 2))
+    def rerun(self):
+        # If the metadata already records the revival, the rerun exits with status 2.
+        call(*self.command(), allowed=(0, 2))
 
 
-class Flush(Case):
+class Flush(CommandCase):
     def command(self):
-        return "flush", "r", "--evict", "--root", self.place.root
+        return "flush", "r", "--evict", "--root", self.sandbox.root
 
 
-class Ingest(Case):
-    """Each of two sources becomes a file of the log: the first fills a row group, which has 4 MiB where memory is short."""
+class Ingest(CommandCase):
+    """Loads two sources into two Parquet files. The first fills a row group, which is 4 MiB under this memory limit."""
 
     half = ROWS // 2
 
     def prepare(self):
         super().prepare()
-        home = self.place.live.parent
+        home = self.sandbox.live.parent
         self.config, self.sources = home / "load.toml", [home / "wide.ndjson", home / "narrow.ndjson"]
         self.config.write_text("max_memory_bytes = 134217728\nlake = { target_compact_bytes = 1024 }\n")
         for path, first, width in zip(self.sources, (ROWS + 1, ROWS + self.half + 1), ((4 << 20) // self.half, 0)):
@@ -282,143 +268,143 @@ class Ingest(Case):
             path.write_text("".join(json.dumps(row) + "\n" for row in rows))
 
     def command(self):
-        return "ingest", "r", *self.sources, "--config", self.config, "--root", self.place.root
+        return "ingest", "r", *self.sources, "--config", self.config, "--root", self.sandbox.root
 
-    def readable(self):
-        rows = self.place.rows()
+    def check_after_kill(self):
+        rows = self.sandbox.rows()
         check(rows == [(i, i) for i in range(1, len(rows) + 1)], f"the tables have {rows}")
 
-    def again(self):
-        # It goes on behind the rows that are there; how many they are is what `show` tells.
-        end = json.loads(call("show", "r", "--root", self.place.root, "--json").stdout)["end_offset"]
+    def rerun(self):
+        # Resume after the rows that were loaded before the kill.
+        end = json.loads(call("show", "r", "--root", self.sandbox.root, "--json").stdout)["end_offset"]
         loaded = end - ROWS - 1
         check(loaded in (0, self.half, ROWS), f"half of a file is loaded: the next offset is {end}")
         call(*self.command(), "--skip-rows", loaded)
 
-    def left(self):
+    def expected_rows(self):
         return [(i, i) for i in range(1, 2 * ROWS + 1)]
 
     def result(self):
-        files = list(self.place.root.glob("**/ingested/*.parquet"))
+        files = list(self.sandbox.root.glob("**/ingested/*.parquet"))
         check(len(files) == 2, f"the loaded files are {files}")
         return super().result()
 
 
-class Retain(Case):
+class Retain(CommandCase):
     def command(self):
-        return "retain", "r", "--max-age", "30d", "--root", self.place.root
+        return "retain", "r", "--max-age", "30d", "--root", self.sandbox.root
 
-    def left(self):
+    def expected_rows(self):
         return PUBLISHED[: ROWS // 2]
 
 
-class CutOff(Case):
-    """The first half of retention: the floor moves over a finished log and a file of the next."""
+class AdvanceRetentionFloor(CommandCase):
+    """Retention, phase one: the floor advances past a sealed log and one file of the next log."""
 
     schema = B
     more = [(ROWS + 1, ROWS + 1)]
-    # The broker replays a row below the floor for as long as it has it.
+    # The broker replays a row below the floor until that row is deleted.
     ahead = -1
 
     def load(self, rows):
-        path = self.place.live / "more.ndjson"
+        path = self.sandbox.live / "more.ndjson"
         path.write_text("".join(json.dumps({"id": i}) + "\n" for _, i in rows))
-        call("ingest", "r", path, "--root", self.place.root)
+        call("ingest", "r", path, "--root", self.sandbox.root)
 
     def prepare(self):
         super().prepare()
         call(*Migrate.command(self))
         self.load(self.more)
-        call("retain", "r", "--max-age", "500ms", "--root", self.place.root)
+        call("retain", "r", "--max-age", "500ms", "--root", self.sandbox.root)
         time.sleep(0.7)
 
     def command(self):
-        return "maintain", "r", "--root", self.place.root
+        return "maintain", "r", "--root", self.sandbox.root
 
-    def readable(self):
-        rows = self.place.rows()
+    def check_after_kill(self):
+        rows = self.sandbox.rows()
         check(rows in (PUBLISHED + self.more, []), f"the tables have {rows}")
 
-    def left(self):
+    def expected_rows(self):
         return []
 
 
-class Delete(CutOff):
-    """The second half, an hour later. A file that has come since stays."""
+class DeleteExpiredFiles(AdvanceRetentionFloor):
+    """Retention, phase two: expired files are deleted after the grace period, and a newer file is kept."""
 
     ahead = 0
 
     def prepare(self):
         super().prepare()
-        call("maintain", "r", "--root", self.place.root)
+        call("maintain", "r", "--root", self.sandbox.root)
         call(*Retain.command(self))
-        self.load(self.left())
-        path = self.place.document_path()
+        self.load(self.expected_rows())
+        path = self.sandbox.metadata_path()
         found = json.loads(path.read_text())
         found["pending"]["at"] -= 2 * 3600 * 10**6
         path.write_text(json.dumps(found, indent=2))
 
-    def readable(self):
-        rows = self.place.rows()
-        check(rows == self.left(), f"the tables have {rows}")
+    def check_after_kill(self):
+        rows = self.sandbox.rows()
+        check(rows == self.expected_rows(), f"the tables have {rows}")
 
-    def left(self):
+    def expected_rows(self):
         return [(ROWS + 2, ROWS + 2)]
 
     def result(self):
         state = super().result()
-        check(not (self.place.root / "r" / "r").exists(), "the directory of the dropped log is still there")
+        check(not (self.sandbox.root / "r" / "r").exists(), "the directory of the dropped log is still there")
         check("pending" not in state["document"], "the deletion is still to be done")
-        check(duck(metadata_file(self.place.logs()[-1]), "SELECT id FROM log") == [{"id": ROWS + 2}], "the table is not cut")
+        check(duck(metadata_file(self.sandbox.logs()[-1]), "SELECT id FROM log") == [{"id": ROWS + 2}], "the table is not cut")
         return state
 
 
-class Restore(Case):
+class Restore(CommandCase):
     published = True
 
     def prepare(self):
         super().prepare()
-        call("flush", "r", "--root", self.place.root)
-        home = self.place.root / "r"
-        shutil.copytree(home / "r.metadata", self.place.tables / "r" / "r.metadata")
-        shutil.rmtree(self.place.root)
+        call("flush", "r", "--root", self.sandbox.root)
+        home = self.sandbox.root / "r"
+        shutil.copytree(home / "r.metadata", self.sandbox.tables / "r" / "r.metadata")
+        shutil.rmtree(self.sandbox.root)
 
     def command(self):
-        return "restore", "r", "--published", f"file://{self.place.tables}", "--exactly-once", "--root", self.place.root
+        return "restore", "r", "--published", f"file://{self.sandbox.tables}", "--exactly-once", "--root", self.sandbox.root
 
-    def readable(self):
-        if (self.place.root / "r").exists():
+    def check_after_kill(self):
+        if (self.sandbox.root / "r").exists():
             try:
-                self.place.document()
+                self.sandbox.metadata()
             except FileNotFoundError:
                 return
-            check(self.place.rows() == PUBLISHED, "rows of the table are gone")
+            check(self.sandbox.rows() == PUBLISHED, "rows of the table are gone")
 
-    def again(self):
-        # When the journal has the stream it is restored.
-        call(*self.command(), fine=(0, 2))
+    def rerun(self):
+        # If the journal already has the stream, the restore is complete and the rerun exits with status 2.
+        call(*self.command(), allowed=(0, 2))
 
     def result(self):
         state = super().result()
-        waiting = json.loads(call("show", "r", "--root", self.place.root, "--json").stdout)["unpublished_rows"]
-        check(waiting == 0, f"{waiting} offsets that are left out count as rows that wait")
-        # One that was cut off may have left offsets out already.
+        waiting = json.loads(call("show", "r", "--root", self.sandbox.root, "--json").stdout)["unpublished_rows"]
+        check(waiting == 0, f"{waiting} skipped offsets are counted as unpublished rows")
+        # An interrupted restore may already have skipped 2**40 offsets.
         return state | {"end": state["end"] % (1 << 40)}
 
 
-class Purge(Case):
-    """Erased rows leave the table: those of a file that loses some, and those of one that loses all."""
+class Purge(CommandCase):
+    """Removes erased rows from the table: one file loses some of its rows, another all of them."""
 
     erased = [*range(3, 9), *range(ROWS // 2 + 1, ROWS + 1)]
 
     def prepare(self):
         super().prepare()
-        call("flush", "r", "--root", self.place.root)
+        call("flush", "r", "--root", self.sandbox.root)
         self.erase()
 
     def erase(self):
-        """What the writer writes for an erasure."""
-        with sqlite3.connect(self.place.root / "journal.db") as journal:
+        """Writes the journal records that the writer would write for an erasure."""
+        with sqlite3.connect(self.sandbox.root / "journal.db") as journal:
             (marker,) = journal.execute("SELECT end_offset FROM streams").fetchone()
             holes = [(offset, offset + 1, marker) for offset in [*self.erased, marker]]
             journal.executemany("INSERT INTO skipped (stream, first_offset, end_offset, marker) VALUES (1, ?, ?, ?)", holes)
@@ -427,23 +413,23 @@ class Purge(Case):
         journal.close()
 
     def command(self):
-        return "maintain", "r", "--root", self.place.root
+        return "maintain", "r", "--root", self.sandbox.root
 
-    def left(self):
+    def expected_rows(self):
         return [row for row in PUBLISHED if row[0] not in self.erased]
 
-    def readable(self):
-        rows = self.place.rows()
-        check(set(self.left()) <= set(rows) <= set(PUBLISHED), f"the tables have {rows}")
+    def check_after_kill(self):
+        rows = self.sandbox.rows()
+        check(set(self.expected_rows()) <= set(rows) <= set(PUBLISHED), f"the tables have {rows}")
 
     def result(self):
         state = super().result()
-        holes = json.loads((self.place.root / "r" / "r.metadata" / "holes.json").read_text())
+        holes = json.loads((self.sandbox.root / "r" / "r.metadata" / "holes.json").read_text())
         return state | {"holes": holes["holes"]}
 
 
-class PurgeFinished(Purge):
-    """The same in a log that is over, whose rows are counted in the manifest."""
+class PurgeSealedLog(Purge):
+    """A purge in a sealed log, which must also update the row count in the manifest."""
 
     schema, published, ahead = B, True, 1
 
@@ -455,77 +441,47 @@ class PurgeFinished(Purge):
         import pyarrow.parquet
 
         state = super().result()
-        # The plain copy may be older until a broker starts.
-        manifest = pyarrow.parquet.read_table(self.place.document_path().parent / self.place.document()["manifest"]).to_pylist()
+        # Read the versioned manifest: the unversioned copy can be stale until a broker starts.
+        manifest = pyarrow.parquet.read_table(self.sandbox.metadata_path().parent / self.sandbox.metadata()["manifest"]).to_pylist()
         return state | {"counts": [row["record_count"] for row in manifest]}
 
 
 CASES = {
     "migrate": Migrate,
-    "migrate-published": MigrateElsewhere,
+    "migrate-published": MigrateExternalTable,
     "retire": Retire,
     "revive": Revive,
     "flush": Flush,
     "ingest": Ingest,
     "retain": Retain,
-    "retain-cut-off": CutOff,
-    "retain-delete": Delete,
+    "retain-cut-off": AdvanceRetentionFloor,
+    "retain-delete": DeleteExpiredFiles,
     "restore": Restore,
     "purge": Purge,
-    "purge-finished": PurgeFinished,
+    "purge-finished": PurgeSealedLog,
 }
 
 
-def run(name, kind, place, every):
-    case = kind(place)
+def run(name, kind, sandbox, every):
+    """Tests one command at all its failpoints, and serves the result of every `every`-th. Returns the failures."""
+    case = kind(sandbox)
     case.prepare()
-    place.save()
-    steps = names(place.attempt(partial(call, *case.command(), steps="print")).stderr)
-    check(steps, "it names no steps")
-    wanted = case.result()
+    sandbox.save()
+    steps = failpoint_names(sandbox.attempt(partial(call, *case.command(), steps="print")).stderr)
+    check(steps, "the command has no failpoints")
+    expected = case.result()
     failures = []
     for number, step in enumerate(steps, 1):
         try:
-            place.back()
-            place.attempt(partial(call, *case.command(), steps=number, fine=(-9,)))
-            case.readable()
-            place.attempt(case.again)
+            sandbox.restore()
+            sandbox.attempt(partial(call, *case.command(), steps=number, allowed=(-9,)))
+            case.check_after_kill()
+            sandbox.attempt(case.rerun)
             got = case.result()
-            for key, value in wanted.items():
+            for key, value in expected.items():
                 check(got[key] == value, f"{key} differs:\n      got  {got[key]}\n      want {value}")
             if number % every == 0 or number == len(steps):
-                asyncio.run(served(place, case.schema, case.published, case.retired, case.ahead))
-        except Exception as error:  # the next step may be fine
+                asyncio.run(check_serving(sandbox, case.schema, case.published, case.retired, case.ahead))
+        except Exception as error:  # continue with the next failpoint
             failures.append(f"{name}: killed after step {number} ({step}): {type(error).__name__}: {error}")
-    return len(steps), failures
-
-
-def main():
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--only", default="")
-    parser.add_argument("--every", type=int, default=4, help="serve the result after every so many steps")
-    parser.add_argument("--keep", action="store_true")
-    args = parser.parse_args()
-    chosen = [name for name in args.only.split(",") if name] or list(CASES)
-    passed, failed = 0, 0
-    for name in chosen:
-        scratch = Path(tempfile.mkdtemp(prefix="life-"))
-        started = time.monotonic()
-        try:
-            steps, failures = run(name, CASES[name], Place(scratch), args.every)
-        except Exception as error:
-            steps, failures = 1, [f"{name}: {type(error).__name__}: {error}"]
-        print(f"{'FAIL' if failures else 'ok  '} {name}: {steps} steps ({time.monotonic() - started:.1f}s)", flush=True)
-        for failure in failures:
-            print(f"     {failure}")
-        passed, failed = passed + steps - len(failures), failed + len(failures)
-        if args.keep:
-            print(f"     {scratch}")
-        else:
-            shutil.rmtree(scratch, ignore_errors=True)
-    print(f"{passed} passed, {failed} failed, 0 skipped")
-    return 1 if failed else 0
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+    return failures

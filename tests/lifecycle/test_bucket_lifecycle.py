@@ -1,10 +1,6 @@
-#!/usr/bin/env python3
-"""The life of a stream whose tables are in a bucket: captured, migrated, trimmed, lost with its machine, restored.
+"""The lifecycle of a stream whose tables are in an S3 bucket: publish, migrate, lose the data root, restore, retire.
 
-A real S3 server. The broker captures and publishes; the stream is migrated; the data root is deleted; the stream is
-restored from the bucket on an empty one and goes on; in between the official client reads it from the bucket alone.
-Then the same for a stream that the Python package captured in the bucket, and the other way round. Commands are killed at
-some of their steps.
+The official client reads the bucket between the steps. Streams also move to and from the Python reference server.
 """
 
 import asyncio
@@ -12,25 +8,21 @@ import json
 import os
 import shutil
 import subprocess
-import sys
-import tempfile
-from pathlib import Path
+import uuid
 
-HERE = Path(__file__).resolve().parent
-sys.path[:0] = [str(HERE.parent / "conformance"), str(HERE.parent / "support")]
-sys.dont_write_bytecode = True
+import pytest
 
-import s3  # noqa: E402
-from harness.server import Adapter, Server, StartFailed  # noqa: E402
+from harness.server import Adapter, Server, StartFailed
+from support import s3
+from support.settings import BINARY, BROKER_ADAPTER, REFERENCE_ADAPTER
 
-PROGRAM = os.environ["STREAMCAST_BIN"]
-OURS = Adapter(str(HERE.parent / "conformance" / "adapter"))
-THEIRS = Adapter(str(HERE.parent / "conformance" / "adapter_reference.py"))
+BROKER = Adapter(BROKER_ADAPTER)
+REFERENCE = Adapter(REFERENCE_ADAPTER)
 A = {"type": "object", "properties": {"id": {"type": "integer"}, "price": {"type": "number"}}, "required": ["id", "price"]}
 B = {"type": "object", "properties": {"id": {"type": "integer"}, "extra": {"type": ["string", "null"]}}, "required": ["id"]}
 FENCE = 1 << 40
-#: The part of the bucket that the present scene has for itself.
-place = None
+#: The bucket prefix of the running test.
+prefix = None
 
 
 def check(condition, what):
@@ -39,8 +31,8 @@ def check(condition, what):
 
 
 def call(*arguments, step=None):
-    """Runs the program; with `step` it is killed after that many steps, if it has so many, and run again."""
-    arguments = [PROGRAM, *map(str, arguments)]
+    """Runs the binary. With `step`, a first attempt is killed at that failpoint."""
+    arguments = [BINARY, *map(str, arguments)]
     if step:
         subprocess.run(arguments, env=os.environ | {"STREAMCAST_STEPS": str(step)}, capture_output=True, timeout=120)
     done = subprocess.run(arguments, capture_output=True, text=True, timeout=120)
@@ -48,7 +40,7 @@ def call(*arguments, step=None):
 
 
 def serve(adapter, root, schema, **more):
-    stream = {"name": "r", "schema": schema, "durable": True, "published": f"{place}/pre", "max_replay": None, "replay_published": True}
+    stream = {"name": "r", "schema": schema, "durable": True, "published": f"{prefix}/pre", "max_replay": None, "replay_published": True}
     stream |= more
     return Server(adapter, root, {"streams": [stream]})
 
@@ -61,10 +53,10 @@ async def publish(server, rows):
 
 
 async def snapshot():
-    """Offsets and ids as the official client reads them from the bucket."""
+    """The (offset, id) pairs that the official client reads from the bucket."""
     import streamcast as sc
 
-    async with await sc.Stream.snapshot(f"{place}/pre/r/r.metadata/version-hint.text") as found:
+    async with await sc.Stream.snapshot(f"{prefix}/pre/r/r.metadata/version-hint.text") as found:
         table = await found.scan().read_all()
     return list(zip(table["litelink_offset"].to_pylist(), table["id"].to_pylist()))
 
@@ -76,9 +68,9 @@ async def replay(server, start, count, catch_up=True):
         return [(got[0], got[2]["id"]) for got in [await asyncio.wait_for(sub.recv(), 60) for _ in range(count)]]
 
 
-async def ours(scratch, step):
+async def full_lifecycle(scratch, step):
     root = scratch / "root"
-    server = serve(OURS, root, A)
+    server = serve(BROKER, root, A)
     await server.start()
     await publish(server, [{"id": i, "price": i / 2} for i in range(1, 41)])
     await server.stop()
@@ -88,7 +80,7 @@ async def ours(scratch, step):
     path = scratch / "b.json"
     path.write_text(json.dumps(B))
     call("migrate", "r", "--schema", path, "--root", root, step=step)
-    server = serve(OURS, root, B)
+    server = serve(BROKER, root, B)
     await server.start()
     await publish(server, [{"id": i, "extra": "x"} for i in range(41, 61)])
     check(await replay(server, 1, 60) == [(i, i) for i in range(1, 61)], "catching up over the migration")
@@ -97,21 +89,21 @@ async def ours(scratch, step):
     want = [(i, i) for i in range(1, 61)]
     check(await snapshot() == want, "the bucket after the migration")
     shutil.rmtree(root)
-    call("restore", "r", "--published", f"{place}/pre", "--root", root, step=step)
-    server = serve(OURS, root, B, replay_published=False)
+    call("restore", "r", "--published", f"{prefix}/pre", "--root", root, step=step)
+    server = serve(BROKER, root, B, replay_published=False)
     await server.start()
     check(await replay(server, 1, 60) == want, "catching up after the restore")
     check(await replay(server, 41, 20, catch_up=False) == want[40:], "the end of the log is back on this machine")
     new = await publish(server, [{"id": 61}, {"id": 62}])
-    # A restore that was cut off may have left offsets out already.
+    # An interrupted restore may already have skipped offsets.
     check(new[0] in ([61 + FENCE, 61 + 2 * FENCE] if step else [61 + FENCE]) and new[1] == new[0] + 1, f"new offsets {new}")
     await server.stop()
     call("retire", "r", "--root", root, step=step)
     want += list(zip(new, (61, 62)))
     check(await snapshot() == want, "the bucket after the end")
     shutil.rmtree(root)
-    call("restore", "r", "--published", f"{place}/pre/r", "--revive", "--root", root)
-    server = serve(OURS, root, B)
+    call("restore", "r", "--published", f"{prefix}/pre/r", "--revive", "--root", root)
+    server = serve(BROKER, root, B)
     await server.start()
     check(await publish(server, [{"id": 63}]) == [new[-1] + 1], "a revived stream goes on where it ended")
     await server.stop()
@@ -119,17 +111,17 @@ async def ours(scratch, step):
     check(await snapshot() == [*want, (new[-1] + 1, 63)], "the bucket after the revival")
 
 
-async def theirs(scratch):
-    server = serve(THEIRS, scratch / "theirs", A)
+async def restore_from_python_server(scratch):
+    server = serve(REFERENCE, scratch / "theirs", A)
     await server.start()
     await publish(server, [{"id": i, "price": i / 2} for i in range(1, 31)])
     await server.stop()
-    THEIRS.call("publish", "--root", str(server.root), "--stream", "r")
+    REFERENCE.call("publish", "--root", str(server.root), "--stream", "r")
     want = [(i, i) for i in range(1, 31)]
     check(await snapshot() == want, "the bucket of the package")
     root = scratch / "taken"
-    call("restore", "r", "--published", f"{place}/pre", "--root", root)
-    server = serve(OURS, root, A)
+    call("restore", "r", "--published", f"{prefix}/pre", "--root", root)
+    server = serve(BROKER, root, A)
     await server.start()
     check(await replay(server, 1, 30) == want, "the rows of the package")
     new = await publish(server, [{"id": 31, "price": 0.5}])
@@ -139,8 +131,8 @@ async def theirs(scratch):
     check(await snapshot() == [*want, (new[0], 31)], "the bucket with rows of both")
 
 
-async def given_back(scratch):
-    """The Python package takes a table only if its recorded columns and order are exactly those of the document."""
+async def restore_into_python_server(scratch):
+    """The Python server restores a table only if its columns and sort order exactly match the stream metadata."""
     import streamcast as sc
 
     blob = {"type": ["string", "null"], "contentEncoding": "base16"}
@@ -149,30 +141,30 @@ async def given_back(scratch):
         "l": {"type": ["array", "null"], "items": blob},
         "m": {"type": ["object", "null"], "additionalProperties": blob},
     }
-    server = serve(OURS, scratch / "root", B | {"properties": B["properties"] | nested}, sort_by=["extra", "id"])
+    server = serve(BROKER, scratch / "root", B | {"properties": B["properties"] | nested}, sort_by=["extra", "id"])
     await server.start()
     await publish(server, [{"id": 1, "extra": "z"}, {"id": 2, "extra": "a"}])
     await server.stop()
     call("flush", "r", "--root", server.root)
-    taken = await asyncio.to_thread(sc.Stream.restore, "r", root=scratch / "theirs", published=f"{place}/pre")
+    taken = await asyncio.to_thread(sc.Stream.restore, "r", root=scratch / "theirs", published=f"{prefix}/pre")
     try:
         check(await taken.send({"id": 3}) == 3 + FENCE, "the package goes on behind what was given out")
     finally:
         await taken.aclose()
 
 
-async def lost_again(scratch):
-    """What a restored broker gave out is not given out again when it is lost as well. Those before it write no more."""
+async def restore_twice(scratch):
+    """A second restore does not reuse the offsets issued after the first, and the earlier data roots are fenced."""
     roots = [scratch / name for name in ("first", "second", "third")]
-    server = serve(OURS, roots[0], A)
+    server = serve(BROKER, roots[0], A)
     await server.start()
     await publish(server, [{"id": i, "price": i / 2} for i in range(1, 11)])
     await server.stop()
     call("flush", "r", "--root", roots[0])
     offsets = []
     for root in roots[1:]:
-        call("restore", "r", "--published", f"{place}/pre", "--root", root)
-        server = serve(OURS, root, A)
+        call("restore", "r", "--published", f"{prefix}/pre", "--root", root)
+        server = serve(BROKER, root, A)
         await server.start()
         offsets += await publish(server, [{"id": 100 + len(offsets), "price": 0.5}])
         if root != roots[-1]:
@@ -185,17 +177,17 @@ async def lost_again(scratch):
     rows = scratch / "rows.ndjson"
     rows.write_text('{"id": 7, "price": 7}\n')
     for root in roots[:2]:
-        refused = subprocess.run([PROGRAM, "ingest", "r", rows, "--root", root], capture_output=True, text=True, timeout=120)
+        refused = subprocess.run([BINARY, "ingest", "r", rows, "--root", root], capture_output=True, text=True, timeout=120)
         check(refused.returncode != 0, f"{root} writes into the table of another")
         check(f"belongs to the data root {roots[2]}" in refused.stderr, refused.stderr[-500:])
     check(await snapshot() == want, "the bucket after the others came back")
 
 
-async def behind(scratch):
-    """A consumer that is further behind than the broker replays reads the bucket, and then what comes."""
+async def catch_up_from_bucket(scratch):
+    """A subscriber that is beyond the replay limit catches up from the bucket and then receives live rows."""
     import streamcast as sc
 
-    server = serve(OURS, scratch / "root", A, max_replay=5, replay_published=False)
+    server = serve(BROKER, scratch / "root", A, max_replay=5, replay_published=False)
     await server.start()
     await publish(server, [{"id": i, "price": i / 2} for i in range(1, 41)])
     await server.stop()
@@ -216,9 +208,9 @@ async def behind(scratch):
     await server.stop()
 
 
-async def put_back(scratch):
-    """A backup of the data root serves while the bucket has nothing newer, and takes no row once it has."""
-    server, backup = serve(OURS, scratch / "root", A), scratch / "backup"
+async def stale_backup(scratch):
+    """A backup of the data root can serve only while the bucket has no newer rows."""
+    server, backup = serve(BROKER, scratch / "root", A), scratch / "backup"
     for number in (1, 2):
         await server.start()
         check(await publish(server, [{"id": number, "price": 0.5}]) == [number], "the next offset")
@@ -236,92 +228,85 @@ async def put_back(scratch):
     check(False, "offset 2 would have been given out again")
 
 
-def cut_off(step, *arguments):
-    """Runs the program until it has done so many steps, or to its end; how it ended and the names of the steps if it prints them."""
+def run_to_failpoint(step, *arguments):
+    """Runs the binary with STREAMCAST_STEPS set to `step`. Returns its exit status and the failpoints that it printed."""
     environment = os.environ | {"STREAMCAST_STEPS": str(step)}
-    done = subprocess.run([PROGRAM, *map(str, arguments)], env=environment, capture_output=True, text=True, timeout=120)
+    done = subprocess.run([BINARY, *map(str, arguments)], env=environment, capture_output=True, text=True, timeout=120)
     return done.returncode, [line.split(": ", 1)[1] for line in done.stderr.splitlines() if line.startswith("step ")]
 
 
-async def begun_and_forgotten(scratch):
-    """A restore that ends half-way, and a broker that is started in place of another try: it loses no row of its own."""
-    server = serve(OURS, scratch / "lost", A)
+async def abandoned_restore(scratch):
+    """A broker that starts on a partly restored data root keeps the rows that it accepts."""
+    server = serve(BROKER, scratch / "lost", A)
     await server.start()
     await publish(server, [{"id": i, "price": 0.5} for i in range(1, 6)])
     await server.stop()
     call("flush", "r", "--root", server.root)
-    restore = ["restore", "r", "--published", f"{place}/pre", "--root"]
-    code, names = cut_off("print", *restore, scratch / "whole")
+    restore = ["restore", "r", "--published", f"{prefix}/pre", "--root"]
+    code, names = run_to_failpoint("print", *restore, scratch / "whole")
     check(code == 0 and "files in the catalog" in names, f"{code}, {names}")
     root, schema = scratch / "half", scratch / "a.json"
     schema.write_text(json.dumps(A))
     call("create", "r", "--schema", schema, "--root", root)
-    code, _ = cut_off(names.index("files in the catalog") + 1, *restore, root)
+    code, _ = run_to_failpoint(names.index("files in the catalog") + 1, *restore, root)
     check(code == -9, f"it ended with {code}")
-    server = Server(OURS, root, {"streams": [{"name": "r", "schema": A, "durable": True, "max_replay": None}]})
+    server = Server(BROKER, root, {"streams": [{"name": "r", "schema": A, "durable": True, "max_replay": None}]})
     await server.start()
     new = await publish(server, [{"id": i, "price": 0.5} for i in range(6, 11)])
-    # What is in files leaves the journal every ten seconds.
+    # The journal drops flushed rows every ten seconds.
     await asyncio.sleep(12)
     found = await replay(server, new[0], 5)
     check(found == list(zip(new, range(6, 11))), f"the rows behind the restore: {found}")
     await server.stop()
 
 
-async def retired_in_the_end(scratch):
-    """A retirement that was cut off after any of its steps, and done again, can be taken up again from the bucket alone."""
+async def interrupted_retirement(scratch):
+    """A retirement that is interrupted at any failpoint and rerun can be revived from the bucket alone."""
     for step in range(1, 100):
-        root, published = scratch / f"root{step}", f"{place}/p{step}"
-        server = serve(OURS, root, A, published=published)
+        root, published = scratch / f"root{step}", f"{prefix}/p{step}"
+        server = serve(BROKER, root, A, published=published)
         await server.start()
         new = await publish(server, [{"id": i, "price": 0.5} for i in range(3)])
         await server.stop()
-        code, _ = cut_off(step, "retire", "r", "--root", root)
+        code, _ = run_to_failpoint(step, "retire", "r", "--root", root)
         if code == 0:
             check(step > 3, f"there are {step - 1} steps")
             return
         call("retire", "r", "--root", root)
         shutil.rmtree(root)
         call("restore", "r", "--published", published, "--revive", "--root", root)
-        server = serve(OURS, root, A, published=published)
+        server = serve(BROKER, root, A, published=published)
         await server.start()
         check(await publish(server, [{"id": 3, "price": 0.5}]) == [new[-1] + 1], f"it goes on after step {step}")
         await server.stop()
     check(False, "it never ends")
 
 
-async def in_a_bucket(scene):
-    global place
-    scratch = Path(tempfile.mkdtemp(prefix="bucket-"))
-    place = f"s3://bucket/{scratch.name}"
-    try:
-        await scene(scratch)
-    finally:
-        shutil.rmtree(scratch, ignore_errors=True)
+@pytest.fixture(autouse=True)
+def bucket(monkeypatch):
+    """Points the AWS environment at the shared S3 server and gives the test a prefix of its own."""
+    global prefix
+    prefix = f"s3://tables/{uuid.uuid4().hex}"
+    for name, value in s3.shared().environment().items():
+        monkeypatch.setenv(name, value)
 
 
-async def main():
-    passed = 0
-    for step in (None, 3, 8):
-        await in_a_bucket(lambda scratch: ours(scratch, step))
-        passed += 1
-        print(f"ok   life in a bucket, killed at step {step}", flush=True)
-    for scene, what in (
-        (theirs, "a stream of the Python package, taken up from a bucket"),
-        (given_back, "a stream in a bucket, taken up by the Python package"),
-        (lost_again, "lost twice, and back again"),
-        (behind, "catching up from a bucket, live behind it"),
-        (put_back, "a data root that is older than its bucket"),
-        (begun_and_forgotten, "a restore that was never ended"),
-        (retired_in_the_end, "retired in several goes, and taken up again"),
-    ):
-        await in_a_bucket(scene)
-        passed += 1
-        print(f"ok   {what}", flush=True)
-    print(f"{passed} passed, 0 failed, 0 skipped")
+@pytest.mark.parametrize("failpoint", [None, 3, 8])
+def test_full_lifecycle(failpoint, tmp_path):
+    asyncio.run(full_lifecycle(tmp_path, failpoint))
 
 
-if __name__ == "__main__":
-    with s3.Server("bucket") as store:
-        os.environ.update(store.environment())
-        asyncio.run(main())
+@pytest.mark.parametrize(
+    "scenario",
+    [
+        restore_from_python_server,
+        restore_into_python_server,
+        restore_twice,
+        catch_up_from_bucket,
+        stale_backup,
+        abandoned_restore,
+        interrupted_retirement,
+    ],
+)
+def test_scenario(scenario, tmp_path):
+    asyncio.run(scenario(tmp_path))

@@ -1,31 +1,21 @@
-#!/usr/bin/env python3
-"""Takes up a stream that the Python package captured, and gives one to the official client: `python_package.py`.
+"""Restores a stream that the Python reference server wrote, and continues it.
 
-The package writes a stream with every type, in two logs, some rows unpublished; the program restores it from the
-published tables on an empty root, goes on with it, and everything is read with the official client, DuckDB and
-PyIceberg: what the package published is there byte for byte, the offsets in between are left out, the new rows follow.
+The stream has every column type, two logs and an unpublished row. After the restore, the official client, DuckDB and
+PyIceberg must read the published rows unchanged, then a gap in the offsets, then the new rows.
 """
 
 import asyncio
 import json
-import os
 import shutil
 import subprocess
-import sys
-import tempfile
-from pathlib import Path
 
-HERE = Path(__file__).resolve().parent
-sys.path[:0] = [str(HERE.parent / "conformance")]
-sys.dont_write_bytecode = True
+from harness.lake import duck, metadata_file, static_table
+from harness.schemas import schema
+from harness.server import Adapter, Server
+from support.settings import BINARY, BROKER_ADAPTER, REFERENCE_ADAPTER
 
-from harness.lake import duck, metadata_file, static_table  # noqa: E402
-from harness.schemas import schema  # noqa: E402
-from harness.server import Adapter, Server  # noqa: E402
-
-PROGRAM = os.environ["STREAMCAST_BIN"]
-OURS = Adapter(str(HERE.parent / "conformance" / "adapter"))
-THEIRS = Adapter(str(HERE.parent / "conformance" / "adapter_reference.py"))
+BROKER = Adapter(BROKER_ADAPTER)
+REFERENCE = Adapter(REFERENCE_ADAPTER)
 N = ["null"]
 
 FIRST = schema(id={"type": "integer"}, old={"type": "string"})
@@ -59,9 +49,9 @@ def check(condition, what):
 
 
 async def replay(port, start, count):
-    """Rows from an offset on, as they come over the wire."""
+    """Returns `count` frames from offset `start`, as sent on the wire."""
     uri = f"ws://127.0.0.1:{port}/r"
-    command = [PROGRAM, "subscribe", uri, "--offset", str(start), "--limit", str(count)]
+    command = [BINARY, "subscribe", uri, "--offset", str(start), "--limit", str(count)]
     process = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE)
     out, _ = await asyncio.wait_for(process.communicate(), 60)
     return out.decode().splitlines()
@@ -74,21 +64,21 @@ async def publish(port, rows):
         return await pub.send_many(rows)
 
 
-async def captured(scratch, prefix):
-    """What the package makes of it; the rows of its second log that are published, as it sends them."""
+async def write_with_python_server(scratch, prefix):
+    """Writes the stream with the Python server. Returns the frames of the published rows of its second log."""
     stream = {"name": "r", "schema": FIRST, "durable": True, "published": f"file://{prefix}", "max_replay": None}
-    server = Server(THEIRS, scratch / "theirs", {"streams": [stream]})
+    server = Server(REFERENCE, scratch / "theirs", {"streams": [stream]})
     await server.start()
     await publish(server.port, [{"id": i, "old": f"o{i}"} for i in range(1, 21)])
     await server.stop()
     path = scratch / "second.json"
     path.write_text(json.dumps(SECOND))
-    THEIRS.call("migrate", "--root", str(server.root), "--stream", "r", "--schema", str(path))
+    REFERENCE.call("migrate", "--root", str(server.root), "--stream", "r", "--schema", str(path))
     stream["schema"] = SECOND
     await server.start()
     await publish(server.port, [row(i) for i in range(21, 41)])
     await server.stop()
-    THEIRS.call("publish", "--root", str(server.root), "--stream", "r")
+    REFERENCE.call("publish", "--root", str(server.root), "--stream", "r")
     await server.start()
     sent = await replay(server.port, 21, 20)
     await publish(server.port, [row(41)])
@@ -101,67 +91,65 @@ async def captured(scratch, prefix):
     return sent
 
 
-async def in_its_own_root(scratch):
-    """Nothing is taken from a server that runs or has more, and nothing is written among its files."""
-    server = Server(THEIRS, scratch / "own", {"streams": [{"name": "r", "schema": FIRST, "durable": True}]})
+async def restore_from_server_root(scratch):
+    """Restore refuses a Python server's root that is in use or has unpublished rows, and `create` refuses to write there."""
+    server = Server(REFERENCE, scratch / "own", {"streams": [{"name": "r", "schema": FIRST, "durable": True}]})
     (scratch / "first.json").write_text(json.dumps(FIRST))
     restore = ["restore", "r", "--published", f"file://{server.root}", "--root", scratch / "taken"]
 
-    def says(what, *arguments):
-        done = subprocess.run([PROGRAM, *arguments], capture_output=True, text=True, timeout=60)
+    def expect_output(what, *arguments):
+        done = subprocess.run([BINARY, *arguments], capture_output=True, text=True, timeout=60)
         check(what in done.stdout + done.stderr, f"{what!r} is not in {done}")
 
     await server.start()
     await publish(server.port, [{"id": i, "old": "o"} for i in range(1, 6)])
-    says("which is in use", *restore)
+    expect_output("which is in use", *restore)
     await server.stop()
-    says("from offset 1 on, which are not published", *restore)
-    says("that the journal does not have", "create", "r", "--schema", scratch / "first.json", "--root", server.root)
-    THEIRS.call("publish", "--root", str(server.root), "--stream", "r")
-    says("5 rows", *restore)
+    expect_output("from offset 1 on, which are not published", *restore)
+    expect_output("that the journal does not have", "create", "r", "--schema", scratch / "first.json", "--root", server.root)
+    REFERENCE.call("publish", "--root", str(server.root), "--stream", "r")
+    expect_output("5 rows", *restore)
 
 
-async def main():
-    scratch = Path(tempfile.mkdtemp(prefix="package-"))
-    try:
-        prefix = scratch / "published"
-        sent = await captured(scratch, prefix)
-        restored = subprocess.run([PROGRAM, "restore", "r", "--published", f"file://{prefix}", "--root", scratch / "ours"], capture_output=True, text=True)
-        check(restored.returncode == 0, restored.stderr)
-        stream = {"name": "r", "schema": SECOND, "durable": True, "published": f"file://{prefix}", "max_replay": None, "replay_published": True}
-        server = Server(OURS, scratch / "ours", {"streams": [stream]})
-        await server.start()
-        check(await replay(server.port, 21, 20) == sent, "the rows of the package are not sent as it sent them")
-        offsets = list(await publish(server.port, [row(i) for i in range(1, 6)]))
-        first = offsets[0]
-        check(first > 2**40 and offsets == list(range(first, first + 5)), f"offsets {offsets}")
-        await server.stop()
-        OURS.call("publish", "--root", str(server.root), "--stream", "r")
-        await server.start()
-        import streamcast as sc
+async def restore_and_continue(scratch):
+    prefix = scratch / "published"
+    sent = await write_with_python_server(scratch, prefix)
+    restored = subprocess.run([BINARY, "restore", "r", "--published", f"file://{prefix}", "--root", scratch / "ours"], capture_output=True, text=True)
+    check(restored.returncode == 0, restored.stderr)
+    stream = {"name": "r", "schema": SECOND, "durable": True, "published": f"file://{prefix}", "max_replay": None, "replay_published": True}
+    server = Server(BROKER, scratch / "ours", {"streams": [stream]})
+    await server.start()
+    check(await replay(server.port, 21, 20) == sent, "the rows of the package are not sent as it sent them")
+    offsets = list(await publish(server.port, [row(i) for i in range(1, 6)]))
+    first = offsets[0]
+    check(first > 2**40 and offsets == list(range(first, first + 5)), f"offsets {offsets}")
+    await server.stop()
+    BROKER.call("publish", "--root", str(server.root), "--stream", "r")
+    await server.start()
+    import streamcast as sc
 
-        # The tables reach over the fence now, which nobody can be sent through.
-        uri = f"ws://127.0.0.1:{server.port}/r"
-        async with sc.connect(uri, offset=1, catch_up=True) as sub:
-            got = [await asyncio.wait_for(sub.recv(), 30) for _ in range(45)]
-        check([g[0] for g in got] == [*range(1, 41), *offsets], "the client catches up over both logs and the fence")
-        await server.stop()
-        hint = server.root / "r" / "r.metadata" / "version-hint.text"
-        found = json.loads((hint.parent / hint.read_text().strip()).read_text())
-        check([log["name"] for log in found["sealed_logs"]] == ["r"] and found["live_log"]["name"] == "r-v2", "logs")
-        live = found["live_log"]
-        want = [*range(21, 41), *offsets]
-        check([r["o"] for r in duck(metadata_file(live), "SELECT litelink_offset o FROM log ORDER BY 1")] == want, "DuckDB")
-        table = static_table(live).scan().to_arrow().sort_by("litelink_offset")
-        check(table["litelink_offset"].to_pylist() == want and table["id"].to_pylist() == [*range(21, 41), *range(1, 6)], "PyIceberg")
-        check(table["p"].to_pylist()[0] is None and table["p"].to_pylist()[1] == {"a": 22, "b": [11.0, 0.5]}, "nested values")
-        async with await sc.Stream.snapshot(hint.as_uri()) as snapshot:
-            check((await snapshot.scan().read_all()).num_rows == 45, "the official client's snapshot")
-        await in_its_own_root(scratch)
-    finally:
-        shutil.rmtree(scratch, ignore_errors=True)
-    print("2 passed, 0 failed, 0 skipped")
+    # The tables now span the offset gap, which a replay cannot cross, so the client must catch up from them.
+    uri = f"ws://127.0.0.1:{server.port}/r"
+    async with sc.connect(uri, offset=1, catch_up=True) as sub:
+        got = [await asyncio.wait_for(sub.recv(), 30) for _ in range(45)]
+    check([g[0] for g in got] == [*range(1, 41), *offsets], "the client catches up over both logs and the fence")
+    await server.stop()
+    hint = server.root / "r" / "r.metadata" / "version-hint.text"
+    found = json.loads((hint.parent / hint.read_text().strip()).read_text())
+    check([log["name"] for log in found["sealed_logs"]] == ["r"] and found["live_log"]["name"] == "r-v2", "logs")
+    live = found["live_log"]
+    want = [*range(21, 41), *offsets]
+    check([r["o"] for r in duck(metadata_file(live), "SELECT litelink_offset o FROM log ORDER BY 1")] == want, "DuckDB")
+    table = static_table(live).scan().to_arrow().sort_by("litelink_offset")
+    check(table["litelink_offset"].to_pylist() == want and table["id"].to_pylist() == [*range(21, 41), *range(1, 6)], "PyIceberg")
+    check(table["p"].to_pylist()[0] is None and table["p"].to_pylist()[1] == {"a": 22, "b": [11.0, 0.5]}, "nested values")
+    async with await sc.Stream.snapshot(hint.as_uri()) as snapshot:
+        check((await snapshot.scan().read_all()).num_rows == 45, "the official client's snapshot")
 
 
-if __name__ == "__main__":
-    asyncio.run(main())
+def test_restored_stream_continues(tmp_path):
+    asyncio.run(restore_and_continue(tmp_path))
+
+
+def test_python_server_root_is_protected(tmp_path):
+    asyncio.run(restore_from_server_root(tmp_path))

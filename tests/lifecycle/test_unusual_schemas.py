@@ -1,25 +1,14 @@
-#!/usr/bin/env python3
-"""Streams whose names, columns and sizes are unkind: they work all the way into tables, or are refused when declared."""
+"""Streams with unusual names, columns and sizes either work through to their tables or are rejected at creation."""
 
 import asyncio
 import json
-import os
-import shutil
 import subprocess
-import sys
-import tempfile
-from pathlib import Path
 from urllib.parse import quote
 
-HERE = Path(__file__).resolve().parent
-sys.path[:0] = [str(HERE.parent / "conformance")]
-sys.dont_write_bytecode = True
-
-from harness.lake import duck, metadata_file, static_table  # noqa: E402
-from harness.schemas import schema  # noqa: E402
-from harness.server import Adapter, Server  # noqa: E402
-
-PROGRAM = os.environ["STREAMCAST_BIN"]
+from harness.lake import duck, metadata_file, static_table
+from harness.schemas import schema
+from harness.server import Adapter, Server
+from support.settings import BINARY, BROKER_ADAPTER
 
 
 def nested(levels):
@@ -51,43 +40,41 @@ def check(condition, what):
         raise AssertionError(what)
 
 
-async def main():
+async def publish_migrate_and_read(scratch):
     import streamcast as sc
 
-    scratch = Path(tempfile.mkdtemp(prefix="hostile-"))
-    try:
-        streams = [{"name": name, "schema": spec, "durable": True, "max_replay": None} for name, (spec, _) in STREAMS.items()]
-        options = {"streams": streams, "transport_max_bytes": 4 << 20}
-        server = Server(Adapter(str(HERE.parent / "conformance" / "adapter")), scratch / "root", options)
-        await server.start()
-        for name, (_, rows) in STREAMS.items():
-            async with sc.publish(f"ws://127.0.0.1:{server.port}/{quote(name, safe='')}", max_size=8 << 20) as pub:
-                for row in rows:
-                    await pub.send(row)
-        await server.stop()
-        for name, (spec, rows) in STREAMS.items():
-            done = subprocess.run([PROGRAM, "flush", name, "--evict", "--root", server.root], capture_output=True, text=True)
-            check(done.returncode == 0, f"{name}: {done.stderr}")
-            wider = scratch / "wider.json"
-            wider.write_text(json.dumps({**spec, "properties": spec["properties"] | {"new": TEXT}}))
-            done = subprocess.run([PROGRAM, "migrate", name, "--schema", wider, "--root", server.root], capture_output=True, text=True)
-            check(done.returncode == 0, f"{name}: {done.stderr}")
-            hint = server.root / name / f"{name}.metadata" / "version-hint.text"
-            sealed = json.loads((hint.parent / hint.read_text()).read_text())["sealed_logs"][0]
-            check(duck(metadata_file(sealed), "SELECT count(*) n FROM log")[0]["n"] == len(rows), f"{name}: rows")
-            table = static_table(sealed).scan().to_arrow().sort_by("litelink_offset").to_pylist()
-            for got, row in zip(table, rows, strict=True):
-                check(all(got[key] == row.get(key) for key in spec["properties"]), f"{name}: {str(row)[:200]}")
-            async with await sc.Stream.snapshot(hint.as_uri()) as snapshot:
-                check((await snapshot.scan().read_all()).num_rows == len(rows), f"{name}: the official client's snapshot")
-        deep = scratch / "deep.json"
-        deep.write_text(json.dumps(nested(60)))
-        done = subprocess.run([PROGRAM, "create", "deeper", "--schema", deep, "--root", scratch / "other"], capture_output=True, text=True)
-        check(done.returncode == 2 and "levels" in done.stderr, f"60 levels: {done.returncode} {done.stderr}")
-    finally:
-        shutil.rmtree(scratch, ignore_errors=True)
-    print(f"{len(STREAMS) + 1} passed, 0 failed, 0 skipped")
+    streams = [{"name": name, "schema": spec, "durable": True, "max_replay": None} for name, (spec, _) in STREAMS.items()]
+    options = {"streams": streams, "transport_max_bytes": 4 << 20}
+    server = Server(Adapter(BROKER_ADAPTER), scratch / "root", options)
+    await server.start()
+    for name, (_, rows) in STREAMS.items():
+        async with sc.publish(f"ws://127.0.0.1:{server.port}/{quote(name, safe='')}", max_size=8 << 20) as pub:
+            for row in rows:
+                await pub.send(row)
+    await server.stop()
+    for name, (spec, rows) in STREAMS.items():
+        done = subprocess.run([BINARY, "flush", name, "--evict", "--root", server.root], capture_output=True, text=True)
+        check(done.returncode == 0, f"{name}: {done.stderr}")
+        wider = scratch / "wider.json"
+        wider.write_text(json.dumps({**spec, "properties": spec["properties"] | {"new": TEXT}}))
+        done = subprocess.run([BINARY, "migrate", name, "--schema", wider, "--root", server.root], capture_output=True, text=True)
+        check(done.returncode == 0, f"{name}: {done.stderr}")
+        hint = server.root / name / f"{name}.metadata" / "version-hint.text"
+        sealed = json.loads((hint.parent / hint.read_text()).read_text())["sealed_logs"][0]
+        check(duck(metadata_file(sealed), "SELECT count(*) n FROM log")[0]["n"] == len(rows), f"{name}: rows")
+        table = static_table(sealed).scan().to_arrow().sort_by("litelink_offset").to_pylist()
+        for got, row in zip(table, rows, strict=True):
+            check(all(got[key] == row.get(key) for key in spec["properties"]), f"{name}: {str(row)[:200]}")
+        async with await sc.Stream.snapshot(hint.as_uri()) as snapshot:
+            check((await snapshot.scan().read_all()).num_rows == len(rows), f"{name}: the official client's snapshot")
 
 
-if __name__ == "__main__":
-    asyncio.run(main())
+def test_unusual_streams_reach_their_tables(tmp_path):
+    asyncio.run(publish_migrate_and_read(tmp_path))
+
+
+def test_too_deeply_nested_schema_is_rejected(tmp_path):
+    deep = tmp_path / "deep.json"
+    deep.write_text(json.dumps(nested(60)))
+    done = subprocess.run([BINARY, "create", "deeper", "--schema", deep, "--root", tmp_path / "other"], capture_output=True, text=True)
+    check(done.returncode == 2 and "levels" in done.stderr, f"60 levels: {done.returncode} {done.stderr}")

@@ -8,57 +8,24 @@ import os
 import random
 import re
 import shutil
-import subprocess
-import sys
 import sqlite3
+import subprocess
 import tempfile
 import threading
 import time
-import unittest
 from pathlib import Path
 
-import served
-from served import PATIENCE, LakeBroker, offsets_of, received, until
+from support import lake_broker as served
+from support.broker import TIMEOUT_S
+from support.lake_broker import LakeBroker, offsets_of, received, until
+from support.lake_case import AsyncCase, SharedBucketMixin, s3_env, s3_head
+from support.settings import size
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "support"))
-
-KILLS = int(os.environ.get("KILLS", "12"))
+KILLS = size("KILLS", short=4, full=12)
 
 
 def is_contiguous(offsets: list[int]) -> bool:
     return offsets == list(range(1, len(offsets) + 1))
-
-
-def s3_head(endpoint: str, stop_timeout_s: int = 60) -> str:
-    """Returns configuration text for an S3 endpoint. It ends inside the `[s3]` table, so top-level keys must precede it."""
-    return f'stop_timeout_s = {stop_timeout_s}\n[s3]\nendpoint = "{endpoint}"\nregion = "us-east-1"\npath_style = true\n'
-
-
-def s3_env() -> dict:
-    import s3
-
-    return {"AWS_ACCESS_KEY_ID": s3.ACCESS_KEY, "AWS_SECRET_ACCESS_KEY": s3.SECRET_KEY}
-
-
-class AsyncCase(unittest.IsolatedAsyncioTestCase):
-    async def asyncSetUp(self):
-        # Asyncio debug mode is too slow for these tests. Turning it off takes effect at the next loop iteration.
-        asyncio.get_running_loop().set_debug(False)
-        await asyncio.sleep(0)
-
-
-class SharedBucketMixin:
-    """Mixin that provides the shared S3 server as `store`, and a per-test key prefix in the bucket `tables` as `place`."""
-
-    @classmethod
-    def setUpClass(cls):
-        import s3
-
-        cls.store = s3.shared()
-
-    @property
-    def place(self) -> str:
-        return self._testMethodName[5:40]
 
 
 class MaintenanceDisabledTests(AsyncCase):
@@ -119,7 +86,7 @@ class CorruptBatchTests(AsyncCase):
                 with contextlib.closing(sqlite3.connect(broker.root / "journal.db")) as journal, journal:
                     journal.execute("UPDATE batches_1 SET ts_us = 1 WHERE first_offset = ?", [damaged])
                 offsets = []
-                async with asyncio.timeout(PATIENCE), served.websockets.connect(f"ws://127.0.0.1:{broker.port}/t?offset=1") as socket:
+                async with asyncio.timeout(TIMEOUT_S), served.websockets.connect(f"ws://127.0.0.1:{broker.port}/t?offset=1") as socket:
                     await socket.recv()
                     with self.assertRaisesRegex(served.websockets.ConnectionClosed, "1011"):
                         async for frame in socket:
@@ -167,7 +134,7 @@ class StaleDataRootTests(AsyncCase):
                 # Follow the advice in the warning.
                 away = broker.root.rename(broker.home / "away")
                 command = [served.BINARY, "restore", "t", "--published", f"file://{away}", "--config", broker.config]
-                done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE)
+                done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S)
                 self.assertEqual(done.returncode, 0, done.stderr)
                 broker.start()
                 uri = f"ws://127.0.0.1:{broker.port}/t?offset=1"
@@ -185,7 +152,7 @@ class MaintenanceCrashTests(AsyncCase):
 
     async def test_sigkill_during_bucket_maintenance_loses_and_duplicates_no_rows(self):
         """Repeatedly kills the broker while it seals, compacts and publishes to S3."""
-        import s3
+        from support import s3
 
         store = s3.shared()
         with LakeBroker(head=s3_head(store.endpoint), stream='published = "s3://tables/killed"', env=s3_env()) as broker:
@@ -281,7 +248,7 @@ OUTAGE_S = float(os.environ.get("OUTAGE_S", "10"))
 
 class BucketOutageTests(SharedBucketMixin, AsyncCase):
     def proxied(self):
-        import s3
+        from support import s3
 
         return s3.FaultProxy(self.store.endpoint)
 
@@ -337,7 +304,7 @@ class BucketOutageTests(SharedBucketMixin, AsyncCase):
                 self.assertNotIn(broker.env["AWS_SECRET_ACCESS_KEY"], broker.log())
 
     async def test_disk_that_filled_during_outage_is_freed_afterwards(self):
-        from disks import fill, small_disk
+        from support.disks import fill, small_disk
 
         with self.proxied() as proxy, small_disk(64) as disk:
             # No compaction here: it would queue its inputs for deletion.
@@ -363,7 +330,7 @@ class BucketOutageTests(SharedBucketMixin, AsyncCase):
                 last = await broker.publish(0, 100)
                 await asyncio.to_thread(broker.stop)
                 # Stall for longer than the test's startup timeout.
-                proxy.fail("stall", seconds=10 * PATIENCE)
+                proxy.fail("stall", seconds=10 * TIMEOUT_S)
                 await asyncio.to_thread(broker.start)
                 last = await broker.publish(last, 100)
                 broker.kill()
@@ -385,11 +352,11 @@ class BucketOutageTests(SharedBucketMixin, AsyncCase):
             with LakeBroker("flush_every_s = 600", s3_head(proxy.endpoint, 5) + others, env=s3_env()) as broker:
 
                 def ask(method: str, path: str, body: dict) -> http.client.HTTPConnection:
-                    connection = self.enterContext(contextlib.closing(http.client.HTTPConnection("127.0.0.1", broker.port, 2 * PATIENCE)))
+                    connection = self.enterContext(contextlib.closing(http.client.HTTPConnection("127.0.0.1", broker.port, 2 * TIMEOUT_S)))
                     connection.request(method, f"/v1/streams/{path}", json.dumps(body))
                     return connection
 
-                proxy.fail("stall", seconds=10 * PATIENCE)
+                proxy.fail("stall", seconds=10 * TIMEOUT_S)
                 waiting = [ask("PUT", f"{name}/retention", {"maxAgeS": 1000}) for name in far[:4]]
                 for name in [*far, "t"]:
                     self.assertEqual(ask("POST", f"{name}/entries", {"entries": [{"id": 1}]}).getresponse().status, 200)
@@ -464,7 +431,3 @@ class BucketOutageTests(SharedBucketMixin, AsyncCase):
                 await asyncio.to_thread(until, lambda: there() == list(range(1, last + 1)), "rows are missing")
             documents = lambda: f"{self.place}/t/t.metadata/version-hint.text" in self.store.keys("tables", f"{self.place}/")  # noqa: E731
             await asyncio.to_thread(until, documents, "the documents are missing")
-
-
-if __name__ == "__main__":
-    unittest.main()

@@ -3,10 +3,11 @@
 import time
 from pathlib import Path
 
-from served import PATIENCE, LakeBroker, until
-from stored import execute
-from test_mover import AsyncCase
-from test_older import command, killed_at
+from support.broker import TIMEOUT_S
+from support.lake_broker import LakeBroker, until
+from support.lake_case import AsyncCase
+from support.lake_commands import command, killed_at
+from support.stored import execute
 
 LAKE = "seal_every_s = 0.05, target_seal_rows = 1, clean_every_s = 0.1, compact_every_s = 3600, compact_min_files = 3"
 
@@ -32,7 +33,7 @@ class CompactionInputTests(AsyncCase):
     async def test_pre_publish_compaction_inputs_are_kept_while_output_is_missing(self):
         with LakeBroker(LAKE + ", publish_every_s = 0.5") as broker:
             catalog = broker.root / "lake.db"
-            rows, deadline = 0, time.monotonic() + PATIENCE
+            rows, deadline = 0, time.monotonic() + TIMEOUT_S
             while not execute(catalog, "SELECT * FROM trash"):
                 self.assertLess(time.monotonic(), deadline, "nothing is gathered")
                 rows = await broker.publish(rows, 1)

@@ -8,12 +8,13 @@ import shutil
 import sqlite3
 from contextlib import closing, contextmanager
 
-from api import Api
 from pyiceberg.catalog.sql import SqlCatalog
 from pyiceberg.table.statistics import StatisticsFile
-from served import EAGER, LakeBroker, until, version_of
-from test_mover import AsyncCase
-from test_older import call, command, is_purged, log_ending_commands
+
+from support.batch_api_client import Api
+from support.lake_broker import EAGER, LakeBroker, until, version_of
+from support.lake_case import AsyncCase
+from support.lake_commands import call, command, is_purged, log_ending_commands
 
 NO_COMPACTION = EAGER.replace("compact_min_files = 3", "compact_min_files = 50")
 

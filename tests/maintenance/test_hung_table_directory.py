@@ -7,9 +7,9 @@ from contextlib import closing, contextmanager
 from http.client import HTTPConnection
 from pathlib import Path
 
-from api import Api
-from served import LakeBroker, until
-from test_mover import AsyncCase
+from support.batch_api_client import Api
+from support.lake_broker import LakeBroker, until
+from support.lake_case import AsyncCase
 
 
 class HungTableDirectoryTests(AsyncCase):

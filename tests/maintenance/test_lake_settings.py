@@ -3,12 +3,13 @@
 import asyncio
 import json
 import subprocess
-import unittest
 
-from served import BINARY, PATIENCE, LakeBroker
-from test_commands import call
-from test_mover import AsyncCase
-from test_older import call as ask
+from maintenance.test_offline_commands import call
+from support.broker import TIMEOUT_S
+from support.lake_broker import LakeBroker
+from support.lake_case import AsyncCase
+from support.lake_commands import call as ask
+from support.settings import BINARY
 
 SMALL_FILES = "maintain = false, target_seal_rows = 10, target_compact_bytes = 1024"
 
@@ -48,7 +49,7 @@ class LakeSettingsTests(AsyncCase):
             broker.publish_to("t", 3)
             broker.stop()
             words = BINARY, "restore", "t", "--published", f"file://{broker.root}", "--root", broker.home / "new"
-            restore = lambda *more: subprocess.run([*words, *more], cwd=broker.home, capture_output=True, text=True, timeout=PATIENCE)  # noqa: E731
+            restore = lambda *more: subprocess.run([*words, *more], cwd=broker.home, capture_output=True, text=True, timeout=TIMEOUT_S)  # noqa: E731
             declared = broker.config.read_text()
             broker.config.write_text(declared.replace('"integer"', '"string"'))
             self.assertIn("declared", restore().stderr)
@@ -64,7 +65,3 @@ class LakeSettingsTests(AsyncCase):
             buffer.write_text("no database")
             self.assertIn("cannot be asked for rows that are not published", restore().stderr)
             self.assertEqual(restore("--ignore-replica").returncode, 0)
-
-
-if __name__ == "__main__":
-    unittest.main()

@@ -13,10 +13,13 @@ from pathlib import Path
 
 import pyarrow as pa
 import streamcast
-from api import Api
 from pyiceberg.table import StaticTable
-from served import BINARY, PATIENCE, LakeBroker
-from test_older import command
+
+from support.batch_api_client import Api
+from support.broker import TIMEOUT_S
+from support.lake_broker import LakeBroker
+from support.lake_commands import command
+from support.settings import BINARY
 
 
 def call(*arguments: str | Path, fine: int = 0) -> str:
@@ -126,7 +129,7 @@ class OfflineCommandTests(unittest.TestCase):
     def test_stream_retired_right_after_restore_ends_at_last_row(self):
         async def latest(uri: str, metadata: Path) -> int:
             opening = streamcast.Stream.snapshot(metadata.as_uri(), as_of_offset=streamcast.LATEST, broker=uri)
-            async with await asyncio.wait_for(opening, PATIENCE) as snapshot:
+            async with await asyncio.wait_for(opening, TIMEOUT_S) as snapshot:
                 return snapshot.end_offset
 
         with LakeBroker() as broker:
@@ -150,7 +153,7 @@ class OfflineCommandTests(unittest.TestCase):
     def test_catch_up_below_retention_floor_fails_with_retention_error(self):
         async def caught_up(offset: int) -> list[int]:
             uri = f"ws://127.0.0.1:{broker.port}/t"
-            async with asyncio.timeout(PATIENCE), streamcast.connect(uri, offset=offset, catch_up=True) as rows:
+            async with asyncio.timeout(TIMEOUT_S), streamcast.connect(uri, offset=offset, catch_up=True) as rows:
                 await broker.publish(6, 1)
                 return [(await rows.recv())[0] for _ in range(4)]
 
@@ -260,7 +263,3 @@ class OfflineCommandTests(unittest.TestCase):
             subprocess.run(["sh", "-c", 'ulimit -n 128 && exec "$@"', "sh", *command], check=True, timeout=120)
             broker.start()
             self.assertEqual([each for _, each in asyncio.run(broker.replay())], list(range(5, 600)))
-
-
-if __name__ == "__main__":
-    unittest.main()

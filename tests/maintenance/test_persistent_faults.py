@@ -7,10 +7,9 @@ import shutil
 import tempfile
 from pathlib import Path
 
-from served import LakeBroker, until
-from test_found_older import SEAL_ONLY
-from test_mover import AsyncCase
-from test_older import publish_and_back_up, command
+from support.lake_broker import LakeBroker, until
+from support.lake_case import AsyncCase
+from support.lake_commands import SEAL_ONLY, command, publish_and_back_up
 
 
 class PersistentFaultTests(AsyncCase):

@@ -5,12 +5,12 @@ import http.client
 import json
 import socket
 import time
-import unittest
 from contextlib import closing, suppress
 
-from api import Api
-from served import PATIENCE, LakeBroker, offsets_of
-from test_mover import AsyncCase
+from support.batch_api_client import Api
+from support.broker import TIMEOUT_S
+from support.lake_broker import LakeBroker, offsets_of
+from support.lake_case import AsyncCase
 
 
 class GracefulStopTests(AsyncCase):
@@ -35,7 +35,7 @@ class GracefulStopTests(AsyncCase):
             peers = []
             for entry in api.insert("s", [{"id": id} for id in range(101)]).json["entries"][1:]:
                 body = json.dumps({"entryIds": [entry["id"]]}).encode()
-                peers.append(self.enterContext(socket.create_connection(("127.0.0.1", broker.port), PATIENCE)))
+                peers.append(self.enterContext(socket.create_connection(("127.0.0.1", broker.port), TIMEOUT_S)))
                 peers[-1].sendall(b"POST /v1/streams/s/erasures HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n" % len(body) + body[:-1])
             time.sleep(0.3)
             headers = {"If-Match": api.get("/control/v1/streams/s").headers["etag"], "Idempotency-Key": "stop", "Content-Type": "application/json"}
@@ -48,7 +48,3 @@ class GracefulStopTests(AsyncCase):
             self.assertEqual(broker.remote("stop", "s"), 0)
             broker.stop()
             self.assertEqual(len(offsets_of(broker.root / "s/s/published/s")), 101 - erased)
-
-
-if __name__ == "__main__":
-    unittest.main()

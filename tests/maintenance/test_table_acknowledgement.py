@@ -8,8 +8,10 @@ import urllib.error
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor, as_completed
 
-from served import BINARY, PATIENCE, LakeBroker, offsets_of
-from test_mover import AsyncCase, s3_env, s3_head
+from support.broker import TIMEOUT_S
+from support.lake_broker import LakeBroker, offsets_of
+from support.lake_case import AsyncCase, s3_env, s3_head
+from support.settings import BINARY
 
 WRITERS, TURNS, ROWS = 8, 5, 3
 #: Maximum number of inserts per stream that can wait for a table commit.
@@ -19,11 +21,11 @@ SCHEMA = {"type": "object", "properties": {"id": {"type": "integer"}}, "required
 
 class TableAcknowledgementTests(AsyncCase):
     async def test_acknowledged_rows_survive_loss_of_data_root(self):
-        import s3
+        from support import s3
 
         with s3.FaultProxy(s3.shared().endpoint) as proxy:
             # The interval is long enough that no periodic publish runs.
-            lake, stream = 'acknowledge = "table", publish_every_s = 3600', 'published = "s3://tables/pre"'
+            lake, stream = 'acknowledge = "table", publish_every_s = 3600', 'published = "s3://tables/acknowledged"'
             with LakeBroker(lake, s3_head(proxy.endpoint), stream, s3_env()) as broker:
                 proxy.fail("lose", method="PUT", times=3)
                 await asyncio.gather(*(asyncio.to_thread(self.write, broker, writer) for writer in range(WRITERS)))
@@ -35,13 +37,13 @@ class TableAcknowledgementTests(AsyncCase):
                 proxy.heal()
                 status, answer = await asyncio.to_thread(self.insert, broker, last, "last")
                 self.assertEqual((status, answer["duplicate"]), (200, True), answer)
-                found = await asyncio.to_thread(self.restored, broker, "s3://tables/pre")
+                found = await asyncio.to_thread(self.restored, broker, "s3://tables/acknowledged")
                 want = {writer * 1_000 + turn * 10 + row for writer in range(WRITERS) for turn in range(TURNS) for row in range(ROWS)}
                 self.assertEqual(sorted(found), sorted(want | {1_000_000}))
 
     async def test_acknowledgement_waits_for_stream_metadata_in_bucket(self):
         """Startup uploads missing stream metadata in the background, so the insert itself must wait for it."""
-        import s3
+        from support import s3
 
         store = s3.shared()
         with s3.FaultProxy(store.endpoint) as proxy:
@@ -57,7 +59,7 @@ class TableAcknowledgementTests(AsyncCase):
                 self.assertEqual(self.restored(broker, "s3://tables/other"), [7])
 
     async def test_insert_over_pending_limit_is_rejected_and_not_stored(self):
-        import s3
+        from support import s3
 
         with s3.FaultProxy(s3.shared().endpoint) as proxy, ThreadPoolExecutor(MAX_WAITING + 1) as threads:
             with LakeBroker('acknowledge = "table"', s3_head(proxy.endpoint), 'published = "s3://tables/crowded"', s3_env()) as broker:
@@ -79,7 +81,7 @@ class TableAcknowledgementTests(AsyncCase):
         broker.kill()
         shutil.rmtree(broker.root)
         command = [BINARY, "restore", "t", "--published", published, "--config", broker.config]
-        done = subprocess.run(command, env=broker.env, capture_output=True, text=True, timeout=PATIENCE)
+        done = subprocess.run(command, env=broker.env, capture_output=True, text=True, timeout=TIMEOUT_S)
         self.assertEqual(done.returncode, 0, done.stderr)
         broker.start()
         return self.ids(broker)
@@ -96,14 +98,14 @@ class TableAcknowledgementTests(AsyncCase):
             self.assertEqual((status, answer.get("inserted")), (200, ROWS), answer)
 
     def ids(self, broker: LakeBroker) -> list[int]:
-        with urllib.request.urlopen(f"http://127.0.0.1:{broker.port}/v1/streams/t/entries", timeout=PATIENCE) as answer:
+        with urllib.request.urlopen(f"http://127.0.0.1:{broker.port}/v1/streams/t/entries", timeout=TIMEOUT_S) as answer:
             return [entry["entry"]["id"] for entry in json.load(answer)["entries"]]
 
     def insert(self, broker: LakeBroker, rows: list, key: str | None = None) -> tuple[int, dict]:
         body = {"entries": rows} | ({"idempotencyKey": key} if key else {})
         request = urllib.request.Request(f"http://127.0.0.1:{broker.port}/v1/streams/t/entries", json.dumps(body).encode())
         try:
-            with urllib.request.urlopen(request, timeout=PATIENCE) as answer:
+            with urllib.request.urlopen(request, timeout=TIMEOUT_S) as answer:
                 return answer.status, json.load(answer)
         except urllib.error.HTTPError as refusal:
             with refusal:
@@ -144,7 +146,7 @@ class TableAcknowledgementTests(AsyncCase):
         at = f"http://127.0.0.1:{broker.port}/control/v1"
 
         def call(address: str, **how) -> dict:
-            with urllib.request.urlopen(urllib.request.Request(address, **how), timeout=PATIENCE) as answer:
+            with urllib.request.urlopen(urllib.request.Request(address, **how), timeout=TIMEOUT_S) as answer:
                 return json.load(answer)
 
         made = await asyncio.to_thread(call, f"{at}/streams/m{path}", data=json.dumps(body).encode(), headers=fields, method="PUT")

@@ -7,9 +7,10 @@ import pyarrow as pa
 import pyarrow.parquet
 from pyiceberg.table import StaticTable
 from pyiceberg.table.name_mapping import create_mapping_from_schema
-from served import LakeBroker
-from test_commands import call
-from test_older import call as ask
+
+from maintenance.test_offline_commands import call
+from support.lake_broker import LakeBroker
+from support.lake_commands import call as ask
 
 NUMBER = {"type": "integer"}
 NESTED = {
@@ -64,7 +65,3 @@ class TableFileFormatTests(unittest.TestCase):
                 epochs.append(int(summary["streamcast.writer-epoch"]))
                 self.assertGreater(epochs[-1], epochs[-2])
                 broker.start()
-
-
-if __name__ == "__main__":
-    unittest.main()

@@ -3,14 +3,14 @@
 import asyncio
 import json
 import re
-import unittest
 from pathlib import Path
 
 import duckdb
 import websockets
 
-from served import PATIENCE, LakeBroker, until
-from test_mover import AsyncCase
+from support.broker import TIMEOUT_S
+from support.lake_broker import LakeBroker, until
+from support.lake_case import AsyncCase
 
 COLUMNS, ROWS = 3_000, 16
 LAKE = "target_seal_rows = 2, seal_every_s = 0.05, publish_every_s = 0.1, compact_every_s = 0.1, compact_min_files = 4"
@@ -33,10 +33,10 @@ class WideSchemaTests(AsyncCase):
                 return figures["streamcast_stream_sealed_rows_total"] == ROWS and figures["streamcast_stream_merged_files_total"] > 0
 
             # This takes seconds of CPU time at low priority, hence the longer timeout.
-            await asyncio.to_thread(until, has_moved, "rows are not sealed and merged", 4 * PATIENCE)
+            await asyncio.to_thread(until, has_moved, "rows are not sealed and merged", 4 * TIMEOUT_S)
             async with websockets.connect(f"{uri}?offset=0") as socket:
                 await socket.recv()
-                self.assertEqual([json.loads(await asyncio.wait_for(socket.recv(), PATIENCE))[2] for _ in sent], sent)
+                self.assertEqual([json.loads(await asyncio.wait_for(socket.recv(), TIMEOUT_S))[2] for _ in sent], sent)
             peak_kib = int(re.search(r"VmHWM:\s+(\d+)", Path(f"/proc/{broker.process.pid}/status").read_text())[1])
             self.assertLess(peak_kib, 400 << 10)
             broker.kill()
@@ -44,7 +44,3 @@ class WideSchemaTests(AsyncCase):
             files = [str(path) for path in (broker.root / "w").rglob("*.parquet")]
             found = duckdb.execute("SELECT * EXCLUDE (litelink_offset, streamcast_ts) FROM read_parquet(?)", [files]).fetchall()
             self.assertTrue(set(found) == {tuple(row.values()) for row in sent}, "DuckDB finds other rows")
-
-
-if __name__ == "__main__":
-    unittest.main()

@@ -8,7 +8,7 @@ import threading
 import unittest
 from pathlib import Path
 
-from served import LakeBroker
+from support.lake_broker import LakeBroker
 
 NAMED = {"AWS_PROFILE": "p"}
 #: Proxy settings that keep all requests on loopback.

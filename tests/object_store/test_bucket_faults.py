@@ -9,15 +9,17 @@ import time
 from contextlib import closing
 
 import websockets
-from api import Api
-from served import EAGER, PATIENCE, LakeBroker, offsets_of, until
-from test_mover import AsyncCase, SharedBucketMixin, s3_env, s3_head
-from test_older import call, command, delete, undeclare
+
+from support.batch_api_client import Api
+from support.broker import TIMEOUT_S
+from support.lake_broker import EAGER, LakeBroker, offsets_of, until
+from support.lake_case import AsyncCase, SharedBucketMixin, s3_env, s3_head
+from support.lake_commands import call, command, delete, undeclare
 
 
 class BucketFaultTests(SharedBucketMixin, AsyncCase):
     def setUp(self):
-        import s3
+        from support import s3
 
         self.proxy = self.enterContext(s3.FaultProxy(self.store.endpoint))
 
@@ -26,7 +28,7 @@ class BucketFaultTests(SharedBucketMixin, AsyncCase):
         with LakeBroker("publish_every_s = 600", s3_head(self.proxy.endpoint), profile, s3_env()) as broker:
             self.assertEqual(broker.remote("create", "s", "--schema", broker.id_schema(), "--profile", "far"), 0)
             broker.publish_to("s", 1)
-            self.proxy.fail("stall", seconds=10 * PATIENCE)
+            self.proxy.fail("stall", seconds=10 * TIMEOUT_S)
             self.assertEqual(broker.remote("stop", "s"), 3)
             self.assertIn("the bucket of s3://tables/silent/s/s has not answered for 10 s", broker.log())
             self.proxy.heal()
@@ -117,7 +119,7 @@ class BucketFaultTests(SharedBucketMixin, AsyncCase):
             async with websockets.connect(f"ws://127.0.0.1:{broker.port}/_console") as console:
                 await console.recv()
                 # Wait for a console sample that includes the error and the age of the unpublished rows.
-                async with asyncio.timeout(PATIENCE):
+                async with asyncio.timeout(TIMEOUT_S):
                     while not any(told["table_error"] and told["unpublished_s"] for told in json.loads(await console.recv())[2]["streams"]):
                         pass
             said = {path: api.get(path).body for path in ("/stats", "/metrics", "/console/history", "/v1/streams/t")}
@@ -266,6 +268,6 @@ class BucketFaultTests(SharedBucketMixin, AsyncCase):
             self.proxy.heal()
             # The backoff is nine times the attempt's duration, so it amplifies any stall of the machine.
             is_gone = lambda: not self.store.keys("tables", "kept/t/t/metadata/00000-")  # noqa: E731
-            await asyncio.to_thread(until, is_gone, "old states stay", 5 * PATIENCE)
+            await asyncio.to_thread(until, is_gone, "old states stay", 5 * TIMEOUT_S)
             is_swept = lambda: any("%2Fdata%2F" in path for _, path in self.proxy.seen[before:])  # noqa: E731
             await asyncio.to_thread(until, is_swept, "the sweep is not made up for")

@@ -6,17 +6,17 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from certificates import certificate
-from served import LakeBroker, offsets_of, until
-from test_keys import ONLY_LOOPBACK
-from test_mover import AsyncCase, SharedBucketMixin, s3_env, s3_head
+from object_store.test_aws_credentials import ONLY_LOOPBACK
+from support.certificates import certificate
+from support.lake_broker import LakeBroker, offsets_of, until
+from support.lake_case import AsyncCase, SharedBucketMixin, s3_env, s3_head
 
 
 @unittest.skipUnless(shutil.which("openssl"), "makes its certificates with openssl")
 class BucketTlsTests(SharedBucketMixin, AsyncCase):
     @classmethod
     def setUpClass(cls):
-        import s3
+        from support import s3
 
         super().setUpClass()
         cls.home = Path(cls.enterClassContext(tempfile.TemporaryDirectory()))

@@ -4,13 +4,14 @@ import asyncio
 import json
 import urllib.request
 
-from served import PATIENCE, LakeBroker, until
-from test_mover import AsyncCase, SharedBucketMixin, s3_env, s3_head
+from support.broker import TIMEOUT_S
+from support.lake_broker import LakeBroker, until
+from support.lake_case import AsyncCase, SharedBucketMixin, s3_env, s3_head
 
 
 class DelayedMetadataWriteTests(SharedBucketMixin, AsyncCase):
     async def test_delayed_write_does_not_revert_extended_retention(self):
-        import s3
+        from support import s3
 
         store, place = self.store, self.place
         with s3.FaultProxy(store.endpoint) as proxy:
@@ -23,14 +24,14 @@ class DelayedMetadataWriteTests(SharedBucketMixin, AsyncCase):
                 for max_age_s in 3600, 7200:
                     uri = f"http://127.0.0.1:{broker.port}/v1/streams/t/retention"
                     body = json.dumps({"maxAgeS": max_age_s}).encode()
-                    urllib.request.urlopen(urllib.request.Request(uri, body, method="PUT"), timeout=PATIENCE).close()
+                    urllib.request.urlopen(urllib.request.Request(uri, body, method="PUT"), timeout=TIMEOUT_S).close()
                 before = [read(name) for name in names]
                 proxy.heal()
                 until(lambda: len(proxy.late) == len(names), "not delivered")
                 self.assertEqual([read(name) for name in names], before)
 
     async def test_loser_of_concurrent_creation_leaves_metadata_unchanged(self):
-        import s3
+        from support import s3
 
         store, place = self.store, self.place
         with s3.FaultProxy(store.endpoint) as proxy:

@@ -2,10 +2,10 @@
 
 import re
 
-import s3
-from served import LakeBroker, offsets_of, until
-from test_mover import SharedBucketMixin, s3_env, s3_head
-from test_older import CommandCase, call, delete, undeclare
+from support import s3
+from support.lake_broker import LakeBroker, offsets_of, until
+from support.lake_case import SharedBucketMixin, s3_env, s3_head
+from support.lake_commands import CommandCase, call, delete, undeclare
 
 
 class StreamNameReuseTests(SharedBucketMixin, CommandCase):

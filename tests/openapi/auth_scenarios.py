@@ -2,7 +2,7 @@
 
 import asyncio
 
-from guarded_broker import ONE_ROW, RecordingBroker
+from openapi.recording_broker import ONE_ROW, RecordingBroker
 
 FILLED = {"name": "a", "stream": "t", "id": "0" * 32}
 BODY = {"name": "a", "entries": [ONE_ROW], "where": {"id": 1}, "validator": None}

@@ -5,8 +5,9 @@ import contextlib
 import json
 import sqlite3
 
-from broker import A, PATIENCE_S, stream
-from guarded_broker import ONE_ROW, RecordingBroker, DelayedBodyRequest, basic
+from harness.control import basic
+from openapi.recording_broker import ONE_ROW, DelayedBodyRequest, RecordingBroker
+from support.broker import TIMEOUT_S, A, stream
 
 S = "/v1/streams"
 FORMS = ("text/event-stream", "application/x-ndjson", "application/vnd.apache.arrow.stream")
@@ -132,7 +133,7 @@ async def taken_over() -> None:
         aside.rename(hint)
         assert len((await heir.wants(200, None, "GET", f"{S}/e/entries")).json["entries"]) == 1
         gone = (await heir.wants(202, None, "DELETE", f"{S}/e")).json["id"]
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while (await heir.wants(410, "stream_deleted", "GET", f"{S}/{gone}")).json["error"]["details"]["state"] != "deleted":
                 await asyncio.sleep(0.02)
         await former.wants(202, None, "DELETE", f"{S}/e")
@@ -211,7 +212,7 @@ async def overload() -> None:
         for one in held:
             one.writer.write(b" " * (FREE + 1))
         long = lambda target, body: broker.ask("POST", target.format("t"), raw=json.dumps(body).encode() + b" " * FREE)
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while (await long(f"{S}/t/entries", {"entries": [ONE_ROW]})).code != "too_many_requests":
                 await asyncio.sleep(0.05)
         answers = await asyncio.gather(*(long(target, body) for method, target, body in CALLS if method == "POST"))
@@ -228,7 +229,7 @@ async def overload() -> None:
             writer.write(asked.encode())
             followers.append((reader, writer))
         for reader, _ in followers:
-            assert b" 200 " in await asyncio.wait_for(reader.readline(), PATIENCE_S)
+            assert b" 200 " in await asyncio.wait_for(reader.readline(), TIMEOUT_S)
         await broker.wants(429, "too_many_requests", "GET", f"{S}/t/entries?after=head&wait=1")
         await broker.wants(429, "too_many_requests", "GET", f"{S}/t/entries", headers={"Accept": "text/event-stream"})
         # Reads that do not wait are still served.

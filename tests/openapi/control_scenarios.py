@@ -5,8 +5,8 @@ import contextlib
 import signal
 import sqlite3
 
-from broker import A, stream
-from guarded_broker import RecordingBroker, DelayedBodyRequest, declaration
+from openapi.recording_broker import DelayedBodyRequest, RecordingBroker, declaration
+from support.broker import A, stream
 
 WIDER = A | {"properties": A["properties"] | {"more": {"type": ["string", "null"]}}}
 TARGETS = [("PUT", "/control/v1/streams/{}"), ("PUT", "/control/v1/streams/{}/desired"), ("POST", "/control/v1/streams/{}/migrations")]

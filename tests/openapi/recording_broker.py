@@ -3,17 +3,13 @@
 import asyncio
 import json
 import subprocess
-import sys
 from itertools import count
-from pathlib import Path
 
-from broker import A, ADAPTER, Broker, stream
-from described import ApiResponse, ResponseCoverage
-
-sys.path.append(str(Path(__file__).resolve().parents[1] / "conformance"))
-from harness.control import basic  # noqa: E402
-from harness.core import http  # noqa: E402
-from harness.ws import read_head  # noqa: E402
+from harness.control import basic
+from harness.core import http
+from harness.ws import read_head
+from openapi.response_coverage import ApiResponse, ResponseCoverage
+from support.broker import ADAPTER, A, Broker, stream
 
 PASSWORD = "pw"
 ONE_ROW = {"id": 1, "price": 1.5}
@@ -133,5 +129,3 @@ class DelayedBodyRequest:
 
     def close(self) -> None:
         self.writer.close()
-
-

@@ -2,15 +2,14 @@
 
 import json
 import re
-from pathlib import Path
 
-REPOSITORY = Path(__file__).resolve().parents[2]
+from support.settings import REPOSITORY
 
 #: Responses that cannot be triggered reliably from outside, each with the unit test that covers it.
 SHOWN_ELSEWHERE = {
-    (429, "control_unavailable"): ("src/registry/tests/calls.rs", "no_more_calls_are_judged_at_once_than_operations_may_wait"),
-    (503, "broker_unavailable"): ("src/http/control/tests.rs", "a_broker_that_ends_takes_no_calls"),
-    (503, "broker_stopping"): ("src/registry/tests/judged.rs", "a_broker_that_stops_between_two_checks_says_so"),
+    (429, "control_unavailable"): "no_more_calls_are_judged_at_once_than_operations_may_wait",
+    (503, "broker_unavailable"): "a_broker_that_ends_takes_no_calls",
+    (503, "broker_stopping"): "a_broker_that_stops_between_two_checks_says_so",
 }
 
 #: Statuses and error codes of the control and batch API contracts. The OpenAPI document must list all of them.
@@ -76,9 +75,10 @@ class ResponseCoverage:
             for status, code in sorted(named - self.had[method, path], key=str):
                 if (status, code) not in SHOWN_ELSEWHERE:
                     lines.append(f"{method} {path}: {status} {code or ''}")
-        for file, name in SHOWN_ELSEWHERE.values():
-            if f"fn {name}()" not in (REPOSITORY / file).read_text():
-                lines.append(f"{file}: there is no test {name}")
+        sources = [path.read_text() for folder in ("crates", "src") for path in (REPOSITORY / folder).rglob("*.rs")]
+        for name in SHOWN_ELSEWHERE.values():
+            if not any(f"fn {name}()" in source for source in sources):
+                lines.append(f"there is no unit test {name}")
         return lines
 
     def undescribed(self) -> list[str]:

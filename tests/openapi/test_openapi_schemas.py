@@ -2,7 +2,7 @@
 
 import json
 
-from broker import A, Broker, Case, http, stream
+from support.broker import A, AsyncTestCase, Broker, http, stream
 
 #: Upper bound of `transport_max_bytes`.
 LARGEST_FRAME = 1 << 27
@@ -18,7 +18,7 @@ def objects(part, place: str = "#"):
             yield from objects(inner, f"{place}/{key}")
 
 
-class OpenApiSchemas(Case):
+class OpenApiSchemas(AsyncTestCase):
     maxDiff = None
 
     async def test_schemas_match_the_brokers_behaviour(self):

@@ -2,11 +2,11 @@
 
 import time
 
-import batches
-import control
-import gate
-from broker import Case
-from guarded_broker import RecordingBroker
+from openapi import auth_scenarios as gate
+from openapi import batch_scenarios as batches
+from openapi import control_scenarios as control
+from openapi.recording_broker import RecordingBroker
+from support.broker import AsyncTestCase
 
 SCENARIOS = [
     gate.unauthorized_callers, gate.rate_limited_callers, gate.password_queue_full,
@@ -16,7 +16,7 @@ SCENARIOS = [
 ]
 
 
-class OpenApiResponseCoverage(Case):
+class OpenApiResponseCoverage(AsyncTestCase):
     maxDiff = None
 
     async def test_observed_responses_match_the_openapi_document(self):

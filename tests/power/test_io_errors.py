@@ -5,9 +5,11 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from order import can_trace
-from served import BINARY, PATIENCE, LakeBroker, failing, until
-from test_older import call
+from power.sync_trace import can_trace
+from support.broker import TIMEOUT_S
+from support.lake_broker import LakeBroker, failing, until
+from support.lake_commands import call
+from support.settings import BINARY
 
 
 @unittest.skipUnless(can_trace(), "needs strace")
@@ -48,8 +50,8 @@ class IoErrorTests(unittest.TestCase):
     def test_stat_error_on_key_file_does_not_drop_existing_keys(self):
         keys = Path(self.enterContext(tempfile.TemporaryDirectory())) / "keys.json"
         add = BINARY, "keys", "add", "--file", keys
-        subprocess.run([*add, "first"], capture_output=True, timeout=PATIENCE, check=True)
-        subprocess.run([*failing(keys), *add, "second"], capture_output=True, timeout=PATIENCE)
+        subprocess.run([*add, "first"], capture_output=True, timeout=TIMEOUT_S, check=True)
+        subprocess.run([*failing(keys), *add, "second"], capture_output=True, timeout=TIMEOUT_S)
         self.assertIn('"first"', keys.read_text())
 
     def test_stat_error_on_registry_does_not_bypass_or_recreate_it(self):
@@ -58,12 +60,12 @@ class IoErrorTests(unittest.TestCase):
             broker.stop()
             (broker.home / "wider").write_text('{"properties":{"id":{"type":"integer"},"x":{"type":["string","null"]}},"required":["id"]}')
             migrate = BINARY, "migrate", "s", "--schema", broker.home / "wider", "--root", broker.root
-            done = subprocess.run([*failing(broker.root / "registry.db"), *migrate], capture_output=True, text=True, timeout=PATIENCE)
+            done = subprocess.run([*failing(broker.root / "registry.db"), *migrate], capture_output=True, text=True, timeout=TIMEOUT_S)
             self.assertIn("is declared over the control API", done.stderr)
             for file in broker.root.glob("registry.db*"):
                 file.unlink()
             undeclare = BINARY, "undeclare", "s", "--root", broker.root
-            done = subprocess.run([*failing(broker.root / "registry.db"), *undeclare], capture_output=True, timeout=PATIENCE)
+            done = subprocess.run([*failing(broker.root / "registry.db"), *undeclare], capture_output=True, timeout=TIMEOUT_S)
             self.assertEqual((list(broker.root.glob("registry.db*")), done.returncode), ([], 4))
 
     def test_stat_error_on_table_does_not_skip_its_deletion(self):
@@ -93,7 +95,7 @@ class IoErrorTests(unittest.TestCase):
             broker.kill()
             (broker.root / ".deleted").unlink()
             restore = BINARY, "restore", "t", "--published", f"file://{broker.root}", "--root", broker.home / "heir"
-            subprocess.run(restore, capture_output=True, timeout=PATIENCE, check=True)
+            subprocess.run(restore, capture_output=True, timeout=TIMEOUT_S, check=True)
             table = broker.root / "t/t/published/t"
             self.assertTrue(table.exists())
             broker.start(failing(broker.root / "t"))
@@ -134,7 +136,3 @@ class IoErrorTests(unittest.TestCase):
             moved = broker.root.rename(broker.home / "moved")
             broker.config.write_text(broker.config.read_text().replace('root = "root"', 'root = "moved"'))
             self.assertRaisesRegex(AssertionError, "move it back", broker.start, failing(moved / hint))
-
-
-if __name__ == "__main__":
-    unittest.main()

@@ -12,12 +12,13 @@ import time
 import unittest
 from pathlib import Path
 
-import s3
-from api import Api, until
-from broker import A, row
-from order import STRACE, SyncTrace
-from served import BINARY, EAGER, PATIENCE, LakeBroker
-from test_mover import s3_env
+from power.sync_trace import STRACE, SyncTrace
+from support import s3
+from support.batch_api_client import Api, until
+from support.broker import TIMEOUT_S, A, row
+from support.lake_broker import EAGER, LakeBroker
+from support.lake_case import s3_env
+from support.settings import BINARY
 
 OTHER = {"type": "object", "properties": {"id": {"type": "integer"}}, "required": ["id"]}
 
@@ -34,7 +35,7 @@ class SyncTraceCase(unittest.TestCase):
     def faults(self, *command, code: int = 0, **how) -> list[str]:
         trace = SyncTrace(self.top, self.home / "trace", in_sequence=True)
         how = {"stdout": subprocess.PIPE, "env": os.environ | self.env | {"STREAMCAST_STEPS": "print"}} | how
-        done = subprocess.run([*trace.prefix, *map(str, command)], stderr=subprocess.PIPE, text=True, timeout=PATIENCE, **how)
+        done = subprocess.run([*trace.prefix, *map(str, command)], stderr=subprocess.PIPE, text=True, timeout=TIMEOUT_S, **how)
         self.assertEqual(done.returncode, code, done.stderr)
         self.printed = done.stdout
         return [*(f"the end before {unsynced}" for unsynced in trace.unsynced()), *dict.fromkeys(trace.faults)]
@@ -92,7 +93,7 @@ class CommandSyncTests(SyncTraceCase):
     def test_lifecycle_commands_sync_in_order_with_tables_in_bucket(self):
         with s3.Server("tables") as store:
             self.env = s3_env() | {"AWS_ENDPOINT_URL": store.endpoint, "AWS_REGION": "us-east-1"}
-            self.run_lifecycle("s3://tables/pre")
+            self.run_lifecycle("s3://tables/sync-order")
 
     def test_keys_commands_sync_in_order(self):
         keys = "--file", self.top / "keys.json"
@@ -107,7 +108,7 @@ class CommandSyncTests(SyncTraceCase):
             # Some file systems do not support fsync on a directory.
             refusing = [*STRACE, "-o", os.devnull, "-e", "inject=fsync:error=EINVAL", BINARY]
             for words in ("publish", uri, "--refused", "other"), ("subscribe", uri, "--limit", "1", "--cursor", "cursor"):
-                subprocess.run([*refusing, *words], input=b'{"id":2}\n', cwd=self.top, capture_output=True, timeout=PATIENCE, check=True)
+                subprocess.run([*refusing, *words], input=b'{"id":2}\n', cwd=self.top, capture_output=True, timeout=TIMEOUT_S, check=True)
 
     def test_publish_syncs_dead_letter_file_left_by_killed_run(self):
         with LakeBroker(stream="exactly_once = true") as broker:
@@ -117,7 +118,7 @@ class CommandSyncTests(SyncTraceCase):
             for _ in range(2):
                 # No --seccomp-bpf here: with it, strace does not inject signals.
                 killing = "strace", "-D", "-f", "-o", os.devnull, "-e", "inject=fdatasync:signal=KILL"
-                done = subprocess.run([*killing, *publish], capture_output=True, text=True, timeout=PATIENCE)
+                done = subprocess.run([*killing, *publish], capture_output=True, text=True, timeout=TIMEOUT_S)
                 self.assertEqual(len((self.top / "refused").read_text().splitlines()), 1)
                 self.assertEqual(done.returncode, -9, done.stderr)
 
@@ -128,7 +129,7 @@ class CommandSyncTests(SyncTraceCase):
             for failing in None, 1, 2:
                 faults = [*STRACE, "-o", os.devnull, "-e", f"inject=fsync:error=EIO:when={failing}"] if failing else []
                 with open(self.top / "printed", "a") as printed:
-                    subprocess.run([*faults, *subscribe], cwd=self.top, stdout=printed, stderr=subprocess.DEVNULL, timeout=PATIENCE)
+                    subprocess.run([*faults, *subscribe], cwd=self.top, stdout=printed, stderr=subprocess.DEVNULL, timeout=TIMEOUT_S)
                 offsets = [json.loads(line)[0] for line in (self.top / "printed").read_text().splitlines()]
                 self.assertEqual(offsets, list(range(1, int((self.top / "cursor").read_text()) + 1)))
 
@@ -140,7 +141,7 @@ class FailedFsyncTests(SyncTraceCase):
         return [*STRACE, "-o", os.devnull, "-P", directory, "-e", f"inject=fsync:error=EIO:when={turn}"]
 
     def stderr_of(self, *command, code: int = 4) -> str:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE)
+        done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S)
         self.assertEqual(done.returncode, code, done.stderr)
         return done.stderr
 
@@ -200,7 +201,7 @@ class BrokerSyncTests(SyncTraceCase):
         """Asserts that all changes are eventually synced without further requests. The order is not checked, as the broker is
         concurrent.
         """
-        deadline = time.monotonic() + PATIENCE
+        deadline = time.monotonic() + TIMEOUT_S
         while (unsynced := self.trace.unsynced()) and time.monotonic() < deadline:
             time.sleep(0.02)
         self.assertEqual(unsynced + self.trace.faults, [], f"after {after}")

@@ -1,10 +1,7 @@
-"""Fetches Autobahn's test suite from PyPI and makes its case files run under Python 3.
+"""Downloads the Autobahn test suite from PyPI and translates its Python 2 case files to Python 3.
 
-The suite is written for Python 2, which nobody has any more. What it asks of its peer is in its case
-classes alone: they build frames, list the events they accept and judge the close. These files are
-translated here, as text and by rule; nothing of a case is rewritten. Byte strings of Python 2 become
-strings of the code points 0 to 255 (the files are read as Latin-1), and the protocol in run.py turns
-them into bytes and back.
+The translation is a list of text substitutions and does not change what a case checks. Python 2 byte strings become
+strings of the code points 0 to 255, which test_autobahn.py converts to and from bytes.
 """
 
 import hashlib
@@ -45,11 +42,11 @@ RULES = [
     (r"\bimport binascii\b", "import python2 as binascii", 0),
     (r"\bfrom autobahn\.websocket\.utf8validator import", "from python2 import", 0),
     (r"\(object, Case, \)", "(Case,)", 0),
-    # The only division of the suite, of whole numbers.
+    # The suite's only division, which is an integer division.
     (r" / self\.p\.autoFragmentSize", " // self.p.autoFragmentSize", 0),
 ]
-# Lines of the list of cases: compression is not offered and has nothing to say; 9.9.1 is off in the suite itself.
-LEFT_OUT = re.compile(r"^.*[cC]ase(1[23]_|9_9_1).*$\n?", re.MULTILINE)
+# Cases removed from the list: 12.* and 13.* test compression, and the suite itself disables 9.9.1.
+EXCLUDED_CASES = re.compile(r"^.*[cC]ase(1[23]_|9_9_1).*$\n?", re.MULTILINE)
 
 
 def translate(text: str) -> str:
@@ -64,12 +61,12 @@ def download(into: Path) -> Path:
     (archive,) = into.glob("autobahntestsuite-*.tar.gz")
     found = hashlib.sha256(archive.read_bytes()).hexdigest()
     if found != SHA256:
-        sys.exit(f"{archive.name} has sha256 {found}, expected {SHA256}")
+        raise RuntimeError(f"{archive.name} has sha256 {found}, expected {SHA256}")
     return archive
 
 
 def prepare(cache: Path) -> Path:
-    """The directory with the translated case files; made on the first call."""
+    """Returns the directory of the translated case files, creating it on first use."""
     home = cache / f"autobahn-{VERSION}"
     if (home / "cases.py").exists():
         return home
@@ -82,7 +79,7 @@ def prepare(cache: Path) -> Path:
                     continue
                 text = translate(archive.extractfile(member).read().decode("latin-1"))
                 if path.stem == "__init__":
-                    text, path = LEFT_OUT.sub("", text), Path("cases.py")
+                    text, path = EXCLUDED_CASES.sub("", text), Path("cases.py")
                 target = home / path.name
                 target.with_suffix(".part").write_text(text, encoding="utf-8")
                 target.with_suffix(".part").rename(target)

@@ -4,10 +4,9 @@ import os
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 
-from api import Api
-from served import LakeBroker
-from test_older import CommandCase, call, delete, undeclare, log_ending_commands
-from test_tombstone import writing_to
+from support.batch_api_client import Api
+from support.lake_broker import LakeBroker
+from support.lake_commands import CommandCase, call, delete, log_ending_commands, undeclare, writing_to
 
 
 class ErasureDuringDeletionTests(CommandCase):

@@ -10,7 +10,6 @@ import re
 import secrets
 import shutil
 import signal
-import sys
 import tempfile
 import time
 import unittest
@@ -18,18 +17,15 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pyarrow.parquet
-import readers
-import served
-from served import EAGER, LakeBroker, offsets_of, until, version_of
-from test_mover import AsyncCase, SharedBucketMixin, s3_env, s3_head
 
-TESTS = Path(__file__).resolve().parents[1]
-sys.path[:0] = [str(TESTS / "support"), str(TESTS / "batches")]
-
-import s3  # noqa: E402
-from api import Api  # noqa: E402
-from stored import below, holders, query  # noqa: E402
-from test_older import is_purged  # noqa: E402
+from support import lake_broker as served
+from support import s3
+from support import table_readers as readers
+from support.batch_api_client import Api
+from support.lake_broker import EAGER, LakeBroker, offsets_of, until, version_of
+from support.lake_case import AsyncCase, SharedBucketMixin, s3_env, s3_head
+from support.lake_commands import is_purged
+from support.stored import files_containing, query, read_files
 
 RETENTION = 2
 # A tiny local cache, so that most erased rows exist only in the bucket.
@@ -57,7 +53,7 @@ class SecretSearchTests(unittest.TestCase):
         for path in paths:
             pyarrow.parquet.write_table(notes, path, compression="gzip")
             self.assertNotIn(secret.encode(), path.read_bytes())
-        self.assertCountEqual(holders(secret.encode(), below(root)), map(str, paths))
+        self.assertCountEqual(files_containing(secret.encode(), read_files(root)), map(str, paths))
 
 
 class EndToEndPurgeTests(AsyncCase):
@@ -88,8 +84,8 @@ class EndToEndPurgeTests(AsyncCase):
             total += len(entries)
         head = answer["entries"][-1]["offset"] + 1
         until(lambda: broker.metrics()["streamcast_stream_published_end_offset"] == head, "nothing is published")
-        self.assertTrue(holders(secret.encode(), objects(store)), "the test would find nothing")
-        self.assertTrue(holders(secret.encode(), below(broker.root)), "the test would find nothing")
+        self.assertTrue(files_containing(secret.encode(), objects(store)), "the test would find nothing")
+        self.assertTrue(files_containing(secret.encode(), read_files(broker.root)), "the test would find nothing")
         # Plant an orphan manifest, as a kill during a commit leaves; the kill below does so only sometimes.
         store.client().put_object(Bucket="tables", Key="pre/t/t/metadata/orphan-m0.avro", Body=secret.encode())
         # Erase both published rows and rows that are still only in the journal.
@@ -111,8 +107,8 @@ class EndToEndPurgeTests(AsyncCase):
         until(lambda: api.erase("t", **body).json["purgedAt"], "it is not purged", 150)
         self.assertTrue(api.get("/v1/streams/t/erasures").json["erasures"][0]["purgedAt"])
         api.close()
-        self.assertEqual(holders(secret.encode(), objects(store)), [])
-        self.assertEqual(holders(secret.encode(), below(broker.root)), [])
+        self.assertEqual(files_containing(secret.encode(), objects(store)), [])
+        self.assertEqual(files_containing(secret.encode(), read_files(broker.root)), [])
 
     async def replay(self, broker: LakeBroker) -> list[int]:
         """Returns the offsets of all rows as received by the official client."""
@@ -223,8 +219,8 @@ class MultiLogPurgeTests(unittest.TestCase):
         self.assertEqual(answer.get("erased"), count, answer)
         self.erased[answer["batchId"]] = name
 
-    def holders(self, name: str) -> list[str]:
-        return holders(self.notes[name].encode(), below(self.broker.root) | below(self.tables))
+    def files_containing(self, name: str) -> list[str]:
+        return files_containing(self.notes[name].encode(), read_files(self.broker.root) | read_files(self.tables))
 
     def purged(self) -> set[str]:
         """Returns the notes whose erasures are reported as purged, and asserts that no file contains them."""
@@ -309,7 +305,7 @@ class PurgeCrashTests(AsyncCase):
                     broker.start()
                     api.erase("t", where={"id": [0, 1]})
                     broker.stop()
-                status = broker.process.wait(served.PATIENCE)
+                status = broker.process.wait(served.TIMEOUT_S)
                 done = served.subprocess.run([served.BINARY, "retire", "t", "--config", broker.config], capture_output=True, text=True)
                 self.assertEqual(done.returncode, 0, f"step {step}: {done.stderr}")
                 if status != -signal.SIGKILL:
@@ -332,7 +328,7 @@ class PurgeCrashTests(AsyncCase):
                 with contextlib.closing(Api(broker.port)) as api:
                     body = {"where": {"note": secret}, "idempotencyKey": "e"}
                     until(lambda: api.erase("t", **body).json["purgedAt"], "it is not purged", 150)
-                self.assertEqual(holders(secret.encode(), below(broker.root)), [], f"step {step}")
+                self.assertEqual(files_containing(secret.encode(), read_files(broker.root)), [], f"step {step}")
                 if status != -signal.SIGKILL:
                     self.assertEqual((status, step > 3), (0, True))
                     break
@@ -478,10 +474,10 @@ class StreamDeletionTests(AsyncCase):
             broker.start()
             api.insert("t", [{"id": 2, "note": secret}])
             until(lambda: broker.metrics()["streamcast_stream_published_end_offset"] > 2, "it is not published")
-            self.assertIn(str(broker.root / "lake.db-wal"), holders(secret.encode(), below(broker.root)), "the test would find nothing")
+            self.assertIn(str(broker.root / "lake.db-wal"), files_containing(secret.encode(), read_files(broker.root)), "the test would find nothing")
             gone = f"/v1/streams/{api.call('DELETE', '/v1/streams/t').json['id']}"
             until(lambda: api.get(gone).json["error"]["details"]["state"] == "deleted", "it is not deleted")
-            self.assertEqual(holders(secret.encode(), below(broker.root)), [])
+            self.assertEqual(files_containing(secret.encode(), read_files(broker.root)), [])
 
     async def test_deletion_removes_only_own_objects_from_bucket(self):
         """The broker is killed at an arbitrary point of the deletion, which resumes after the restart."""
@@ -524,7 +520,3 @@ class StreamDeletionTests(AsyncCase):
     def declaration(name: str) -> str:
         schema = {"type": "object", "properties": {"id": {"type": "integer"}, "note": {"type": ["string", "null"]}}, "required": ["id"]}
         return f"""[[stream]]\nname = "{name}"\nschema = '{json.dumps(schema)}'\npublished = "s3://tables/pre"\n"""
-
-
-if __name__ == "__main__":
-    unittest.main()

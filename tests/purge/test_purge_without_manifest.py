@@ -3,9 +3,11 @@
 import asyncio
 
 import streamcast
-from served import EAGER, PATIENCE, LakeBroker, until
-from test_mover import AsyncCase
-from test_older import call, command, is_purged, log_ending_commands
+
+from support.broker import TIMEOUT_S
+from support.lake_broker import EAGER, LakeBroker, until
+from support.lake_case import AsyncCase
+from support.lake_commands import call, command, is_purged, log_ending_commands
 
 
 class MissingStreamManifestTests(AsyncCase):
@@ -33,4 +35,4 @@ class MissingStreamManifestTests(AsyncCase):
             away.rename(manifest)
             broker.start()
             async with streamcast.connect(f"ws://127.0.0.1:{broker.port}/t", offset=1, catch_up=True) as rows:
-                self.assertEqual([(await asyncio.wait_for(rows.recv(), PATIENCE))[0] for _ in range(2)], [1, 3])
+                self.assertEqual([(await asyncio.wait_for(rows.recv(), TIMEOUT_S))[0] for _ in range(2)], [1, 3])

@@ -4,9 +4,9 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from served import LakeBroker, offsets_of, until
-from test_mover import AsyncCase
-from test_older import delete, undeclare
+from support.lake_broker import LakeBroker, offsets_of, until
+from support.lake_case import AsyncCase
+from support.lake_commands import delete, undeclare
 
 
 class SealDuringDeletionTests(AsyncCase):

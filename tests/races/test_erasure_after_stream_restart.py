@@ -3,15 +3,14 @@
 import contextlib
 import json
 import time
-import unittest
 from http.client import HTTPConnection
 from urllib.parse import quote
 
-from broker import A, PATIENCE_S, TWO_CORES, Broker, stream
-from test_backlog import drain
-from test_commands import CliTestCase
-from test_late_shard import PRESIZED_ARENAS, paused_thread
-from test_places import schema_file
+from support.broker import TIMEOUT_S, TWO_CORES, A, Broker, stream
+from support.cli_case import CliTestCase
+from support.paused_threads import PRESIZED_ARENAS, paused_thread
+from support.slow_subscribers import drain
+from support.table_fixtures import schema_file
 
 
 class ErasureAfterStreamRestart(CliTestCase):
@@ -19,7 +18,7 @@ class ErasureAfterStreamRestart(CliTestCase):
         async with Broker(stream("between", A), args=TWO_CORES, registry={}, prefix=PRESIZED_ARENAS) as broker:
             await self.remote(broker, "create", "r", "--schema", schema_file(broker, A))
             # Reuse one connection: the paused shard accepts no new ones.
-            api = self.enterContext(contextlib.closing(HTTPConnection("127.0.0.1", broker.port, timeout=PATIENCE_S)))
+            api = self.enterContext(contextlib.closing(HTTPConnection("127.0.0.1", broker.port, timeout=TIMEOUT_S)))
 
             def call(method: str, path: str, headers: dict | None = None, **body) -> dict:
                 api.request(method, path, json.dumps(body) if body else None, headers or {})
@@ -32,7 +31,7 @@ class ErasureAfterStreamRestart(CliTestCase):
                 revision = call("GET", "/control/v1/streams/r")["revision"]
                 headers = {"If-Match": f'"{revision}"', "Idempotency-Key": state, "Content-Type": "application/json"}
                 call("PUT", "/control/v1/streams/r/desired", headers, state=state)
-                deadline = time.monotonic() + PATIENCE_S
+                deadline = time.monotonic() + TIMEOUT_S
                 while call("GET", "/control/v1/streams/r")["pending"]:
                     self.assertLess(time.monotonic(), deadline, f"it is not {state}")
                     time.sleep(0.1)
@@ -51,7 +50,3 @@ class ErasureAfterStreamRestart(CliTestCase):
             offsets, end = await drain(subscriber)
             self.assertIn("1001", str(end))
             self.assertNotIn(2, offsets)
-
-
-if __name__ == "__main__":
-    unittest.main()

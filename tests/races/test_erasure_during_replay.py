@@ -5,17 +5,16 @@ import contextlib
 import json
 import random
 import socket
-import unittest
 from collections.abc import Iterator
 from http.client import HTTPConnection
 from pathlib import Path
 
 import websockets
 
-from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, eventually, http, metrics, row, soon, stream, tcp_queues
 from harness.ws import PING, frame, upgrade
-from test_backlog import StalledSubscriber, drain
-from test_late_shard import PRESIZED_ARENAS, paused_thread, thread_of
+from support.broker import TIMEOUT_S, TWO_CORES, A, AsyncTestCase, Broker, eventually, http, metrics, row, stream, tcp_queues, with_timeout
+from support.paused_threads import PRESIZED_ARENAS, paused_thread, thread_of
+from support.slow_subscribers import StalledSubscriber, drain
 
 ROWS, ROW_BYTES = 1500, 4000
 #: Bytes of erased rows that may still be delivered, in addition to socket buffers.
@@ -47,7 +46,7 @@ async def settled(broker: Broker) -> None:
 
 def until_pages_are_read(broker: Broker, pages: int) -> Iterator[None]:
     """Yields once per reader step until `pages` pages are read. Bounded by steps, because their duration depends on load."""
-    with contextlib.closing(HTTPConnection("127.0.0.1", broker.port, timeout=PATIENCE_S)) as api:
+    with contextlib.closing(HTTPConnection("127.0.0.1", broker.port, timeout=TIMEOUT_S)) as api:
         for _ in range(MOST_STEPS):
             api.request("GET", "/metrics")
             if metrics(api.getresponse().read().decode())["streamcast_replay_pages_total"] >= pages:
@@ -76,7 +75,7 @@ def replaying(broker: Broker, start: int) -> socket.socket:
     """Opens a replaying subscriber on a raw socket without reading from it."""
     peer = socket.socket()
     peer.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65_536)
-    peer.settimeout(PATIENCE_S)
+    peer.settimeout(TIMEOUT_S)
     peer.connect(("127.0.0.1", broker.port))
     peer.sendall(upgrade(f"/r?offset={start}", broker.port))
     return peer
@@ -100,11 +99,11 @@ async def received(peer: websockets.ClientConnection, last: int = LAST) -> list[
     await peer.recv()
     offsets = []
     while last not in offsets[-1:]:
-        offsets.append(json.loads(await soon(peer.recv()))[0])
+        offsets.append(json.loads(await with_timeout(peer.recv()))[0])
     return offsets
 
 
-class ErasureDuringReplay(Case):
+class ErasureDuringReplay(AsyncTestCase):
     async def filled(self, **settings) -> Broker:
         # Disable pings in effect: subscribers that are not reading cannot answer them.
         broker = await self.enterAsyncContext(Broker(stream("r", A), args=TWO_CORES, keepalive_ping_s=3600, **settings))
@@ -257,7 +256,3 @@ class ErasureDuringReplay(Case):
             offsets, end = await drain(peer)
             self.assertLessEqual(len(offsets) * ROW_BYTES, in_sockets + IN_FLIGHT_BYTES)
             self.assertEqual((offsets, end.code), (list(range(1, len(offsets) + 1)), 1002))
-
-
-if __name__ == "__main__":
-    unittest.main()

@@ -6,9 +6,9 @@ import os
 import socket
 from pathlib import Path
 
-from broker import A, PATIENCE_S, TWO_CORES, Broker, Peer, eventually, row, stream, tcp_queues
 from harness.ws import upgrade
-from test_late_shard import PRESIZED_ARENAS, PausedThreadTestCase, paused_thread, thread_of
+from support.broker import TIMEOUT_S, TWO_CORES, A, Broker, Peer, eventually, row, stream, tcp_queues
+from support.paused_threads import PRESIZED_ARENAS, PausedThreadTestCase, paused_thread, thread_of
 
 #: Number of the poll system call, which a shard uses to check whether a peer has disconnected.
 POLL = {"x86_64": "7", "aarch64": "73"}
@@ -23,7 +23,7 @@ class OutOfOrderClaims(PausedThreadTestCase):
         await super().asyncSetUp()
         args = [*TWO_CORES, "--writer-core", TWO_CORES[1].split(",")[1]]
         self.broker = await self.enterAsyncContext(Broker(stream("r", A, exactly_once=True), args=args, prefix=PRESIZED_ARENAS))
-        self.callers = [self.enterContext(socket.create_connection(("127.0.0.1", self.broker.port), PATIENCE_S)) for _ in range(16)]
+        self.callers = [self.enterContext(socket.create_connection(("127.0.0.1", self.broker.port), TIMEOUT_S)) for _ in range(16)]
         self.asked = upgrade("/r?publish&publisher=p", self.broker.port)
         self.send_to_all(0)
         await eventually(lambda: self.read() == self.callers, "they are not read")

@@ -7,15 +7,13 @@ import json
 import os
 import signal
 import tempfile
-import unittest
 from http.client import HTTPConnection
 from pathlib import Path
 
-from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, Peer, eventually, row, stream
-from test_backlog import drain
-from test_causes import wait_for_metric
-from test_late_shard import PRESIZED_ARENAS, has_ended, paused_thread, thread_of
-from test_taken_back import calls, erased, inserted, until_pages_are_read
+from races.test_erasure_during_replay import calls, erased, inserted, until_pages_are_read
+from support.broker import TIMEOUT_S, TWO_CORES, A, AsyncTestCase, Broker, Peer, eventually, row, stream, wait_for_metric
+from support.paused_threads import PRESIZED_ARENAS, has_ended, paused_thread, thread_of
+from support.slow_subscribers import drain
 
 ROWS, ERASED = 30, 10
 LEFT = list(range(ERASED + 1, ROWS + 1))
@@ -37,7 +35,7 @@ def stops_after(broker: Broker, step, reads: int) -> bool:
     return False
 
 
-class PausedReader(Case):
+class PausedReader(AsyncTestCase):
     async def purged_after_each_read(self, ask) -> None:
         """Purges rows after each file read in turn. `ask` sends a request and returns an async function that gives the offsets received."""
         for reads in itertools.count(1):
@@ -75,7 +73,7 @@ class PausedReader(Case):
 
     async def test_concurrent_purge_does_not_expire_an_http_cursor(self):
         async def ask(broker: Broker):
-            api = self.enterContext(contextlib.closing(HTTPConnection("127.0.0.1", broker.port, timeout=PATIENCE_S)))
+            api = self.enterContext(contextlib.closing(HTTPConnection("127.0.0.1", broker.port, timeout=TIMEOUT_S)))
             api.request("GET", "/v1/streams/r/entries?offset=1")
 
             async def answer():
@@ -98,7 +96,7 @@ class PausedReader(Case):
             (file,) = tables.rglob("*.parquet")
             file.unlink()
             os.mkfifo(file)
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 # More replays than there are threads in any pool.
                 for _ in range(8):
                     await broker.attach("r", "?offset=1")
@@ -106,13 +104,9 @@ class PausedReader(Case):
 
     async def test_shutdown_does_not_wait_for_a_hung_reader(self):
         """Simulates a reader blocked on a hung file system."""
-        async with Broker(stream("r", A), args=TWO_CORES, stop_timeout_s=PATIENCE_S) as broker:
+        async with Broker(stream("r", A), args=TWO_CORES, stop_timeout_s=TIMEOUT_S) as broker:
             await broker.publish("r", row(1))
             with paused_thread(broker, "sc-reader-0"):
                 broker.signal(signal.SIGTERM)
                 await eventually(lambda: has_ended(broker), "it does not end")
             self.assertEqual(await broker.stop(), 0)
-
-
-if __name__ == "__main__":
-    unittest.main()

@@ -2,61 +2,33 @@
 
 import asyncio
 import contextlib
-import ctypes
 import errno
 import json
 import os
 import select
 import signal
 import socket
-import threading
 import time
-import unittest
-from http.client import HTTPConnection
-from pathlib import Path
 from urllib.parse import quote
 
-from broker import A, PATIENCE_S, TWO_CORES, Broker, Case, Closed, Peer, eventually, http, metrics, row, rows, stream, tcp_queues
-from faults import injecting
-from harness.ws import CLOSE, TEXT, frame, upgrade
-from test_backlog import drain
-from test_causes import wait_for_metric
 from websockets import ConnectionClosed, connect
 
-PTRACE_DETACH, PTRACE_SYSCALL, PTRACE_SEIZE, PTRACE_INTERRUPT = 17, 24, 0x4206, 0x4207
-ANY_CHILD = 0x40000000  # __WALL
-#: Command prefix for a broker that is single-stepped. glibc resizes an arena under a lock that also blocks other threads' frees,
-#: so each arena is allocated at its full size up front.
-PRESIZED_ARENAS = ["env", f"MALLOC_TOP_PAD_={64 << 20}", f"MALLOC_MMAP_THRESHOLD_={32 << 20}"]
-#: System call numbers of epoll_wait and epoll_pwait, and of fcntl.
-EPOLL_WAITS, FCNTL = {"x86_64": ("232", "281"), "aarch64": ("22",)}, {"x86_64": ("72",), "aarch64": ("25",)}
-QUEUED_ROWS = 'streamcast_stream_queued_rows{stream="r"}'
-
-
-def ptrace(request: int, thread: int) -> int:
-    return ctypes.CDLL(None).ptrace(*map(ctypes.c_long, (request, thread, 0, 0)))
-
-
-def names_of_threads(broker: Broker) -> dict[int, str]:
-    names = {}
-    for task in Path(f"/proc/{broker.process.pid}/task").iterdir():
-        # Idle pool threads may exit during the scan.
-        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-            names[int(task.name)] = (task / "comm").read_text().strip()
-    return names
-
-
-def thread_of(broker: Broker, name: str) -> int:
-    """Returns the id of the oldest thread with this name, waiting until one has named itself. /proc lists threads by age; ids can wrap."""
-    deadline = time.monotonic() + PATIENCE_S
-    while not (threads := [thread for thread, found in names_of_threads(broker).items() if found == name]):
-        assert time.monotonic() < deadline, f"there is no {name}"
-        time.sleep(0.01)
-    return threads[0]
-
-
-def is_in_syscall(broker: Broker, name: str, calls: dict) -> bool:
-    return Path(f"/proc/{thread_of(broker, name)}/syscall").read_text().split()[0] in calls[os.uname().machine]
+from harness.ws import CLOSE, TEXT, frame, upgrade
+from support.broker import TIMEOUT_S, TWO_CORES, A, Broker, Closed, Peer, eventually, http, metrics, row, rows, stream, wait_for_metric
+from support.faults import injecting
+from support.paused_threads import (
+    EPOLL_WAITS,
+    FCNTL,
+    PRESIZED_ARENAS,
+    QUEUED_ROWS,
+    PausedThreadTestCase,
+    has_ended,
+    is_in_syscall,
+    names_of_threads,
+    paused_thread,
+    unread_bytes,
+)
+from support.slow_subscribers import drain
 
 
 def refuses(broker: Broker) -> bool:
@@ -65,63 +37,10 @@ def refuses(broker: Broker) -> bool:
         return caller.connect_ex(("127.0.0.1", broker.port)) == errno.ECONNREFUSED
 
 
-def has_ended(broker: Broker) -> bool:
-    """Returns whether the process has exited. Works while a thread is traced, when `wait` would not return."""
-    return ") Z " in Path(f"/proc/{broker.process.pid}/stat").read_text()
-
-
-@contextlib.contextmanager
-def paused_thread(broker: Broker, name: str):
-    """Pauses one broker thread with ptrace. Yields a function that runs it to the next system call entry or exit."""
-    thread = thread_of(broker, name)
-    if ptrace(PTRACE_SEIZE, thread) != 0:
-        raise unittest.SkipTest("ptrace is not allowed here")
-
-    def until_stopped(request: int) -> None:
-        ptrace(request, thread)
-        os.waitpid(thread, ANY_CHILD)
-
-    # The watchdog turns a step or a stepping loop that never ends into a failure instead of a hang.
-    watchdog = threading.Timer(5 * PATIENCE_S, broker.process.kill)
-    watchdog.start()
-    try:
-        until_stopped(PTRACE_INTERRUPT)
-        yield lambda: until_stopped(PTRACE_SYSCALL)
-    finally:
-        watchdog.cancel()
-        if ptrace(PTRACE_DETACH, thread) != 0:
-            # The process has exited. Reap the traced thread, or the exit is never reported to the parent.
-            os.waitpid(thread, ANY_CHILD)
-
-
-def unread_bytes(port: int, peer_port: int) -> int:
-    return tcp_queues()[port, peer_port][1]
-
-
 async def attach_expensive_filters(broker: Broker, name: str, count: int) -> None:
     """Attaches subscribers whose filters are evaluated for each row with id or price 1, and reject it if the other is 0."""
     for number in range(count):
         await broker.attach(name, "?where=" + quote(json.dumps({"id": [1, 10 + number], "price": [1, 10 + number]})))
-
-
-class PausedThreadTestCase(Case):
-    def caller(self, broker: Broker):
-        """Returns a request function that reuses one HTTP connection, since a paused shard accepts no new ones."""
-        api = self.enterContext(contextlib.closing(HTTPConnection("127.0.0.1", broker.port, timeout=PATIENCE_S)))
-
-        def call(method: str, path: str, **body) -> int:
-            api.request(method, path, json.dumps(body) if body else None)
-            with api.getresponse() as answer:
-                self.last_body = answer.read()
-                return answer.status
-
-        return call
-
-    async def ready_caller(self, broker: Broker):
-        """Like `caller`, but connects and waits for `/readyz`. A shard starts answering slightly before readiness."""
-        call = self.caller(broker)
-        await eventually(lambda: call("GET", "/readyz") == 200, "it is not ready")
-        return call
 
 
 class PausedShard(PausedThreadTestCase):
@@ -253,7 +172,7 @@ class PausedShard(PausedThreadTestCase):
             witness, _ = await broker.attach("dear", "?where=" + quote('{"id":7}'))
             with paused_thread(broker, "shard-0") as step:
                 self.build_shard_backlog(call, 200)
-                new = self.enterContext(socket.create_connection(("127.0.0.1", broker.port), PATIENCE_S))
+                new = self.enterContext(socket.create_connection(("127.0.0.1", broker.port), TIMEOUT_S))
                 new.sendall(upgrade("/dear?publish", broker.port))
                 await eventually(lambda: unread_bytes(broker.port, new.getsockname()[1]) and is_in_syscall(broker, "doorbell", EPOLL_WAITS), "no ring")
                 while not select.select([new], [], [], 0)[0]:
@@ -275,7 +194,7 @@ class PausedShard(PausedThreadTestCase):
                     step()
                 await eventually(lambda: "sc-writer" not in names_of_threads(broker).values(), "it does not stop")
             offsets, _ = await drain(witness)
-            self.assertEqual(await asyncio.to_thread(broker.process.wait, PATIENCE_S), 0)
+            self.assertEqual(await asyncio.to_thread(broker.process.wait, TIMEOUT_S), 0)
             self.assertLess(len(offsets), 500)
             self.assertEqual(offsets, list(range(2000, 2000 * len(offsets) + 1, 2000)))
 
@@ -306,7 +225,7 @@ class PausedShard(PausedThreadTestCase):
                 leave(former)
                 await wait_for_metric(broker, "connections_closed_total", lambda closed: closed > before)
                 with paused_thread(broker, "shard-0"):
-                    hasty = self.enterContext(socket.create_connection(("127.0.0.1", broker.port), PATIENCE_S))
+                    hasty = self.enterContext(socket.create_connection(("127.0.0.1", broker.port), TIMEOUT_S))
                     hasty.sendall(upgrade("/r?publish&publisher=p", broker.port))
                     hasty.shutdown(socket.SHUT_WR)
                 with hasty.makefile("rb") as said:
@@ -441,7 +360,7 @@ class PausedWriter(PausedThreadTestCase):
             while len(seen) < 4 or len(set(seen[-4:])) > 1:
                 seen.append((await broker.metrics())[figure])
         for publisher in publishers * count:
-            self.assertIn("ok", json.loads(await asyncio.wait_for(publisher.first(), PATIENCE_S)))
+            self.assertIn("ok", json.loads(await asyncio.wait_for(publisher.first(), TIMEOUT_S)))
         return seen[-1]
 
     async def test_each_publisher_queues_at_most_max_in_flight_frames(self):
@@ -488,7 +407,7 @@ class PausedWriter(PausedThreadTestCase):
                     publisher.send(text.encode())
                     await wait_for_metric(broker, "streamcast_held_bytes" if count else QUEUED_ROWS, lambda found: found > count * len(text))
             for publisher in publishers:
-                self.assertIn("ok", json.loads(await asyncio.wait_for(publisher.first(), PATIENCE_S)))
+                self.assertIn("ok", json.loads(await asyncio.wait_for(publisher.first(), TIMEOUT_S)))
             stamps = sorted([(stamp, name) for name in "rs" for _, stamp, _ in await broker.log_of(name)])
             self.assertEqual("".join(name for _, name in stamps), "rrsrrr")
 
@@ -517,7 +436,7 @@ class PausedWriter(PausedThreadTestCase):
                 await wait_for_metric(broker, QUEUED_ROWS, lambda found: found == 11)
             self.assertEqual((await insert).code, 200)
             for publisher in [elder] + [younger] * 21:
-                self.assertIn("ok", json.loads(await asyncio.wait_for(publisher.first(), PATIENCE_S)))
+                self.assertIn("ok", json.loads(await asyncio.wait_for(publisher.first(), TIMEOUT_S)))
             self.assertEqual(await self.queued(broker, QUEUED_ROWS, "r", row(1), 30), 20)
 
     async def test_backpressured_publishers_are_admitted_in_arrival_order(self):
@@ -530,11 +449,11 @@ class PausedWriter(PausedThreadTestCase):
                     ports = broker.port, publisher.transport.get_extra_info("sockname")[1]
                     await eventually(lambda: not unread_bytes(*ports), "it is not read")
                 await broker.metrics()  # After this round trip the shard has queued the last one.
-            replies = [json.loads(await asyncio.wait_for(publisher.first(), PATIENCE_S)) for publisher in publishers]
+            replies = [json.loads(await asyncio.wait_for(publisher.first(), TIMEOUT_S)) for publisher in publishers]
             self.assertEqual(replies, [{"ok": [offset]} for offset in range(1, 41)])
 
     async def test_shutdown_waiting_for_the_writer_is_not_ready_and_acknowledges_queued_rows(self):
-        async with Broker(stream("r", A), args=TWO_CORES, stop_timeout_s=4 * PATIENCE_S) as broker:
+        async with Broker(stream("r", A), args=TWO_CORES, stop_timeout_s=4 * TIMEOUT_S) as broker:
             call = await self.ready_caller(broker)
             publisher, _ = await broker.attach("r", "?publish")
             with paused_thread(broker, "sc-writer"):
@@ -543,7 +462,7 @@ class PausedWriter(PausedThreadTestCase):
                 self.assertEqual((call("GET", "/readyz"), call("GET", "/healthz")), (503, 200))
                 await eventually(lambda: refuses(broker), "it still listens")
             self.assertEqual(json.loads(await publisher.first()), {"ok": [1]})
-            self.assertEqual(await asyncio.to_thread(broker.process.wait, PATIENCE_S), 0)
+            self.assertEqual(await asyncio.to_thread(broker.process.wait, TIMEOUT_S), 0)
 
     async def test_shutdown_that_times_out_on_the_writer_exits_with_1_and_logs_why(self):
         async with Broker(stream("r", A), args=TWO_CORES, stop_timeout_s=1) as broker:
@@ -551,19 +470,19 @@ class PausedWriter(PausedThreadTestCase):
             with paused_thread(broker, "sc-writer"):
                 await self.stop_with_queued_row(broker, publisher)
                 await eventually(lambda: has_ended(broker), "it does not end")
-            self.assertEqual(await asyncio.to_thread(broker.process.wait, PATIENCE_S), 1)
+            self.assertEqual(await asyncio.to_thread(broker.process.wait, TIMEOUT_S), 1)
             self.assertIn("the writer did not commit what was queued", broker.log_path.read_text())
             with self.assertRaises(Closed):
                 await publisher.first()
 
     async def test_second_signal_does_not_wait_for_the_writer(self):
-        async with Broker(stream("r", A), args=TWO_CORES, stop_timeout_s=4 * PATIENCE_S) as broker:
+        async with Broker(stream("r", A), args=TWO_CORES, stop_timeout_s=4 * TIMEOUT_S) as broker:
             publisher, _ = await broker.attach("r", "?publish")
             with paused_thread(broker, "sc-writer"):
                 await self.stop_with_queued_row(broker, publisher)
                 # Signals in quick succession count as one, so keep sending.
                 await eventually(lambda: os.kill(broker.process.pid, signal.SIGTERM) or has_ended(broker), "it does not end")
-            self.assertEqual(await asyncio.to_thread(broker.process.wait, PATIENCE_S), 128 + signal.SIGTERM)
+            self.assertEqual(await asyncio.to_thread(broker.process.wait, TIMEOUT_S), 128 + signal.SIGTERM)
 
     async def test_queued_frames_are_group_committed_as_configured(self):
         for declared, settings, commits in ({}, {}, 1), ({"group_commit": False}, {}, 10), ({}, {"group_rows": 2}, 5):
@@ -581,7 +500,3 @@ class PausedWriter(PausedThreadTestCase):
         publisher.send(row(1).encode())
         await wait_for_metric(broker, QUEUED_ROWS, bool)
         broker.signal(signal.SIGTERM)
-
-
-if __name__ == "__main__":
-    unittest.main()

@@ -8,8 +8,17 @@ from contextlib import ExitStack, closing
 from http.client import HTTPConnection
 from pathlib import Path
 
-from broker import PATIENCE_S, A, Broker, eventually, stream
-from test_late_shard import PRESIZED_ARENAS, EPOLL_WAITS, PausedThreadTestCase, paused_thread, is_in_syscall, names_of_threads, thread_of, unread_bytes
+from support.broker import TIMEOUT_S, A, Broker, eventually, stream
+from support.paused_threads import (
+    EPOLL_WAITS,
+    PRESIZED_ARENAS,
+    PausedThreadTestCase,
+    is_in_syscall,
+    names_of_threads,
+    paused_thread,
+    thread_of,
+    unread_bytes,
+)
 
 #: System call number of futex.
 FUTEX = {"x86_64": ("202",), "aarch64": ("98",)}
@@ -37,7 +46,7 @@ class ShutdownWithPausedHttpThread(PausedThreadTestCase):
     async def test_requests_received_while_the_http_thread_was_paused_are_answered(self):
         """Covers an established connection and ones handed over by a shard. Runs on one core, where HTTP is not deprioritized."""
         async with Broker(stream("r", A), args=["--cores", str(min(os.sched_getaffinity(0)))]) as broker:
-            kept, *_ = callers = [HTTPConnection("127.0.0.1", broker.port, timeout=PATIENCE_S) for _ in range(9)]
+            kept, *_ = callers = [HTTPConnection("127.0.0.1", broker.port, timeout=TIMEOUT_S) for _ in range(9)]
             kept.request("GET", "/healthz")
             kept.getresponse().read()
             with paused_thread(broker, "http") as step:
@@ -58,7 +67,7 @@ class ShutdownRaces(PausedThreadTestCase):
         """The HTTP thread gets half a second for this. Runs on one core, where HTTP is not deprioritized."""
         async with Broker(stream("r", A), args=["--cores", str(min(os.sched_getaffinity(0)))], prefix=PRESIZED_ARENAS) as broker:
             await self.ready_caller(broker)
-            kept = self.enterContext(closing(HTTPConnection("127.0.0.1", broker.port, timeout=PATIENCE_S)))
+            kept = self.enterContext(closing(HTTPConnection("127.0.0.1", broker.port, timeout=TIMEOUT_S)))
             kept.request("GET", "/healthz")
             kept.getresponse().read()
             with paused_thread(broker, "http") as step:
@@ -74,10 +83,10 @@ class ShutdownRaces(PausedThreadTestCase):
             self.assertEqual(kept.getresponse().status, 200)
 
     async def test_unfinished_cleanup_of_a_deleted_stream_is_not_a_shutdown_error(self):
-        async with Broker(stream("r", A), prefix=PRESIZED_ARENAS, stop_timeout_s=PATIENCE_S) as broker:
+        async with Broker(stream("r", A), prefix=PRESIZED_ARENAS, stop_timeout_s=TIMEOUT_S) as broker:
             call, writer = await self.ready_caller(broker), thread_of(broker, "sc-writer")
             self.assertEqual(call("POST", "/v1/streams", name="s"), 201)
-            deleter = self.enterContext(closing(HTTPConnection("127.0.0.1", broker.port, timeout=PATIENCE_S)))
+            deleter = self.enterContext(closing(HTTPConnection("127.0.0.1", broker.port, timeout=TIMEOUT_S)))
             with ExitStack() as http:
                 with paused_thread(broker, "sc-writer"):
                     deleter.request("DELETE", "/v1/streams/s")

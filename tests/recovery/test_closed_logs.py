@@ -3,11 +3,10 @@
 import json
 import shutil
 import sqlite3
-import unittest
 
-from broker import A, Broker, Case, http, rows, stream
-from test_loss import flushed
-from test_places import WIDER, expire_retention_grace, publishing, schema_file
+from recovery.test_data_loss import flushed
+from support.broker import A, AsyncTestCase, Broker, http, rows, stream
+from support.table_fixtures import WIDER, expire_retention_grace, publishing, schema_file
 
 
 def columns(**properties: dict) -> dict:
@@ -37,7 +36,7 @@ async def snapshot(broker: Broker, *filters: tuple, **as_of: int) -> list[int]:
         return (await taken.scan(filters=filters).read_all())["litelink_offset"].to_pylist()
 
 
-class ClosedLogs(Case):
+class ClosedLogs(AsyncTestCase):
     async def test_retention_removes_a_prefix_of_a_closed_log(self):
         async with publishing() as broker:
             await in_files(broker, rows(1, 2))
@@ -116,7 +115,7 @@ class ClosedLogs(Case):
             self.assertEqual([await snapshot(broker, term) for term in (("i", "<", 0), ("f", "<=", -1.5))], [[2], [3]])
 
 
-class ColumnBounds(Case):
+class ColumnBounds(AsyncTestCase):
     async def test_truncated_bounds_do_not_prune_files_with_long_values(self):
         from pyiceberg.expressions import EqualTo
 
@@ -128,7 +127,3 @@ class ColumnBounds(Case):
             for name, values in ("s", texts), ("b", blobs):
                 for value in values:
                     self.assertEqual(published.scan(EqualTo(name, value)).to_arrow()[name].to_pylist(), [value])
-
-
-if __name__ == "__main__":
-    unittest.main()

@@ -9,12 +9,11 @@ import shutil
 import signal
 import sqlite3
 import subprocess
-import unittest
 from contextlib import closing, suppress
 
-from broker import ADAPTER, PATIENCE_S, A, Broker, Case, Closed, StartFailed, eventually, http, row, rows, stream
-from test_commands import declare
-from test_places import WIDER, schema_file
+from support.broker import ADAPTER, TIMEOUT_S, A, AsyncTestCase, Broker, Closed, StartFailed, eventually, http, row, rows, stream
+from support.cli_case import declare
+from support.table_fixtures import WIDER, schema_file
 
 FENCE = 1 << 40
 
@@ -53,7 +52,7 @@ async def kept(broker: Broker) -> list:
     return [(offset, found["id"]) for offset, _, found in await broker.log_of("r")]
 
 
-class DataLoss(Case):
+class DataLoss(AsyncTestCase):
     async def test_stream_created_in_lost_commits_is_reported(self):
         async with Broker(stream("r", A)) as broker:
             await broker.stop()
@@ -190,7 +189,7 @@ class DataLoss(Case):
                         await broker.publish("r", rows(4, 300))
                         os.truncate(broker.root / name, 0)
                     # Each pause between commits starts a checkpoint, unless one is still running.
-                    async with asyncio.timeout(PATIENCE_S):
+                    async with asyncio.timeout(TIMEOUT_S):
                         while broker.process.poll() is None:
                             with suppress(Closed, OSError):
                                 await broker.publish("r", row(304))
@@ -300,7 +299,7 @@ class DataLoss(Case):
                 await broker.publish("r", rows(1, 3))
                 await erase(broker, 2)
                 self.assertFalse(await purged(broker, 8))
-            self.assertTrue(await purged(broker, PATIENCE_S))
+            self.assertTrue(await purged(broker, TIMEOUT_S))
 
     async def test_erasure_is_rejected_while_the_metadata_of_earlier_logs_is_missing(self):
         async with cleaning_often() as broker:
@@ -446,7 +445,3 @@ class DataLoss(Case):
                 await broker.start()
             broker.config["streams"][-1]["published"] = f"file://{broker.home}/tables"
             await broker.start()
-
-
-if __name__ == "__main__":
-    unittest.main()

@@ -4,9 +4,9 @@ import json
 import shutil
 from pathlib import Path
 
-from broker import A, Broker, Case, eventually, http, row, rows, stream
-from stored import execute
-from test_places import WIDER, expire_retention_grace, edit_stream_metadata, has_any, schema_file
+from support.broker import A, AsyncTestCase, Broker, eventually, http, row, rows, stream
+from support.stored import execute
+from support.table_fixtures import WIDER, edit_stream_metadata, expire_retention_grace, has_any, schema_file
 
 
 def move_and_link(broker: Broker) -> None:
@@ -39,7 +39,7 @@ def published(broker: Broker) -> list[int]:
     return sorted(found)
 
 
-class MovedDataRoot(Case):
+class MovedDataRoot(AsyncTestCase):
     async def with_rows(self) -> Broker:
         """Returns a stopped broker with three rows in the table of `r`, and `r` removed from its configuration."""
         broker = await self.enterAsyncContext(Broker(stream("r", A)))

@@ -1,71 +1,36 @@
 """Table locations: unmounted disks, overlapping directories, claims, and takeover by another data root."""
 
 import asyncio
-import fnmatch
-import json
 import os
 import re
 import shutil
 import signal
 import subprocess
-import unittest
-from contextlib import contextmanager
 from pathlib import Path
 
-from broker import ADAPTER, A, Broker, Case, StartFailed, eventually, http, row, rows, stream
-from disks import unmounted
-
-WIDER = {**A, "properties": A["properties"] | {"venue": {"type": ["string", "null"]}}}
-FAST_MAINTENANCE = dict.fromkeys(("seal_every", "publish_every", "flush_every", "compact_every", "clean_every"), 0.1)
-
-
-def publishing() -> Broker:
-    """Returns a broker whose stream `r` publishes its tables to `<home>/tables`."""
-    broker = Broker(stream("r", A))
-    broker.config["streams"][0]["published"] = f"file://{broker.home}/tables"
-    return broker
+from support.broker import ADAPTER, A, AsyncTestCase, Broker, StartFailed, eventually, http, row, rows, stream
+from support.disks import unmounted
+from support.table_fixtures import (
+    FAST_MAINTENANCE,
+    WIDER,
+    edit_stream_metadata,
+    expire_retention_grace,
+    has_any,
+    ids,
+    publishing,
+    schema_file,
+)
 
 
 def on(root: Path, *args) -> subprocess.CompletedProcess:
     return subprocess.run([str(ADAPTER.program()), *map(str, args), "--root", root], capture_output=True, text=True, timeout=60)
 
 
-def schema_file(broker: Broker, schema: dict) -> str:
-    (broker.home / "schema.json").write_text(json.dumps(schema))
-    return str(broker.home / "schema.json")
-
-
-@contextmanager
-def edit_stream_metadata(root: Path):
-    """Yields the current stream metadata of `r` and writes any changes back."""
-    versions = root / "r/r.metadata"
-    current = versions / (versions / "version-hint.text").read_text()
-    document = json.loads(current.read_text())
-    yield document
-    current.write_text(json.dumps(document))
-
-
-def expire_retention_grace(root: Path) -> None:
-    with edit_stream_metadata(root) as document:
-        document["pending"]["at"] -= 3_700_000_000
-
-
 def files(broker: Broker) -> list[Path]:
     return sorted(path for path in (broker.home / "tables").rglob("*") if path.is_file())
 
 
-def has_any(broker: Broker, pattern: str) -> bool:
-    """Returns whether a name under the data root matches. Also true if a directory vanishes mid-walk, since it may have moved."""
-    gone: list[OSError] = []
-    found = any(fnmatch.filter(directories + names, pattern) for _, directories, names in os.walk(broker.root, onerror=gone.append))
-    return found or bool(gone)
-
-
-async def ids(broker: Broker) -> list[int]:
-    return [found["id"] for _, _, found in await broker.log_of("r")]
-
-
-class UnmountedTableDirectory(Case):
+class UnmountedTableDirectory(AsyncTestCase):
     async def test_rows_stay_in_the_journal_until_the_directory_is_mounted(self):
         broker = publishing()
         broker.config["maintenance"] = FAST_MAINTENANCE
@@ -139,7 +104,7 @@ class UnmountedTableDirectory(Case):
                 self.assertIn("is missing; mount it", on(broker.root, "flush", "r").stderr)
 
 
-class TableDirectoryConflicts(Case):
+class TableDirectoryConflicts(AsyncTestCase):
     async def test_deleting_a_stream_keeps_other_streams_tables_under_its_name(self):
         broker = Broker(stream("r", A))
         broker.config["streams"][0]["published"] = f"file://{broker.root}/tables"
@@ -296,7 +261,7 @@ class TableDirectoryConflicts(Case):
             self.assertIn("Permission denied", said)
 
 
-class TableTakeover(Case):
+class TableTakeover(AsyncTestCase):
     def restore(self, broker: Broker) -> None:
         done = on(broker.home / "new", "restore", "r", "--published", f"file://{broker.root}")
         self.assertEqual(done.returncode, 0, done.stderr)
@@ -416,7 +381,7 @@ class TableTakeover(Case):
             self.assertFalse((broker.home / "tables/r/r").exists())
 
 
-class TableLocationClaim(Case):
+class TableLocationClaim(AsyncTestCase):
     async def deleted(self, broker: Broker) -> None:
         declared, broker.config["streams"] = broker.config["streams"], []
         await broker.start()
@@ -483,7 +448,7 @@ class TableLocationClaim(Case):
                     self.assertEqual([path.name[:9] for path in files(broker)], [".deleted-"], "its tombstone, and no more")
 
 
-class IgnoredRegistry(Case):
+class IgnoredRegistry(AsyncTestCase):
     async def test_startup_warns_when_an_existing_registry_is_not_enabled(self):
         async with Broker(stream("r", A), registry={}) as broker:
             await broker.stop()
@@ -504,7 +469,7 @@ async def stale_backup(broker):
     return backup
 
 
-class RejectedStartup(Case):
+class RejectedStartup(AsyncTestCase):
     async def test_rejected_startup_migrates_and_records_nothing(self):
         before = [stream("first", A), stream("second", A)]
         async with Broker(*before) as broker:
@@ -560,7 +525,3 @@ class RejectedStartup(Case):
             with self.assertRaisesRegex(StartFailed, "by `restore`"):
                 await broker.start()
             self.assertNotIn("no rows", broker.tool("streams"))
-
-
-if __name__ == "__main__":
-    unittest.main()

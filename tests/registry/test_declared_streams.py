@@ -4,13 +4,12 @@ import asyncio
 import json
 import re
 import shutil
-import unittest
 
-from broker import A, PATIENCE_S, Broker, StartFailed, eventually, http, row, stream
-from disks import unmounted
-from stored import execute
-from test_commands import CliTestCase, wait_for_operations, declare, lines
-from test_places import WIDER, ids, publishing, schema_file
+from support.broker import TIMEOUT_S, A, Broker, StartFailed, eventually, http, row, stream
+from support.cli_case import CliTestCase, declare, lines, wait_for_operations
+from support.disks import unmounted
+from support.stored import execute
+from support.table_fixtures import WIDER, ids, publishing, schema_file
 
 GUARD = {f"registry.history_guards.r.{key}": value for key, value in (("stream_id", "x"), ("known_offset", 1), ("known_row.id", 0))}
 
@@ -284,7 +283,7 @@ class DeclaredStreams(CliTestCase):
                 (broker.home / "away").rename(broker.root / "r")
                 broker.adapter.settings = GUARD
                 await broker.start()
-                async with asyncio.timeout(PATIENCE_S):
+                async with asyncio.timeout(TIMEOUT_S):
                     while "is guarded by now" not in broker.log_path.read_text():
                         await asyncio.sleep(0.05)
                 self.assertEqual(json.loads((broker.root / "r/r.metadata.json").read_text())["sealed_logs"], [])
@@ -379,7 +378,7 @@ class DeclaredStreams(CliTestCase):
             shutil.copytree(broker.root, broker.home / "backup")
             await broker.start()
             await http(broker.port, "DELETE", by_id)
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 while json.loads((await http(broker.port, "GET", by_id)).text)["error"]["details"]["state"] != "deleted":
                     await asyncio.sleep(0.05)
             await broker.stop()
@@ -463,7 +462,3 @@ class DeclaredStreams(CliTestCase):
             answer = await http(broker.port, "POST", "/v1/streams", body=body)
             self.assertEqual((answer.code, "a key twice" in answer.text), (400, True))
             self.assertEqual(json.loads((await http(broker.port, "GET", "/v1/streams")).text)["streams"], [])
-
-
-if __name__ == "__main__":
-    unittest.main()

@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import json
 import time
-import unittest
 import uuid
 from collections import Counter
 from http.client import HTTPConnection
@@ -12,10 +11,10 @@ from http.client import HTTPConnection
 import streamcast
 from websockets.asyncio.client import ClientConnection
 
-from broker import A, PATIENCE_S, TWO_CORES, Broker, Closed, eventually, row, soon
-from test_commands import CliTestCase
-from test_late_shard import PRESIZED_ARENAS, paused_thread
-from test_places import WIDER, schema_file
+from support.broker import TIMEOUT_S, TWO_CORES, A, Broker, Closed, eventually, row, with_timeout
+from support.cli_case import CliTestCase
+from support.paused_threads import PRESIZED_ARENAS, paused_thread
+from support.table_fixtures import WIDER, schema_file
 
 STREAM = "/control/v1/streams/r"
 
@@ -27,7 +26,7 @@ class StreamStateTransitions(CliTestCase):
         await super().asyncSetUp()
         self.broker = await self.enterAsyncContext(Broker(args=TWO_CORES, registry={}, prefix=PRESIZED_ARENAS))
         await self.remote(self.broker, "create", "r", "--schema", schema_file(self.broker, A), "--exactly-once")
-        self.api = self.enterContext(contextlib.closing(HTTPConnection("127.0.0.1", self.broker.port, timeout=PATIENCE_S)))
+        self.api = self.enterContext(contextlib.closing(HTTPConnection("127.0.0.1", self.broker.port, timeout=TIMEOUT_S)))
 
     def view(self) -> dict:
         self.api.request("GET", STREAM)
@@ -41,7 +40,7 @@ class StreamStateTransitions(CliTestCase):
             self.assertEqual(answer.status, 202, answer.read())
 
     def wait_for_state(self, state: str, is_pending: bool = False) -> None:
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + TIMEOUT_S
         while ((view := self.view())["observed"]["state"], bool(view["pending"])) != (state, is_pending):
             self.assertLess(time.monotonic(), deadline, f"it is not {state}: {view}")
             time.sleep(0.01)
@@ -60,7 +59,7 @@ class StreamStateTransitions(CliTestCase):
                 self.wait_for_state(meanwhile, is_pending=True)
                 for query in "?publish", "":
                     with self.assertRaises(Closed) as end:
-                        async with asyncio.timeout(PATIENCE_S):
+                        async with asyncio.timeout(TIMEOUT_S):
                             # The state changes to stopping just before connections are rejected.
                             while True:
                                 (await self.broker.attach("r", query))[0].close()
@@ -89,8 +88,8 @@ class StreamStateTransitions(CliTestCase):
             async def passes(number: int) -> None:
                 async with stores[0].transaction() as tx:
                     await outbox.send(json.loads(row(number)), tx=tx)
-                await outbox.flush(PATIENCE_S)
-                offset, _, value, _ = await soon(inbox.recv())
+                await outbox.flush(TIMEOUT_S)
+                offset, _, value, _ = await with_timeout(inbox.recv())
                 self.assertEqual((offset, value["id"]), (number, number))
                 await inbox.commit()
 
@@ -103,7 +102,3 @@ class StreamStateTransitions(CliTestCase):
                 second = asyncio.create_task(passes(2))
                 await eventually(lambda: min(connections.values()) >= 3, "they have not come a third time")
             await second
-
-
-if __name__ == "__main__":
-    unittest.main()

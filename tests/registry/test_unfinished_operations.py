@@ -4,14 +4,13 @@ import json
 import re
 import signal
 import sqlite3
-import unittest
 from contextlib import closing
 
-from broker import A, Broker, eventually, http, row, stream
-from disks import locked, unmounted
-from stored import properties, query
-from test_commands import CliTestCase, wait_for_operations, revise
-from test_places import schema_file
+from support.broker import A, Broker, eventually, http, row, stream
+from support.cli_case import CliTestCase, revise, wait_for_operations
+from support.disks import locked, unmounted
+from support.stored import properties, query
+from support.table_fixtures import schema_file
 
 
 class UnfinishedOperations(CliTestCase):
@@ -96,7 +95,3 @@ class UnfinishedOperations(CliTestCase):
             await broker.restart()
             answer = await http(broker.port, "GET", f"/control/v1/operations/{operation}")
             self.assertIn('"succeeded"', answer.text)
-
-
-if __name__ == "__main__":
-    unittest.main()

@@ -12,9 +12,9 @@ import unittest
 from pathlib import Path
 from urllib.parse import quote
 
-from broker import A, TWO_CORES, Broker, Case, row, soon, stream
-from certificates import certificate
-from test_late_shard import thread_of
+from support.broker import TWO_CORES, A, AsyncTestCase, Broker, row, stream, with_timeout
+from support.certificates import certificate
+from support.paused_threads import thread_of
 
 SUBSCRIBERS = {"few": 4, "many": 164}
 ROWS = 9
@@ -27,7 +27,7 @@ def where(*names: str) -> str:
     return "?where=" + quote(json.dumps({"name": names}))
 
 
-class AllocationsPerRow(Case):
+class AllocationsPerRow(AsyncTestCase):
     @classmethod
     def setUpClass(cls):
         cls.home = Path(cls.enterClassContext(tempfile.TemporaryDirectory()))
@@ -42,14 +42,14 @@ class AllocationsPerRow(Case):
     async def median_allocations_per_row(self, broker: Broker, name: str, query, headers, tls) -> int:
         """Returns the median allocations per row, which excludes buffer growth and periodic tasks."""
         attaching = (broker.attach(name, query(number), headers=headers, tls=tls) for number in range(SUBSCRIBERS[name]))
-        peers = [peer for peer, _ in await soon(asyncio.gather(*attaching))]
+        peers = [peer for peer, _ in await with_timeout(asyncio.gather(*attaching))]
         publisher, _ = await broker.attach(name, "?publish", tls=tls)
         shard, found, frames = thread_of(broker, "shard-0"), [], []
         for number in range(ROWS):
             before = self.allocations_of(shard)
             publisher.send(row(number, "x").encode())
-            self.assertIn(b'"ok"', await soon(publisher.first()))
-            frames += [await soon(peer.first()) for peer in peers]
+            self.assertIn(b'"ok"', await with_timeout(publisher.first()))
+            frames += [await with_timeout(peer.first()) for peer in peers]
             found.append(self.allocations_of(shard) - before)
         self.assertGreater(sum(found), 0, "nothing is counted")
         self.assertEqual(any(not frame.endswith(b'"x"}]') for frame in frames), headers is COMPRESSED)
@@ -77,7 +77,3 @@ class AllocationsPerRow(Case):
     async def test_tls_adds_one_allocation_per_record(self):
         cert, key = certificate(self.home, "server")
         await self.check(tls=ssl.create_default_context(cafile=cert), args=["--tls-cert", cert, "--tls-key", key], for_each=1)
-
-
-if __name__ == "__main__":
-    unittest.main()

@@ -3,14 +3,13 @@
 import asyncio
 import json
 import re
-import unittest
 import urllib.parse
 import urllib.request
 from pathlib import Path
 
 import pyarrow.ipc
 
-from broker import PATIENCE_S, Broker, Case, Closed, http, stream
+from support.broker import TIMEOUT_S, AsyncTestCase, Broker, Closed, http, stream
 
 NUMBER = {"type": ["integer", "null"]}
 MEBIBYTE = {"type": ["string", "null"], "contentEncoding": "base64", "format": f"bytes{1 << 20}"}
@@ -32,7 +31,7 @@ async def post(broker: Broker, path: str, **body):
     return await http(broker.port, "POST", f"/v1/streams{path}", body=json.dumps(body).encode())
 
 
-class AmplificationLimits(Case):
+class AmplificationLimits(AsyncTestCase):
     async def test_nulls_in_a_fixed_width_list_count_at_full_width(self):
         async with Broker(stream("r", of(l={"type": ["array", "null"], "items": MEBIBYTE}))) as broker:
             few, more = await broker.publish("r", *(json.dumps({"l": [None] * count}) for count in (15, 17)))
@@ -44,7 +43,7 @@ class AmplificationLimits(Case):
             accept = {"Accept": "application/vnd.apache.arrow.stream"}
             for query in "", "?limit=20":
                 request = urllib.request.Request(f"http://127.0.0.1:{broker.port}/v1/streams/r/entries{query}", headers=accept)
-                with urllib.request.urlopen(request, timeout=PATIENCE_S) as answer:
+                with urllib.request.urlopen(request, timeout=TIMEOUT_S) as answer:
                     found = [batch[0].to_pylist() for batch in pyarrow.ipc.open_stream(answer.read())]
                 self.assertEqual(found, [[*range(1, 9)], [*range(9, 17)], [*range(17, 21)]])
 
@@ -82,7 +81,3 @@ class AmplificationLimits(Case):
             await post(broker, "", name="r", validator="entry.s.matches(entry.s)")
             codes = [(await post(broker, "/r/entries", entries=[{"s": "a" * length}])).code for length in (512, 513)]
             self.assertEqual(codes, [200, 422])
-
-
-if __name__ == "__main__":
-    unittest.main()

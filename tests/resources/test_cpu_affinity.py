@@ -8,13 +8,12 @@ import time
 import unittest
 from pathlib import Path
 
-from broker import A, PATIENCE_S, TWO_CORES, Broker, StartFailed, eventually, row, rows, soon, stream
-from faults import injecting
 from harness.server import OWN_ADAPTER, Adapter, Server
-from test_backlog import WIDE, StalledSubscriber
-from test_causes import wait_for_metric
-from test_commands import CliTestCase
-from test_late_shard import paused_thread, thread_of
+from support.broker import TIMEOUT_S, TWO_CORES, A, Broker, StartFailed, eventually, row, rows, stream, wait_for_metric, with_timeout
+from support.cli_case import CliTestCase
+from support.faults import injecting
+from support.paused_threads import paused_thread, thread_of
+from support.slow_subscribers import WIDE, StalledSubscriber
 
 ALLOWED = sorted(os.sched_getaffinity(0))
 
@@ -73,7 +72,7 @@ class CpuAffinityAndShardMetrics(CliTestCase):
         beside = ["sh", "-c", f'taskset -c {second} sh -c "while kill -0 $$; do :; done" & exec "$@"', "sh"]
         async with Broker(stream("r", A), prefix=beside, args=["--cores", f"{first},{second}"]) as broker:
             await broker.publish("r", rows(0, 1))
-            writer, deadline = thread_of(broker, "sc-writer"), time.monotonic() + PATIENCE_S
+            writer, deadline = thread_of(broker, "sc-writer"), time.monotonic() + TIMEOUT_S
             while os.getpriority(os.PRIO_PROCESS, writer) != -10:
                 self.assertLess(time.monotonic(), deadline, "it stays where it is")
                 await broker.publish("r", rows(0, 1))
@@ -95,9 +94,9 @@ class CpuAffinityAndShardMetrics(CliTestCase):
             await broker.ready()
             with paused_thread(broker, "sc-writer"):
                 for name in "typed", "any":
-                    subscriber, _ = await soon(broker.attach(name))
-                    self.assertIn("ok", (await soon(broker.publish(name, row(7))))[0])
-                    self.assertEqual(json.loads(await soon(subscriber.first()))[2]["id"], 7)
+                    subscriber, _ = await with_timeout(broker.attach(name))
+                    self.assertIn("ok", (await with_timeout(broker.publish(name, row(7))))[0])
+                    self.assertEqual(json.loads(await with_timeout(subscriber.first()))[2]["id"], 7)
 
     async def test_subscribers_with_the_same_filter_share_a_feed(self):
         async with Broker(stream("r", A), args=TWO_CORES) as broker:
@@ -121,11 +120,7 @@ class CpuAffinityAndShardMetrics(CliTestCase):
             await wait_for_metric(broker, "streamcast_demoted_subscribers_total{", bool)
             await wait_for_metric(broker, 'streamcast_feed_max_lag_frames{shard="0"}', lambda found: 10_000 < found <= 20_000)
             console, _ = await broker.attach("_console")
-            samples = [json.loads(await soon(console.first()))[2] for _ in range(3)]
+            samples = [json.loads(await with_timeout(console.first()))[2] for _ in range(3)]
             self.assertGreater(samples[-1]["streams"][0]["lag_frames"], 10_000)
             peer.abort()
             await wait_for_metric(broker, 'streamcast_feed_max_lag_frames{shard="0"}', lambda found: found == 0)
-
-
-if __name__ == "__main__":
-    unittest.main()

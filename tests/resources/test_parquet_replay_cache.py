@@ -4,10 +4,9 @@ import asyncio
 import contextlib
 import json
 import os
-import unittest
 from pathlib import Path
 
-from broker import A, PATIENCE_S, Broker, Case, eventually, http, row, rows, stream
+from support.broker import TIMEOUT_S, A, AsyncTestCase, Broker, eventually, http, row, rows, stream
 
 WIDE_ROWS, WIDTH, REPLAYS = 40, 900_000, 40
 
@@ -43,7 +42,7 @@ async def page(broker: Broker, first: int, limit: int) -> list[int]:
     return [entry["offset"] for entry in json.loads(answer.text)["entries"]]
 
 
-class ParquetReplayCache(Case):
+class ParquetReplayCache(AsyncTestCase):
     async def test_wide_rows_among_narrow_ones_are_not_cached_per_replay(self):
         """The decode batch size assumes rows of average width, so one batch can be very large."""
         async with Broker(stream("r", A)) as broker:
@@ -55,7 +54,7 @@ class ParquetReplayCache(Case):
             broker.tool("flush", "r", "--config", str(one_file))
             await broker.start()
             before = broker.resident_bytes()
-            async with asyncio.timeout(4 * PATIENCE_S):
+            async with asyncio.timeout(4 * TIMEOUT_S):
                 for _ in range(REPLAYS):
                     peer, _ = await broker.attach("r", "?offset=1", receive_buffer=4096)
                     await peer.first()
@@ -126,7 +125,7 @@ class ParquetReplayCache(Case):
             await flush(broker)
             for erased in (0, 1):
                 await http(broker.port, "POST", "/v1/streams/r/erasures", body=b'{"where":{"id":%d}}' % erased)
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 peer, _ = await broker.attach("r", "?offset=2")
                 self.assertEqual(json.loads(await peer.first())[0], 100_002)
 
@@ -142,7 +141,3 @@ class ParquetReplayCache(Case):
                 await eventually(lambda: not (broker.root / "r").exists() and not any(broker.root.glob(".deleted/*")), "remains")
                 self.assertEqual(open_parquet(broker), 0)
                 await http(broker.port, "POST", "/v1/streams", body=b'{"name":"r"}')
-
-
-if __name__ == "__main__":
-    unittest.main()

@@ -10,11 +10,11 @@ import unittest
 from pathlib import Path
 from unittest import mock
 
-from broker import A, ADAPTER, PATIENCE_S, TWO_CORES, Broker, Case, StartFailed, eventually, http, rows, stream
-from test_commands import declare
-from test_late_shard import names_of_threads
-from test_places import FAST_MAINTENANCE
-from test_unwritable import create
+from support.broker import ADAPTER, TIMEOUT_S, TWO_CORES, A, AsyncTestCase, Broker, StartFailed, eventually, http, rows, stream
+from support.cli_case import declare
+from support.disk_faults import create
+from support.paused_threads import names_of_threads
+from support.table_fixtures import FAST_MAINTENANCE
 
 # A user id with no other processes.
 USER = 2_000_000 + os.getpid()
@@ -47,7 +47,7 @@ def arenas(broker: Broker) -> int:
 
 
 @unittest.skipUnless(resource.getrlimit(resource.RLIMIT_AS)[0] == resource.RLIM_INFINITY, "needs `ulimit -v unlimited`")
-class MallocArenas(Case):
+class MallocArenas(AsyncTestCase):
     async def counted(self, *prefix: str) -> tuple[int, int]:
         """Returns the thread and arena counts of a broker with the maximum number of reader threads."""
         prefix = ("env", "-u", "MALLOC_ARENA_MAX", "-u", "GLIBC_TUNABLES", *prefix)
@@ -74,7 +74,7 @@ class MallocArenas(Case):
         self.assertLessEqual((await self.counted("prlimit", f"--as={32 * ARENA_BYTES}"))[1], 8 + 3)
 
 
-class ThreadLimit(Case):
+class ThreadLimit(AsyncTestCase):
     async def start_with_fewest_threads(self) -> Broker:
         """Raises the thread limit until a broker starts, and returns it. All earlier attempts must fail cleanly."""
         for most in range(1, 40):
@@ -109,7 +109,7 @@ class ThreadLimit(Case):
         ):
             with self.subTest(words[0]):
                 line = ["prlimit", f"--nproc={most}", *ALONE, ADAPTER.program(), *words]
-                ended = subprocess.run(line, input="", capture_output=True, text=True, timeout=PATIENCE_S)
+                ended = subprocess.run(line, input="", capture_output=True, text=True, timeout=TIMEOUT_S)
                 self.assertRegex(ended.stderr, r"\Aerror: a thread cannot start: .*raise the limit on processes.*\n\Z")
                 self.assertEqual(ended.returncode, 1)
 
@@ -152,11 +152,11 @@ class ThreadLimit(Case):
         self.assertEqual((await declare(broker, "x", A)).code, 202)
         serve = [ADAPTER.program(), "remote", "--broker", f"http://127.0.0.1:{broker.port}", "--wait", "0", "serve", "x"]
         # Retry: the HTTP worker thread may have exited in between, or the declaration may still be pending.
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + TIMEOUT_S
         while True:
             await http(broker.port, "GET", "/control/v1/streams/x")
             limit(broker, len(names_of_threads(broker)) + room)
-            if subprocess.run(serve, capture_output=True, timeout=PATIENCE_S).returncode == 0:
+            if subprocess.run(serve, capture_output=True, timeout=TIMEOUT_S).returncode == 0:
                 break
             self.assertLess(time.monotonic(), deadline, said())
             limit(broker)

@@ -7,14 +7,14 @@ import tempfile
 from contextlib import closing
 from pathlib import Path
 
-import crafted
-import s3
-from api import Api
-from disks import locked, unmounted
-from served import EAGER, LakeBroker, offsets_of, until
-from test_copies import BucketPrefixMixin, document
-from test_mover import s3_env, s3_head
-from test_older import STALE_ROOT_ERROR, CommandCase, publish_and_back_up, call, command, delete, restore_backup, undeclare
+from restore.test_metadata_replica import BucketPrefixMixin, document
+from support import malformed_files as crafted
+from support import s3
+from support.batch_api_client import Api
+from support.disks import locked, unmounted
+from support.lake_broker import EAGER, LakeBroker, offsets_of, until
+from support.lake_case import s3_env, s3_head
+from support.lake_commands import STALE_ROOT_ERROR, CommandCase, call, command, delete, publish_and_back_up, restore_backup, undeclare
 
 HINT = "t.metadata/version-hint.text"
 

@@ -10,8 +10,10 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
-from served import BINARY, PATIENCE, LakeBroker, until
-from test_older import CommandCase, delete, undeclare
+from support.broker import TIMEOUT_S
+from support.lake_broker import LakeBroker, until
+from support.lake_commands import CommandCase, delete, undeclare, writing_to
+from support.settings import BINARY
 
 
 def waits_for(process: subprocess.Popen, lock: Path) -> bool:
@@ -19,19 +21,6 @@ def waits_for(process: subprocess.Popen, lock: Path) -> bool:
     with suppress(OSError):
         return any(fd.readlink() == lock and fd.lstat().st_mode & stat.S_IWUSR for fd in Path(f"/proc/{process.pid}/fd").iterdir())
     return False
-
-
-def writing_to(pipe: Path):
-    """Waits until the FIFO has a reader, then opens it for writing."""
-    opened = []
-
-    def is_read() -> bool:
-        with suppress(OSError):
-            opened.append(os.open(pipe, os.O_WRONLY | os.O_NONBLOCK))
-        return bool(opened)
-
-    until(is_read, f"nobody reads {pipe}")
-    return os.fdopen(opened[0], "w")
 
 
 class TombstoneTests(CommandCase):
@@ -98,6 +87,6 @@ class TombstoneTests(CommandCase):
                 restore = self.enterContext(subprocess.Popen(words, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL))
                 until(lambda: restore.poll() is not None or waits_for(restore, claim), "the restore neither ends nor waits")
             deleted.result()
-        is_restored = restore.wait(PATIENCE) == 0
+        is_restored = restore.wait(TIMEOUT_S) == 0
         there = [any(claim.parent.glob(name)) for name in (".claim", ".documents-*", "t/metadata")]
         self.assertEqual(there, [is_restored] * 3)

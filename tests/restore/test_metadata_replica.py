@@ -5,16 +5,16 @@ import json
 import re
 import shutil
 import tempfile
-import unittest
 from contextlib import closing
 from pathlib import Path
 
 import streamcast
-from api import Api
-from every_reader import TableReaderMixin
-from served import LakeBroker, offsets_of, until
-from test_mover import SharedBucketMixin, s3_env, s3_head
-from test_older import STALE_ROOT_ERROR, CommandCase, publish_and_back_up, call, command, restore_backup, log_ending_commands
+
+from support.batch_api_client import Api
+from support.lake_broker import LakeBroker, offsets_of, until
+from support.lake_case import SharedBucketMixin, s3_env, s3_head
+from support.lake_commands import STALE_ROOT_ERROR, CommandCase, call, command, log_ending_commands, publish_and_back_up, restore_backup
+from support.table_reader_mixin import TableReaderMixin
 
 
 def document(broker: LakeBroker) -> dict:
@@ -315,7 +315,3 @@ class DiskMetadataReplicaTests(MetadataReplicaMixin, TableReaderMixin, CommandCa
             broker.stop()
             shutil.copytree(self.tables, broker.home / "copy")
             self.assert_refused(broker, *restore, f"file://{broker.home}/copy", root=new, why=f"{self.tables}/t/t")
-
-
-if __name__ == "__main__":
-    unittest.main()

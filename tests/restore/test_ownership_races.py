@@ -6,10 +6,10 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
-import s3
-from served import LakeBroker, until
-from test_mover import SharedBucketMixin, s3_env, s3_head
-from test_older import CommandCase, call, command, delete, undeclare, log_ending_commands
+from support import s3
+from support.lake_broker import LakeBroker, until
+from support.lake_case import SharedBucketMixin, s3_env, s3_head
+from support.lake_commands import CommandCase, call, command, delete, log_ending_commands, undeclare
 
 TABLE_VERSION, HINT = r"/metadata/\d+.*json$", "/t.metadata/version-hint.text$"
 

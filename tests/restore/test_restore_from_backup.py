@@ -4,66 +4,27 @@ import json
 import re
 import shutil
 import sqlite3
-import subprocess
 import tempfile
-import unittest
 from contextlib import closing
 from pathlib import Path
 
-import s3
-from api import Api
-from served import BINARY, PATIENCE, LakeBroker, offsets_of, until
-from test_mover import AsyncCase, SharedBucketMixin, s3_env, s3_head
-
-STALE_ROOT_ERROR = "put back from an older copy"
-
-
-def command(broker: LakeBroker, *words, root=None) -> subprocess.CompletedProcess:
-    words = BINARY, *words, "--config", broker.config, "--root", root or broker.root
-    return subprocess.run(words, capture_output=True, text=True, env=broker.env, timeout=PATIENCE)
-
-
-def killed_at(broker: LakeBroker, step: str, *words, root=None) -> None:
-    """Runs a command and kills it at the failpoint `step`. A trial run, which is rolled back, finds the failpoint's number."""
-    env = broker.env
-    with tempfile.TemporaryDirectory() as before:
-        shutil.copytree(broker.home, before, dirs_exist_ok=True)
-        broker.env = env | {"STREAMCAST_STEPS": "print"}
-        number = re.search(rf"step (\d+): {step}", command(broker, *words, root=root).stderr)[1]
-        shutil.rmtree(broker.home)
-        shutil.copytree(before, broker.home)
-    broker.env = env | {"STREAMCAST_STEPS": number}
-    assert command(broker, *words, root=root).returncode == -9
-    broker.env = env
-
-
-def log_ending_commands(broker: LakeBroker) -> dict[str, tuple]:
-    wider = broker.home / "wider.json"
-    columns = {"id": {"type": "integer"}} | {name: {"type": ["string", "null"]} for name in ("note", "more")}
-    wider.write_text(json.dumps({"type": "object", "required": ["id"], "properties": columns}))
-    return {"migrate": ("migrate", "t", "--schema", wider), "retire": ("retire", "t")}
-
-
-async def publish_and_back_up(broker: LakeBroker) -> None:
-    await broker.publish(0, 3)
-    broker.stop()
-    shutil.copytree(broker.root, broker.home / "backup")
-
-
-def restore_backup(broker: LakeBroker) -> None:
-    shutil.rmtree(broker.root)
-    (broker.home / "backup").rename(broker.root)
-
-
-def undeclare(broker: LakeBroker) -> None:
-    broker.config.write_text(broker.config.read_text().partition("[[stream]]")[0])
-
-
-def delete(broker: LakeBroker, stream: str) -> None:
-    """Deletes a stream and waits until the deletion is complete."""
-    with closing(Api(broker.port)) as api:
-        gone = api.call("DELETE", f"/v1/streams/{stream}", None, {}).json["id"]
-        until(lambda: api.get(f"/v1/streams/{gone}").json["error"].get("details", {}).get("state") == "deleted", "it is not deleted")
+from support import s3
+from support.broker import TIMEOUT_S
+from support.lake_broker import LakeBroker, offsets_of, until
+from support.lake_case import AsyncCase, SharedBucketMixin, s3_env, s3_head
+from support.lake_commands import (
+    STALE_ROOT_ERROR,
+    CommandCase,
+    call,
+    command,
+    delete,
+    is_purged,
+    killed_at,
+    log_ending_commands,
+    publish_and_back_up,
+    restore_backup,
+    undeclare,
+)
 
 
 async def recreate_stream_and_restore_backup(broker: LakeBroker) -> None:
@@ -79,16 +40,6 @@ async def recreate_stream_and_restore_backup(broker: LakeBroker) -> None:
     await broker.publish(100, 3)
     broker.stop()
     restore_backup(broker)
-
-
-def call(broker: LakeBroker, method: str, path: str, body: dict | None) -> int:
-    with closing(Api(broker.port)) as api:
-        return api.call(method, path, body, {}).status
-
-
-def is_purged(broker: LakeBroker) -> bool:
-    with closing(Api(broker.port)) as api:
-        return bool(api.get("/v1/streams/t/erasures").json["erasures"][0]["purgedAt"])
 
 
 class SwappedStreamDirectoryTests(AsyncCase):
@@ -122,52 +73,6 @@ class SwappedStreamDirectoryTests(AsyncCase):
         (broker.home / "schema").write_text('{"properties":{"id":{"type":"integer"},"x":{"type":["string","null"]}},"required":["id"]}')
         self.assertEqual(broker.remote("migrate", "s", "--schema", broker.home / "schema"), 0)
         self.assert_fails_with(broker, broker.home / "earlier", "serve")
-
-
-class CommandCase(AsyncCase):
-    """Base class with assertions on the outcome of offline commands."""
-
-    def assert_succeeds(self, broker: LakeBroker, *words, **how) -> None:
-        done = command(broker, *words, **how)
-        self.assertEqual(done.returncode, 0, done.stderr)
-
-    def assert_refused(self, broker: LakeBroker, *words, why: str = STALE_ROOT_ERROR, **how) -> None:
-        done = command(broker, *words, **how)
-        self.assertTrue(done.returncode != 0 and why in done.stderr, (words, done))
-
-    async def assert_former_owner_is_fenced(self, former: LakeBroker, published: str, listed, new_owner: LakeBroker, is_recreated: bool) -> None:
-        """Has `new_owner` restore and delete the stream while `former` is unreachable, then asserts that `former` does not change the files
-        at the table location, which `listed()` returns.
-        """
-        new_owner.stop()
-        shutil.rmtree(new_owner.root)
-        undeclare(new_owner)
-        with former.unreachable(former.root / "t/t.metadata"):
-            self.assert_succeeds(new_owner, "restore", "t", "--published", published)
-            new_owner.start()
-            delete(new_owner, "t")
-            new_owner.stop()
-            self.assertEqual([Path(name).name[:9] for name in listed()], [".deleted-"])
-            if is_recreated:
-                new_owner.config.write_text(new_owner.config.read_text() + "".join(former.config.read_text().partition("[[stream]]")[1:]))
-                new_owner.start()
-                await new_owner.publish(100, 1)
-                new_owner.stop()
-            left = listed()
-        why = "another stream of the same name" if is_recreated else "was deleted by the data root"
-        await former.publish(0, 3)
-        until(lambda: why in former.log(), "nothing is refused")
-        former.stop()
-        if not is_recreated:
-            # Give journal.ends a new inode, so that the data root looks copied and startup checks the table location.
-            ends = former.root / "journal.ends"
-            shutil.move(shutil.copy(ends, former.home), ends)
-            former.start()
-            self.assertNotIn("cannot be asked", former.log())
-            await former.publish(3, 3)
-            former.stop()
-            self.assert_refused(former, "flush", "t", why=why)
-        self.assertEqual(listed(), left)
 
 
 class DiskBackupTests(CommandCase):
@@ -526,7 +431,7 @@ class BucketBackupTests(SharedBucketMixin, CommandCase):
             await broker.publish(3, 1)
             until(lambda: broker.metrics()["streamcast_stream_sealed_end_offset"] == 5, "the row is not sealed")
             broker.process.terminate()
-            broker.process.wait(2 * PATIENCE)
+            broker.process.wait(2 * TIMEOUT_S)
             self.assertIn(STALE_ROOT_ERROR, broker.log())
             self.assertEqual(self.hint("late"), hint)
 
@@ -563,7 +468,7 @@ class BucketBackupTests(SharedBucketMixin, CommandCase):
             proxy.heal()
             self.assertEqual(call(broker, "PUT", "/v1/streams/t/retention", {"maxAgeS": 1}), 503)
             broker.process.terminate()
-            broker.process.wait(2 * PATIENCE)
+            broker.process.wait(2 * TIMEOUT_S)
             self.assertIn(STALE_ROOT_ERROR, broker.log())
             self.assertEqual((self.hint("erased"), self.hint("erased", "holes.json"), self.store.keys("tables", "erased/")), before)
 
@@ -594,7 +499,3 @@ class BucketBackupTests(SharedBucketMixin, CommandCase):
             self.assert_refused(broker, *restore, root=other.root, why="that the journal does not have")
             theirs.unlink()
             self.assert_succeeds(broker, *restore, root=broker.home / "new")
-
-
-if __name__ == "__main__":
-    unittest.main()

@@ -5,24 +5,31 @@ import re
 import shutil
 import sqlite3
 import tempfile
-import unittest
 from contextlib import closing
 from pathlib import Path
 
-import s3
-from disks import unmounted
-from served import EAGER, PATIENCE, LakeBroker, failing, offsets_of, received, until
-from test_copies import document
-from test_mover import AsyncCase, SharedBucketMixin, s3_env, s3_head
-from test_older import STALE_ROOT_ERROR, publish_and_back_up, call, command, killed_at, restore_backup, log_ending_commands
-
-SEAL_ONLY = "flush_every_s = 0.2, seal_every_s = 0.05, publish_every_s = 3600"
+from restore.test_metadata_replica import document
+from support import s3
+from support.broker import TIMEOUT_S
+from support.disks import unmounted
+from support.lake_broker import EAGER, LakeBroker, failing, offsets_of, received, until
+from support.lake_case import AsyncCase, SharedBucketMixin, s3_env, s3_head
+from support.lake_commands import (
+    SEAL_ONLY,
+    STALE_ROOT_ERROR,
+    call,
+    command,
+    killed_at,
+    log_ending_commands,
+    publish_and_back_up,
+    restore_backup,
+)
 
 
 def end(broker: LakeBroker) -> None:
     """Terminates the broker and ignores its exit status, since publishing may fail."""
     broker.process.terminate()
-    broker.process.wait(2 * PATIENCE)
+    broker.process.wait(2 * TIMEOUT_S)
 
 
 async def seal_row_after_backup(broker: LakeBroker) -> None:
@@ -401,7 +408,3 @@ class FormerOwnerTests(AsyncCase):
             until(lambda: not due.exists(), "no pass has begun")
             broker.stop()
             self.assertNotIn("purging failed", broker.log())
-
-
-if __name__ == "__main__":
-    unittest.main()

@@ -1,57 +1,49 @@
-#!/usr/bin/env python3
-"""5,000 idle and 1,000 active connections on one broker with two shards.
+"""5,000 idle and 1,000 active connections on a broker with two shards.
 
-    ./run.py [--idle 5000] [--active 1000] [--rows 200]
-
-Every active subscriber gets every row in order, the idle ones stay and get theirs, connections are spread evenly,
-and what they took is given back. Figures are printed; what is asserted is counts and memory, never time.
+Every subscriber must get its rows in order, connections must be balanced across shards, and their file descriptors must
+be released. The test asserts on counts and memory, never on time.
 """
 
-import argparse
 import asyncio
 import json
 import resource
-import sys
 import time
-from pathlib import Path
 
-HERE = Path(__file__).resolve().parent
-sys.path.insert(0, str(HERE.parent / "support"))
-sys.dont_write_bytecode = True
+import pytest
 
-from broker import PATIENCE_S, A, Broker, http, row, stream  # noqa: E402
+from support.broker import TIMEOUT_S, A, Broker, http, row, stream
 
-MAX_RATIO = 1.2  # most connections of a shard to fewest
-MAX_IDLE_BYTES = 8192  # resident memory of an idle subscriber; the aim is half of it
+IDLE, ACTIVE, ROWS = 5_000, 1_000, 200
+MAX_RATIO = 1.2  # connections on the fullest shard divided by those on the emptiest
+MAX_IDLE_BYTES = 8192  # resident memory of an idle subscriber; the target is half of this
 
 
-class Scale:
-    def __init__(self, args):
-        self.args = args
-        self.wrong: list[str] = []
-        self.checks = 0
+class ConnectionLoad:
+    """Opens the connections and collects the failed checks."""
+
+    def __init__(self):
+        self.failures: list[str] = []
 
     def check(self, holds: bool, text: str) -> None:
-        self.checks += 1
         if not holds:
-            self.wrong.append(text)
+            self.failures.append(text)
         print(("ok   " if holds else "FAIL ") + text, flush=True)
 
     async def attach(self, broker: Broker, name: str, count: int) -> list:
-        """Subscribers, opened as fast as this side can."""
-        gate, began = asyncio.Semaphore(64), time.monotonic()
+        """Opens `count` subscribers, 64 at a time."""
+        limiter, began = asyncio.Semaphore(64), time.monotonic()
 
         async def one():
-            async with gate:
+            async with limiter:
                 return (await broker.attach(name))[0]
 
         peers = await asyncio.gather(*(one() for _ in range(count)))
         print(f"     {count} connections in {time.monotonic() - began:.1f} s")
         return peers
 
-    async def spread(self, broker: Broker, want: int) -> None:
-        # A shard tells its figure at the end of the turn in which it has greeted.
-        deadline = time.monotonic() + PATIENCE_S
+    async def check_balance(self, broker: Broker, want: int) -> None:
+        # A shard updates its gauge at the end of the loop iteration in which it sent the greeting.
+        deadline = time.monotonic() + TIMEOUT_S
         while True:
             found = {k: v for k, v in (await broker.metrics()).items() if k.startswith("streamcast_connections{")}
             if sum(found.values()) >= want or time.monotonic() > deadline:
@@ -64,8 +56,8 @@ class Scale:
         self.check(ratio < MAX_RATIO, f"most to fewest connections of a shard: {ratio:.3f}")
 
     async def deliver(self, broker: Broker, peers: list) -> None:
-        """Rows to all active subscribers at 50 a second."""
-        rows, began = self.args.rows, time.monotonic()
+        """Publishes 50 rows a second and checks that every active subscriber receives them."""
+        rows, began = ROWS, time.monotonic()
 
         async def read(peer) -> bool:
             seen: list[int] = []
@@ -87,7 +79,7 @@ class Scale:
         publisher.close()
 
     async def run(self) -> None:
-        idle, active = self.args.idle, self.args.active
+        idle, active = IDLE, ACTIVE
         # All cores run a shard; the writer shares the last one.
         cores = ("--cores", "0-1", "--writer-core", "1", "--background-cores", "1")
         async with Broker(stream("idle", A), stream("busy", A), args=cores) as broker:
@@ -96,10 +88,10 @@ class Scale:
             files, memory = broker.open_files(), broker.resident_bytes()
             print(f"     {memory / 1e6:.1f} MB resident without connections")
             busy = await self.attach(broker, "busy", active)
-            await self.spread(broker, active)
+            await self.check_balance(broker, active)
             before = broker.resident_bytes()
             quiet = await self.attach(broker, "idle", idle)
-            await self.spread(broker, active + idle)
+            await self.check_balance(broker, active + idle)
             each = (broker.resident_bytes() - before) / idle
             self.check(each < MAX_IDLE_BYTES, f"{each:.0f} bytes resident for an idle subscriber")
             await self.deliver(broker, busy)
@@ -117,24 +109,14 @@ class Scale:
                 await asyncio.sleep(0.1)
             self.check(broker.open_files() <= files + 2, f"{broker.open_files()} descriptors open, {files} at first")
             print(f"     {broker.resident_bytes() / 1e6:.1f} MB resident after all have gone")
-            self.check(await broker.stop() == 0, "stops in order")
+            self.check(await broker.stop() == 0, "stops cleanly")
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--idle", type=int, default=5000)
-    parser.add_argument("--active", type=int, default=1000)
-    parser.add_argument("--rows", type=int, default=200)
-    args = parser.parse_args()
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+@pytest.mark.exclusive
+def test_thousands_of_connections():
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    if hard < args.idle + args.active + 500:
-        sys.exit(f"{hard} descriptors are too few; raise the hard limit (ulimit -Hn)")
-    scale = Scale(args)
-    asyncio.run(scale.run())
-    print(f"{scale.checks - len(scale.wrong)} passed, {len(scale.wrong)} failed")
-    sys.exit(1 if scale.wrong else 0)
-
-
-if __name__ == "__main__":
-    main()
+    assert hard >= IDLE + ACTIVE + 500, f"{hard} file descriptors are too few; raise the hard limit (ulimit -Hn)"
+    load = ConnectionLoad()
+    asyncio.run(load.run())
+    assert load.failures == []

@@ -14,7 +14,7 @@ import uuid
 
 import websockets
 
-from broker import A, ADAPTER, PATIENCE_S, Broker, Case, eventually, http, metrics, stream
+from support.broker import ADAPTER, TIMEOUT_S, A, AsyncTestCase, Broker, eventually, http, metrics, stream
 
 PASSWORD = "correct-horse-battery"
 WRONG = "wrong-horse-battery"
@@ -58,7 +58,7 @@ def upgrade(target: str, fields: dict | list = (), body: bytes = b"") -> bytes:
 
 
 async def answers(
-    port: int, sent: bytes, within: float = PATIENCE_S, quiet: float = 0.3, until: bytes = b"", reached: asyncio.Event | None = None, **how
+    port: int, sent: bytes, within: float = TIMEOUT_S, quiet: float = 0.3, until: bytes = b"", reached: asyncio.Event | None = None, **how
 ) -> bytes:
     """Sends raw bytes and returns the response, read until EOF or until `until` has arrived and the peer is quiet.
 
@@ -93,7 +93,7 @@ def codes(answer: bytes) -> list[int]:
     return [1013 if re.match(rb"101 [^\x80-\xff]*\r\n\r\n\x88[\x00-\x7d]\x03\xf5", part) else int(part[:3]) for part in parts]
 
 
-class AuthTestCase(Case):
+class AuthTestCase(AsyncTestCase):
     """Starts a broker with a policy: `ann` may read `r`, `ops` may do everything, and `etl` may publish with an API key."""
 
     settings: dict = {}
@@ -152,7 +152,7 @@ class AuthTestCase(Case):
     async def closed(self, socket) -> int:
         try:
             while True:
-                await asyncio.wait_for(socket.recv(), PATIENCE_S)
+                await asyncio.wait_for(socket.recv(), TIMEOUT_S)
         except websockets.exceptions.ConnectionClosed as end:
             return end.rcvd.code
 

@@ -6,7 +6,7 @@ import json
 
 import streamcast
 
-from broker import PATIENCE_S, Broker, row
+from support.broker import TIMEOUT_S, Broker, row
 
 
 @contextlib.asynccontextmanager
@@ -17,7 +17,7 @@ async def retrying_outbox(broker: Broker, headers: dict):
         async with streamcast.outbox(broker.uri("r"), publisher="p", store=store, notice=said.append, additional_headers=headers) as out:
             async with store.transaction() as tx:
                 await out.send(json.loads(row(1)), tx=tx)
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 while not said:
                     # `flush` raises the outbox's fatal error, if there is one.
                     with contextlib.suppress(TimeoutError):

@@ -2,8 +2,8 @@
 
 import json
 
-from broker import http
-from guarded import GREETING, PASSWORD, WRONG, AuthTestCase, answers, basic, codes, greeting, request, upgrade
+from security.auth_fixtures import GREETING, PASSWORD, WRONG, AuthTestCase, answers, basic, codes, greeting, request, upgrade
+from support.broker import http
 
 
 class AuthBypass(AuthTestCase):

@@ -6,9 +6,9 @@ import ssl
 import unittest
 from pathlib import Path
 
-from broker import TWO_CORES, eventually
-from certificates import certificate
-from guarded import REGISTRY, AuthTestCase, answers, basic, codes, upgrade
+from security.auth_fixtures import REGISTRY, AuthTestCase, answers, basic, codes, upgrade
+from support.broker import TWO_CORES, eventually
+from support.certificates import certificate
 
 ALLOWED = sorted(os.sched_getaffinity(0))
 

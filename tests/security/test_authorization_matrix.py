@@ -9,9 +9,9 @@ import json
 import uuid
 from typing import NamedTuple
 
-from broker import A, PATIENCE_S, Conn, http, row
-from guarded import REGISTRY, AuthTestCase, basic, conditions, tool
 from harness.ws import TEXT, frame
+from security.auth_fixtures import REGISTRY, AuthTestCase, basic, conditions, tool
+from support.broker import TIMEOUT_S, A, Conn, http, row
 
 ACTIONS = ["data.read", "data.publish", "stats.read", "control.read", "control.mutate", "control.migrate"]
 METHODS = ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE"]
@@ -133,7 +133,7 @@ class AuthorizationMatrix(AuthTestCase):
 
     async def ended(self, answer: dict):
         if operation := answer.get("operation_id"):
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(TIMEOUT_S):
                 while (found := await self.done("GET", f"/control/v1/operations/{operation}"))["status"] != "succeeded":
                     self.assertNotEqual(found["status"], "failed", found)
                     await asyncio.sleep(0.005)
@@ -170,7 +170,7 @@ class AuthorizationMatrix(AuthTestCase):
         peer = await Conn.open(self.port, path, self.shown[who], early=frame(TEXT, row(2).encode()) if call.changes else b"")
         if peer.refused:
             return peer.refused.code, peer.refused.text
-        await asyncio.wait_for(peer.reader.readuntil(b'{"ok":' if call.changes else b'"stream_id"'), PATIENCE_S)
+        await asyncio.wait_for(peer.reader.readuntil(b'{"ok":' if call.changes else b'"stream_id"'), TIMEOUT_S)
         peer.abort()
         return 101, ""
 

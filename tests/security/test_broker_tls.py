@@ -13,62 +13,25 @@ import unittest
 
 import websockets
 
-from broker import A, ADAPTER, PATIENCE_S, Broker, eventually, metrics, row, rows, soon, stream
-from certificates import certificate, revocation
-from guarded import GREETING, PASSWORD, REGISTRY, AuthTestCase, allow_many_sockets, answers, basic, codes, greeting, request, tool, upgrade
 from harness.ws import CLOSE, TEXT, frame
+from security.auth_fixtures import (
+    GREETING,
+    PASSWORD,
+    REGISTRY,
+    allow_many_sockets,
+    answers,
+    basic,
+    codes,
+    greeting,
+    request,
+    tool,
+    upgrade,
+)
+from security.tls_fixtures import InlineTomlTable, TlsTestCase, trusting
+from support.broker import ADAPTER, TIMEOUT_S, A, Broker, eventually, metrics, row, rows, stream, with_timeout
+from support.certificates import certificate, revocation
 
 ROWS = 30_000
-
-
-def trusting(*certs, own: tuple | None = None) -> ssl.SSLContext:
-    context = ssl.create_default_context()
-    for cert in certs:
-        context.load_verify_locations(cert)
-    context.set_alpn_protocols(["http/1.1", "h2"])
-    if own:
-        context.load_cert_chain(*own)
-    return context
-
-
-class TlsTestCase(AuthTestCase):
-    """Starts a broker with a self-signed certificate."""
-
-    # Kernel TLS mode, set by the kTLS suite.
-    kernel = os.environ.get("TLS_KERNEL", "")
-
-    def more_args(self) -> list[str]:
-        self.cert, self.key_file = certificate(self.broker.home, "server")
-        self.context = trusting(self.cert)
-        if self.kernel:
-            # An emulated machine can take longer than the pong timeout to drain its sockets.
-            self.broker.adapter.settings["keepalive_timeout_s"] = 300
-            self.broker.adapter.settings["tls"] = InlineTomlTable(cert=str(self.cert), key=str(self.key_file), kernel=self.kernel)
-        return ["--tls-cert", str(self.cert), "--tls-key", str(self.key_file)]
-
-    def uri(self, name: str) -> str:
-        return f"wss://localhost:{self.port}/{name}"
-
-    def connect(self, name: str, user: str = "ops", **how):
-        # Relax the client's timeouts so that a stalled machine does not fail the test.
-        patient = {"open_timeout": PATIENCE_S, "ping_interval": None}
-        how = {"ssl": self.context, "additional_headers": basic(user), "max_size": None, "compression": None} | patient | how
-        return websockets.connect(self.uri(name), **how)
-
-    async def secret(self, sent: bytes, **how) -> bytes:
-        return await answers(self.port, sent, ssl=self.context, server_hostname="localhost", **how)
-
-    async def makers(self) -> tuple[int, int]:
-        """Returns the number of connections encrypted by the kernel and by shards."""
-        found = metrics((await self.secret(request("GET", "/metrics", basic("ops")), until=b"streamcast_turns_total")).decode())
-        by = [sum(v for k, v in found.items() if k.startswith(f"streamcast_tls_{maker}_connections{{")) for maker in ("kernel", "shard")]
-        return int(by[0]), int(by[1])
-
-    async def settled(self, expected: tuple[int, int]):
-        deadline = asyncio.get_running_loop().time() + PATIENCE_S
-        while (found := await self.makers()) != expected and asyncio.get_running_loop().time() < deadline:
-            await asyncio.sleep(0.05)
-        self.assertEqual(found, expected)
 
 
 @unittest.skipUnless(shutil.which("openssl"), "makes its certificates with openssl")
@@ -103,7 +66,7 @@ class TlsService(TlsTestCase):
                 await pub.send(rows(start, 1000, "x" * 100))
             for _ in range(ROWS // 1000):
                 self.assertIn("ok", json.loads(await pub.recv()))
-            found = [json.loads(await soon(live.recv())) for _ in range(ROWS)]
+            found = [json.loads(await with_timeout(live.recv())) for _ in range(ROWS)]
             self.assertEqual([offset for offset, _, _ in found], list(range(1, ROWS + 1)))
             self.assertEqual(json.loads(await filtered.recv())[2]["id"], 7)
             await pub.send(b"x" * 5)
@@ -114,7 +77,7 @@ class TlsService(TlsTestCase):
             for expected in range(1, ROWS + 1):
                 if expected % 5000 == 0:
                     await asyncio.sleep(0.3)
-                offset, _, found = json.loads(await soon(slow.recv()))
+                offset, _, found = json.loads(await with_timeout(slow.recv()))
                 self.assertEqual((offset, found["name"]), (expected, "x" * 100))
             await (await slow.ping())
         self.assertEqual((slow.close_code, slow.close_reason), (1000, ""))
@@ -128,7 +91,7 @@ class TlsService(TlsTestCase):
         for byte in frame(TEXT, text):
             writer.write(bytes([byte]))
             await writer.drain()
-        await asyncio.wait_for(reader.readuntil(b'{"ok":[1]}'), PATIENCE_S)
+        await asyncio.wait_for(reader.readuntil(b'{"ok":[1]}'), TIMEOUT_S)
         writer.close()
 
     async def publish_and_end(self, frames: bytes, last: bytes) -> bytes:
@@ -144,7 +107,7 @@ class TlsService(TlsTestCase):
                     return operation()
                 except ssl.SSLWantReadError:
                     writer.write(outgoing.read())
-                    self.assertTrue(incoming.write(await asyncio.wait_for(reader.read(65_536), PATIENCE_S)), "it has ended")
+                    self.assertTrue(incoming.write(await asyncio.wait_for(reader.read(65_536), TIMEOUT_S)), "it has ended")
 
         async def until(end: bytes) -> bytes:
             said = b""
@@ -170,7 +133,7 @@ class TlsService(TlsTestCase):
     async def test_frame_beyond_the_window_is_stored_after_close_notify(self):
         count = 64 + 1
         await self.publish_and_end(b"".join(frame(TEXT, row(i).encode()) for i in range(count)), b"")
-        async with self.connect("r?offset=0") as socket, asyncio.timeout(PATIENCE_S):
+        async with self.connect("r?offset=0") as socket, asyncio.timeout(TIMEOUT_S):
             await socket.recv()
             self.assertEqual([json.loads(await socket.recv())[2]["id"] for _ in range(count)], list(range(count)))
 
@@ -181,7 +144,7 @@ class TlsService(TlsTestCase):
         # The startup probe made one more connection.
         made, counted = 21, 0
         while counted < 21:
-            self.assertLess(made, 21 + 2 * PATIENCE_S, "they are not counted")
+            self.assertLess(made, 21 + 2 * TIMEOUT_S, "they are not counted")
             await asyncio.sleep(0.5)
             found = metrics((await self.secret(request("GET", "/metrics", basic("ops")), until=b"streamcast_turns_total")).decode())
             made, counted = made + 1, sum(v for k, v in found.items() if k.startswith("streamcast_connections_accepted_total{"))
@@ -236,7 +199,7 @@ class TlsService(TlsTestCase):
             await self.reload("policy was read again")
             self.assertEqual((await self.closed(etl), await self.closed(ann)), (4401, 4401))
             await ops.send(row(1))
-            self.assertEqual(json.loads(await asyncio.wait_for(ops.recv(), PATIENCE_S)), {"ok": [1]})
+            self.assertEqual(json.loads(await asyncio.wait_for(ops.recv(), TIMEOUT_S)), {"ok": [1]})
 
     async def test_rejected_client_hello_gets_a_tls_alert(self):
         self.context.set_alpn_protocols(["h2"])
@@ -248,7 +211,7 @@ class TlsService(TlsTestCase):
         for _, writer in peers:
             writer.write(b"\x16\x03\x01\x02\x00\x01\x00")
         self.assertEqual(codes(await self.secret(request("GET", "/healthz"))), [200])
-        ends = await asyncio.wait_for(asyncio.gather(*(reader.read() for reader, _ in peers), return_exceptions=True), PATIENCE_S)
+        ends = await asyncio.wait_for(asyncio.gather(*(reader.read() for reader, _ in peers), return_exceptions=True), TIMEOUT_S)
         self.assertEqual(len(ends), 100)
 
 
@@ -268,7 +231,7 @@ class IdleTlsConnections(TlsTestCase):
         for number in range(920):
             [(reader, writer)] = await self.open_tls_connections(1)
             writer.write(request("GET", "/healthz") if number < 900 else upgrade("/r", basic()))
-            found += codes(await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), PATIENCE_S))
+            found += codes(await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), TIMEOUT_S))
         self.assertEqual(found, [200] * 896 + [503] * 4 + [101] * 20)
 
     async def test_silence_after_the_handshake_hits_the_request_head_timeout(self):
@@ -284,7 +247,7 @@ class IdleTlsConnections(TlsTestCase):
         self.broker.signal(signal.SIGCONT)
         await asyncio.sleep(0.2)
         writer.write(upgrade("/r", basic()))
-        self.assertEqual(codes(await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), PATIENCE_S)), [101])
+        self.assertEqual(codes(await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), TIMEOUT_S)), [101])
 
     async def test_idle_tls_connections_count_toward_max_connections(self):
         self.broker.adapter.settings["max_connections"] = 20
@@ -294,14 +257,14 @@ class IdleTlsConnections(TlsTestCase):
         self.assertFalse((await asyncio.wait([late], timeout=1))[0], "one more than max_connections was let in")
         for _, writer in held:
             writer.transport.abort()
-        await asyncio.wait_for(late, PATIENCE_S)
+        await asyncio.wait_for(late, TIMEOUT_S)
 
     async def test_shutdown_resets_queued_connections_before_the_handshake(self):
         """Clients retry after a reset before the handshake, but not after one that follows it."""
         self.broker.adapter.settings["max_connections"] = 20
         await self.broker.restart()
         await self.open_tls_connections(20)
-        with socket.create_connection(("127.0.0.1", self.port), PATIENCE_S) as late:
+        with socket.create_connection(("127.0.0.1", self.port), TIMEOUT_S) as late:
             self.broker.signal(signal.SIGTERM)
             self.assertRaises(ConnectionResetError, late.recv, 1)
 
@@ -313,7 +276,7 @@ class IdleTlsConnections(TlsTestCase):
             await asyncio.sleep(0.1)
             writer.write(upgrade("/r?publish", {"Authorization": f"Bearer {self.key}"}))
             with contextlib.suppress(EOFError, OSError):
-                await asyncio.wait_for(reader.readuntil(b"\x03\xe9stream stopping"), PATIENCE_S)
+                await asyncio.wait_for(reader.readuntil(b"\x03\xe9stream stopping"), TIMEOUT_S)
                 return
             await self.broker.restart(kill=True)
         self.fail("it was never told")
@@ -332,7 +295,7 @@ class KernelTls(TlsTestCase):
                 await socket.recv()
             await pub.send(rows(0, 1000))
             for socket in (one, two):
-                found = [json.loads(await asyncio.wait_for(socket.recv(), PATIENCE_S))[2]["id"] for _ in range(1000)]
+                found = [json.loads(await asyncio.wait_for(socket.recv(), TIMEOUT_S))[2]["id"] for _ in range(1000)]
                 self.assertEqual(found, list(range(1000)))
             await self.settled((2, 1) if has else (0, 3))
         self.assertEqual((pub.close_code, one.close_code, two.close_code), (1000, 1000, 1000))
@@ -419,7 +382,7 @@ class ShardLimitsOverTls(TlsTestCase):
             await socket.send(text)
             return [json.loads(await socket.recv())["ok"][0] for _ in range(2)]
 
-        offsets = await asyncio.wait_for(asyncio.gather(*map(publish, publishers)), 2 * PATIENCE_S)
+        offsets = await asyncio.wait_for(asyncio.gather(*map(publish, publishers)), 2 * TIMEOUT_S)
         self.assertEqual(sorted(sum(offsets, [])), list(range(1, 41)))
 
     async def test_shed_subscriber_gets_whole_frames_with_or_without_compression(self):
@@ -436,16 +399,9 @@ class ShardLimitsOverTls(TlsTestCase):
             got = []
             with self.assertRaises(websockets.ConnectionClosed) as closed:
                 while True:
-                    got.append(json.loads(await asyncio.wait_for(socket.recv(), PATIENCE_S))[2]["name"])
+                    got.append(json.loads(await asyncio.wait_for(socket.recv(), TIMEOUT_S))[2]["name"])
             self.assertEqual(closed.exception.rcvd.code, 4429)
             self.assertTrue(got and got == names[: len(got)], len(got))
-
-
-class InlineTomlTable(dict):
-    """A dict that formats as a TOML inline table."""
-
-    def __str__(self):
-        return "{ " + ", ".join(f'{key} = "{value}"' for key, value in self.items()) + " }"
 
 
 @unittest.skipUnless(shutil.which("openssl"), "makes its certificates with openssl")
@@ -471,7 +427,7 @@ class ClientCertificates(TlsTestCase):
         for self.context.maximum_version in (ssl.TLSVersion.TLSv1_3, ssl.TLSVersion.TLSv1_2):
             session = None
             for _ in range(2):
-                bare = socket.create_connection(("127.0.0.1", self.port), PATIENCE_S)
+                bare = socket.create_connection(("127.0.0.1", self.port), TIMEOUT_S)
                 with self.context.wrap_socket(bare, server_hostname="localhost", session=session) as peer:
                     peer.sendall(request("GET", "/healthz"))
                     self.assertEqual((codes(peer.recv(4096)), peer.session_reused), ([200], False))
@@ -526,7 +482,7 @@ class UntrustedClientHello(TlsTestCase):
         name = b"\0\0" + sized(sized(b"\0" + sized(b"\x7f" * 16_000)))
         hello = b"\1" + sized(b"\3\3" + bytes(32) + b"\0" + sized(b"\x13\x01") + b"\1\0" + sized(name), 3)
         before = self.broker.log_path.stat().st_size
-        with socket.create_connection(("127.0.0.1", self.port), PATIENCE_S) as peer:
+        with socket.create_connection(("127.0.0.1", self.port), TIMEOUT_S) as peer:
             peer.sendall(b"\x16\3\1" + sized(hello))
             self.assertEqual(peer.recv(1), b"\x15")
         self.assertLess(self.broker.log_path.stat().st_size - before, 10_000)

@@ -6,7 +6,7 @@ import tempfile
 import unittest
 from pathlib import Path
 
-from broker import ADAPTER
+from support.broker import ADAPTER
 
 
 class IneffectiveSettingWarnings(unittest.TestCase):

@@ -14,10 +14,10 @@ from unittest import mock
 
 import websockets
 
-from broker import A, PATIENCE_S, eventually, http
-from certificates import certificate
-from guarded import PASSWORD, REGISTRY, WRONG, AuthTestCase, answers, basic, codes, conditions, request, tool, upgrade
-from outboxes import retrying_outbox
+from security.auth_fixtures import PASSWORD, REGISTRY, WRONG, AuthTestCase, answers, basic, codes, conditions, request, tool, upgrade
+from security.outbox_fixtures import retrying_outbox
+from support.broker import TIMEOUT_S, A, eventually, http
+from support.certificates import certificate
 
 
 class PolicyReload(AuthTestCase):
@@ -69,7 +69,7 @@ class PolicyReload(AuthTestCase):
         there = [asyncio.Event() for _ in asked]
         readers = [asyncio.create_task(answers(self.port, known + sent, until=b"authentication_required", reached=reached))
                    for sent, reached in zip(asked, there)]
-        await asyncio.wait_for(asyncio.gather(*(reached.wait() for reached in there)), PATIENCE_S)
+        await asyncio.wait_for(asyncio.gather(*(reached.wait() for reached in there)), TIMEOUT_S)
         # HTTP is single-threaded, so the reads have been admitted once this later request is answered.
         self.assertEqual((await http(self.port, "GET", "/healthz")).code, 200)
         self.rules.write_text(self.rules.read_text().replace('"data.read" = "r"', '"data.read" = "q"'))
@@ -98,7 +98,7 @@ class PolicyReload(AuthTestCase):
             peer = socket.socket()
             self.addCleanup(peer.close)
             peer.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65_536)
-            peer.settimeout(PATIENCE_S)
+            peer.settimeout(TIMEOUT_S)
             peer.connect(("127.0.0.1", self.port))
             peer.sendall(request("GET", "/v1/streams/big/entries", basic("ops") | {"Accept": form}))
             self.assertTrue(peer.recv(1024).startswith(b"HTTP/1.1 200"))
@@ -138,7 +138,7 @@ class PolicyReload(AuthTestCase):
         await asyncio.sleep(1.2)
         for (reader, writer, last), call in zip(begun, calls):
             writer.write(last)
-            answer = await asyncio.wait_for(reader.readuntil(b"\r\n"), PATIENCE_S)
+            answer = await asyncio.wait_for(reader.readuntil(b"\r\n"), TIMEOUT_S)
             self.assertEqual(answer.split()[1], b"401", (call, answer))
         declared = await http(self.port, "GET", "/control/v1/streams", headers=basic("other"))
         self.assertEqual(json.loads(declared.text)["streams"], [])
@@ -197,7 +197,7 @@ class PolicyReload(AuthTestCase):
         began = time.monotonic()
         found = await asyncio.gather(*(self.codes(upgrade("/r", basic())) for _ in range(200)))
         self.assertEqual(found, [[101]] * 200)
-        self.assertLess(time.monotonic() - began, PATIENCE_S)
+        self.assertLess(time.monotonic() - began, TIMEOUT_S)
 
 
 class JwtAuthentication(AuthTestCase):
@@ -258,7 +258,7 @@ class JwtAuthentication(AuthTestCase):
             self.assertEqual(await self.codes(request("GET", "/v1/streams", token)), [503])
             self.assertEqual(await self.codes(upgrade("/r", self.token(iss="x"))), [401])
             away.rename(keys)
-            await out.flush(PATIENCE_S)
+            await out.flush(TIMEOUT_S)
             self.assertEqual(await out.landed(1), 1)
 
     async def test_shutdown_does_not_wait_for_a_hung_reload(self):
@@ -294,7 +294,7 @@ class JwtAuthentication(AuthTestCase):
                 async with websockets.connect(self.broker.uri("r"), additional_headers=token) as socket:
                     await socket.recv()
                     with self.assertRaises(websockets.exceptions.ConnectionClosed) as end:
-                        await asyncio.wait_for(socket.recv(), life_s + PATIENCE_S)
+                        await asyncio.wait_for(socket.recv(), life_s + TIMEOUT_S)
                 break
             except websockets.exceptions.InvalidStatus as refused:
                 # If the machine stalled, the token expired before it was presented. Retry with a longer lifetime.

@@ -6,8 +6,8 @@ import os
 import subprocess
 from urllib.parse import urlsplit
 
-from broker import A, ADAPTER, PATIENCE_S, http, proxy
-from guarded import PASSWORD, REGISTRY, AuthTestCase, basic, conditions, tool
+from security.auth_fixtures import PASSWORD, REGISTRY, AuthTestCase, basic, conditions, tool
+from support.broker import ADAPTER, TIMEOUT_S, A, http, proxy
 
 STREAM = "/control/v1/streams/absent"
 
@@ -19,7 +19,7 @@ class RemoteWithStreamScopedKey(AuthTestCase):
         return json.loads((await http(self.port, "GET", path, headers=basic("ops"))).text)
 
     async def failed_revision(self) -> int:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while True:
                 view = await self.get(STREAM)
                 if view.get("pending") and (await self.get(f"/control/v1/operations/{view['pending']}"))["status"] == "failed":
@@ -47,7 +47,7 @@ class RemoteWithStreamScopedKey(AuthTestCase):
             again = await http(self.port, "PUT", f"{STREAM}/desired", headers=headers, body=b'{"state":"serving"}')
             self.assertEqual((again.code, command.returncode), (202, None))
             is_repeated = True
-            told, _ = await asyncio.wait_for(command.communicate(), 2 * PATIENCE_S)
+            told, _ = await asyncio.wait_for(command.communicate(), 2 * TIMEOUT_S)
         self.assertNotEqual((await self.get(STREAM))["observed"]["state"], "serving")
         self.assertEqual(command.returncode, 3, told)
 
@@ -69,7 +69,7 @@ class RemoteWithStreamScopedKey(AuthTestCase):
         os.mkfifo(hint)
         tool(*ops, "serve", "ahead", "--wait", 0)
         command = ADAPTER.program(), "remote", "--broker", f"http://127.0.0.1:{self.port}", "serve", "absent", "--wait", "4"
-        done = subprocess.run(command, env=os.environ | {"STREAMCAST_TOKEN": key}, capture_output=True, timeout=2 * PATIENCE_S)
+        done = subprocess.run(command, env=os.environ | {"STREAMCAST_TOKEN": key}, capture_output=True, timeout=2 * TIMEOUT_S)
         self.assertEqual((await self.get(f"/control/v1/operations/{(await self.get(STREAM))['pending']}"))["status"], "accepted")
         self.assertIn(b"still under way", done.stderr)
 
@@ -79,13 +79,13 @@ class RemoteWithStreamScopedKey(AuthTestCase):
         body = json.dumps({"schema": A | {"title": 10**400}, "storage_profile": "local"}).encode()
         declared = await http(self.port, "PUT", STREAM, headers=basic("ops") | conditions(STREAM), body=body)
         self.assertEqual(declared.code, 202)
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(TIMEOUT_S):
             while (await self.get(STREAM))["pending"]:
                 await asyncio.sleep(0.05)
         with self.subTest("a list"):
             self.assertIn("absent", tool("remote", "--broker", f"http://ops:{PASSWORD}@127.0.0.1:{self.port}", "streams"))
         command = ADAPTER.program(), "remote", "--broker", f"http://127.0.0.1:{self.port}", "serve", "absent"
-        done = subprocess.run(command, env=os.environ | {"STREAMCAST_TOKEN": key}, capture_output=True, timeout=2 * PATIENCE_S)
+        done = subprocess.run(command, env=os.environ | {"STREAMCAST_TOKEN": key}, capture_output=True, timeout=2 * TIMEOUT_S)
         await self.failed_revision()
         self.assertEqual(done.returncode, 3, done.stdout)
         # Nested as deeply as a request body allows; the stream list would nest it three levels deeper.

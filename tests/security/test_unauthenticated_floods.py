@@ -7,9 +7,9 @@ import signal
 import time
 from pathlib import Path
 
-from broker import PATIENCE_S, eventually, http
-from guarded import GREETING, AuthTestCase, allow_many_sockets, answers, basic, codes, request, upgrade
-from outboxes import retrying_outbox
+from security.auth_fixtures import GREETING, AuthTestCase, allow_many_sockets, answers, basic, codes, request, upgrade
+from security.outbox_fixtures import retrying_outbox
+from support.broker import TIMEOUT_S, eventually, http
 
 
 class UnauthenticatedFloods(AuthTestCase):
@@ -60,7 +60,7 @@ class UnauthenticatedFloods(AuthTestCase):
             reader, writer = await asyncio.open_connection("127.0.0.1", self.port)
             self.addCleanup(writer.transport.abort)
             writer.write(request("GET", "/healthz"))
-            status = codes(await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), PATIENCE_S))
+            status = codes(await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), TIMEOUT_S))
         self.assertEqual((status, await self.codes(upgrade(f"/r?ticket={ticket}"))), ([503], [1013]))
 
     async def test_oversized_authorization_headers_are_rejected(self):

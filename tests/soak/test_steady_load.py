@@ -1,48 +1,44 @@
-#!/usr/bin/env python3
-"""Steady load for ten minutes: memory, descriptors and feeds stay flat, and nothing is lost on the way.
+"""Ten minutes of steady load: memory, file descriptors and feeds must not grow, and no row may be lost.
 
-    ./run.py [--minutes 10] [--rate 400]
-
-Publishers of every kind, live and filtered subscribers, some that come and go with replays or with ever new filters, some
-that stall until they are dropped. Memory is sampled every few seconds; after a warm-up its trend over the rest has to be level.
+The load has every kind of publisher, live and filtered subscribers, short-lived subscribers with replays or unique
+filters, and subscribers that stall until they are dropped. SOAK_MINUTES sets the duration.
 """
 
-import argparse
 import asyncio
 import json
-import sys
 import time
-from pathlib import Path
 
-HERE = Path(__file__).resolve().parent
-sys.path.insert(0, str(HERE.parent / "support"))
-sys.dont_write_bytecode = True
+import pytest
 
-from broker import A, Broker, Closed, row, rows, stream  # noqa: E402
+from support.broker import A, Broker, Closed, row, rows, stream
+from support.settings import size
 
-WARM_UP = 0.25  # of the whole time
-MAX_GROWTH_BYTES = 12 << 20  # of resident memory, by trend, over the time after the warm-up
+MINUTES = size("SOAK_MINUTES", short=10, full=10)
+ROWS_PER_SECOND = 400  # per publisher
+WARM_UP = 0.25  # fraction of the run that is ignored
+MAX_GROWTH_BYTES = 12 << 20  # growth of resident memory after the warm-up, by linear regression
 
 
-class Soak:
-    def __init__(self, args):
-        self.args = args
+class SteadyLoad:
+    """Generates the load and samples the resource use of the broker."""
+
+    def __init__(self):
         self.stop = asyncio.Event()
         self.memory: list[tuple[float, int]] = []
         self.files: list[int] = []
         self.feeds: list[int] = []
         self.acked = self.read = self.dropped = self.replays = self.filters = 0
-        self.wrong: list[str] = []
+        self.failures: list[str] = []
 
     async def publisher(self, broker: Broker, name: str, query: str, batch: int) -> None:
         peer, hello = await broker.attach(name, query)
-        seq, pause = 1, batch / self.args.rate
+        seq, pause = 1, batch / ROWS_PER_SECOND
         while not self.stop.is_set():
             text = rows(seq, batch, "x" * 400) if batch > 1 else row(seq, "y")
             peer.send((f"[{seq},{text}]" if "publisher" in hello else text).encode())
             reply = json.loads(await peer.first())
             if len(reply.get("ok", ())) != batch:
-                self.wrong.append(f"reply {reply}")
+                self.failures.append(f"reply {reply}")
                 return
             self.acked += batch
             seq += batch
@@ -59,13 +55,13 @@ class Soak:
             for payload in taken:
                 offset = int(payload[1 : payload.index(b",")])
                 if offset != last + 1 and not (gaps and offset > last):
-                    self.wrong.append(f"{name}{query}: {offset} after {last}")
+                    self.failures.append(f"{name}{query}: {offset} after {last}")
                     return
                 last = offset
             self.read += len(taken)
 
-    async def visitor(self, broker: Broker, name: str) -> None:
-        """Replays the last rows, follows for a moment, leaves: politely or not."""
+    async def replaying_subscriber(self, broker: Broker, name: str) -> None:
+        """Repeatedly replays the last 3,000 rows and disconnects, alternating between a close frame and a reset."""
         back = 0
         while not self.stop.is_set():
             first, hello = await broker.attach(name)
@@ -80,8 +76,8 @@ class Soak:
             peer.close() if back % 2 else peer.abort()
             await asyncio.sleep(0.2)
 
-    async def sifter(self, broker: Broker, name: str) -> None:
-        """Takes rows through a filter that nobody has had before, and so from a feed of its own."""
+    async def filtering_subscriber(self, broker: Broker, name: str) -> None:
+        """Repeatedly subscribes with a new filter, which makes the broker create a new feed."""
         while not self.stop.is_set():
             peer, _ = await broker.attach(name, f"?where=%7B%22name%22:[%22y%22,%22{self.filters}%22]%7D")
             await peer.take()
@@ -89,8 +85,8 @@ class Soak:
             peer.close() if self.filters % 2 else peer.abort()
             await asyncio.sleep(0.05)
 
-    async def staller(self, broker: Broker, name: str) -> None:
-        """Never reads; is dropped in the end and comes again."""
+    async def stalled_subscriber(self, broker: Broker, name: str) -> None:
+        """Repeatedly subscribes and stops reading, so that the broker drops it as too slow."""
         while not self.stop.is_set():
             peer, _ = await broker.attach(name, receive_buffer=4096)
             peer.transport.pause_reading()
@@ -127,26 +123,26 @@ class Soak:
                 self.publisher(broker, "once", "?publish&publisher=p", 5),
                 self.publisher(broker, "live", "?publish", 1),
                 self.subscriber(broker, "once"),
-                self.sifter(broker, "live"),
+                self.filtering_subscriber(broker, "live"),
                 self.sampler(broker),
                 *(self.subscriber(broker, "plain") for _ in range(20)),
                 *(self.subscriber(broker, "plain", "?where=%7B%22name%22:%22y%22%7D", gaps=True) for _ in range(20)),
-                *(self.visitor(broker, "plain") for _ in range(4)),
-                *(self.staller(broker, "plain") for _ in range(4)),
+                *(self.replaying_subscriber(broker, "plain") for _ in range(4)),
+                *(self.stalled_subscriber(broker, "plain") for _ in range(4)),
             ]
             tasks = [asyncio.create_task(job) for job in work]
-            done, _ = await asyncio.wait(tasks, timeout=self.args.minutes * 60, return_when=asyncio.FIRST_COMPLETED)
+            done, _ = await asyncio.wait(tasks, timeout=MINUTES * 60, return_when=asyncio.FIRST_COMPLETED)
             for task in done:
-                self.wrong.append(f"ended early: {task.exception()!r}")
+                self.failures.append(f"ended early: {task.exception()!r}")
             self.stop.set()
             await asyncio.sleep(1)
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
             if not broker.alive:
-                self.wrong.append("the broker died: " + broker.tail())
+                self.failures.append("the broker died: " + broker.tail())
 
-    def judge(self) -> int:
+    def verify(self) -> None:
         settled = self.memory[int(len(self.memory) * WARM_UP) :]
         times, sizes = [t for t, _ in settled], [m for _, m in settled]
         mean_t, mean_m = sum(times) / len(times), sum(sizes) / len(sizes)
@@ -156,28 +152,20 @@ class Soak:
         print(f"{self.acked} rows acked, {self.read} read, {self.replays} replays, {self.filters} filters, {self.dropped} drops")
         print(f"memory {min(sizes) / 1e6:.1f} to {max(sizes) / 1e6:.1f} MB, trend {growth / 1e6:+.2f} MB in {times[-1] - times[0]:.0f} s")
         if growth > MAX_GROWTH_BYTES:
-            self.wrong.append(f"memory grew by {growth / 1e6:.1f} MB")
+            self.failures.append(f"memory grew by {growth / 1e6:.1f} MB")
         for what, counts in (("descriptors", self.files), ("feeds", self.feeds)):
-            # A sample has up to some tens of those who have just left. A leak raises the least of a minute, too.
+            # A sample includes some connections that have just closed, so compare the minimum over a minute.
             early, late = min(counts[int(len(counts) * WARM_UP) :][:12]), min(counts[-12:])
             if late > early + 20:
-                self.wrong.append(f"{what} grew: {early} to {late}")
+                self.failures.append(f"{what} grew: {early} to {late}")
         if not all((self.acked, self.read, self.replays, self.filters, self.dropped, max(self.feeds))):
-            self.wrong.append("a part of the load did not come about")
-        for text in self.wrong:
-            print("FAIL", text)
-        print(f"{int(not self.wrong)} passed, {int(bool(self.wrong))} failed")
-        return 1 if self.wrong else 0
+            self.failures.append("part of the load did not run")
+        assert self.failures == []
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--minutes", type=float, default=10)
-    parser.add_argument("--rate", type=float, default=400, help="rows a second of each publisher")
-    soak = Soak(parser.parse_args())
-    asyncio.run(soak.run())
-    sys.exit(soak.judge())
-
-
-if __name__ == "__main__":
-    main()
+@pytest.mark.exclusive
+@pytest.mark.timeout((MINUTES + 5) * 60)
+def test_resource_use_stays_flat():
+    load = SteadyLoad()
+    asyncio.run(load.run())
+    load.verify()

@@ -1,8 +1,8 @@
-"""A broker for a test: a release binary over a directory of its own, with any setting there is.
+"""Starts the release binary in a temporary directory, with any configuration, and talks to it.
 
-The conformance suite speaks to any server through an adapter. These tests are about this one, so they
-start it directly; only the translation of a stream's declaration is the adapter's. To see how the Python
-package fares with a test that needs no settings: BROKER_ADAPTER=tests/conformance/adapter_reference.py.
+Unlike the conformance suite, these tests start the binary directly and use the adapter only to translate stream
+declarations. A test without broker settings can also run against the Python reference server:
+BROKER_ADAPTER=tests/conformance/adapter_reference.py.
 """
 
 import asyncio
@@ -20,48 +20,44 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Awaitable, Callable
 
-TESTS = Path(__file__).resolve().parents[1]
-sys.path[:0] = [str(TESTS / "conformance"), str(TESTS / "crash")]
-sys.dont_write_bytecode = True
-
-from harness.core import http, stream  # noqa: E402
-from harness.schemas import A  # noqa: E402
-from harness.server import Adapter, Server, StartFailed, own_adapter, spawn  # noqa: E402
-from harness.ws import Conn  # noqa: E402
-from peer import Closed, Peer, Refused, parsed  # noqa: E402
+from harness.core import http, stream
+from harness.schemas import A
+from harness.server import Adapter, Server, StartFailed, own_adapter, spawn
+from harness.ws import Conn
+from support.peer import Closed, Peer, Refused, parsed
 
 __all__ = [
-    "A", "PATIENCE_S", "TWO_CORES", "Broker", "Case", "Closed", "Conn", "Peer", "Refused", "StartFailed", "eventually", "http", "metrics", "parsed", "proxy",
-    "row", "rows", "soon", "stream", "tcp_queues",
+    "A", "TIMEOUT_S", "TWO_CORES", "Broker", "AsyncTestCase", "Closed", "Conn", "Peer", "Refused", "StartFailed", "eventually", "http", "metrics", "parsed", "proxy",
+    "row", "rows", "with_timeout", "stream", "tcp_queues",
 ]
 
-#: Ends a wait that is hopeless. A machine may stand still for seconds, of a test, of the broker or of both: nothing is
-#: judged by how soon it comes unless its time is promised, and then with seconds to spare.
-PATIENCE_S = 60
+#: Upper limit for any wait. A loaded machine can stall for seconds, so tests assert on timing only where the
+#: broker guarantees it, and then with a margin of seconds.
+TIMEOUT_S = 60
 
-#: For tests of what one shard does: a larger machine would give the broker several.
+#: Arguments that give the broker exactly one shard, even on a larger machine.
 TWO_CORES = ["--cores", ",".join(map(str, sorted(os.sched_getaffinity(0))[:2]))]
 
 ADAPTER = own_adapter()
 
 
 async def eventually(condition: Callable, what: str):
-    """Waits until a condition holds; its value."""
-    deadline = asyncio.get_running_loop().time() + PATIENCE_S
+    """Polls `condition` until it returns a true value, and returns that. Fails with `what` after TIMEOUT_S."""
+    deadline = asyncio.get_running_loop().time() + TIMEOUT_S
     while not (value := condition()):
-        assert asyncio.get_running_loop().time() < deadline, f"{what} after {PATIENCE_S} s"
+        assert asyncio.get_running_loop().time() < deadline, f"{what} after {TIMEOUT_S} s"
         await asyncio.sleep(0.02)
     return value
 
 
-async def soon(coming: Awaitable):
-    """As `asyncio.wait_for` with PATIENCE_S, without a task: that would cost more than a message does."""
-    async with asyncio.timeout(PATIENCE_S):
-        return await coming
+async def with_timeout(awaitable: Awaitable):
+    """Awaits with the limit TIMEOUT_S. Unlike `asyncio.wait_for`, it creates no task, which is slow per message."""
+    async with asyncio.timeout(TIMEOUT_S):
+        return await awaitable
 
 
-class Case(unittest.IsolatedAsyncioTestCase):
-    """A test with an event loop that is not in debug mode, which would cost more than what is tested."""
+class AsyncTestCase(unittest.IsolatedAsyncioTestCase):
+    """An async test case with asyncio's debug mode turned off, because that mode dominates the run time."""
 
     async def asyncSetUp(self):
         loop = asyncio.get_running_loop()
@@ -70,8 +66,8 @@ class Case(unittest.IsolatedAsyncioTestCase):
         loop.set_exception_handler(lambda *_: None)
 
 
-class Direct(Adapter):
-    """Starts the binary itself, with a configuration that holds more than FILE.json can say."""
+class DirectAdapter(Adapter):
+    """An adapter that runs the binary directly, so that a test can use settings that the adapter's JSON lacks."""
 
     def __init__(self, settings: dict, args: list[str]):
         self.settings, self.args = settings, args
@@ -79,16 +75,16 @@ class Direct(Adapter):
 
 
 class Broker(Server):
-    """`async with Broker(stream("r", A), keepalive_ping_s=1) as broker:`. Keywords are keys of streamcast.toml."""
+    """A broker process: `async with Broker(stream("r", A), keepalive_ping_s=1)`. Keywords are streamcast.toml keys."""
 
     def __init__(self, *streams: dict, root: Path | None = None, prefix=(), args=(), **settings):
         self.home = Path(tempfile.mkdtemp(prefix="broker-"))
-        adapter = Direct(settings, list(args))
+        adapter = DirectAdapter(settings, list(args))
         super().__init__(adapter, root or self.home / "root", {"streams": list(streams)}, list(prefix))
         self.log_path = self.home / "log"
 
-    async def start(self, timeout: float = PATIENCE_S) -> None:
-        """Start and wait until it listens."""
+    async def start(self, timeout: float = TIMEOUT_S) -> None:
+        """Starts the process and waits until it accepts connections."""
         config = self.home / "streamcast.toml"
         other = os.environ.get("BROKER_ADAPTER")
         if other and not self.adapter.settings:
@@ -106,8 +102,8 @@ class Broker(Server):
         deadline = asyncio.get_running_loop().time() + timeout
         while asyncio.get_running_loop().time() < deadline:
             if self.process.poll() is not None:
-                said = self.log_path.read_bytes()[earlier:].decode(errors="replace").strip()
-                raise StartFailed(f"exited {self.process.returncode}: {said}")
+                output = self.log_path.read_bytes()[earlier:].decode(errors="replace").strip()
+                raise StartFailed(f"exited {self.process.returncode}: {output}")
             try:
                 _, writer = await asyncio.open_connection("127.0.0.1", self.port)
             except OSError:
@@ -137,20 +133,18 @@ class Broker(Server):
         await self.start()
 
     def tool(self, *args) -> str:
-        """A command on the root while no broker serves it; what it prints."""
+        """Runs an offline command on the data root and returns its standard output."""
         done = subprocess.run([str(ADAPTER.program()), *args, "--root", str(self.root)], capture_output=True, text=True, timeout=60)
         assert done.returncode == 0, (args, done.stderr)
         return done.stdout
 
-    # -- peers --------------------------------------------------------------
-
-    async def attach(self, name: str, query: str = "", **how) -> tuple[Peer, dict]:
-        """A connection and its greeting. Closed if there was none."""
-        peer = await Peer.open(self.port, f"/{name}{query}", **how)
+    async def attach(self, name: str, query: str = "", **options) -> tuple[Peer, dict]:
+        """Opens a WebSocket connection and returns it with its greeting. Raises Closed if no greeting arrives."""
+        peer = await Peer.open(self.port, f"/{name}{query}", **options)
         return peer, json.loads(await peer.first())
 
     async def publish(self, name: str, *frames: str) -> list[dict]:
-        """Send frames on one connection; their replies."""
+        """Sends the frames on one new connection and returns their replies."""
         peer, _ = await self.attach(name, "?publish")
         replies: list[dict] = []
         for text in frames:
@@ -161,7 +155,7 @@ class Broker(Server):
         return replies
 
     async def log_of(self, name: str) -> list[list]:
-        """Every row of the log, as `[offset, ts, row]`."""
+        """Replays the stream and returns every row as `[offset, ts, row]`."""
         peer, hello = await self.attach(name, "?offset=0")
         start, end = hello["replay"]
         found: list[list] = []
@@ -185,22 +179,22 @@ class Broker(Server):
         self.process.send_signal(number)
 
     def freeze(self) -> None:
-        """Returns when all its threads stand still, until SIGCONT."""
+        """Sends SIGSTOP and waits until the process has stopped. SIGCONT resumes it."""
         self.signal(signal.SIGSTOP)
         os.waitid(os.P_PID, self.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
 
     async def ready(self) -> None:
-        """Waits for the end of its first start. One shard answers before the others have begun, and before `/readyz` says 200."""
+        """Waits until the first startup is complete. One shard can answer before the others have started."""
         await eventually(lambda: "streamcast-uring listens on" in self.log_path.read_text(), "it is not ready")
 
 
 @asynccontextmanager
-async def proxy(broker: Broker, meddle):
-    """An address of `r`. `meddle(bytes, is_answer)` gives what is passed on, or None to cut the connection."""
+async def proxy(broker: Broker, rewrite):
+    """A TCP proxy for stream `r`; yields its URI. `rewrite(data, is_response)` returns the bytes to forward, or None to disconnect."""
 
-    async def carry(reader, writer, is_answer):
+    async def forward(reader, writer, is_response):
         with closing(writer):
-            while (data := await reader.read(1 << 16)) and (data := meddle(data, is_answer)) is not None:
+            while (data := await reader.read(1 << 16)) and (data := rewrite(data, is_response)) is not None:
                 writer.write(data)
 
     async def connect(reader, writer):
@@ -208,7 +202,7 @@ async def proxy(broker: Broker, meddle):
             answers, requests = await asyncio.open_connection("127.0.0.1", broker.port)
         except OSError:
             return writer.close()
-        await asyncio.gather(carry(reader, requests, False), carry(answers, writer, True), return_exceptions=True)
+        await asyncio.gather(forward(reader, requests, False), forward(answers, writer, True), return_exceptions=True)
 
     server = await asyncio.start_server(connect, "127.0.0.1", 0)
     yield f"ws://127.0.0.1:{server.sockets[0].getsockname()[1]}/r"
@@ -219,17 +213,17 @@ LINE = re.compile(r"^(\w+(?:\{[^}]*\})?) (\S+)$", re.MULTILINE)
 
 
 def metrics(text: str) -> dict[str, float]:
-    """Prometheus text as name and labels → value."""
+    """Parses Prometheus text into a map from `name{labels}` to value."""
     return {name: float(value) for name, value in LINE.findall(text)}
 
 
 def tcp_queues() -> dict[tuple[int, int], tuple[int, int]]:
-    """Bytes unsent and unread of every socket of IPv4, by its port and its peer's."""
+    """Send and receive queue sizes in bytes of every IPv4 TCP socket, keyed by (local port, remote port)."""
     found = (line.split() for line in Path("/proc/net/tcp").read_text().splitlines()[1:])
     return {(int(at[1][-4:], 16), int(at[2][-4:], 16)): (int(at[4][:8], 16), int(at[4][9:], 16)) for at in found}
 
 
-#: Long names come again and again.
+#: Cached, because tests encode the same long name for many rows.
 quoted = lru_cache(maxsize=4)(json.dumps)
 
 
@@ -238,6 +232,18 @@ def row(i: int, name: str | None = None) -> str:
 
 
 def rows(start: int, count: int, name: str | None = None) -> str:
-    """One batch frame."""
+    """A batch frame of `count` rows with ids from `start`."""
     text = quoted(name)
     return "[" + ",".join([f'{{"id":{i},"price":{i + 0.5},"name":{text}}}' for i in range(start, start + count)]) + "]"
+
+
+async def wait_for_metric(broker: Broker, name: str, is_it) -> float:
+    """Waits until the sum of the metric series containing `name` satisfies the predicate, and returns that sum."""
+    found = None
+    try:
+        async with asyncio.timeout(TIMEOUT_S):
+            while not is_it(found := sum(value for key, value in (await broker.metrics()).items() if name in key)):
+                await asyncio.sleep(0.05)
+    except TimeoutError:
+        raise AssertionError(f"{name} stays at {found}") from None
+    return found

@@ -1,4 +1,4 @@
-"""Certificates for tests of TLS."""
+"""Creates certificates and revocation lists for TLS tests, using openssl."""
 
 import subprocess
 import tempfile
@@ -6,7 +6,7 @@ from pathlib import Path
 
 
 def certificate(home: Path, name: str, *, is_authority: bool = False, signer: tuple[Path, Path] | None = None) -> tuple[Path, Path]:
-    """A certificate for localhost, self-signed unless there is a `signer`, and its key."""
+    """Returns the paths of a new localhost certificate and its key. It is self-signed unless `signer` is given."""
     cert, key = home / f"{name}.pem", home / f"{name}.key"
     command = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "2"]
     command += ["-subj", f"/CN={name}", "-addext", "subjectAltName=DNS:localhost,IP:127.0.0.1"]
@@ -16,11 +16,11 @@ def certificate(home: Path, name: str, *, is_authority: bool = False, signer: tu
     return cert, key
 
 
-def revocation(signer: tuple[Path, Path], cert: Path, place: str = "") -> str:
-    """The list by which an authority revokes one certificate, as PEM. It may name the `place` where it is published."""
+def revocation(signer: tuple[Path, Path], cert: Path, distribution_point: str = "") -> str:
+    """Returns a PEM CRL in which `signer` revokes `cert`, optionally with an issuing distribution point."""
     config = "[own]\ndatabase = index\ncrlnumber = number\n"
-    if place:
-        config += f"crl_extensions = more\n[more]\nissuingDistributionPoint = critical, fullname:URI:{place}\n"
+    if distribution_point:
+        config += f"crl_extensions = more\n[more]\nissuingDistributionPoint = critical, fullname:URI:{distribution_point}\n"
     with tempfile.TemporaryDirectory() as home:
         for name, text in ("index", ""), ("number", "01"), ("config", config):
             Path(home, name).write_text(text)

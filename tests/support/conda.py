@@ -1,5 +1,7 @@
-"""Programs from conda-forge, fetched when they are first wanted: `python tests/support/conda.py PACKAGE VERSION` prints the
-directory of a package's programs."""
+"""Downloads programs from conda-forge on first use.
+
+`python tests/support/conda.py PACKAGE VERSION` prints the package's `bin` directory.
+"""
 
 import asyncio
 import os
@@ -12,22 +14,22 @@ PROGRAMS = Path(__file__).parents[1] / ".cache"
 
 
 def programs(package: str, version: str) -> Path:
-    """Where the programs of a package are."""
+    """Returns the `bin` directory of a package, installing the package if necessary."""
     home = PROGRAMS / f"{package}-{version}"
     if not home.exists():
-        # A thread, because the caller may have an event loop of its own.
+        # Use a thread, because the caller may already be running an event loop.
         with ThreadPoolExecutor(1) as pool:
             pool.submit(asyncio.run, _fetch(f"{package} =={version}", home)).result()
     return home / "bin"
 
 
-async def _fetch(wanted: str, home: Path) -> None:
+async def _fetch(spec: str, home: Path) -> None:
     import rattler
 
-    records = await rattler.solve(["conda-forge"], [wanted], platforms=[rattler.Platform.current(), "noarch"],
+    records = await rattler.solve(["conda-forge"], [spec], platforms=[rattler.Platform.current(), "noarch"],
                                   virtual_packages=rattler.VirtualPackage.detect())
     PROGRAMS.mkdir(exist_ok=True)
-    # Whole or not at all, also when several test runs want it at once.
+    # Install into a temporary directory and rename it, so that concurrent runs never see a partial installation.
     with tempfile.TemporaryDirectory(dir=PROGRAMS) as scratch:
         await rattler.install(records, target_prefix=f"{scratch}/made")
         try:

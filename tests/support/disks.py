@@ -1,4 +1,4 @@
-"""Small disks, what fills them, and disks that are away."""
+"""Simulates small, full and unmounted disks."""
 
 import contextlib
 import fcntl
@@ -14,22 +14,22 @@ from pathlib import Path
 
 @contextlib.contextmanager
 def small_disk(mebibytes: int):
-    """A directory on an ext4 filesystem of its own (a tmpfs where there are no loop devices). Needs root."""
+    """Yields the mount point of a new ext4 filesystem (tmpfs if there are no loop devices). Skips the test without root."""
     home = Path(tempfile.mkdtemp(prefix="disk-"))
     image, mounted = home / "image", home / "mounted"
     mounted.mkdir()
     image.write_bytes(b"")
     os.truncate(image, mebibytes << 20)
-    ways = (
+    alternatives = (
         [["mkfs.ext4", "-q", "-F", "-m", "0", str(image)], ["mount", "-o", "loop", str(image), str(mounted)]],
         [["mount", "-t", "tmpfs", "-o", f"size={mebibytes}m", "none", str(mounted)]],
     )
-    for commands in ways:
+    for commands in alternatives:
         if all(shutil.which(c[0]) and subprocess.run(c, capture_output=True).returncode == 0 for c in commands):
             break
     else:
         shutil.rmtree(home)
-        raise unittest.SkipTest("no filesystem can be mounted here (root is needed)")
+        raise unittest.SkipTest("cannot mount a filesystem (needs root)")
     try:
         yield mounted
     finally:
@@ -43,11 +43,11 @@ def small_disk(mebibytes: int):
 
 
 def fill(disk: Path, leave: int) -> Path:
-    """A file that takes all free space but `leave` bytes."""
+    """Creates a file that uses all free space except `leave` bytes, and returns its path."""
     ballast = disk / "ballast"
-    room = os.statvfs(disk)
+    stats = os.statvfs(disk)
     with open(ballast, "wb", buffering=0) as out:
-        remaining = room.f_bavail * room.f_frsize - leave
+        remaining = stats.f_bavail * stats.f_frsize - leave
         with contextlib.suppress(OSError):
             while remaining > 0:
                 remaining -= out.write(b"\0" * min(remaining, 65_536))
@@ -56,31 +56,31 @@ def fill(disk: Path, leave: int) -> Path:
 
 
 @contextlib.contextmanager
-def greedy(disk: Path):
-    """Takes what is free on a disk, and what becomes free meanwhile."""
-    is_full, over = threading.Event(), threading.Event()
+def keep_full(disk: Path):
+    """Keeps the disk full: a thread consumes any space that becomes free."""
+    is_full, stop = threading.Event(), threading.Event()
 
-    def take() -> None:
+    def consume() -> None:
         with open(disk / "greedy", "ab", buffering=0) as out:
-            while not over.is_set():
+            while not stop.is_set():
                 try:
                     out.write(bytes(1024))
                 except OSError:
                     is_full.set()
 
-    thread = threading.Thread(target=take)
+    thread = threading.Thread(target=consume)
     thread.start()
     try:
         assert is_full.wait(60), "the disk never filled"
         yield
     finally:
-        over.set()
+        stop.set()
         thread.join()
 
 
 @contextlib.contextmanager
 def locked(versions: Path):
-    """Meanwhile no broker is at work on the documents, or on the table, whose versions are in this directory."""
+    """Holds the commit lock of a table or stream metadata directory, which blocks commits by the broker."""
     with open(versions / ".lock", "a") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         yield
@@ -88,7 +88,10 @@ def locked(versions: Path):
 
 @contextlib.contextmanager
 def unmounted(broker, mount: Path | None = None, *idle: Path):
-    """The directory, or else `tables` in the broker's home, is empty meanwhile and has to stay so. It goes while those in `idle` are locked."""
+    """Replaces `mount` (default: the broker's `tables`) with an empty directory, and asserts that it stays empty.
+
+    The commit locks of the directories in `idle` are held during the swap.
+    """
     mount = mount or broker.home / "tables"
     with contextlib.ExitStack() as locks:
         for versions in idle:
@@ -96,5 +99,5 @@ def unmounted(broker, mount: Path | None = None, *idle: Path):
         disk = mount.rename(broker.home / "disk")
     mount.mkdir()
     yield
-    assert not (made := list(mount.iterdir())), f"made in the mount point: {made}"
+    assert not (made := list(mount.iterdir())), f"created in the mount point: {made}"
     disk.rename(mount)

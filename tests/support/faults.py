@@ -1,4 +1,4 @@
-"""System calls that fail or come late, by strace."""
+"""Makes system calls fail or return late, using strace fault injection."""
 
 import os
 import shutil
@@ -7,12 +7,12 @@ import unittest
 
 
 def injecting(call: str, what: str, path=None) -> list:
-    """Goes before a command to whose system calls of one kind this happens, in the words of strace; with `path`, only to those for it.
+    """Returns a command prefix that applies `-e inject=CALL:WHAT`, limited to calls on `path` if that is given.
 
-    Skips the test where nothing can be traced.
+    Skips the test if strace is missing or may not trace.
     """
     only = ["-P", path] if path else []
     prefix = ["strace", "-D", "-f", "--seccomp-bpf", "-o", os.devnull, *only, "-e", f"trace={call}", "-e", f"inject={call}:{what}"]
     if not shutil.which("strace") or subprocess.run([*prefix, "true"], capture_output=True).returncode:
-        raise unittest.SkipTest("nothing can be traced here")
+        raise unittest.SkipTest("strace is missing or may not trace")
     return prefix

@@ -7,7 +7,6 @@ import re
 import shutil
 import signal
 import subprocess
-import sys
 import tempfile
 import time
 import unittest
@@ -17,21 +16,18 @@ from pathlib import Path
 
 import websockets
 
-REPOSITORY = Path(__file__).resolve().parents[2]
-sys.path += [str(REPOSITORY / "tests" / name) for name in ("conformance", "crash", "support")]
+from harness.server import free_port
+from support.broker import TIMEOUT_S
+from support.disks import locked
+from support.faults import injecting
+from support.peer import Peer, parsed
+from support.settings import BINARY
 
-from disks import locked  # noqa: E402
-from faults import injecting  # noqa: E402
-from harness.server import free_port  # noqa: E402
-from peer import Peer, parsed  # noqa: E402
-
-BINARY = os.environ.get("STREAMCAST_BIN", str(REPOSITORY / "target/release/streamcast-uring"))
 EAGER = "flush_every_s = 0.4, seal_every_s = 0.05, publish_every_s = 0.1, compact_every_s = 0.1, clean_every_s = 0.2, " \
         "target_seal_rows = 500, compact_min_files = 3"
-PATIENCE = 60
 
 
-def until(condition, what: str, patience: float = PATIENCE) -> None:
+def until(condition, what: str, patience: float = TIMEOUT_S) -> None:
     began = time.monotonic()
     while not condition():
         assert time.monotonic() - began < patience, f"{what} after {patience} s"
@@ -71,7 +67,7 @@ max_replay = "unbounded"
         with open(self.home / "log", "ab") as log:
             command = [*prefix, BINARY, "--config", self.config]
             self.process = subprocess.Popen(command, stdout=log, stderr=log, env=self.env)
-        until = time.monotonic() + PATIENCE
+        until = time.monotonic() + TIMEOUT_S
         while time.monotonic() < until:
             try:
                 with urllib.request.urlopen(f"http://127.0.0.1:{self.port}/readyz", timeout=5) as answer:
@@ -91,7 +87,7 @@ max_replay = "unbounded"
 
     def stop(self) -> None:
         self.process.send_signal(signal.SIGTERM)
-        status = self.process.wait(PATIENCE)
+        status = self.process.wait(TIMEOUT_S)
         assert status == 0, f"ended with {status}: {self.log()[-2000:]}"
 
     @contextmanager
@@ -113,7 +109,7 @@ max_replay = "unbounded"
     def log(self) -> str:
         return (self.home / "log").read_text()
 
-    def __enter__(self) -> "Served":
+    def __enter__(self) -> "LakeBroker":
         self.start()
         return self
 
@@ -125,7 +121,7 @@ max_replay = "unbounded"
             shutil.rmtree(self.home, ignore_errors=True)
 
     def metrics(self, stream: str = "t") -> dict[str, float]:
-        with urllib.request.urlopen(f"http://127.0.0.1:{self.port}/metrics", timeout=PATIENCE) as answer:
+        with urllib.request.urlopen(f"http://127.0.0.1:{self.port}/metrics", timeout=TIMEOUT_S) as answer:
             text = answer.read().decode()
         found = re.findall(rf'^(streamcast_\w+)(?:\{{stream="{stream}"\}})? ([-+.\deE]+)$', text, re.M)
         return {name: float(value) for name, value in found}
@@ -137,7 +133,7 @@ max_replay = "unbounded"
     def remote(self, *words) -> int:
         """Runs a `remote` command against the control API and returns its exit status."""
         command = [BINARY, "remote", "--broker", f"http://127.0.0.1:{self.port}", *words]
-        return subprocess.run(command, capture_output=True, timeout=2 * PATIENCE).returncode
+        return subprocess.run(command, capture_output=True, timeout=2 * TIMEOUT_S).returncode
 
     def id_schema(self) -> Path:
         """Writes a schema with the single column `id` and returns its path."""
@@ -148,7 +144,7 @@ max_replay = "unbounded"
     def publish_to(self, name: str, count: int, *words) -> None:
         """Publishes `count` rows to stream `name` with the `publish` command, one per frame."""
         command = [BINARY, "publish", f"ws://127.0.0.1:{self.port}/{name}", "--batch", "1", *words]
-        subprocess.run(command, input=b'{"id":1}\n' * count, capture_output=True, timeout=PATIENCE, check=True)
+        subprocess.run(command, input=b'{"id":1}\n' * count, capture_output=True, timeout=TIMEOUT_S, check=True)
 
     async def publish(self, first: int, count: int, per_frame: int = 100) -> int:
         """Publishes ids from `first` on; returns the id after the last one that was acknowledged."""
@@ -165,8 +161,8 @@ max_replay = "unbounded"
     @asynccontextmanager
     async def subscriber(self, query: str = ""):
         """Yields a connected subscriber and the end offset from its greeting."""
-        with closing(await asyncio.wait_for(Peer.open(self.port, f"/t{query}"), PATIENCE)) as peer:
-            yield peer, json.loads(await asyncio.wait_for(peer.first(), PATIENCE))["end_offset"]
+        with closing(await asyncio.wait_for(Peer.open(self.port, f"/t{query}"), TIMEOUT_S)) as peer:
+            yield peer, json.loads(await asyncio.wait_for(peer.first(), TIMEOUT_S))["end_offset"]
 
     async def replay(self, offset: int = 1) -> list[tuple[int, int]]:
         """Returns (offset, id) of every row from `offset` to the end of the stream."""
@@ -185,7 +181,7 @@ async def received(peer: Peer, count: int) -> list[tuple[int, int]]:
     """Receives at least `count` rows and returns their (offset, id) pairs."""
     rows = []
     while len(rows) < count:
-        for found in parsed(await asyncio.wait_for(peer.take(), PATIENCE)):
+        for found in parsed(await asyncio.wait_for(peer.take(), TIMEOUT_S)):
             assert found[2]["note"] == f"n{found[2]['id']}", found
             rows.append((found[0], found[2]["id"]))
     return rows

@@ -1,24 +1,17 @@
-"""A WebSocket peer for load: it hands over everything that has arrived, many frames at a time.
+"""A WebSocket client for load tests that returns received payloads in batches.
 
-The conformance suite's client shows one event after the other; a crash test reads tens of
-thousands of frames a second and only wants their payloads.
+The conformance suite's client reports one event at a time, which is too slow for tens of thousands of frames a second.
 """
 
 import asyncio
 import json
-import os
 import struct
-import sys
-from pathlib import Path
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "conformance"))
-sys.dont_write_bytecode = True
-
-from harness.ws import CLOSE, PING, PONG, TEXT, frame, upgrade  # noqa: E402
+from harness.ws import CLOSE, PING, PONG, TEXT, frame, upgrade
 
 
 class Closed(Exception):
-    """The connection is over. `code` is None when it just ended, without a close frame."""
+    """The connection has ended. `code` is None if there was no close frame."""
 
     def __init__(self, code: int | None, reason: str = ""):
         super().__init__(f"{code} {reason}".strip())
@@ -26,11 +19,11 @@ class Closed(Exception):
 
 
 class Refused(Exception):
-    """An HTTP answer other than 101."""
+    """The server answered the upgrade request with a status other than 101."""
 
 
 class Peer(asyncio.Protocol):
-    """One connection. `take()` returns the text payloads that have arrived and waits for the first."""
+    """One WebSocket client connection."""
 
     def __init__(self):
         self.transport: asyncio.Transport | None = None
@@ -44,7 +37,7 @@ class Peer(asyncio.Protocol):
 
     @classmethod
     async def open(cls, port: int, target: str, *, receive_buffer: int | None = None, headers: dict | None = None, tls=None) -> "Peer":
-        """Connect and upgrade, under TLS if `tls` is a context. OSError, Closed or Refused if the server would not have it."""
+        """Connects and upgrades, over TLS if `tls` is an SSL context. Raises OSError, Closed or Refused on failure."""
         import socket
 
         loop = asyncio.get_running_loop()
@@ -79,13 +72,13 @@ class Peer(asyncio.Protocol):
         return taken
 
     async def first(self) -> bytes:
-        """The next payload alone."""
+        """Returns the next payload, waiting for it if necessary."""
         while not self.frames:
             await self._wait()
         return self.frames.pop(0)
 
     def close(self, code: int = 1000) -> None:
-        """Say goodbye and let go; the rest is not read."""
+        """Sends a close frame and closes the socket without reading further."""
         if self.transport is not None and not self.transport.is_closing():
             self.transport.write(frame(CLOSE, struct.pack(">H", code)))
             self.transport.close()
@@ -168,16 +161,8 @@ class Peer(asyncio.Protocol):
 
 
 def parsed(payloads: list[bytes]) -> list:
-    """`json.loads` of each, in one call. The marks between them are all in their places only if each is exactly one value."""
-    mark = -918_273_645
-    values = json.loads(b"[%b]" % (b",%d," % mark).join(payloads))
-    assert len(values) == 2 * len(payloads) - 1 and values[1::2] == [mark] * (len(payloads) - 1), "a payload is not one value"
+    """Parses all payloads with one `json.loads` call. Sentinels between them verify that each is exactly one JSON value."""
+    sentinel = -918_273_645
+    values = json.loads(b"[%b]" % (b",%d," % sentinel).join(payloads))
+    assert len(values) == 2 * len(payloads) - 1 and values[1::2] == [sentinel] * (len(payloads) - 1), "a payload is not one value"
     return values[::2]
-
-
-def rng(seed: int | None):
-    """A seeded generator and its seed, so that any run can be repeated."""
-    import random
-
-    seed = int.from_bytes(os.urandom(4), "big") if seed is None else seed
-    return random.Random(seed), seed

@@ -1,26 +1,36 @@
-"""A real S3 server (SeaweedFS, conda-forge's build) on ports of its own, and a proxy before it that fails when told.
-
-In Python:
+"""An S3 server for tests (SeaweedFS from conda-forge) and a fault-injecting proxy for it.
 
     with s3.Server() as server, s3.FaultProxy(server.endpoint) as proxy:
         os.environ | server.environment(proxy.endpoint)
         proxy.fail("lose", method="PUT", path=r"metadata\\.json$", times=1)
 
-From another program, with one JSON object a line: the first line of stdout tells endpoint, keys and bucket, each line of
-stdin is a call of `fail` or `heal`, and the end of stdin ends the server:
+Run as a program, it prints one JSON line with the endpoint, keys and bucket. It then reads one call of `fail` or `heal`
+per line, and stops at the end of its input:
 
     python tests/support/s3.py --bucket b
     {"endpoint": …, "direct": …, "access_key": …, "secret_key": …, "bucket": "b"}
     {"call": "fail", "kind": "throttle", "times": 3}
 
-What a fault does to a request that fits: `refuse` closes the connection before anything is read, `throttle` answers 503
-SlowDown, `error` answers 500, `deny` 403, `lose` lets the server do it and then closes the connection without an answer, `stall`
-answers after `seconds`, `hold` keeps it from the server until `heal`, whether the client is still there or not, and `postpone` does so
-after it has answered 500. `mismatch` answers 412, `unknown` 501, `flip` changes a bit in the middle of the body. A deletion is a POST.
-`unrouted` is the 404 of a gateway, `page` its 200. `boast` is a 403 that announces a petabyte and ends after 9 MiB.
-`circle` is a page of a listing that leads to itself, `dead_end` one that is truncated and has no token.
-`heedless` answers a PUT as done, whatever its condition.
-`gone` lets the server delete, and answers of each key that it was not there, as Garage does of one that is not.
+Fault kinds, by their effect on a matching request (note that deletions are POST requests):
+
+    refuse      closes the connection before reading the body
+    throttle    answers 503 SlowDown
+    error       answers 500
+    deny        answers 403
+    mismatch    answers 412
+    unknown     answers 501
+    lose        forwards the request, then closes the connection without a response
+    stall       delays the response by `seconds`
+    hold        forwards the request only after `heal`, even if the client has disconnected
+    postpone    answers 500 at once, and forwards the request after `heal`
+    flip        flips a bit in the middle of the request body
+    unrouted    answers with a gateway's plain-text 404
+    page        answers with a gateway's HTML page and status 200
+    boast       answers 403 with a Content-Length of 1 PiB, and disconnects after 9 MiB
+    circle      answers with a listing page whose continuation token never changes
+    dead_end    answers with a truncated listing page that has no continuation token
+    heedless    reports a conditional PUT as successful without forwarding it
+    gone        forwards a deletion, then reports NoSuchKey for every key, as Garage does for missing keys
 """
 
 import atexit
@@ -40,24 +50,26 @@ import time
 from pathlib import Path
 from urllib.parse import urlsplit
 
-sys.path += [str(Path(__file__).parent), str(Path(__file__).resolve().parents[1] / "conformance")]
-from conda import programs  # noqa: E402
+if __name__ == "__main__":
+    sys.path[:1] = [str(Path(__file__).resolve().parents[1] / name) for name in (".", "conformance")]
+
 from harness.server import free_port  # noqa: E402
+from support.conda import programs  # noqa: E402
 
 ACCESS_KEY = "testkey"
 SECRET_KEY = "testsecret"
 START_SECONDS = 60
-#: A new server takes one object, and then holds writes back for up to 19 s (seaweedfs/seaweedfs, pull request 9092), which is
-#: nearly all the time that a broker gives a bucket at its start. None is held that comes so long after the first.
+#: After its first object, a new server blocks writes for up to 19 s (seaweedfs/seaweedfs, pull request 9092), which is
+#: close to the broker's startup timeout for a bucket. Writes sent after this delay are not blocked.
 WARM_UP_SECONDS = 15
 VERSION = "4.18"
-#: Goes before its command. It looks for news by several timers a hundred times a second: with a slack of 50 ms and one thread
-#: that costs a tenth. A request wakes it at once if it is idle; if it is busy, the request may have to wait.
-THRIFTY = ["sh", "-c", 'echo 50000000 >/proc/self/timerslack_ns; GOMAXPROCS=1 exec "$@"', "sh"]
+#: Command prefix that cuts the idle server's CPU use to a tenth. It polls a hundred times a second, so it gets a timer
+#: slack of 50 ms and one thread.
+LOW_CPU_PREFIX = ["sh", "-c", 'echo 50000000 >/proc/self/timerslack_ns; GOMAXPROCS=1 exec "$@"', "sh"]
 
 
 class Server:
-    """The server, its data in a temporary directory. `stop` and `start` play an outage without losing data."""
+    """An S3 server with its data in a temporary directory. `stop` and `start` simulate an outage without data loss."""
 
     def __init__(self, *buckets: str) -> None:
         self.directory = None
@@ -82,7 +94,7 @@ class Server:
         options = [
             f"-dir={self.directory}/data", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false",
             f"-master.port={master}", f"-master.port.grpc={master_grpc}", "-master.volumeSizeLimitMB=256",
-            # No volume is rewritten beside a test, as it would be after a quarter of an hour.
+            # Disable volume compaction, which would otherwise start after 15 minutes.
             "-master.garbageThreshold=2",
             f"-volume.port={volume}", f"-volume.port.grpc={volume_grpc}", "-volume.max=100",
             "-volume.preStopSeconds=0", "-volume.minFreeSpace=1", f"-filer.port={filer}",
@@ -90,11 +102,11 @@ class Server:
             f"-s3.port.iceberg={iceberg}", f"-s3.config={self.directory}/s3.json", *sockets]
         self.log = open(self.directory / "log", "ab")
         weed = programs("seaweedfs", VERSION) / "weed"
-        self.process = subprocess.Popen([*THRIFTY, weed, f"-logdir={self.directory}", "server", *options],
+        self.process = subprocess.Popen([*LOW_CPU_PREFIX, weed, f"-logdir={self.directory}", "server", *options],
                                         stdout=self.log, stderr=self.log, cwd=self.directory)
         deadline = time.monotonic() + START_SECONDS
         for bucket in self.buckets:
-            while not self._bucket_is_there(bucket):
+            while not self._bucket_is_ready(bucket):
                 if self.process.poll() is not None or time.monotonic() > deadline:
                     tail = (self.directory / "log").read_text(errors="replace")[-2000:]
                     self.stop()
@@ -104,7 +116,7 @@ class Server:
             time.sleep(WARM_UP_SECONDS)
         return self
 
-    def _bucket_is_there(self, bucket: str) -> bool:
+    def _bucket_is_ready(self, bucket: str) -> bool:
         import botocore.exceptions
 
         try:
@@ -115,7 +127,7 @@ class Server:
                 pass
             except client.exceptions.BucketAlreadyExists:
                 pass
-            # Ready is who can keep an object, too.
+            # The server is ready only once it can store an object.
             client.put_object(Bucket=bucket, Key="ready", Body=b"x")
             client.delete_object(Bucket=bucket, Key="ready")
             return True
@@ -133,12 +145,12 @@ class Server:
         self.process = None
 
     def client(self):
-        """The boto3 client that all share: to make one costs as much as dozens of requests."""
+        """Returns a cached boto3 client. Creating one takes as long as dozens of requests."""
         self._client = self._client or self.new_client()
         return self._client
 
     def new_client(self):
-        """A boto3 client that fails at once."""
+        """Returns a new boto3 client that does not retry."""
         import boto3
         from botocore.config import Config
 
@@ -146,12 +158,12 @@ class Server:
                         s3={"addressing_style": "path"})
         client = boto3.client("s3", endpoint_url=self.endpoint, aws_access_key_id=ACCESS_KEY,
                               aws_secret_access_key=SECRET_KEY, region_name="us-east-1", config=config)
-        # It keeps no connection, which the server might close just when the next request is sent.
+        # Disable keep-alive: the server could close an idle connection just as the next request is sent.
         client.meta.events.register("before-send", lambda request, **_: request.headers.update(Connection="close"))
         return client
 
     def environment(self, endpoint: str | None = None) -> dict:
-        """Variables for a program that is to use the server, directly or by a proxy at `endpoint`."""
+        """AWS environment variables for reaching this server, directly or through the proxy at `endpoint`."""
         return {"AWS_ENDPOINT_URL": endpoint or self.endpoint, "AWS_ACCESS_KEY_ID": ACCESS_KEY,
                 "AWS_SECRET_ACCESS_KEY": SECRET_KEY, "AWS_REGION": "us-east-1"}
 
@@ -168,11 +180,11 @@ class Server:
         return self.start()
 
     def __exit__(self, *_) -> None:
-        # An orderly stop takes ten seconds, for data that nobody wants any more.
+        # A graceful stop takes ten seconds, and the data is no longer needed.
         if self.process:
             self.process.kill()
         self.stop()
-        # It has no option for where these are.
+        # SeaweedFS always creates these sockets in /tmp.
         for port in self.ports:
             for left in Path("/tmp").glob(f"seaweedfs-*-grpc-{port}.sock"):
                 left.unlink(missing_ok=True)
@@ -183,25 +195,25 @@ class Server:
 
 @functools.cache
 def shared() -> Server:
-    """One server for all tests of this process. Each keeps to a prefix of the bucket `tables` that no other of its directory has."""
+    """One server for all tests of this process. Each test must use a unique prefix in the bucket `tables`."""
     server = Server("tables")
     atexit.register(server.__exit__)
     return server.start()
 
 
-#: Faults that are answers. Clients try again after those from 500 on.
-REFUSALS = {"throttle": (503, "SlowDown"), "error": (500, "InternalError"), "deny": (403, "AccessDenied"),
+#: Faults that return an S3 error. Clients retry on status 500 and above.
+S3_ERRORS = {"throttle": (503, "SlowDown"), "error": (500, "InternalError"), "deny": (403, "AccessDenied"),
             "mismatch": (412, "PreconditionFailed"), "unknown": (501, "NotImplemented")}
-#: What a gateway says while it has no store behind it.
-FOREIGN = {"unrouted": (404, b"404 page not found\n"), "page": (200, b"<html><body><h1>Back soon</h1></body></html>")}
-#: Pages of a listing that do not lead to its end.
+#: Responses of a gateway that has no object store behind it.
+RAW_RESPONSES = {"unrouted": (404, b"404 page not found\n"), "page": (200, b"<html><body><h1>Back soon</h1></body></html>")}
+#: Template for listing pages that never reach the end of the listing.
 TRUNCATED = b"<ListBucketResult><IsTruncated>true</IsTruncated>%s</ListBucketResult>"
-FOREIGN["circle"] = 200, TRUNCATED % b"<NextContinuationToken>x</NextContinuationToken>"
-FOREIGN["dead_end"] = 200, TRUNCATED % b"<NextMarker>x</NextMarker>"
+RAW_RESPONSES["circle"] = 200, TRUNCATED % b"<NextContinuationToken>x</NextContinuationToken>"
+RAW_RESPONSES["dead_end"] = 200, TRUNCATED % b"<NextMarker>x</NextMarker>"
 
 
 class FaultProxy:
-    """Passes requests on to `upstream`, but for those that a fault is set for. With a certificate and its key it speaks TLS."""
+    """An HTTP proxy for `upstream` that injects faults. It serves TLS if given a certificate and key."""
 
     def __init__(self, upstream: str, tls: tuple[Path, Path] | None = None) -> None:
         self.upstream = urlsplit(upstream)
@@ -209,17 +221,17 @@ class FaultProxy:
         self.seen: list[tuple[str, str]] = []
         self.struck: list[tuple[str, str, str]] = []
         self.lock = threading.Lock()
-        #: How the server has answered requests that were held.
+        #: Upstream status codes of the requests that were held or postponed.
         self.late: list[int] = []
         proxy = self
 
         class Handler(http.server.BaseHTTPRequestHandler):
             protocol_version = "HTTP/1.1"
-            # Or the body of an answer waits until its head is acknowledged, which a client puts off for 40 ms.
+            # With Nagle's algorithm, the body would wait 40 ms for the delayed ACK of the headers.
             disable_nagle_algorithm = True
 
             def handle_request(self) -> None:
-                proxy.pass_on(self)
+                proxy.forward(self)
 
             do_GET = do_PUT = do_POST = do_HEAD = do_DELETE = handle_request
 
@@ -230,7 +242,7 @@ class FaultProxy:
             daemon_threads = True
 
             def handle_error(self, *_) -> None:
-                pass  # a client that went away is not news here
+                pass  # clients disconnect as part of the tests
 
         self.server = Listener(("127.0.0.1", 0), Handler)
         if tls:
@@ -240,7 +252,7 @@ class FaultProxy:
         self.endpoint = f"{'https' if tls else 'http'}://127.0.0.1:{self.server.server_address[1]}"
 
     def fail(self, kind: str, method: str = "", path: str = "", times: int | None = None, seconds: float = 0, header: str = "host") -> None:
-        """From now on, `times` requests (or all) with this method, this header and a path that has the pattern in it fail."""
+        """Injects the fault into the next `times` requests (default: all) that match the method, path regex and header name."""
         with self.lock:
             self.faults.append({"kind": kind, "method": method, "path": re.compile(path), "times": times,
                                 "seconds": seconds, "header": header, "healed": threading.Event()})
@@ -262,10 +274,10 @@ class FaultProxy:
                     return fault
         return None
 
-    def pass_on(self, request: http.server.BaseHTTPRequestHandler) -> None:
+    def forward(self, request: http.server.BaseHTTPRequestHandler) -> None:
         fault = self._fault(request.command, request.path, request.headers)
         kind = fault["kind"] if fault else None
-        # As AWS does, and not this server.
+        # AWS rejects an unsigned Content-MD5 header; SeaweedFS does not.
         if "content-md5" in request.headers and "content-md5" not in request.headers.get("authorization", ""):
             kind = "deny"
         if kind == "refuse":
@@ -284,12 +296,12 @@ class FaultProxy:
             self._answer(request, 500, [("content-length", "0"), ("connection", "close")], b"")
         if kind in ("hold", "postpone"):
             fault["healed"].wait()
-        if kind in REFUSALS:
-            status, code = REFUSALS[kind]
+        if kind in S3_ERRORS:
+            status, code = S3_ERRORS[kind]
             answer = f"<?xml version=\"1.0\"?><Error><Code>{code}</Code><Message>told to</Message></Error>".encode()
             headers = [("content-type", "application/xml")]
-        elif kind in FOREIGN:
-            (status, answer), headers = FOREIGN[kind], []
+        elif kind in RAW_RESPONSES:
+            (status, answer), headers = RAW_RESPONSES[kind], []
         elif kind == "heedless":
             status, answer, headers = 200, b"", [("etag", '"1"')]
         else:
@@ -341,7 +353,7 @@ class FaultProxy:
         request.wfile.write(body)
 
     def __enter__(self) -> "FaultProxy":
-        # Its end waits for the next look.
+        # `shutdown` blocks for up to one poll interval.
         threading.Thread(target=self.server.serve_forever, kwargs={"poll_interval": 0.1}, daemon=True).start()
         return self
 
@@ -357,9 +369,9 @@ def main() -> None:
     parser.add_argument("--bucket", default="bucket")
     bucket = parser.parse_args().bucket
     with Server(bucket) as server, FaultProxy(server.endpoint) as proxy:
-        told = {"endpoint": proxy.endpoint, "direct": server.endpoint, "access_key": ACCESS_KEY,
+        details = {"endpoint": proxy.endpoint, "direct": server.endpoint, "access_key": ACCESS_KEY,
                 "secret_key": SECRET_KEY, "bucket": bucket}
-        print(json.dumps(told), flush=True)
+        print(json.dumps(details), flush=True)
         for line in sys.stdin:
             call = json.loads(line)
             getattr(proxy, {"fail": "fail", "heal": "heal"}[call.pop("call")])(**call)

@@ -1,4 +1,4 @@
-"""What a data root and a table on disk hold, read and changed past the broker."""
+"""Reads and modifies the files of a data root or table directly, bypassing the broker."""
 
 import io
 import json
@@ -13,33 +13,33 @@ def query(database: Path, sql: str) -> list:
 
 
 def execute(database: Path, sql: str, *values) -> list:
-    """As `query`, but it may write, and commits."""
+    """Runs a statement that may write, and commits it."""
     with closing(sqlite3.connect(database)) as connection, connection:
         return connection.execute(sql, values).fetchall()
 
 
-def below(root: Path) -> dict[str, bytes]:
-    """All files by their paths, the temporary ones too."""
+def read_files(root: Path) -> dict[str, bytes]:
+    """Returns the contents of all files below `root`, temporary files included, keyed by path."""
     found = {}
-    # A write-ahead log before its database: a checkpoint between the two would hide rows the other way round.
+    # Read each WAL before its database. In the other order, a checkpoint between the two reads would hide rows.
     for path in sorted(root.rglob("*"), reverse=True):
         try:
             if path.is_file():
                 found[str(path)] = path.read_bytes()
         except FileNotFoundError:
-            pass  # it was deleted meanwhile
+            pass  # deleted since the listing
     return found
 
 
-def holders(secret: bytes, files: dict[str, bytes]) -> list[str]:
-    """The files that hold a text: as bytes, as the catalog spells the bounds of a data file, or as a value in Parquet."""
+def files_containing(secret: bytes, files: dict[str, bytes]) -> list[str]:
+    """Returns the files that contain `secret`: as raw bytes, as a column bound in the catalog, or as a Parquet value."""
     import pyarrow.parquet
 
     found = []
     for name, content in files.items():
         if secret in content or ",".join(map(str, secret[:16])).encode() in content:
             found.append(name)
-        # One that is being written may have no more than its beginning.
+        # A file that is still being written has no footer yet.
         elif content.startswith(b"PAR1") and content[4:].endswith(b"PAR1"):
             if secret.decode() in str(pyarrow.parquet.ParquetFile(io.BytesIO(content)).read().to_pydict()):
                 found.append(name)
@@ -47,6 +47,6 @@ def holders(secret: bytes, files: dict[str, bytes]) -> list[str]:
 
 
 def properties(table: Path) -> dict:
-    """Those of the version that the hint of a table names."""
+    """Returns the properties of the table's current metadata version."""
     version = (table / "metadata/version-hint.text").read_text()
     return json.loads((table / f"metadata/{version}.metadata.json").read_text())["properties"]

@@ -6,11 +6,13 @@ import os
 import re
 from unittest import mock
 
-import readers
-import s3
 import streamcast
-from served import EAGER, PATIENCE, LakeBroker, version_of
-from test_older import command, log_ending_commands
+
+from support import s3
+from support import table_readers as readers
+from support.broker import TIMEOUT_S
+from support.lake_broker import EAGER, LakeBroker, version_of
+from support.lake_commands import command, log_ending_commands
 
 SUMS = "SELECT count(*) AS n, sum(id)::BIGINT AS ids FROM log"
 
@@ -105,7 +107,7 @@ class TableReaderMixin:
             broker.config.write_text(broker.config.read_text().replace(EAGER, "flush_every_s = 0, target_seal_rows = 5, publish_every_s = 0.1"))
             broker.start()
             await broker.publish(20, 3)
-            async with asyncio.timeout(2 * PATIENCE):
+            async with asyncio.timeout(2 * TIMEOUT_S):
                 hint = await metadata_uri(broker)
                 async with await streamcast.Stream.snapshot(hint) as snapshot:
                     self.assertEqual(await sums(snapshot), (20, 190))

@@ -1,13 +1,9 @@
 """Reads Iceberg tables with DuckDB (by metadata file or by directory) and with PyIceberg."""
 
-import sys
-from pathlib import Path
 
 import duckdb
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "conformance"))
-
-from harness.lake import with_iceberg  # noqa: E402
+from harness.lake import with_iceberg
 
 # DuckDB's Avro reader aborts the process on invalid input, so a failure here may be a crash.
 

@@ -1,0 +1,1 @@
+"""Subscriber backlogs, shard buffers and publisher floods reach their limits."""

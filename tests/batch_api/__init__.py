@@ -1,0 +1,1 @@
+"""The HTTP batch API: every endpoint, random histories, and retries across kills."""

@@ -1,0 +1,1 @@
+"""CLI commands under failures and signals, and the demo."""

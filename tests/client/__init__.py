@@ -1,0 +1,1 @@
+"""The official Python client and wscat against the broker, including across kills."""

@@ -1,0 +1,1 @@
+"""The wire contract, compared with recordings of the Python reference server."""

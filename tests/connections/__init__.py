@@ -1,0 +1,1 @@
+"""Connection limits, close codes, and races at close and shutdown."""

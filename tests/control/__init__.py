@@ -1,0 +1,1 @@
+"""The control API: kills during operations, random requests and schemathesis."""

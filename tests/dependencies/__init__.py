@@ -1,0 +1,1 @@
+"""cargo-deny: licences, sources, duplicates and advisories."""

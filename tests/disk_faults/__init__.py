@@ -1,0 +1,1 @@
+"""Full, unwritable and unmounted disks."""

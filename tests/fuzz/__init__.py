@@ -1,0 +1,1 @@
+"""Runs each fuzz target briefly (needs nightly)."""

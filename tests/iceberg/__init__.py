@@ -1,0 +1,1 @@
+"""Iceberg tables on disk and in S3, read by DuckDB and PyIceberg."""

@@ -1,0 +1,1 @@
+"""Kernel TLS, in a virtual machine."""

@@ -1,0 +1,1 @@
+"""Subscribers behind a link with a 200 ms round trip (needs root)."""

@@ -1,0 +1,1 @@
+"""Migrate, retire, retain, restore and ingest, killed at every failpoint."""

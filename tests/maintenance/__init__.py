@@ -1,0 +1,1 @@
+"""Background sealing, compaction and publishing under kills, outages and load."""

@@ -1,0 +1,1 @@
+"""A broker with seven shards on simulated cores."""

@@ -1,0 +1,1 @@
+"""Provokes every status and error code in the OpenAPI description."""

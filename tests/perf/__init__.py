@@ -1,0 +1,1 @@
+"""Shortened runs of the load generator."""

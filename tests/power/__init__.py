@@ -1,0 +1,1 @@
+"""Power loss on ext4 (needs root), and the order of syncs."""

@@ -1,0 +1,1 @@
+"""Erased rows and deleted streams are removed from every file and from the bucket."""

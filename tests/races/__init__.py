@@ -1,0 +1,1 @@
+"""Races between shards, readers and the writer, forced by pausing threads."""

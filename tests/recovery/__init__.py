@@ -1,0 +1,1 @@
+"""Lost or moved data roots, journals and table locations."""

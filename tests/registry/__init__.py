@@ -1,0 +1,1 @@
+"""Streams declared through the control API, and their state transitions."""

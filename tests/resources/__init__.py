@@ -1,0 +1,1 @@
+"""Limits on allocations, threads, cores and caches."""

@@ -1,0 +1,1 @@
+"""Restoring from backups and buckets, and fencing of stale data roots."""

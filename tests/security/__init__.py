@@ -1,0 +1,1 @@
+"""Authentication, authorization, unauthenticated floods and TLS."""

@@ -1,0 +1,1 @@
+"""The files in deploy/ under systemd, in a virtual machine."""
