@@ -49,9 +49,17 @@ pub(crate) fn catch_interrupts() {
     extern "C" fn record(_: libc::c_int) {
         INTERRUPTED.store(true, Ordering::Relaxed);
     }
-    for signal in [libc::SIGINT, libc::SIGTERM, libc::SIGHUP] {
-        // SAFETY: the handler only stores to an atomic, which is async-signal-safe.
-        unsafe { libc::signal(signal, record as *const () as libc::sighandler_t) };
+    let record = record as *const () as libc::sighandler_t;
+    // SAFETY: the handler only stores to an atomic, which is async-signal-safe.
+    unsafe {
+        libc::signal(libc::SIGINT, record);
+        libc::signal(libc::SIGTERM, record);
+        // Under nohup, SIGHUP must stay ignored.
+        if libc::signal(libc::SIGHUP, record) == libc::SIG_IGN {
+            libc::signal(libc::SIGHUP, libc::SIG_IGN);
+        }
+        // Exit quietly when the output is piped into a program like `head`.
+        libc::signal(libc::SIGPIPE, libc::SIG_DFL);
     }
 }
 
