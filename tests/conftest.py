@@ -22,6 +22,10 @@ def pytest_configure(config):
     if config.getoption("full"):
         # Read by support.settings, in this process and in its children.
         os.environ["STREAMCAST_TEST_FULL"] = "1"
+    # Keep the developer's AWS credentials and settings away from the tests, also when pytest runs without xtask.
+    for name in [name for name in os.environ if name.startswith("AWS_")]:
+        del os.environ[name]
+    os.environ.update(AWS_CONFIG_FILE=os.devnull, AWS_SHARED_CREDENTIALS_FILE=os.devnull)
     # With the default threshold, garbage collection dominates large imports and long lists of rows.
     gc.set_threshold(100_000)
     if hasattr(config, "workerinput"):

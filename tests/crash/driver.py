@@ -240,7 +240,7 @@ class CrashDriver:
                 print(example)
         kills = sum(self.kills_by_phase.values())
         repeated = sum(a.dups for a in self.clients if isinstance(a, ExactlyOncePublisher))
-        print(f"seed {self.seed}: {kills} kills ({', '.join(f'{n} {k}' for k, n in self.moments.items())}) in {seconds:.0f} s")
+        print(f"seed {self.seed}: {kills} kills ({', '.join(f'{n} {k}' for k, n in self.kills_by_phase.items())}) in {seconds:.0f} s")
         print(
             f"{sum(s.acked for s in self.streams)} rows acked, {sum(s.next - 1 for s in self.streams)} in the log,"
             f" {sum(s.delivered for s in self.streams)} delivered, {repeated} repeats recognised"
