@@ -7,11 +7,11 @@ use std::hint::black_box;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use streamcast_uring::lake::DataFile;
-use streamcast_uring::lake::columns::ingest::{self, ChunkWriter, ReadAhead};
-use streamcast_uring::lake::columns::{FileName, FileRows, Layout, Sealer, Source, WriteOptions, merge};
-use streamcast_uring::schema::Schema;
-use streamcast_uring::wire::{FrameParser, Numbering};
+use streamcast_proto::schema::Schema;
+use streamcast_proto::wire::{FrameParser, Numbering};
+use streamcast_table::DataFile;
+use streamcast_table::columns::ingest::{ChunkWriter, ReadAhead};
+use streamcast_table::columns::{FileName, FileRows, Layout, Sealer, Source, WriteOptions, ingest, merge};
 
 const TRADES: &str = r#"{"type":"object","properties":{"event_ts":{"type":"integer"},"symbol":{"type":"string"},
     "price":{"type":"number"},"amount":{"type":"number"},"side":{"type":"integer","format":"int32"},
@@ -113,7 +113,7 @@ fn read(layout: &Layout, file: &DataFile) -> usize {
             bytes += row.line.len();
             rows.advance();
         }
-        Ok::<_, streamcast_uring::lake::columns::ColumnsError>(bytes)
+        Ok::<_, streamcast_table::columns::ColumnsError>(bytes)
     };
     run().unwrap_or_else(|error| panic!("{error}"))
 }

@@ -6,9 +6,9 @@ use std::hint::black_box;
 use std::time::Instant;
 
 use spread::{HEADS, spread};
-use streamcast_uring::schema::{Filter, Predicate, RowIndex, Schema};
-use streamcast_uring::wire::row::{RowFramer, build_block};
-use streamcast_uring::wire::{FrameParser, Numbering, RowBatch, reply};
+use streamcast_proto::schema::{Filter, Predicate, RowIndex, Schema};
+use streamcast_proto::wire::row::{RowFramer, build_block};
+use streamcast_proto::wire::{FrameParser, Numbering, RowBatch, reply};
 
 #[path = "../shards/benches/common/spread.rs"]
 mod spread;

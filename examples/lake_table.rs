@@ -10,11 +10,9 @@ use std::time::Duration;
 
 use serde::Deserialize;
 use serde_json::{Value, json};
-use streamcast_uring::lake::DataFile;
-use streamcast_uring::lake::store::{Store, StoreConfig};
-use streamcast_uring::lake::table::{
-    Commit, Committed, Expire, Retired, Sweep, Table, TableError, TableSpec, delete_all,
-};
+use streamcast_table::DataFile;
+use streamcast_table::store::{Store, StoreConfig};
+use streamcast_table::table::{Commit, Committed, Expire, Retired, Sweep, Table, TableError, TableSpec, delete_all};
 
 #[derive(Deserialize)]
 #[serde(tag = "op", rename_all = "snake_case")]

@@ -9,11 +9,10 @@ use std::sync::Mutex;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
+use streamcast_sys::telemetry::LOST_LOG_LINES_TOTAL;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
-
-use crate::telemetry::LOST_LOG_LINES_TOTAL;
 
 /// The variable that overrides the level, with `tracing_subscriber::EnvFilter` directives.
 pub const FILTER_VARIABLE: &str = "STREAMCAST_LOG";

@@ -105,9 +105,9 @@ fn a_configuration_is_checked() {
 /// What only shows when something is looked at that the configuration names: the check refuses it as the start does.
 #[test]
 fn the_check_refuses_what_a_start_would() {
-    const CERT: &str = include_str!("../src/tls/testdata/cert.pem");
-    const KEY: &str = include_str!("../src/tls/testdata/key.pem");
-    const OTHER_KEY: &str = include_str!("../src/auth/testdata/ec.pem");
+    const CERT: &str = include_str!("fixtures/tls/cert.pem");
+    const KEY: &str = include_str!("fixtures/tls/key.pem");
+    const OTHER_KEY: &str = include_str!("fixtures/jwt/ec.pem");
     const KERNEL: &str = "[tls]\nkernel = \"auto\"";
     let secured = ["--tls-cert", "cert.pem", "--tls-key", "key.pem"];
     let deep = (0..37).fold(r#"{"type":"integer"}"#.to_owned(), |inner, _| {

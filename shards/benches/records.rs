@@ -27,7 +27,7 @@ mod spread;
 const PAYLOADS: [(&str, usize); 5] =
     [("1 frame", 120), ("8 frames", 960), ("35 frames", 4_200), ("100 frames", 12_000), ("64 KiB", 65_536)];
 
-const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../src/tls/testdata");
+const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fixtures/tls");
 
 /// The server's end of a connection that has made its handshake in memory.
 fn handshaken(server: &Arc<ServerConfig>, client: &Arc<ClientConfig>) -> ServerConnection {

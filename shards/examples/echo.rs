@@ -7,8 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicIsize;
 use std::time::Duration;
 
+use streamcast_proto::frame;
 use streamcast_shards::inbound::Violation;
-use streamcast_shards::{App, ConnId, Ended, Engine, Peer, Settings, UpgradeHead, frame, inbox, listen, probe, shard};
+use streamcast_shards::{App, ConnId, Ended, Engine, Peer, Settings, UpgradeHead, inbox, listen, probe, shard};
 
 struct Echo;
 
@@ -56,7 +57,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let listener = listen::listen(address, 1)?.remove(0);
     println!("echo on ws://{}", listener.local_addr()?);
     let (sender, receiver) = inbox::inbox()?;
-    let cores = streamcast_shards::cores::allowed_cores();
+    let cores = streamcast_sys::cores::allowed_cores();
     let doorbell = streamcast_shards::doorbell::Doorbell::start(vec![sender.clone()], cores.clone(), ())?;
     let setup = shard::Setup {
         index: 0,

@@ -169,9 +169,10 @@ mod tests {
     use std::os::unix::net::UnixStream;
     use std::time::{Duration, Instant};
 
+    use streamcast_sys::shared::SharedCore;
+
     use crate::conn::{ConnId, Phase};
     use crate::engine::{Engine, FeedId, FeedLimits, Settings};
-    use crate::shared::SharedCore;
     use crate::shedding::Shedding;
 
     const LIMITS: FeedLimits = FeedLimits { max_backlog_frames: 20, max_backlog_bytes: 16 << 20 };
@@ -223,7 +224,7 @@ mod tests {
         let peer = Peer::subscribed(&mut engine, feed);
         append(&mut engine, feed, 10, 100);
         assert!(engine.owes_more_than(feed, 500));
-        engine.push_control(peer.id, crate::frame::opcode::PONG, b"again");
+        engine.push_control(peer.id, streamcast_proto::frame::opcode::PONG, b"again");
         assert!(!engine.owes_more_than(feed, 500));
     }
 

@@ -219,5 +219,4 @@ impl<S> Engine<S> {
 }
 
 #[cfg(test)]
-#[path = "buffers_tests.rs"]
 mod tests;

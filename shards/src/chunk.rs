@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use streamcast_proto::frame;
+
 use crate::feed::Run;
-use crate::frame;
 
 /// Frames of one connection are put together up to this many bytes.
 pub(crate) const MERGED_BYTES: usize = 16 * 1024;

@@ -148,5 +148,4 @@ pub(crate) fn farewell<S>(conn: &mut Conn<S>) {
 }
 
 #[cfg(test)]
-#[path = "cipher_tests.rs"]
 mod tests;

@@ -58,7 +58,7 @@ fn heard(engine: &mut Engine<()>, id: ConnId, socket: &mut UnixStream) -> Vec<u8
 /// A close as it is sent.
 fn close(code: u16, reason: &str) -> Vec<u8> {
     let mut bytes = Vec::new();
-    crate::frame::push_close(&mut bytes, code, reason);
+    streamcast_proto::frame::push_close(&mut bytes, code, reason);
     bytes
 }
 
@@ -148,7 +148,7 @@ fn a_frame_that_has_begun_is_completed_before_a_close() {
         match by {
             "peer" => {
                 // The answer to a ping has the rest of the frame queued.
-                engine.push_control(id, crate::frame::opcode::PONG, b"");
+                engine.push_control(id, streamcast_proto::frame::opcode::PONG, b"");
                 engine.conn_mut(id).unwrap().peer_close = Some(1000);
                 engine.echo_close(id);
             }
@@ -180,11 +180,11 @@ fn who_was_dropped_gets_pongs_between_its_last_frames_and_none_behind_its_close(
     flush(&mut engine);
     let begun = (engine.counts.sent_bytes_total as usize).div_ceil(FRAME_BYTES);
     engine.close_behind_feed(id, 4429, "slow");
-    engine.push_control(id, crate::frame::opcode::PONG, b"");
+    engine.push_control(id, streamcast_proto::frame::opcode::PONG, b"");
     let rows = |frames: usize| vec![b'x'; frames * FRAME_BYTES];
     let expected = [rows(begun), vec![0x8a, 0], rows(2_000 - begun), close(4429, "slow")].concat();
     assert!(heard(&mut engine, id, &mut socket) == expected);
-    engine.push_control(id, crate::frame::opcode::PONG, b"");
+    engine.push_control(id, streamcast_proto::frame::opcode::PONG, b"");
     assert!(heard(&mut engine, id, &mut socket).is_empty());
 }
 
@@ -195,7 +195,7 @@ fn who_was_dropped_and_takes_nothing_is_let_go_although_it_pings() {
     engine.close_behind_feed(id, 4429, "slow");
     flush(&mut engine);
     for second in 1..=70 {
-        engine.push_control(id, crate::frame::opcode::PONG, b"");
+        engine.push_control(id, streamcast_proto::frame::opcode::PONG, b"");
         engine.tick(second);
     }
     assert!(engine.conn(id).is_none());

@@ -493,7 +493,11 @@ mod tests {
     fn a_frame_with_a_common_text_goes_out_whole_and_costs_its_own_bytes() {
         let common: std::sync::Arc<str> = "s".repeat(MERGED_BYTES).into();
         let mut whole = Vec::new();
-        crate::frame::push_frame(&mut whole, crate::frame::opcode::TEXT, format!("<<{common}>").as_bytes());
+        streamcast_proto::frame::push_frame(
+            &mut whole,
+            streamcast_proto::frame::opcode::TEXT,
+            format!("<<{common}>").as_bytes(),
+        );
         for (sent, keep_own) in [(0, true), (1, false), (6, false), (100, false), (whole.len() - 1, false)] {
             let mut conn = conn();
             conn.push(Chunk::text(b"<<", &common, b">"));

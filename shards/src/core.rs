@@ -6,14 +6,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicIsize, Ordering};
 use std::time::{Duration, Instant};
 
+use streamcast_proto::frame::opcode;
+use streamcast_sys::shared::SharedCore;
+
 use crate::cipher::Encryption;
 use crate::conn::{ConnId, Ended, Phase};
 use crate::engine::Engine;
-use crate::frame::opcode;
 use crate::head::{self, Head, UpgradeHead};
 use crate::inbound::{Flow, Inbound, Message, Violation};
 use crate::inbox::{Inbox, InboxSender};
-use crate::shared::SharedCore;
 
 /// The longest a turn takes messages before sockets are read again, and how long it may send at least when the shard is saturated.
 pub(crate) const TURN: Duration = Duration::from_micros(300);

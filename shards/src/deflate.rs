@@ -10,13 +10,13 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use flate2::{Compress, Compression, FlushCompress};
+use streamcast_proto::frame;
+use streamcast_sys::manner::give_way;
 
 use crate::chunk::Chunk;
 use crate::conn::ConnId;
 use crate::engine::{Engine, FeedId, HELD, INFLATES, Lagging, Slot};
 use crate::extension::WINDOW_BITS;
-use crate::frame;
-use crate::manner::give_way;
 use crate::meter::Charge;
 use crate::pace::Feed;
 
@@ -351,5 +351,4 @@ impl<S> Engine<S> {
 }
 
 #[cfg(test)]
-#[path = "deflate_tests.rs"]
 mod tests;

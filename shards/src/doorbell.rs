@@ -35,7 +35,7 @@ impl Doorbell {
         let watched = Arc::clone(&epoll);
         std::thread::Builder::new().name("doorbell".to_owned()).spawn(move || {
             let _held = held;
-            crate::cores::confine_current_thread(&cores);
+            streamcast_sys::cores::confine_current_thread(&cores);
             watch(&watched, &inboxes);
         })?;
         Ok(Self { epoll })

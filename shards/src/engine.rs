@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use slab::Slab;
+use streamcast_proto::frame;
 
 use crate::buffers::Buffers;
 use crate::chunk::Chunk;
@@ -16,7 +17,6 @@ use crate::conn::{Conn, ConnId, Ended, MAX_GENERATION, Phase};
 use crate::deflate::Deflating;
 use crate::feed::Ring;
 use crate::flush::FeedSend;
-use crate::frame;
 use crate::linger::Lingering;
 use crate::meter::Meter;
 use crate::mirror::Mirror;

@@ -4,6 +4,8 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use streamcast_sys::shared::SharedCore;
+
 use crate::chunk::Chunk;
 use crate::cipher::BATCH_BYTES;
 use crate::conn::{ConnId, Ended, Phase};
@@ -11,7 +13,6 @@ use crate::core::TURN;
 use crate::engine::{BLOCKED, Engine, HELD, KERNEL, OWN_BYTES, SECURED, Slot};
 use crate::mirror;
 use crate::sender::{BATCH_SENDS, SATURATED_BATCH_SENDS, SHARED_BATCH_SENDS, Sent};
-use crate::shared::SharedCore;
 
 /// The most bytes of one send: enough to pay for the system call, little enough to be fair. And so few that the kernel makes
 /// one packet of them, wherever in a page they begin: 64 KiB make a second one, and cost 15 to 50 % more a byte.

@@ -310,5 +310,4 @@ pub fn unmask(payload: &mut [u8], mask: [u8; 4]) {
 }
 
 #[cfg(test)]
-#[path = "inbound_tests.rs"]
 mod tests;

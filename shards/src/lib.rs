@@ -6,7 +6,6 @@
 //! through its inbox and in no other way.
 
 mod backlog;
-mod block;
 mod buffers;
 mod chunk;
 mod cipher;
@@ -14,7 +13,6 @@ mod cipher;
 mod closing_tests;
 mod conn;
 mod core;
-pub mod cores;
 mod crowd;
 pub mod deflate;
 mod distance;
@@ -24,7 +22,6 @@ pub mod extension;
 mod feed;
 mod flush;
 mod following;
-pub mod frame;
 pub mod head;
 pub mod inbound;
 pub mod inbox;
@@ -33,30 +30,25 @@ mod linger;
 pub mod listen;
 #[cfg(test)]
 mod loopback_tests;
-pub mod manner;
 mod meter;
 pub mod mirror;
 mod pace;
 pub mod probe;
-pub mod quota;
 mod reactor;
 mod returning;
 mod sender;
 pub mod shard;
-mod shared;
 mod shedding;
 mod timers;
 mod wheel;
-pub mod writeback;
 
-pub use block::Block;
+pub use core::{Admission, App, Command, Handoff, Peer, placement};
+
 pub use buffers::PAGE_BYTES;
 pub use cipher::{Cipher, Encryption};
 pub use conn::{ConnId, Ended};
-pub use core::{Admission, App, Command, Handoff, Peer, placement};
 pub use engine::{Counts, Engine, FeedId, FeedLimits, Lagging, Settings};
 pub use head::{Pass, UpgradeHead};
 pub use meter::{Charge, Meter};
 pub use sender::{BATCH_SENDS, Sender, Sent};
-pub use shared::SharedCore;
 pub use shedding::Shedding;

@@ -141,5 +141,4 @@ impl Mirror {
 }
 
 #[cfg(test)]
-#[path = "mirror_tests.rs"]
 mod tests;

@@ -197,5 +197,4 @@ impl Feed {
 }
 
 #[cfg(test)]
-#[path = "pace_tests.rs"]
 mod tests;

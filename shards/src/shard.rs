@@ -15,6 +15,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use glommio::{LocalExecutorBuilder, Placement, PoolPlacement};
+use streamcast_sys::shared::SharedCore;
 
 use crate::conn::{ConnId, Ended};
 use crate::core::{Adopted, App, Command, Core, Handoff, Peer, placement};
@@ -27,7 +28,6 @@ use crate::listen::BACKLOG_CONNECTIONS;
 use crate::reactor::{Event, Reactor};
 use crate::returning::Returning;
 use crate::sender::Sent;
-use crate::shared::SharedCore;
 
 /// Bytes one read takes at most.
 const READ_BYTES: usize = 64 * 1024;
@@ -101,11 +101,11 @@ pub fn spawn<A: App>(
                 let error = explained(error.into());
                 io::Error::other(format!("the executor of core {} cannot start: {error}", setup.core))
             })?;
-        if !crate::cores::pin_current_thread(setup.core) {
+        if !streamcast_sys::cores::pin_current_thread(setup.core) {
             let error = io::Error::last_os_error();
             return Err(io::Error::other(format!("a shard cannot be pinned to core {}: {error}", setup.core)));
         }
-        crate::cores::ask_for_slices(SLICE_NS);
+        streamcast_sys::cores::ask_for_slices(SLICE_NS);
         executor.run(async { Shard::new(setup, make).map_err(explained)?.run() })
     })
 }

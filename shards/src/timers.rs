@@ -1,8 +1,9 @@
 //! Deadlines of connections, looked at by the second: request heads, pings and pongs, closing handshakes.
 
+use streamcast_proto::frame::opcode;
+
 use crate::conn::{Conn, ConnId, Ended, Phase};
 use crate::engine::{Engine, Settings};
-use crate::frame::opcode;
 
 /// The reason sent to a peer that answers no ping (wire.md section 9.1).
 const PING_TIMEOUT_REASON: &str = "keepalive ping timeout";

@@ -5,13 +5,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::thread::JoinHandle;
 
+use streamcast_auth::{Gate, PolicySources};
+use streamcast_session::tls::{Certificates, Handshaken, KernelTls, Record, TlsFiles};
 use streamcast_shards::Encryption;
+use streamcast_sys::telemetry::{Telemetry, Vitals};
 
 use super::error::BrokerError;
-use crate::auth::{Gate, PolicySources};
 use crate::config::{Config, ConfigFile, KernelUse};
-use crate::telemetry::{Telemetry, Vitals};
-use crate::tls::{Certificates, Handshaken, KernelTls, Record, TlsFiles};
 
 /// The gate that a configuration asks for. A registry without a policy is this very host's to manage. It checks
 /// credentials on threads that call `settle` first.

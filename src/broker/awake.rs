@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use streamcast_shards::quota::{CpuQuota, cpu_quota};
+use streamcast_sys::quota::{CpuQuota, cpu_quota};
 
 use crate::config::Config;
 

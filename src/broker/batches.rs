@@ -5,23 +5,23 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::{BoxFuture, FutureExt as _, TryFutureExt as _};
 use serde_json::Value;
+use streamcast_api::batches::retention::Retention;
+use streamcast_api::batches::{ApiError, Created, Directory, FirstValidator};
+use streamcast_api::registry::Record;
+use streamcast_journal::{Deleted, JournalError, StreamRecord};
+use streamcast_lake::life::{Gone, LifeError, delete_published};
+use streamcast_lake::{LakeError, life};
+use streamcast_proto::schema::Predicate;
+use streamcast_session::{Catalog, ServedStream};
+use streamcast_sys::telemetry::now_us;
+use streamcast_table::table::TableError;
 
 use super::claims::Claim;
 use super::declared::completed;
 use super::error::BrokerError;
 use super::streams::{Streams, all_left};
 use super::{build, remains, succession, tables};
-use crate::batches::retention::Retention;
-use crate::batches::{ApiError, Created, Directory, FirstValidator};
 use crate::config::StreamConfig;
-use crate::journal::{Deleted, JournalError, StreamRecord};
-use crate::lake::LakeError;
-use crate::lake::life::{self, Gone, LifeError, delete_published};
-use crate::lake::table::TableError;
-use crate::registry::Record;
-use crate::schema::Predicate;
-use crate::session::{Catalog, ServedStream};
-use crate::telemetry::now_us;
 
 /// How long the publishers of a stream that is deleted may take to get their answers. Its rows go anyway, so frames that are
 /// still under way then are refused.
@@ -199,7 +199,7 @@ impl Directory for Streams {
 
     fn find_unreplayed(&self, stream: u32, filter: Arc<Predicate>, most: usize) -> Result<Vec<i64>, ApiError> {
         self.lake().find_unreplayed(stream, filter, most).map_err(|error| match error {
-            crate::lake::mover::MoverError::Unknown(_) => ApiError::out_of_service(),
+            streamcast_lake::mover::MoverError::Unknown(_) => ApiError::out_of_service(),
             error => unkept(&error),
         })
     }

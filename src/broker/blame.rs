@@ -2,16 +2,16 @@
 
 use std::path::Path;
 
-use streamcast_shards::cores::{CoreError, CoreUse};
+use streamcast_auth::AuthError;
+use streamcast_journal::JournalError;
+use streamcast_lake::LakeError;
+use streamcast_lake::documents::local_path;
 use streamcast_shards::listen::ListenError;
+use streamcast_sys::cores::{CoreError, CoreUse};
+use streamcast_sys::pem::TlsError;
 
 use super::error::BrokerError;
-use crate::auth::AuthError;
 use crate::config::{Config, Refusal, Setting};
-use crate::journal::JournalError;
-use crate::lake::LakeError;
-use crate::lake::documents::local_path;
-use crate::tls::TlsError;
 
 impl BrokerError {
     /// This as an error about one setting of the configuration that was started, if it is one.

@@ -3,21 +3,23 @@
 use std::borrow::Cow;
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
+
+use streamcast_api::http::console;
+use streamcast_journal::{Journal, StreamRecord, StreamSpec};
+use streamcast_lake::mover::Lake;
+use streamcast_proto::schema::{Schema, json};
+use streamcast_proto::stream::name::check_durable_name;
+use streamcast_proto::stream::offsets::FIRST_OFFSET;
+use streamcast_session::{Catalog, CatalogBounds, ServedStream, StreamSettings};
+use streamcast_sys::telemetry::{StreamCounters, Telemetry};
+use streamcast_table::columns::Layout;
 
 use super::declared::{Admitted, Migrations, admit, admit_all};
 use super::error::BrokerError;
 use super::tables::{Place, StreamDocuments, has_documents};
 use crate::config::{Config, Slow, StreamConfig};
-use crate::http::console;
-use crate::journal::{Journal, StreamRecord, StreamSpec};
-use crate::lake::columns::Layout;
-use crate::lake::mover::Lake;
-use crate::schema::{Schema, json};
-use crate::session::{Catalog, CatalogBounds, ServedStream, StreamSettings};
-use crate::stream::name::check_durable_name;
-use crate::stream::offsets::FIRST_OFFSET;
-use crate::telemetry::{StreamCounters, Telemetry};
 
 /// Bytes of backlog that the console's own stream may hold.
 const CONSOLE_BACKLOG_BYTES: u64 = 4 << 20;

@@ -3,15 +3,15 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
+use streamcast_lake::documents;
+use streamcast_proto::schema::Schema;
+use streamcast_proto::stream::place::is_in_bucket;
 use streamcast_shards::listen::{self, ListenError};
+use streamcast_sys::telemetry::Vitals;
 
 use super::error::BrokerError;
 use super::{access, build, directories, tables};
 use crate::config::{Config, Refusal, Setting, StreamConfig};
-use crate::lake::documents;
-use crate::schema::Schema;
-use crate::stream::place::is_in_bucket;
-use crate::telemetry::Vitals;
 
 /// Looks at what a configuration names: policy and keys, certificates, addresses, the data root's path, and the columns of
 /// the streams. Nothing is changed.

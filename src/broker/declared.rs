@@ -5,16 +5,17 @@ use std::borrow::Cow;
 use std::collections::HashSet;
 use std::sync::Arc;
 
+use streamcast_journal::{Journal, StreamRecord, StreamSpec};
+use streamcast_lake::LakeError;
+use streamcast_lake::documents::{Declared, Documents, check_published, prepare_new};
+use streamcast_lake::life::may_migrate;
+use streamcast_proto::schema::Schema;
+use streamcast_table::store::Store;
+
 use super::build::{as_recorded, check_name, compile, spec};
 use super::error::BrokerError;
 use super::remains::{is_in_the_way, unfinished};
 use crate::config::{Config, StreamConfig};
-use crate::journal::{Journal, StreamRecord, StreamSpec};
-use crate::lake::LakeError;
-use crate::lake::documents::{Declared, Documents, check_published, prepare_new};
-use crate::lake::life::may_migrate;
-use crate::lake::store::Store;
-use crate::schema::Schema;
 
 /// A declaration that the data root can take, with the columns that are recorded if it names none itself.
 pub(super) struct Admitted<'c> {

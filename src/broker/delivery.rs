@@ -5,12 +5,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::fence;
 
+use streamcast_api::batches::Answers;
+use streamcast_journal::{CommitSink, GroupCommit, Outcome};
+use streamcast_proto::Block;
+use streamcast_session::{Catalog, CatalogCell, Remote, Token, end_offset, send_commit};
 use streamcast_shards::inbox::InboxSender;
-use streamcast_shards::{Block, Command, ConnId};
-
-use crate::batches::Answers;
-use crate::journal::{CommitSink, GroupCommit, Outcome};
-use crate::session::{Catalog, CatalogCell, Remote, Token, end_offset, send_commit};
+use streamcast_shards::{Command, ConnId};
 
 /// Streams that may be told of room for each frame that is answered, while the queue is rather full.
 const TOLD_PER_FRAME: usize = 16;

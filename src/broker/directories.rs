@@ -4,10 +4,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{Access, PROC_SUPER_MAGIC, access, statfs};
+use streamcast_lake::documents::local_path;
 
 use super::error::BrokerError;
 use crate::config::{Config, Refusal, Setting};
-use crate::lake::documents::local_path;
 
 /// The number that statfs(2) has for /sys.
 const SYSFS_MAGIC: rustix::fs::FsWord = 0x6265_6572;

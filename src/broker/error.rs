@@ -1,19 +1,20 @@
 //! Why a broker does not start or did not stop in order.
 
-use crate::auth::AuthError;
-use crate::config::Refusal;
-use crate::http::HttpError;
-use crate::journal::JournalError;
-use crate::lake::LakeError;
-use crate::lake::columns::ColumnsError;
-use crate::lake::life::LifeError;
-use crate::lake::mover::MoverError;
-use crate::registry::RegistryError;
-use crate::schema::SchemaError;
-use crate::tls::TlsError;
-use streamcast_shards::cores::CoreError;
+use streamcast_api::http::HttpError;
+use streamcast_api::registry::RegistryError;
+use streamcast_auth::AuthError;
+use streamcast_journal::JournalError;
+use streamcast_lake::LakeError;
+use streamcast_lake::life::LifeError;
+use streamcast_lake::mover::MoverError;
+use streamcast_proto::schema::SchemaError;
 use streamcast_shards::listen::ListenError;
 use streamcast_shards::probe::ProbeError;
+use streamcast_sys::cores::CoreError;
+use streamcast_sys::pem::TlsError;
+use streamcast_table::columns::ColumnsError;
+
+use crate::config::Refusal;
 
 /// What can go wrong; every message names the thing and the way out.
 #[derive(Debug, thiserror::Error)]

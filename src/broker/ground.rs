@@ -6,8 +6,9 @@ use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use streamcast_journal::vfs::log_of;
+
 use super::error::BrokerError;
-use crate::disk::log_of;
 
 /// The databases as they were when they were opened.
 pub(super) struct Ground {

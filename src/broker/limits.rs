@@ -4,7 +4,7 @@ use std::sync::RwLock;
 use std::thread;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use streamcast_shards::cores::CorePlan;
+use streamcast_sys::cores::CorePlan;
 
 use super::error::BrokerError;
 use crate::config::Config;

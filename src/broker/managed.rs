@@ -5,24 +5,25 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use streamcast_api::registry::{
+    Admission, Definition, Fault, HistoryGuard, Profile, REGISTRY_FILE, Registry, RegistrySettings, RuntimeError,
+    Serve, Started, StreamRuntime,
+};
+use streamcast_journal::{JOURNAL_FILE, RowReader, StreamRecord};
+use streamcast_lake::documents::{Document, Documents, check_published};
+use streamcast_lake::life;
+use streamcast_proto::schema::json::Json;
+use streamcast_proto::schema::{Schema, json};
+use streamcast_proto::stream::place::is_in_bucket;
+use streamcast_sys::telemetry::StreamCounters;
+use streamcast_table::columns::Layout;
+
 use super::batches::CLAIM_PATIENCE;
 use super::error::BrokerError;
 use super::streams::Streams;
 use super::succession;
 use super::tables::Place;
 use crate::config::{self, Config, Limits, StreamConfig};
-use crate::journal::{JOURNAL_FILE, RowReader, StreamRecord};
-use crate::lake::columns::Layout;
-use crate::lake::documents::{Document, Documents, check_published};
-use crate::lake::life;
-use crate::registry::{
-    Admission, Definition, Fault, HistoryGuard, Profile, REGISTRY_FILE, Registry, RegistrySettings, RuntimeError,
-    Serve, Started, StreamRuntime,
-};
-use crate::schema::Schema;
-use crate::schema::json::{self, Json};
-use crate::stream::place::is_in_bucket;
-use crate::telemetry::StreamCounters;
 
 /// How long the peers of a stream that stops may take to leave.
 const STOP_PATIENCE: Duration = Duration::from_secs(10);

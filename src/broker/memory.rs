@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use streamcast_shards::cores::allowed_cores;
-use streamcast_shards::quota::memory_limit;
+use streamcast_sys::cores::allowed_cores;
+use streamcast_sys::quota::memory_limit;
 
 use super::limits;
 use crate::config::{Config, Memory};

@@ -2,22 +2,22 @@
 //! it is deleted before anything of it is touched, so a crash or a full disk may keep the rest from it.
 
 use std::collections::{BTreeMap, HashSet};
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
+
+use streamcast_journal::{Deleted, Journal};
+use streamcast_lake::LakeError;
+use streamcast_lake::catalog::Catalog;
+use streamcast_lake::documents::{Document, Documents, TABLE_PARTS, below, local_path, vacate};
+use streamcast_lake::life::check_own_directory;
+use streamcast_lake::mover::{Lake, MoverError};
+use streamcast_proto::stream::name::TRASH;
+use streamcast_sys::disk::{may_exist, remove_for_good, sync_directory, unless_gone};
+use streamcast_sys::runtime::block_on;
+use streamcast_table::store::{Store, StoreConfig};
 
 use super::error::BrokerError;
 use crate::config::Config;
-use crate::disk::{may_exist, remove_for_good, sync_directory, unless_gone};
-use crate::journal::{Deleted, Journal};
-use crate::lake::LakeError;
-use crate::lake::catalog::Catalog;
-use crate::lake::documents::{Document, Documents, TABLE_PARTS, below, local_path, vacate};
-use crate::lake::life::check_own_directory;
-use crate::lake::mover::{Lake, MoverError};
-use crate::lake::store::{Store, StoreConfig};
-use crate::runtime::block_on;
-use crate::stream::name::TRASH;
 
 /// What such a directory is called while it is removed.
 const DOOMED: &str = ".doomed";

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::telemetry::Telemetry;
+use streamcast_sys::telemetry::Telemetry;
 
 /// How many times as long as the change the rest is: changes get a quarter of the time, however many want to be made.
 const RESTS: u32 = 3;

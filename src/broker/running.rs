@@ -10,15 +10,32 @@ mod tests;
 use std::io::Write as _;
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicIsize, Ordering::Relaxed, Ordering::SeqCst};
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicIsize};
 use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, SystemTime};
 
-use streamcast_shards::cores::{self, CorePlan, Distance};
+use streamcast_api::batches::{Answers, Directory, HTTP_SHARD, Service};
+use streamcast_api::http;
+use streamcast_api::http::console::is_internal;
+use streamcast_api::http::{HttpHandle, HttpSettings};
+use streamcast_api::registry::{REGISTRY_FILE, Registry};
+use streamcast_auth::{Action, Gate};
+use streamcast_journal::reader::Readers;
+use streamcast_journal::{self, JournalSettings, Recorded, Writer};
+use streamcast_lake::catalog::CATALOG_FILE;
+use streamcast_lake::life;
+use streamcast_lake::mover::Lake;
+use streamcast_proto::wire::RowBatch;
+use streamcast_session::tls::{Certificates, Handshaken, KernelTls};
+use streamcast_session::{self, CatalogCell, LIVE_ORIGIN_NONE, Links, LiveRows, Remote, SessionApp};
 use streamcast_shards::doorbell::Doorbell;
 use streamcast_shards::listen::ListenError;
-use streamcast_shards::{Command, Handoff, Peer, Settings, UpgradeHead, inbox, manner, probe, shard};
+use streamcast_shards::{Command, Handoff, Peer, Settings, UpgradeHead, inbox, probe, shard};
+use streamcast_sys::cores::{CorePlan, Distance};
+use streamcast_sys::telemetry::{Telemetry, now_us};
+use streamcast_sys::{cores, manner};
 
 use super::build::{self, Built};
 use super::delivery::Delivery;
@@ -27,21 +44,7 @@ use super::ground::Ground;
 use super::sockets::Sockets;
 use super::streams::Streams;
 use super::{access, awake, check, clock, directories, limits, managed, memory, notify, remains, signals, tables};
-use crate::auth::{Action, Gate};
-use crate::batches::{Answers, Directory, HTTP_SHARD, Service};
 use crate::config::{Config, ConfigFile};
-use crate::http::console::is_internal;
-use crate::http::{self, HttpHandle, HttpSettings};
-use crate::journal::reader::Readers;
-use crate::journal::{self, JournalSettings, Recorded, Writer};
-use crate::lake::catalog::CATALOG_FILE;
-use crate::lake::life;
-use crate::lake::mover::Lake;
-use crate::registry::{REGISTRY_FILE, Registry};
-use crate::session::{self, CatalogCell, LIVE_ORIGIN_NONE, Links, LiveRows, Remote, SessionApp};
-use crate::telemetry::{Telemetry, now_us};
-use crate::tls::{Certificates, Handshaken, KernelTls};
-use crate::wire::RowBatch;
 
 /// The most shards a token can name.
 const MAX_SHARDS: usize = HTTP_SHARD as usize;
@@ -127,7 +130,7 @@ impl Broker {
             ..JournalSettings::default()
         };
         tables::migrate_declared(config)?;
-        let mut journal = journal::open(&config.root, settings)?;
+        let mut journal = streamcast_journal::open(&config.root, settings)?;
         let root = journal.root().to_owned();
         let behind = life::reconcile_to_serve(&root, &mut journal)?;
         let registry = managed::open(config, &root)?;
@@ -493,7 +496,7 @@ fn start_http(
         let head = UpgradeHead {
             target: head.target.into_bytes(),
             headers: head.headers.into_iter().map(|(name, value)| (name, value.into_bytes())).collect(),
-            pass: keeps.then(|| session::attach(head.pass)),
+            pass: keeps.then(|| streamcast_session::attach(head.pass)),
             extension: head.extension,
         };
         peer.inbox.send_ahead(Command::Upgraded(stream, head, rest, encryption));

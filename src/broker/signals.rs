@@ -1,6 +1,7 @@
 //! SIGTERM and SIGINT: the first asks for an orderly stop, the second ends the process at once. SIGHUP is passed on.
 
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::SeqCst;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 

@@ -6,12 +6,23 @@
 
 use std::collections::HashMap;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed, Ordering::SeqCst};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, mpsc};
 use std::time::{Duration, Instant};
 
+use streamcast_api::batches::{Answers, FirstValidator};
+use streamcast_api::registry::Registry;
+use streamcast_journal::reader::{Page, PageRequest, ReaderHandle};
+use streamcast_journal::{Deleted, Errand, Job, JobSender, Office, StreamRecord};
+use streamcast_lake::documents::{check_new, may_have_claimed};
+use streamcast_lake::mover::Lake;
+use streamcast_proto::wire::row::row_of_frame;
+use streamcast_session::{Catalog, CatalogCell, Remote, ServedStream};
 use streamcast_shards::Command;
 use streamcast_shards::inbox::InboxSender;
+use streamcast_sys::runtime::Parcel;
+use streamcast_sys::telemetry::Telemetry;
 
 use super::batches::Asked;
 use super::build::{self, Parts};
@@ -20,17 +31,7 @@ use super::error::BrokerError;
 use super::remains;
 use super::restraint::{Change, Restraint};
 use super::tables::{self, Place};
-use crate::batches::{Answers, FirstValidator};
 use crate::config::{Config, StreamConfig};
-use crate::journal::reader::{Page, PageRequest, ReaderHandle};
-use crate::journal::{Deleted, Errand, Job, JobSender, Office, StreamRecord};
-use crate::lake::documents::{check_new, may_have_claimed};
-use crate::lake::mover::Lake;
-use crate::registry::Registry;
-use crate::runtime::Parcel;
-use crate::session::{Catalog, CatalogCell, Remote, ServedStream};
-use crate::telemetry::Telemetry;
-use crate::wire::row::row_of_frame;
 
 /// How long the readers may take for one row.
 const ROW_TIMEOUT: Duration = Duration::from_secs(30);

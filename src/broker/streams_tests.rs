@@ -5,16 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde_json::json;
+use streamcast_api::batches::{ApiError, Created, Directory};
+use streamcast_client::{Address, ClientError, Options, Publisher, Reply, Subscription};
+use streamcast_faults::Call;
+use streamcast_journal::{Deleted, Errand, Job, JournalError};
+use streamcast_lake::LakeError;
+use streamcast_session::ServedStream;
 
 use super::Broker;
 use super::error::BrokerError;
-use crate::batches::{ApiError, Created, Directory};
-use crate::client::{Address, ClientError, Options, Publisher, Reply, Subscription};
 use crate::config::{self, Config, StreamConfig};
-use crate::journal::fault::{self, Call};
-use crate::journal::{Deleted, Errand, Job, JournalError};
-use crate::lake::LakeError;
-use crate::session::ServedStream;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -237,7 +237,7 @@ fn a_creation_that_failed_half_way_is_completed_by_the_next() {
         Ok(Created::Half(error)) | Err(error) => Err(error.status),
     };
     for (name, asked_again, answer) in [("a", schema.as_ref(), Ok(())), ("b", None, Err(409))] {
-        let fault = fault::arm(Call::Sync, &running.root.path().join("lake.db-wal"), libc::EIO, usize::MAX);
+        let fault = streamcast_faults::arm(Call::Sync, &running.root.path().join("lake.db-wal"), libc::EIO, usize::MAX);
         assert_eq!([create(name, schema.as_ref()), create(name, schema.as_ref())], [Err(503); 2]);
         drop(fault);
         assert_eq!(create(name, asked_again), answer);

@@ -2,13 +2,15 @@
 
 use std::sync::Arc;
 
+use streamcast_journal::{Adopted, JournalError, Office, StreamRecord};
+use streamcast_lake::documents::{Current, Documents, LiveLog};
+use streamcast_lake::life;
+use streamcast_lake::life::{Estate, LakeMoving, Ledger, LifeError};
+use streamcast_proto::schema::Schema;
+
 use super::error::BrokerError;
 use super::streams::Streams;
 use super::tables::mover_settings;
-use crate::journal::{Adopted, JournalError, Office, StreamRecord};
-use crate::lake::documents::{Current, Documents, LiveLog};
-use crate::lake::life::{self, Estate, LakeMoving, Ledger, LifeError};
-use crate::schema::Schema;
 
 /// The journal of a running broker.
 struct WritersLedger<'a>(&'a Streams);

@@ -3,20 +3,22 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use streamcast_shards::cores::CorePlan;
+use streamcast_api::registry;
+use streamcast_api::registry::{REGISTRY_FILE, Record, RegistryError};
+use streamcast_journal::{JOURNAL_FILE, StreamRecord};
+use streamcast_lake::documents;
+use streamcast_lake::documents::{Declared, Documents, Objects};
+use streamcast_lake::life::{Chosen, GivenUp, LifeError, Migrated, Outstanding, Root};
+use streamcast_lake::mover::{Lake, LakeSettings, LakeStream, MoverSettings};
+use streamcast_proto::schema::Schema;
+use streamcast_sys::cores::CorePlan;
+use streamcast_sys::telemetry::StreamCounters;
+use streamcast_table::store::{S3Config, StoreConfig};
 
 use super::declared::{Migrations, admit_all};
 use super::error::BrokerError;
 use super::{build, managed, remains};
 use crate::config::{self, Config, Refusal, Setting, StreamConfig};
-use crate::journal::{JOURNAL_FILE, StreamRecord};
-use crate::lake::documents::{self, Declared, Documents, Objects};
-use crate::lake::life::{Chosen, GivenUp, LifeError, Migrated, Outstanding, Root};
-use crate::lake::mover::{Lake, LakeSettings, LakeStream, MoverSettings};
-use crate::lake::store::{S3Config, StoreConfig};
-use crate::registry::{self, REGISTRY_FILE, Record, RegistryError};
-use crate::schema::Schema;
-use crate::telemetry::StreamCounters;
 
 /// What the documents of a stream say that its connections have to know.
 pub(super) struct StreamDocuments {

@@ -1,10 +1,11 @@
 //! `accept-loss`: going on without what the journal has lost.
 
+use streamcast_lake::life::GivenUp;
+
 use super::exit::Exit;
 use super::life::{RootArgs, failed};
 use super::tell::{note, tell};
 use crate::broker::accept_loss;
-use crate::lake::life::GivenUp;
 
 /// Go on without acknowledged rows that the journal has lost
 ///

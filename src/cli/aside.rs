@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use streamcast_client::{Refused, SetAside, sync_name};
+use streamcast_proto::schema::json;
 
 use super::tell::{is_impatient, write_until_asked};
-use crate::client::{Refused, SetAside, sync_name};
 use crate::logging::PATIENCE_MS;
-use crate::schema::json;
 
 /// The byte that is locked while the file is read or written.
 const IN_USE: i64 = 0;
@@ -203,8 +203,9 @@ fn entries(file: &mut File) -> io::Result<Vec<Value>> {
 
 #[cfg(test)]
 mod tests {
+    use streamcast_client::Line;
+
     use super::*;
-    use crate::client::Line;
 
     fn refused(number: u64, text: &str) -> Refused {
         Refused { line: Line { number, text: text.to_owned() }, detail: "bad".to_owned() }

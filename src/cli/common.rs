@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use streamcast_client::{Options, Trust};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::exit::Exit;
 use crate::broker::BrokerError;
-use crate::client::{Options, Trust};
 use crate::config::{self, Config, Log, LogLevel};
 use crate::logging::{self, LogForm, LoggingError};
 

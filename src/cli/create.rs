@@ -2,19 +2,21 @@
 
 use std::path::{Path, PathBuf};
 
+use streamcast_api::registry;
+use streamcast_api::registry::Record;
+use streamcast_journal::{self, Journal, JournalError, JournalSettings, StreamSpec};
+use streamcast_lake::documents::{Declared, check_unused, prepare_new};
+use streamcast_lake::life::Shape;
+use streamcast_proto::schema::Schema;
+use streamcast_proto::stream::name::check_durable_name;
+use streamcast_table::columns::Layout;
+
 use super::exit::Exit;
 use super::life::{configured_shape, refuse_guarded};
 use super::place::PlaceArgs;
 use super::tell::tell;
 use crate::broker::clear_name;
 use crate::config::load_schema;
-use crate::journal::{self, Journal, JournalError, JournalSettings, StreamSpec};
-use crate::lake::columns::Layout;
-use crate::lake::documents::{Declared, check_unused, prepare_new};
-use crate::lake::life::Shape;
-use crate::registry::{self, Record};
-use crate::schema::Schema;
-use crate::stream::name::check_durable_name;
 
 /// Create a durable stream in a data root, which is made when it is missing. A broker that runs has its root for itself:
 /// stop it first
@@ -69,7 +71,7 @@ pub fn run(args: Args) -> Exit {
         Ok(root) => root,
         Err(exit) => return exit,
     };
-    let mut journal = match journal::open(&root, JournalSettings::default()) {
+    let mut journal = match streamcast_journal::open(&root, JournalSettings::default()) {
         Ok(journal) => journal,
         Err(error) => return Exit::File.because(error),
     };

@@ -9,15 +9,15 @@ mod limits;
 mod network;
 mod report;
 
-use streamcast_shards::cores;
+use host::Host;
+use report::{Finding, Level};
+use streamcast_sys::cores;
 
 use super::common::CoreArgs;
 use super::exit::Exit;
 use super::place::PlaceArgs;
 use super::tell::tell;
 use crate::config::Config;
-use host::Host;
-use report::{Finding, Level};
 
 /// Check kernel, limits, cores, network, the data root's disk and buckets, with the fix for each finding
 ///

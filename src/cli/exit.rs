@@ -4,12 +4,13 @@ use std::fmt::Display;
 use std::io;
 use std::process::ExitCode;
 
+use streamcast_auth::AuthError;
+use streamcast_client::ClientError;
+use streamcast_lake::LakeError;
+
 use super::tell::note;
-use crate::auth::AuthError;
 use crate::broker::BrokerError;
-use crate::client::ClientError;
 use crate::config::ConfigError;
-use crate::lake::LakeError;
 
 /// How a command ended. `--help` of the program, of `publish` and of `subscribe` repeats this table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -4,16 +4,18 @@ use std::io::{self, IsTerminal};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
+
+use streamcast_lake::catalog::CatalogError;
+use streamcast_lake::life::{LifeError, Load, Loaded, Loading};
+use streamcast_table::columns::ingest::Format;
 
 use super::common::{Signals, runtime};
 use super::exit::Exit;
 use super::life::{RootArgs, failed};
 use super::tell::{note, show, tell};
-use crate::lake::catalog::CatalogError;
-use crate::lake::columns::ingest::Format;
-use crate::lake::life::{LifeError, Load, Loaded, Loading};
 
 /// How often the line with the progress is written.
 const REFRESH: Duration = Duration::from_millis(200);

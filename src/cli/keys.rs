@@ -4,10 +4,11 @@ use std::io::{BufRead, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use streamcast_auth::{AuthError, GrantsText, Key, KeyFile, OneOrMore, check_password, hash_password, id_of, unix_s};
+
 use super::exit::Exit;
 use super::place::chosen_file;
 use super::tell::{note, show, tell};
-use crate::auth::{AuthError, GrantsText, Key, KeyFile, OneOrMore, check_password, hash_password, id_of, unix_s};
 use crate::config::Config;
 
 /// Make, list and revoke the keys that clients show. A running broker reads the file again on SIGHUP

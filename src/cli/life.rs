@@ -3,14 +3,16 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use streamcast_api::registry;
+use streamcast_api::registry::{Desired, Record};
+use streamcast_journal::JournalError;
+use streamcast_lake::life::{LifeError, Root, Shape};
+
 use super::common::{LogArgs, start_logging};
 use super::exit::Exit;
 use super::place::{PlaceArgs, check_there};
 use crate::broker::open_root;
 use crate::config::{Config, Log, LogLevel, StreamConfig};
-use crate::journal::JournalError;
-use crate::lake::life::{LifeError, Root, Shape};
-use crate::registry::{self, Desired, Record};
 
 /// The data root of a broker that does not run.
 #[derive(Debug, clap::Args)]

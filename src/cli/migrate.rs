@@ -2,13 +2,14 @@
 
 use std::path::PathBuf;
 
+use streamcast_lake::life::{Root, Shape};
+use streamcast_proto::schema::Schema;
+
 use super::common::OrderArgs;
 use super::exit::Exit;
 use super::life::{RootArgs, failed};
 use super::tell::tell;
 use crate::config::{StreamConfig, load_schema};
-use crate::lake::life::{Root, Shape};
-use crate::schema::Schema;
 
 /// Give a stream other columns: its rows so far are finished as a table of their own, and the next row begins a new one
 ///

@@ -6,12 +6,12 @@ use std::io::{self, Seek, SeekFrom, Write};
 use std::os::fd::AsFd;
 
 use rustix::fs::{OFlags, fcntl_getfl};
+use streamcast_client::{Cursor, CursorError, Position};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::aside::has_half_a_line;
-use crate::client::{Cursor, CursorError, Position};
 
 /// Batches that may wait for the output.
 const WAITING_BATCHES: usize = 4;

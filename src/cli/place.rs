@@ -2,10 +2,11 @@
 
 use std::path::PathBuf;
 
+use streamcast_journal::JOURNAL_FILE;
+use streamcast_sys::disk::may_exist;
+
 use super::exit::Exit;
 use crate::config::Config;
-use crate::disk::may_exist;
-use crate::journal::JOURNAL_FILE;
 
 /// The configuration that is read when none is named.
 pub const DEFAULT_FILE: &str = "streamcast.toml";

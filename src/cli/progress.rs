@@ -3,8 +3,9 @@
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
+use streamcast_client::Refused;
+
 use super::tell::{counted, note, show};
-use crate::client::Refused;
 
 /// How often the line is written.
 const REFRESH: Duration = Duration::from_millis(200);

@@ -7,12 +7,13 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use streamcast_client::{Address, BatchLimits, Batches, ClientError, Feed, FeedError, FeedEvent, feed, read_lines};
+
 use super::aside::{Aside, is_device};
 use super::common::{ReachArgs, Signals, run_to_end, runtime, seconds};
 use super::exit::{EXIT_CODES, Exit};
 use super::progress::Progress;
 use super::tell::{counted, note};
-use crate::client::{Address, BatchLimits, Batches, ClientError, Feed, FeedError, FeedEvent, feed, read_lines};
 
 /// Publish rows, one JSON object a line, to a stream
 ///

@@ -4,15 +4,15 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use serde_json::{Value, json};
+use streamcast_client::{ClientError, Control, ControlAnswer, Method, Precondition, encode};
+use streamcast_proto::schema::Schema;
+use streamcast_table::columns::Layout;
 use tokio::time::Instant;
 
 use super::common::{OrderArgs, ReachArgs, run_to_end, runtime};
 use super::exit::Exit;
 use super::tell::tell;
-use crate::client::{ClientError, Control, ControlAnswer, Method, Precondition, encode};
 use crate::config::load_schema;
-use crate::lake::columns::Layout;
-use crate::schema::Schema;
 
 /// How often an operation is asked after.
 const POLL: Duration = Duration::from_millis(50);

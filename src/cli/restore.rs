@@ -1,10 +1,12 @@
 //! `restore`: a stream from its published tables, where nothing else of it is left.
 
+use streamcast_api::registry;
+use streamcast_api::registry::Record;
+use streamcast_lake::life::{Shape, Wanted};
+
 use super::exit::Exit;
 use super::life::{RootArgs, configured_shape, failed};
 use super::tell::{counted, note, tell};
-use crate::lake::life::{Shape, Wanted};
-use crate::registry::{self, Record};
 
 /// Take up a stream from its published tables, on a data root that has nothing of it
 ///

@@ -1,10 +1,11 @@
 //! `retain`: how long the rows of a stream are kept.
 
+use streamcast_lake::life::Passed;
+
 use super::exit::Exit;
 use super::life::{Kept, RootArgs, failed, opened, refuse_guarded, span_or_none};
 use super::tell::{note, tell};
 use super::times::span;
-use crate::lake::life::Passed;
 
 /// Set how long the rows of a stream are kept
 ///

@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 
 use serde_json::Value;
+use streamcast_proto::schema::Schema;
 
 use super::exit::Exit;
 use super::tell::tell;
 use crate::config::load_schema;
-use crate::schema::Schema;
 
 /// Print a JSON Schema in the canonical form the broker publishes, or say why it is refused
 #[derive(Debug, clap::Args)]

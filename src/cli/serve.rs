@@ -2,7 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
-use streamcast_shards::cores::{self, CoreError};
+use streamcast_api::http;
+use streamcast_api::http::console;
+use streamcast_proto::schema::Schema;
+use streamcast_sys::cores;
+use streamcast_sys::cores::CoreError;
 
 use super::common::{Overrides, start_logging};
 use super::exit::Exit;
@@ -10,8 +14,6 @@ use super::place::chosen_file;
 use super::tell::{counted, note, tell};
 use crate::broker::{self, BrokerError};
 use crate::config::{Config, ConfigError, ConfigFile, EXAMPLE, Refusal, Setting, Slow, StreamConfig};
-use crate::http::{self, console};
-use crate::schema::Schema;
 
 /// Serve streams (what happens without a command too). Ends in order on SIGTERM or SIGINT; a second signal ends at once
 #[derive(Debug, clap::Args)]

@@ -1,12 +1,12 @@
 //! `show`: everything about one stream.
 
 use serde_json::{Value, json};
+use streamcast_lake::life::{LogReport, StreamReport};
 
 use super::exit::Exit;
 use super::life::{RootArgs, failed};
 use super::tell::{counted, tell};
 use super::times::{moment, span};
-use crate::lake::life::{LogReport, StreamReport};
 use crate::logging::printable;
 
 /// Show a stream: its logs, offsets, files and tables, and what is not published yet

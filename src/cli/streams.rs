@@ -3,13 +3,13 @@
 use std::path::Path;
 
 use serde_json::{Value, json};
+use streamcast_journal::{self, JournalSettings, StreamRecord};
+use streamcast_lake::documents::Documents;
+use streamcast_proto::schema::json;
 
 use super::exit::Exit;
 use super::place::{PlaceArgs, check_there};
 use super::tell::tell;
-use crate::journal::{self, JournalSettings, StreamRecord};
-use crate::lake::documents::Documents;
-use crate::schema::json;
 
 /// List the durable streams of a data root. A broker that runs has its root for itself: ask it at /stats instead
 #[derive(Debug, clap::Args)]
@@ -29,7 +29,7 @@ pub fn run(args: Args) -> Exit {
         Ok(root) => root,
         Err(exit) => return exit,
     };
-    let journal = match journal::open(&root, JournalSettings::default()) {
+    let journal = match streamcast_journal::open(&root, JournalSettings::default()) {
         Ok(journal) => journal,
         Err(error) => return Exit::File.because(error),
     };

@@ -5,15 +5,15 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use streamcast_client::{Address, ClientError, Cursor, Event, Follow, Follower, Greeting, Position, Row};
+use streamcast_proto::schema::json;
 use tokio::sync::watch;
 
 use super::common::{ReachArgs, Signals, run_to_end, runtime, seconds};
 use super::exit::{EXIT_CODES, Exit};
 use super::output::{Lines, Output, OutputError};
 use super::tell::note;
-use crate::client::{Address, ClientError, Cursor, Event, Follow, Follower, Greeting, Position, Row};
 use crate::logging::printable;
-use crate::schema::json;
 
 /// Most bytes of rows handed to the output at once.
 const BATCH_BYTES: usize = 256 << 10;

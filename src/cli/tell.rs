@@ -4,7 +4,8 @@
 use std::fmt::Display;
 use std::io::{self, Write};
 use std::os::fd::AsRawFd;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 
 use super::exit::Exit;
 use crate::logging::{PATIENCE_MS, printable, stays_full};

@@ -1,6 +1,6 @@
 //! Times as people write them.
 
-use crate::stream::calendar::Civil;
+use streamcast_proto::stream::calendar::Civil;
 
 const SECOND_US: i64 = 1_000_000;
 const DAY_S: i64 = 86_400;

@@ -1,9 +1,10 @@
 //! `undeclare`: the way out of a declaration that the control API can neither fulfil nor take back.
 
+use streamcast_api::registry;
+
 use super::exit::Exit;
 use super::life::{RootArgs, opened, refuse_guarded};
 use super::tell::tell;
-use crate::registry;
 
 /// Take back what was declared for a stream over the control API, with an operation that has failed; its rows stay
 ///

@@ -7,16 +7,16 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use streamcast_shards::cores::{self, CoreRequest};
+use streamcast_sys::cores;
+use streamcast_sys::cores::CoreRequest;
 use toml::de::{DeTable, DeValue};
 
-use super::access;
 use super::error::{ConfigError, Source};
 use super::lake::{self, Lake};
 use super::memory::Memory;
 use super::model::{Config, Log, LogLevel, Stats};
 use super::table::{At, Table, describe, nearest, short, whole};
-use super::{registry, stream};
+use super::{access, registry, stream};
 
 /// Largest configuration or schema file that is read, in bytes.
 pub(super) const MAX_FILE_BYTES: u64 = 4 << 20;

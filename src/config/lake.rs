@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use streamcast_proto::stream::place::{bucket_and_key, check_bucket, check_key};
 use toml::de::DeValue;
 
 use super::error::ConfigError;
 use super::table::{At, Table, describe, short};
-use crate::stream::place::{bucket_and_key, check_bucket, check_key};
 
 /// When rows are moved, how large files get, and how long they are kept (docs/storage.md, "Moving rows").
 #[derive(Debug, Clone, PartialEq)]

@@ -22,7 +22,7 @@ pub use memory::Memory;
 pub use model::{Config, Keepalive, Limits, Log, LogLevel, Slow, Stats, StreamConfig};
 pub use registry::{HistoryGuard, Registry, StorageProfile};
 pub use setting::{ConfigFile, Refusal, Setting};
-pub use streamcast_shards::cores::CoreRequest;
+pub use streamcast_sys::cores::CoreRequest;
 
 #[cfg(test)]
 mod tests;

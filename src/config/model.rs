@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use streamcast_shards::cores::CoreRequest;
+use streamcast_sys::cores::CoreRequest;
 
 use super::access::{Auth, Tls};
 use super::lake::{Lake, S3};

@@ -4,6 +4,8 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
+use streamcast_proto::schema::Schema;
+use streamcast_proto::stream::name::check_durable_name;
 use toml::Spanned;
 use toml::de::DeValue;
 
@@ -13,8 +15,6 @@ use super::lake::{self, Lake};
 use super::model::{Limits, Slow, StreamConfig};
 use super::schema::{object_from_toml, parse_json, parse_json_file, without_position};
 use super::table::{At, Table, describe, short, whole};
-use crate::schema::Schema;
-use crate::stream::name::check_durable_name;
 
 /// Longest stream name, in bytes.
 const MAX_NAME_BYTES: usize = 255;

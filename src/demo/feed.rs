@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use crate::client::{Address, ClientError, Options, Publisher, Reply};
+use streamcast_client::{Address, ClientError, Options, Publisher, Reply};
 
 /// Frames that may wait for their reply.
 const MAX_IN_FLIGHT_FRAMES: usize = 16;

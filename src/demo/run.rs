@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use streamcast_client::{Address, ClientError};
 use tokio::runtime::Handle;
 
 use super::banner::{banner, reachable};
@@ -14,7 +15,6 @@ use super::market::Market;
 use super::options::{DemoOptions, MAX_RATE_ROWS_PER_S, MIN_RATE_ROWS_PER_S};
 use super::root::Root;
 use super::streams::{HOST, TRADES, config};
-use crate::client::{Address, ClientError};
 use crate::config::Config;
 
 /// A broker that began to serve.

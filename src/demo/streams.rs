@@ -105,7 +105,7 @@ mod tests {
         for stream in &config.streams {
             assert!(stream.durable && stream.max_replay.is_none() && stream.slow == Slow::Replay);
             let schema = stream.schema.as_ref().expect("a schema");
-            crate::schema::Schema::compile(schema, true).expect("a schema of the wire");
+            streamcast_proto::schema::Schema::compile(schema, true).expect("a schema of the wire");
             assert!(schema["properties"].get(&*stream.sort_by[0]).is_some());
         }
     }

@@ -257,7 +257,7 @@ pub(crate) mod tests {
 
     use super::*;
 
-    const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../src/tls/testdata");
+    const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fixtures/tls");
 
     /// Returns a rustls server and a client record layer after an in-memory handshake.
     fn connected() -> (ServerConnection, TlsRecordLayer) {

@@ -4,7 +4,7 @@ use std::io::Read;
 use std::net::{TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use streamcast_shards::cores;
+use streamcast_sys::cores;
 
 /// CPU time of the calling thread, user and system, in nanoseconds.
 pub fn cpu_ns() -> u64 {

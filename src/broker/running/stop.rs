@@ -5,13 +5,13 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
+use streamcast_api::registry::{REGISTRY_FILE, Registry};
+use streamcast_lake::catalog::CATALOG_FILE;
+use streamcast_lake::mover::{Lake, Unfinished};
+use streamcast_session::Remote;
 use streamcast_shards::{Command, Peer};
 
 use super::{Broker, BrokerError, end_shards};
-use crate::lake::catalog::CATALOG_FILE;
-use crate::lake::mover::{Lake, Unfinished};
-use crate::registry::{REGISTRY_FILE, Registry};
-use crate::session::Remote;
 
 /// How often the stop looks whether everybody is gone.
 const STOP_POLL: Duration = Duration::from_millis(2);

@@ -1,9 +1,10 @@
 //! A broker of which a part dies.
 
+use streamcast_journal::reader::PageRequest;
+use streamcast_sys::telemetry::Vitals;
+
 use super::{Broker, BrokerError};
 use crate::config::Config;
-use crate::journal::reader::PageRequest;
-use crate::telemetry::Vitals;
 
 #[test]
 fn a_broker_whose_reader_has_died_is_noticed_and_ends_with_an_error() {

@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use streamcast_proto::stream::place::is_in_bucket;
+use streamcast_sys::runtime::block_on;
+use streamcast_table::store::{Conditions, S3Config, Store, StoreConfig, StoreError};
 
 use super::report::Finding;
 use crate::broker::{s3, uninterrupted};
 use crate::config::Config;
-use crate::lake::store::{Conditions, S3Config, Store, StoreConfig, StoreError};
-use crate::runtime::block_on;
-use crate::stream::place::is_in_bucket;
 
 const NAME: &str = "bucket";
 /// For one request. Less than a broker has, for signals wait meanwhile.

@@ -1,7 +1,7 @@
 //! Cores: which the broker would use, and what else uses them.
 
-use streamcast_shards::cores::{CorePlan, CoreRequest, format_list, parse_list, plan};
-use streamcast_shards::quota::{CpuQuota, cpu_quota};
+use streamcast_sys::cores::{CorePlan, CoreRequest, format_list, parse_list, plan};
+use streamcast_sys::quota::{CpuQuota, cpu_quota};
 
 use super::host::Host;
 use super::report::Finding;

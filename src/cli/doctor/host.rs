@@ -31,7 +31,7 @@ impl Host {
     /// A list of cores in a file, such as `0-3,6`.
     pub fn cores(&self, path: &str) -> Option<Vec<usize>> {
         let text = self.read(path)?;
-        streamcast_shards::cores::parse_list(&text, &[]).ok()
+        streamcast_sys::cores::parse_list(&text, &[]).ok()
     }
 }
 

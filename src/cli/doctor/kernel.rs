@@ -1,10 +1,10 @@
 //! The kernel: its version, io_uring, clocks and memory.
 
+use streamcast_session::tls::KernelTls;
 use streamcast_shards::probe::probe_io_uring;
 
 use super::host::Host;
 use super::report::Finding;
-use crate::tls::KernelTls;
 
 /// Oldest kernel whose io_uring has all that the shards use.
 const OLDEST_KERNEL: (u32, u32) = (5, 19);

@@ -1,14 +1,14 @@
 //! Limits of the process.
 
 use rustix::process::{Resource, getrlimit};
-use streamcast_shards::cores::CorePlan;
-use streamcast_shards::quota::{MemoryLimit, memory_limit};
+use streamcast_journal::RootLock;
+use streamcast_sys::cores::CorePlan;
+use streamcast_sys::quota::{MemoryLimit, memory_limit};
 
 use super::host::Host;
 use super::report::Finding;
 use crate::broker::{locked_bytes_needed, try_threads};
 use crate::config::{Config, Memory};
-use crate::journal::RootLock;
 
 /// Descriptors that make room for many subscribers.
 const PLENTY_OF_FILES: u64 = 65_536;

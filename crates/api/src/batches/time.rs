@@ -1,0 +1,32 @@
+//! Moments as the batch API writes them.
+
+use streamcast_proto::stream::calendar::Civil;
+
+/// Microseconds since the epoch as `2026-10-30T12:00:00.123Z`.
+#[must_use]
+pub fn iso_millis(ts_us: i64) -> String {
+    let ts_us = ts_us.max(0);
+    let Civil { year, month, day, hour, minute, second } = Civil::of(ts_us);
+    let milli = ts_us / 1000 % 1000;
+    format!("{year:04}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{milli:03}Z")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn days_are_those_of_the_calendar() {
+        for (seconds, text) in [
+            (0, "1970-01-01T00:00:00.000Z"),
+            (951_782_399, "2000-02-28T23:59:59.000Z"),
+            (951_782_400, "2000-02-29T00:00:00.000Z"),
+            (951_868_800, "2000-03-01T00:00:00.000Z"),
+            (1_795_979_200, "2026-11-29T19:06:40.000Z"),
+            (4_107_542_400, "2100-03-01T00:00:00.000Z"),
+        ] {
+            assert_eq!(iso_millis(seconds * 1_000_000), text);
+        }
+        assert_eq!(iso_millis(1_793_361_600_123_999), "2026-10-30T12:00:00.123Z");
+    }
+}

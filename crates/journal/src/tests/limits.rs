@@ -1,0 +1,328 @@
+//! Every bound, reached.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use crossbeam_channel::{bounded, unbounded};
+use rusqlite::Connection;
+use streamcast_proto::stream::replay::{Requested, Resolution, ResolveRequest};
+use streamcast_sys::telemetry::Telemetry;
+
+use super::support::{Event, PATIENCE, Recorder, Rig, ok, request, settings, spec, texts, wait_for_pass};
+use crate::reader::{MAX_WAITING_REQUESTS, Page, PageRequest};
+use crate::{
+    Append, CommitSink, Errand, GroupCommit, JOURNAL_FILE, Job, JournalError, JournalSettings, StreamSpec, open,
+};
+
+fn wal_bytes(rig: &Rig) -> u64 {
+    rig.telemetry.writer.wal_bytes.load(Relaxed)
+}
+
+/// Commits `count` rows of 4 KB, one at a time.
+fn commit_rows(rig: &Rig, count: u64) {
+    let row = format!(r#"{{"t":"{}"}}"#, "x".repeat(4000));
+    for token in 0..count {
+        rig.append(1, token, 0, &[&row]);
+        rig.outcomes(1);
+    }
+}
+
+#[test]
+fn the_write_ahead_log_starts_over_and_keeps_its_length() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let eager = JournalSettings { wal_step_bytes: 1 << 17, wal_checkpoint_bytes: 1 << 19, ..settings() };
+    let rig = Rig::start_with(dir.path(), &[spec("a")], eager);
+    let mut longest = 0;
+    for _ in 0..40 {
+        commit_rows(&rig, 20);
+        // A replay that is not through holds no transaction between its pages.
+        assert!(matches!(rig.page(1, 1, 21, 1, None), Page::Rows { done: false, .. }));
+        longest = longest.max(wal_bytes(&rig));
+        wait_for_pass(&rig);
+    }
+    assert!(rig.telemetry.writer.checkpoints_total.load(Relaxed) >= 3);
+    let file = dir.path().join("journal.db-wal").metadata().expect("it is there").len();
+    assert!(longest < 4 << 20, "800 rows of 4 KB went through a log of {longest} bytes");
+    assert!(file >= 1 << 20, "the log's file has {file} bytes");
+    rig.stop();
+}
+
+#[test]
+fn the_write_ahead_log_gets_its_length_between_commits() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let rig = Rig::start_with(dir.path(), &[spec("a")], JournalSettings { wal_reserve_bytes: 8 << 20, ..settings() });
+    commit_rows(&rig, 20);
+    let is_long = |_| {
+        std::thread::sleep(Duration::from_millis(10));
+        dir.path().join("journal.db-wal").metadata().expect("it is there").len() == 8 << 20
+    };
+    assert!((0..6_000).any(is_long));
+    assert_eq!(texts(&rig.replay(1, 1, 21, 1 << 20).0).len(), 20);
+    rig.stop();
+}
+
+#[test]
+fn a_reader_in_the_way_makes_the_log_longer_and_stops_no_commit() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let tight = JournalSettings {
+        wal_step_bytes: 1 << 16,
+        wal_checkpoint_bytes: 1 << 17,
+        wal_limit_bytes: 1 << 18,
+        ..settings()
+    };
+    let rig = Rig::start_with(dir.path(), &[spec("a")], tight);
+    let other = Connection::open(dir.path().join(JOURNAL_FILE)).expect("opens");
+    other.execute_batch("BEGIN; SELECT count(*) FROM batches_1").expect("reads");
+    commit_rows(&rig, 200);
+    assert!(wal_bytes(&rig) > 1 << 20, "{}", wal_bytes(&rig));
+    other.execute_batch("COMMIT").expect("done");
+    commit_rows(&rig, 20);
+    assert!(wal_bytes(&rig) < 1 << 19, "{}", wal_bytes(&rig));
+    drop(other);
+    rig.stop();
+}
+
+#[test]
+fn a_large_batch_is_spread_over_rows_of_bounded_size() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let small = JournalSettings { max_batch_bytes: 1000, ..settings() };
+    let rig = Rig::start_with(dir.path(), &[spec("a")], small);
+    let long = format!(r#"{{"t":"{}"}}"#, "x".repeat(2000));
+    let mut frame = vec![r#"{"t":1}"#; 500];
+    frame[250] = &long;
+    rig.append(1, 1, 0, &frame);
+    assert_eq!(rig.outcomes(1), [(1, ok(1, 500))]);
+    rig.stop();
+    let file = Connection::open(dir.path().join(JOURNAL_FILE)).expect("opens");
+    let (rows, sum, over): (i64, i64, i64) = file
+        .query_row("SELECT count(*), sum(count), sum(length(body) > 1000 AND count > 1) FROM batches_1", [], |row| {
+            Ok((row.get(0)?, row.get(1)?, row.get(2)?))
+        })
+        .expect("reads");
+    assert!(rows >= 5 && sum == 500 && over == 0, "{rows} rows, {sum} in sum, {over} too long");
+}
+
+#[test]
+fn a_step_of_a_deletion_is_bounded_by_bytes() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let rig = Rig::start(dir.path(), &[spec("a")]);
+    rig.append(1, 0, 0, &vec![format!(r#"{{"s":"{}"}}"#, "x".repeat(600 << 10)); 10]);
+    rig.outcomes(1);
+    let steps = super::support::errand(&rig, |office| {
+        office.detach(1);
+        std::iter::repeat_with(|| office.purge_deleted(1).expect("a step")).take_while(|more| *more).count()
+    });
+    assert_eq!(steps, 5);
+    rig.stop();
+}
+
+#[test]
+fn frames_with_a_transaction_of_their_own_let_others_through() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let alone = |name| StreamSpec { group_commit: false, ..spec(name) };
+    let rig = Rig::start(dir.path(), &[spec("a"), alone("b"), alone("c")]);
+    let (release, held) = bounded::<()>(0);
+    rig.send(Job::Errand(Errand::new(move |_| held.recv().unwrap_or_default())));
+    for token in 0..100 {
+        rig.append(2, token, 0, &["{}"]);
+    }
+    rig.append(3, 300, 0, &["{}"]);
+    rig.append(1, 500, 0, &["{}"]);
+    drop(release);
+    let order: Vec<u64> = rig.outcomes(102).into_iter().map(|(token, _)| token).collect();
+    assert_eq!(order, [500, 0, 300].into_iter().chain(1..100).collect::<Vec<_>>());
+    rig.stop();
+}
+
+#[test]
+fn a_claim_waits_only_for_such_frames_of_its_own_id() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let rig = Rig::start(dir.path(), &[StreamSpec { group_commit: false, ..spec("a") }]);
+    let others = |count| (0..count).for_each(|_| rig.append(1, 0, 0, &["{}"]));
+    let held = rig.hold();
+    rig.claim("p", 1);
+    others(40);
+    rig.append_as("p", 1, 1, &["{}"]);
+    others(59);
+    rig.send(Job::Release { stream: 1, publisher: "p".into(), token: 1 });
+    rig.claim("p", 2);
+    rig.claim("q", 3);
+    drop(held);
+    let (mut frames, mut claims) = (0, Vec::new());
+    while frames < 100 {
+        match rig.event() {
+            Event::Commit(_) => frames += 1,
+            Event::Claimed { token, last_seq, .. } => claims.push((token, last_seq, frames)),
+            _ => panic!("nobody is superseded"),
+        }
+    }
+    assert_eq!(claims, [(1, 0, 16), (3, 0, 16), (2, 1, 48)]);
+    rig.stop();
+}
+
+#[test]
+fn claims_that_pass_such_frames_take_no_turn_from_them() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let rig = Rig::start(dir.path(), &["a", "b"].map(|name| StreamSpec { group_commit: false, ..spec(name) }));
+    let held = rig.hold();
+    (0..20).for_each(|token| rig.append(1 + token as u32 % 2, token, 0, &["{}"]));
+    (0..20).for_each(|token| rig.claim(&token.to_string(), token));
+    drop(held);
+    assert!(rig.outcomes(20).into_iter().map(|(token, _)| token).eq(0..20));
+    rig.stop();
+}
+
+#[test]
+fn an_errand_waits_only_for_such_frames_of_a_stream_that_stops_and_the_stop_for_all() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let rig = Rig::start(dir.path(), &["a", "b"].map(|name| StreamSpec { group_commit: false, ..spec(name) }));
+    let counters = [0, 1].map(|stream| Arc::clone(&rig.counters[stream]));
+    let rows = move || counters.each_ref().map(|counters| counters.rows_total.load(Relaxed));
+    let (release, held) = bounded::<()>(0);
+    rig.send(Job::Errand(Errand::new(move |_| held.recv().unwrap_or_default())));
+    (0..200).for_each(|token| rig.append(1 + token as u32 % 2, token, 0, &["{}"]));
+    rig.send(Job::Hurry(Some(1)));
+    let ((tell, told), rows_then) = (bounded(1), rows.clone());
+    rig.send(Job::Errand(Errand::new(move |_| tell.send(rows_then()).unwrap_or_default())));
+    drop(release);
+    assert_eq!(told.recv(), Ok([100, 1]));
+    let order: Vec<u64> = rig.outcomes(116).into_iter().map(|(token, _)| token).collect();
+    assert_eq!(order, (0..200).step_by(2).chain((1..32).step_by(2)).collect::<Vec<_>>());
+    rig.stop();
+    assert_eq!(rows(), [100, 100]);
+}
+
+#[test]
+fn a_page_is_not_read_for_somebody_who_has_gone() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let rig = Rig::start(dir.path(), &[spec("a")]);
+    let present = Arc::new(());
+    for (asker, pages) in [(Weak::new(), 0), (Arc::downgrade(&present), 1)] {
+        let (sender, answer) = bounded(1);
+        let reply = Box::new(move |page| sender.send(page).unwrap_or_default());
+        rig.reader.page(PageRequest { asker: Some(asker), ..request(1, 1..1, reply) });
+        answer.recv_timeout(PATIENCE).expect("answered either way");
+        assert_eq!(rig.telemetry.writer.replay_pages_total.load(Relaxed), pages);
+    }
+    rig.stop();
+}
+
+#[test]
+fn nor_is_it_found_out_where_a_replay_of_such_a_one_would_start() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let rig = Rig::start(dir.path(), &[spec("a")]);
+    let (turn, turns) = bounded::<()>(0);
+    rig.reader.page(request(1, 1..1, Box::new(move |_| turns.iter().for_each(drop))));
+    turn.send(()).expect("the reader is busy");
+    let (sender, answer) = bounded(1);
+    let reply = Box::new(move |resolution| sender.send(resolution).unwrap_or_default());
+    let request = ResolveRequest { offset: Requested::At(1), frontier: 1, floor: None, max_replay: None };
+    drop(rig.reader.resolve(1, request, reply));
+    drop(turn);
+    assert!(matches!(answer.recv_timeout(PATIENCE), Ok(Resolution::Failed(_))));
+    rig.stop();
+}
+
+#[test]
+fn more_requests_than_may_wait_are_refused_at_once() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let rig = Rig::start(dir.path(), &[spec("a")]);
+    let (started, starts) = bounded(1);
+    let (release, held) = bounded::<()>(1);
+    let ask = |reply| rig.reader.page(request(1, 1..1, reply));
+    ask(Box::new(move |_| {
+        started.send(()).expect("the test waits");
+        held.recv().unwrap_or_default();
+    }));
+    starts.recv_timeout(PATIENCE).expect("the reader is busy");
+    let (sender, pages) = unbounded();
+    for _ in 0..=MAX_WAITING_REQUESTS {
+        let sender = sender.clone();
+        ask(Box::new(move |page| sender.send(page).unwrap_or_default()));
+    }
+    let refused: Vec<Page> = pages.try_iter().collect();
+    assert_eq!(refused, [Page::Failed("too many replays wait for the journal".to_owned())]);
+    assert_eq!(rig.telemetry.writer.replay_waiting_requests.load(Relaxed), MAX_WAITING_REQUESTS);
+    drop(release);
+    for _ in 0..MAX_WAITING_REQUESTS {
+        assert!(matches!(pages.recv_timeout(PATIENCE), Ok(Page::Rows { done: true, .. })));
+    }
+    let reader = rig.reader.clone();
+    rig.stop();
+    let (sender, closed) = bounded(1);
+    let reply = Box::new(move |page| sender.send(page).unwrap_or_default());
+    reader.page(request(1, 1..1, reply));
+    assert_eq!(closed.recv_timeout(PATIENCE), Ok(Page::Failed("the journal is closed".to_owned())));
+}
+
+/// A sink that does what the test wants with the first commit.
+struct Odd<F: FnMut() + Send>(F);
+
+impl<F: FnMut() + Send> CommitSink for Odd<F> {
+    fn wants_frames(&self, _: u32) -> bool {
+        true
+    }
+    fn deliver(&mut self, _: GroupCommit) {
+        (self.0)();
+    }
+    fn claimed(&mut self, _: u32, _: u64, _: u64, _: Option<i64>) {}
+    fn claim_failed(&mut self, _: u32, _: u64, _: String) {}
+    fn superseded(&mut self, _: u32, _: u64) {}
+    fn note(&mut self, _: u64, _: u64, _: u64) {}
+}
+
+fn append(stream: u32) -> Job {
+    let rows = super::support::rows(&["{}"]);
+    Job::Append(Append {
+        stream,
+        service: 1,
+        token: 1,
+        claim: None,
+        first_seq: None,
+        rows,
+        frames: 1,
+        ts_us: 0,
+        insert: None,
+    })
+}
+
+#[test]
+fn stopping_waits_only_as_long_as_it_may() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut journal = open(dir.path(), settings()).expect("opens");
+    journal.declare(&spec("a")).expect("created");
+    let (release, held) = bounded::<()>(1);
+    let sink = Odd(move || held.recv().unwrap_or_default());
+    let writer = journal.start(Box::new(sink), Telemetry::new(1).into(), None).expect("starts");
+    let jobs = writer.sender();
+    jobs.send(append(1)).expect("it runs");
+    let late = writer.stop(Duration::from_millis(20));
+    assert!(matches!(late, Err(JournalError::StopTimeout { .. })), "{late:?}");
+    drop(release);
+}
+
+#[test]
+fn a_writer_that_panicked_takes_no_jobs_and_says_so() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut journal = open(dir.path(), settings()).expect("opens");
+    journal.declare(&spec("a")).expect("created");
+    let writer = journal.start(Box::new(Odd(|| panic!("on purpose"))), Telemetry::new(1).into(), None).expect("starts");
+    let jobs = writer.sender();
+    jobs.send(append(1)).expect("it runs");
+    assert!(matches!(writer.stop(PATIENCE), Err(JournalError::WriterPanicked)));
+    assert!(matches!(jobs.send(Job::Note(1, 2, 3)), Err(Job::Note(1, 2, 3))));
+}
+
+#[test]
+fn rows_for_a_stream_that_is_not_recorded_are_refused() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let journal = open(dir.path(), settings()).expect("opens");
+    let (sender, events) = unbounded();
+    let writer = journal.start(Box::new(Recorder(sender)), Telemetry::new(1).into(), None).expect("starts");
+    writer.sender().send(append(7)).expect("it runs");
+    let Ok(Event::Commit(commit)) = events.recv_timeout(PATIENCE) else { panic!("no answer") };
+    assert_eq!(commit.outcomes.len(), 1);
+    assert!(commit.blocks.is_empty());
+    writer.stop(PATIENCE).expect("stops");
+}

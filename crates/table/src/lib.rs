@@ -1,0 +1,9 @@
+pub mod columns;
+pub mod data_file;
+pub mod guard;
+pub mod owner;
+pub mod store;
+pub mod table;
+
+pub use data_file::{ColumnStats, DataFile, UNKNOWN_STAMPS};
+pub use owner::Owner;
